@@ -47,7 +47,7 @@ pub enum Input {
     /// The link to this peer is gone.
     PeerDisconnected(NodeId),
     /// The link to this peer is closed because nobody needs it: a packet brings it back, at a price.
-    PeerRests(NodeId),
+    LinkIdleClosed(NodeId),
     /// A SWIM packet arrived from this peer.
     Datagram {
         /// Who sent it, as the link's handshake proved.

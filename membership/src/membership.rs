@@ -137,7 +137,7 @@ impl Membership {
         match input {
             Input::PeerConnected(identity) => self.on_connected(identity),
             Input::PeerDisconnected(id) => self.on_disconnected(id),
-            Input::PeerRests(id) => self.on_rest(id),
+            Input::LinkIdleClosed(id) => self.on_rest(id),
             Input::Datagram { from, bytes } => {
                 self.on_heard(from);
                 self.on_datagram(from, &bytes);

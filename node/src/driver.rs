@@ -302,10 +302,10 @@ impl Driver {
         match output {
             Output::Frame {
                 link,
-                class,
+                stream_kind,
                 head,
                 body,
-            } => self.send_frame(link, class, head, body),
+            } => self.send_frame(link, stream_kind, head, body),
             Output::Datagram { link, bytes } => self.send_datagram(link, bytes),
             Output::Deliver { inbox, delivery } => self.deliver(inbox, delivery),
             Output::Dial { addr, peer } => self.dial(addr, peer),

@@ -21,7 +21,7 @@ pub struct LinkId(pub u64);
 
 /// Which of a link's reliable streams: control never waits behind data, nor data behind bulk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
+pub enum StreamKind {
     /// Small and urgent.
     Control,
     /// Everything that carries payload, and what must stay in order with it.
@@ -30,15 +30,15 @@ pub enum Class {
     Bulk,
 }
 
-impl Class {
+impl StreamKind {
     /// All of them, the more urgent ones first.
-    pub const ALL: [Class; 3] = [Class::Control, Class::Data, Class::Bulk];
+    pub const ALL: [StreamKind; 3] = [StreamKind::Control, StreamKind::Data, StreamKind::Bulk];
 }
 
 /// What happened outside.
 #[derive(Clone, Debug)]
 pub enum Input {
-    /// A link to a peer is open: frames of all classes and datagrams may be sent.
+    /// A link to a peer is open: frames of all streams and datagrams may be sent.
     /// A second `LinkUp` for the same peer replaces the first link.
     LinkUp {
         /// The link's name.
@@ -70,7 +70,7 @@ pub enum Input {
         /// Over which link.
         link: LinkId,
         /// On which of its streams.
-        class: Class,
+        stream_kind: StreamKind,
         /// What it holds, in a buffer of its own: it may be kept for long.
         bytes: Bytes,
     },
@@ -78,8 +78,8 @@ pub enum Input {
     Written {
         /// For which link.
         link: LinkId,
-        /// Of which class.
-        class: Class,
+        /// Of which stream.
+        stream_kind: StreamKind,
         /// How many, since the last such word.
         bytes: usize,
     },
@@ -121,7 +121,7 @@ pub enum Output {
         /// Over this link.
         link: LinkId,
         /// On this of its streams.
-        class: Class,
+        stream_kind: StreamKind,
         /// The frame's first part.
         head: Bytes,
         /// Its second part.

@@ -162,11 +162,11 @@ mod list {
         /// What a member was sent because it asked is never sent to it again.
         PullAnsweredOnce,
         /// The stability is one message too high.
-        FloorOneHigh,
+        WatermarkOneHigh,
         /// Members that said nothing do not hold the stability.
-        FloorOfSome,
+        WatermarkOfSome,
         /// The origin says that everybody has what its fastest member has.
-        FloorOfFastest,
+        WatermarkOfFastest,
         /// What is kept goes when its origin dies.
         RetainedGoesWithOrigin,
 
@@ -188,7 +188,7 @@ mod list {
         /// Few members deliver what is safe before enough of them know that it is.
         SafetyUnknown,
         /// What a node said in another life counts for the one that is meant.
-        HolderOfAnotherLife,
+        HolderOfAnotherIncarnation,
         /// What cannot become safe at the moment is given up at once.
         HopelessAtOnce,
 
@@ -212,7 +212,7 @@ mod list {
         /// A large payload is over for its sender as soon as the end of it is sent.
         LargeOverEarly,
         /// A large payload waits for its slow readers, whatever its channel is to do with them.
-        LargeEvictsNobody,
+        LargeNeverEvicts,
         /// Whoever read a large payload too slowly is not told that its sender went on without it.
         LargeLagUntold,
 
@@ -240,9 +240,9 @@ mod list {
         /// A route that a node opens after a restart is taken for one from before.
         RouteTakenForOld,
         /// A link that rests is not woken, whatever is to be sent.
-        RestNotWoken,
+        IdleLinkNotWoken,
         /// A link that rests counts as one that is dead.
-        RestTakenForDeath,
+        IdleLinkTakenForDeath,
         /// A session resumes one frame too late.
         ResumeOneLate,
         /// A session takes one more frame as acknowledged than was.
@@ -268,7 +268,7 @@ mod list {
         /// Flows go on in a life of the node that is over.
         RenewalKeepsFlows,
         /// Whoever missed what a sender's former life sent hears of it with its next message, if there is one.
-        DebtsUnannounced,
+        UndeliveredUnannounced,
 
         // Calls.
         /// A call goes into an inbox of whatever role the node holds.
@@ -284,7 +284,7 @@ mod list {
         /// A call that was handed to a link is said not to have been sent.
         WithdrawnTooLate,
         /// A question may be answered again.
-        QuestionStaysOpen,
+        RequestStaysOpen,
         /// An inbox takes calls whatever room they take.
         InboxUnbounded,
         /// More calls are taken than may be outstanding.

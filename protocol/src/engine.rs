@@ -121,8 +121,16 @@ impl Engine {
                 }
             }
             Input::Datagram { link, bytes } => self.on_datagram(now, link, bytes),
-            Input::Frame { link, class, bytes } => self.on_frame(now, link, class, &bytes),
-            Input::Written { link, class, bytes } => self.on_written(link, class, bytes),
+            Input::Frame {
+                link,
+                stream_kind,
+                bytes,
+            } => self.on_frame(now, link, stream_kind, &bytes),
+            Input::Written {
+                link,
+                stream_kind,
+                bytes,
+            } => self.on_written(link, stream_kind, bytes),
             Input::Consumed { ticket } => self.on_consumed(now, ticket),
             Input::Timeout => self.on_timeout(now),
         }

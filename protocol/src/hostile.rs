@@ -14,7 +14,7 @@ use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, RoleName, Ti
 use crate::api::config::{Config, Limits};
 use crate::api::mode::{Dissemination, Mode};
 use crate::api::{
-    CallKind, Class, CloseReason, Delivery, Event, FlowId, Input, LinkId, Output, Pick, Target,
+    CallKind, CloseReason, Delivery, Event, FlowId, Input, LinkId, Output, Pick, StreamKind, Target,
 };
 use crate::engine::Engine;
 use crate::wire::batch::Batch;
@@ -96,17 +96,24 @@ impl Linked {
             known: None,
             routes_over: 0,
         };
-        linked.hear(Class::Control, encode_control(&Control::Hello(hello)));
-        for class in [Class::Data, Class::Bulk] {
-            linked.hear(class, resume(1));
+        linked.hear(StreamKind::Control, encode_control(&Control::Hello(hello)));
+        for stream_kind in [StreamKind::Data, StreamKind::Bulk] {
+            linked.hear(stream_kind, resume(1));
         }
         linked
     }
 
     /// Node 2 says something; gives what comes of it.
-    fn hear(&mut self, class: Class, bytes: Bytes) -> Vec<Output> {
+    fn hear(&mut self, stream_kind: StreamKind, bytes: Bytes) -> Vec<Output> {
         let link = self.link;
-        self.handle(self.now, Input::Frame { link, class, bytes })
+        self.handle(
+            self.now,
+            Input::Frame {
+                link,
+                stream_kind,
+                bytes,
+            },
+        )
     }
 
     fn handle(&mut self, now: Time, input: Input) -> Vec<Output> {
@@ -116,8 +123,8 @@ impl Linked {
     }
 
     /// Node 2 says something; gives why the link is closed, if it is: then nothing of it reached an inbox, and it is counted once.
-    fn say(&mut self, class: Class, bytes: Bytes) -> Option<&'static str> {
-        let outputs = self.hear(class, bytes);
+    fn say(&mut self, stream_kind: StreamKind, bytes: Bytes) -> Option<&'static str> {
+        let outputs = self.hear(stream_kind, bytes);
         let why = reason(&outputs);
         assert_eq!(violations(&outputs, id(2)), Vec::from_iter(why));
         assert!(why.is_none() || deliveries(&outputs) == 0, "{outputs:?}");
@@ -126,8 +133,8 @@ impl Linked {
 
     /// Node 2 begins a flow, or goes on with it.
     fn announce(&mut self, set: &DestSet) -> Option<&'static str> {
-        let class = crate::link::stream::StreamName::of_flow(set.key.flow).class();
-        self.say(class, encode_head(&DataHead::DestSet(set.clone())))
+        let stream_kind = crate::link::stream::StreamName::of_flow(set.key.flow).stream_kind();
+        self.say(stream_kind, encode_head(&DataHead::DestSet(set.clone())))
     }
 
     /// The destination set of a flow of node 2 that names the engine.

@@ -29,9 +29,9 @@ pub use crate::api::error::{
 };
 pub use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
 pub use crate::api::{
-    Answer, CallId, CallKind, Class, CloseReason, Delivery, Event, FlowId, Gap, InboxId, Input,
-    LagReason, Lagged, LargeEnd, LinkId, Origin, Output, Pick, Reach, Refusal, ReplyTo, Seq,
-    Started, Target, Ticket,
+    Answer, CallId, CallKind, CloseReason, Delivery, Event, FlowId, Gap, InboxId, Input, LagReason,
+    Lagged, LargeEnd, LinkId, Origin, Output, Pick, Reach, Refusal, ReplyTo, Seq, Started,
+    StreamKind, Target, Ticket,
 };
 #[cfg(feature = "canaries")]
 pub use crate::canary::Canary;

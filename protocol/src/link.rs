@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::api::{Class, LinkId, Output};
+use crate::api::{LinkId, Output, StreamKind};
 use crate::canary::planted;
 use crate::link::bulk::Small;
 use crate::link::connection::{Gone, Hearing, Link, Path};
@@ -452,10 +452,15 @@ impl Links {
     }
 
     /// The transport has taken on bytes of a link.
-    pub(crate) fn on_written(&mut self, id: LinkId, class: Class, bytes: usize) -> Option<NodeId> {
+    pub(crate) fn on_written(
+        &mut self,
+        id: LinkId,
+        stream_kind: StreamKind,
+        bytes: usize,
+    ) -> Option<NodeId> {
         let node = self.node_of(id)?;
         let link = self.by_node.get_mut(&node)?.link.as_mut()?;
-        let stream = link.stream_mut(StreamName::of(class)?);
+        let stream = link.stream_mut(StreamName::of(stream_kind)?);
         stream.waiting.take(bytes);
         Some(node)
     }

@@ -118,7 +118,7 @@ pub(crate) const TELL_PERIOD: Duration = Duration::from_millis(1);
 
 impl Said {
     fn holds(&self, pending: &Pending) -> bool {
-        let counts = self.claim.from <= pending.first || planted!(HolderOfAnotherLife);
+        let counts = self.claim.from <= pending.first || planted!(HolderOfAnotherIncarnation);
         counts && pending.last <= self.held
     }
 
@@ -405,7 +405,7 @@ impl Safety {
     /// What a member said in the life that is meant.
     fn said_by(&self, member: &DestMember) -> Option<&Said> {
         let said = self.said.get(&member.node);
-        said.filter(|said| said.epoch == member.epoch || planted!(HolderOfAnotherLife))
+        said.filter(|said| said.epoch == member.epoch || planted!(HolderOfAnotherIncarnation))
     }
 
     fn holds(&self, member: &DestMember, pending: &Pending) -> bool {

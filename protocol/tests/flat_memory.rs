@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, Time};
 use rolecast_protocol::{
-    Batch, BatchBuilder, Class, Config, Delivery, Dissemination, Engine, FlowId, Input, Limits,
-    LinkId, Mode, MulticastError, Output, Usage,
+    Batch, BatchBuilder, Config, Delivery, Dissemination, Engine, FlowId, Input, Limits, LinkId,
+    Mode, MulticastError, Output, StreamKind, Usage,
 };
 
 /// Two engines, and a link between them that takes no time.
@@ -66,18 +66,25 @@ impl Pair {
                 self.inputs.push_back((1 - place, datagram));
             }
             Output::Frame {
-                class, head, body, ..
+                stream_kind,
+                head,
+                body,
+                ..
             } => {
                 let bytes: Bytes = [&head[..], &body[..]].concat().into();
-                if class != Class::Control {
+                if stream_kind != StreamKind::Control {
                     let written = Input::Written {
                         link,
-                        class,
+                        stream_kind,
                         bytes: bytes.len(),
                     };
                     self.inputs.push_back((place, written));
                 }
-                let frame = Input::Frame { link, class, bytes };
+                let frame = Input::Frame {
+                    link,
+                    stream_kind,
+                    bytes,
+                };
                 self.inputs.push_back((1 - place, frame));
             }
             Output::Deliver { delivery, .. } => {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rolecast_membership::Time;
-use rolecast_protocol::{Class, explain};
+use rolecast_protocol::{StreamKind, explain};
 
 use crate::check::ProcessId;
 
@@ -18,7 +18,7 @@ pub struct Passage {
     /// To whom.
     pub to: ProcessId,
     /// In which of the link's streams; `None` for a datagram.
-    pub class: Option<Class>,
+    pub stream_kind: Option<StreamKind>,
     /// When it left.
     pub left: Time,
     /// When it arrived, if it did.
@@ -49,21 +49,21 @@ impl Film {
         &mut self,
         now: Time,
         (from, to): (ProcessId, ProcessId),
-        class: Option<Class>,
+        stream_kind: Option<StreamKind>,
         bytes: &Bytes,
     ) -> Stamp {
         let Some(passages) = &mut self.0 else {
             return Stamp(u32::MAX);
         };
-        let says = match class {
-            Some(class) => explain(class, bytes),
+        let says = match stream_kind {
+            Some(stream_kind) => explain(stream_kind, bytes),
             None => format!("{} bytes of gossip", bytes.len()),
         };
         let stamp = Stamp(u32::try_from(passages.len()).unwrap_or(u32::MAX));
         passages.push(Passage {
             from,
             to,
-            class,
+            stream_kind,
             left: now,
             arrived: None,
             says,

@@ -1,7 +1,7 @@
 //! The simulated network: links that carry ordered streams and lossy datagrams, over paths that break.
 //!
 //! A link is what `rolecast-transport` makes of one QUIC connection, and keeps the same contract:
-//! frames of one class arrive in order, classes are independent of each other;
+//! frames of one stream arrive in order, streams are independent of each other;
 //! what is under way when a path is cut arrives after the cut is mended, unless an end gave the link up before, having heard nothing for the idle timeout;
 //! each end learns of the link's end at its own time, once, and after the last frame that it got;
 //! simultaneous dials are settled by the node ids.
@@ -14,7 +14,7 @@ mod weather;
 use std::collections::BTreeMap;
 
 use rolecast_membership::{NodeId, Time};
-use rolecast_protocol::{Class, LinkId};
+use rolecast_protocol::{LinkId, StreamKind};
 
 use crate::check::ProcessId;
 use crate::plan::Slot;
@@ -69,9 +69,9 @@ pub(crate) struct End {
     pub(crate) closing: bool,
     /// Since when nothing can be heard from the other end.
     silent_since: Option<Time>,
-    /// What is under way to this end, in the order of [`Class::ALL`].
+    /// What is under way to this end, in the order of [`StreamKind::ALL`].
     pipes: [Pipe; 3],
-    /// Bytes of each class handed in at this end and not yet reported as taken on; of control, none are counted.
+    /// Bytes of each stream handed in at this end and not yet reported as taken on; of control, none are counted.
     pub(crate) unwritten: [usize; 3],
     writing: bool,
 }
@@ -226,8 +226,8 @@ impl End {
         }
     }
 
-    fn pipe(&mut self, class: Class) -> &mut Pipe {
-        &mut self.pipes[class as usize]
+    fn pipe(&mut self, stream_kind: StreamKind) -> &mut Pipe {
+        &mut self.pipes[stream_kind as usize]
     }
 }
 

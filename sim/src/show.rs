@@ -8,7 +8,7 @@ mod past;
 use std::collections::BTreeMap;
 
 use rolecast_membership::Event as MembershipEvent;
-use rolecast_protocol::{Answer, Class, Event, Gap};
+use rolecast_protocol::{Answer, Event, Gap, StreamKind};
 use serde::Serialize;
 
 use crate::check::{Name, Observation, ProcessId, Recorded};
@@ -117,7 +117,7 @@ impl Diagram {
                 to: passage.to.0,
                 left_us: passage.left.as_micros(),
                 arrived_us: passage.arrived.map(|at| at.as_micros()),
-                kind: kind_of(passage.class, &passage.says),
+                kind: kind_of(passage.stream_kind, &passage.says),
                 says: names.put_into(&passage.says),
             })
             .collect();
@@ -168,12 +168,12 @@ fn keep_last<T>(items: &mut Vec<T>, most: usize) -> usize {
     over
 }
 
-fn kind_of(class: Option<Class>, says: &str) -> &'static str {
-    match class {
+fn kind_of(stream_kind: Option<StreamKind>, says: &str) -> &'static str {
+    match stream_kind {
         None => "datagram",
-        Some(Class::Control) if says.starts_with("Membership") => "gossip",
-        Some(Class::Control) => "control",
-        Some(Class::Data | Class::Bulk) => "data",
+        Some(StreamKind::Control) if says.starts_with("Membership") => "gossip",
+        Some(StreamKind::Control) => "control",
+        Some(StreamKind::Data | StreamKind::Bulk) => "data",
     }
 }
 

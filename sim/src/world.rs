@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, Time};
-use rolecast_protocol::{Class, Engine, FlowId, InboxId, Input};
+use rolecast_protocol::{Engine, FlowId, InboxId, Input, StreamKind};
 
 use crate::check::{
     Bounds, Broken, Ghost, Name, Observation, ProcessId, Recorded, Violation, check_usage,
@@ -56,8 +56,8 @@ pub(crate) enum Happening {
     Operate(u32),
     /// An engine's deadline.
     Wake(ProcessId),
-    /// Frames of one class are due at one end.
-    Arrive { end: EndId, class: Class },
+    /// Frames of one stream are due at one end.
+    Arrive { end: EndId, stream_kind: StreamKind },
     /// A datagram is due at one end.
     Datagram {
         end: EndId,
@@ -303,7 +303,7 @@ impl<'a> World<'a> {
             }
             Happening::Operate(number) => self.operate(now, number),
             Happening::Wake(process) => self.wake(now, process),
-            Happening::Arrive { end, class } => self.arrive(now, end, class),
+            Happening::Arrive { end, stream_kind } => self.arrive(now, end, stream_kind),
             Happening::Datagram { end, bytes, stamp } => self.datagram(now, end, bytes, stamp),
             Happening::Knock(dial) => self.knock(now, dial),
             Happening::DialFail(dial) => self.dial_fail(now, dial),

@@ -91,7 +91,7 @@ fn planted_bugs_are_found() {
         ("RelayForgotten", 200),
         ("EvictedUntold", 200),
         ("FirstKept", 200),
-        ("LargeEvictsNobody", 200),
+        ("LargeNeverEvicts", 200),
         ("MoveUnnoticed", 50),
     ];
     for (canary, seeds) in bugs {

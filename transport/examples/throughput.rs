@@ -14,7 +14,8 @@ use bytes::Bytes;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{Connection, Endpoint, EndpointConfig, MtuDiscoveryConfig, RecvStream, TokioRuntime};
 use rolecast_transport::{
-    Class, Events, Link, MeshSecret, NodeKey, Transport, TransportConfig, TransportEvent, Trust,
+    Events, Link, MeshSecret, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent,
+    Trust,
 };
 use rustls::RootCertStore;
 use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
@@ -118,7 +119,7 @@ async fn transport_fanout(receivers: usize, size: usize, span: Duration) -> Resu
         if links.len() == receivers {
             for (link, ahead) in &mut links {
                 while *ahead < AHEAD {
-                    link.queue_frame(Class::Data, Bytes::from_static(b"head"), frame.clone());
+                    link.queue_frame(StreamKind::Data, Bytes::from_static(b"head"), frame.clone());
                     *ahead += 4 + size;
                 }
             }
@@ -171,7 +172,7 @@ async fn transport_trips() -> Result<Vec<Duration>, Failure> {
                 match (event, &asker) {
                     (TransportEvent::LinkUp { link, .. }, _) => asker = Some(link),
                     (TransportEvent::Frame { bytes, .. }, Some(link)) => {
-                        link.queue_frame(Class::Data, Bytes::new(), bytes);
+                        link.queue_frame(StreamKind::Data, Bytes::new(), bytes);
                     }
                     (TransportEvent::LinkDown { .. }, _) => return,
                     _ => {}
@@ -194,7 +195,7 @@ async fn transport_trips() -> Result<Vec<Duration>, Failure> {
             }
             sent = Instant::now();
             if let Some(link) = &link {
-                link.queue_frame(Class::Data, Bytes::new(), question.clone());
+                link.queue_frame(StreamKind::Data, Bytes::new(), question.clone());
             }
         }
     }

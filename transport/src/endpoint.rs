@@ -39,7 +39,7 @@ use crate::tls;
 /// Dropping it closes every link at once; [`Transport::close`] does so in good order.
 ///
 /// ```
-/// use rolecast_transport::{Class, MeshSecret, NodeKey, Transport, TransportConfig, TransportEvent, Trust};
+/// use rolecast_transport::{StreamKind, MeshSecret, NodeKey, Transport, TransportConfig, TransportEvent, Trust};
 ///
 /// # #[tokio::main(flavor = "current_thread")]
 /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -55,7 +55,7 @@ use crate::tls;
 /// let mut events = Vec::new();
 /// to_alice.recv_many(&mut events, 16).await;
 /// let Some(TransportEvent::LinkUp { link, .. }) = events.pop() else { panic!() };
-/// link.send_frame(Class::Data, "hel".into(), "lo".into());
+/// link.send_frame(StreamKind::Data, "hel".into(), "lo".into());
 ///
 /// while !matches!(events.last(), Some(TransportEvent::Frame { bytes, .. }) if bytes == "hello") {
 ///     to_bob.recv_many(&mut events, 16).await;

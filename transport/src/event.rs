@@ -17,7 +17,7 @@ use crate::sync::lock;
 
 /// Which of a link's reliable streams: control never waits behind data, nor data behind bulk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
+pub enum StreamKind {
     /// Small and urgent.
     Control,
     /// Everything that carries payload, and what must stay in order with it.
@@ -26,9 +26,9 @@ pub enum Class {
     Bulk,
 }
 
-impl Class {
+impl StreamKind {
     /// All of them, the more urgent ones first.
-    pub const ALL: [Class; 3] = [Class::Control, Class::Data, Class::Bulk];
+    pub const ALL: [StreamKind; 3] = [StreamKind::Control, StreamKind::Data, StreamKind::Bulk];
 }
 
 /// What happened.
@@ -68,8 +68,8 @@ pub enum TransportEvent {
     Frame {
         /// Over which link.
         id: u64,
-        /// In which class.
-        class: Class,
+        /// In which stream.
+        stream_kind: StreamKind,
         /// Head and body as the sender gave them, joined.
         bytes: Bytes,
     },
@@ -80,14 +80,14 @@ pub enum TransportEvent {
         /// What was sent.
         bytes: Bytes,
     },
-    /// QUIC has taken on so many more of the bytes of one class, data or bulk, given to [`Link::send_frame`] (heads and bodies).
+    /// QUIC has taken on so many more of the bytes of one stream, data or bulk, given to [`Link::send_frame`] (heads and bodies).
     ///
     /// The driver is woken for it when [`Limits::written_bytes_quiet`](crate::Limits::written_bytes_quiet) have come together, over all links; less is told with whatever happens next.
     Written {
         /// Which link.
         id: u64,
-        /// Which class.
-        class: Class,
+        /// Which stream.
+        stream_kind: StreamKind,
         /// How many bytes more.
         bytes: usize,
     },

@@ -1,7 +1,7 @@
 //! QUIC links between nodes, and the trust that they stand on.
 //!
 //! A [`Transport`] is one UDP socket with one QUIC endpoint on it.
-//! Between two nodes it keeps one connection, whichever of them dialled, and shows it to its driver as a [`Link`]: three ordered sequences of frames ([`Class::Control`] before [`Class::Data`] before [`Class::Bulk`]) and unreliable datagrams.
+//! Between two nodes it keeps one connection, whichever of them dialled, and shows it to its driver as a [`Link`]: three ordered sequences of frames ([`StreamKind::Control`] before [`StreamKind::Data`] before [`StreamKind::Bulk`]) and unreliable datagrams.
 //! What happens comes out of one place, [`Events`], in bulk.
 //!
 //! Nothing here knows what the frames mean.
@@ -54,7 +54,7 @@ mod tests;
 pub use config::{BindError, Limits, Socket, TransportConfig};
 pub use counters::Counters;
 pub use endpoint::Transport;
-pub use event::{Class, DialError, Events, LinkEnd, RefusalReason, TransportEvent};
+pub use event::{DialError, Events, LinkEnd, RefusalReason, StreamKind, TransportEvent};
 pub use key::NodeKey;
 pub use link::{CloseCode, Link, LinkStats};
 #[cfg(feature = "qlog")]

@@ -13,7 +13,7 @@ use quinn::{Connection, SendDatagramError, SendStream, VarInt};
 use rolecast_membership::NodeId;
 
 use crate::counters::Tally;
-use crate::event::{Class, LinkEnd};
+use crate::event::{LinkEnd, StreamKind};
 use crate::peers::Alive;
 use crate::problem::code;
 use crate::shared::Shared;
@@ -41,7 +41,7 @@ struct Inner {
 /// What waits for the link's writer.
 #[derive(Default)]
 pub(crate) struct Outbox {
-    /// In the order of [`Class::ALL`].
+    /// In the order of [`StreamKind::ALL`].
     pub(crate) waiting: [Waiting; 3],
     /// The writer's task, while it waits.
     pub(crate) writer: Option<Waker>,
@@ -54,7 +54,7 @@ pub(crate) struct Outbox {
     pub(crate) ended: bool,
 }
 
-/// Frames of one class that wait for the link's writer.
+/// Frames of one stream that wait for the link's writer.
 #[derive(Default)]
 pub(crate) struct Waiting {
     pub(crate) frames: VecDeque<Frame>,
@@ -64,11 +64,11 @@ pub(crate) struct Waiting {
 
 impl Outbox {
     /// Queues a frame, unless the link has ended or is to be closed.
-    fn push(&mut self, class: Class, frame: Frame) -> bool {
+    fn push(&mut self, stream_kind: StreamKind, frame: Frame) -> bool {
         if self.ended || self.closing.is_some() {
             return false;
         }
-        let waiting = &mut self.waiting[class as usize];
+        let waiting = &mut self.waiting[stream_kind as usize];
         waiting.bytes += frame.0.len() + frame.1.len();
         waiting.frames.push_back(frame);
         true
@@ -81,7 +81,7 @@ impl Outbox {
 
     /// Whether the peer leaves more urgent frames unread than anybody has to keep for it.
     fn overflows(&self) -> bool {
-        self.waiting[Class::Control as usize].bytes > CONTROL_BYTES_MAX
+        self.waiting[StreamKind::Control as usize].bytes > CONTROL_BYTES_MAX
     }
 }
 
@@ -153,12 +153,12 @@ impl Link {
 
     /// Queues one frame, whose bytes are `head` followed by `body`; the peer gets them joined.
     ///
-    /// Frames of one class arrive in order.
+    /// Frames of one stream arrive in order.
     /// The caller bounds what it hands in, by [`Written`](crate::TransportEvent::Written) for data and bulk.
-    /// A frame larger than the peer's limit for its class makes the peer close the link.
-    pub fn send_frame(&self, class: Class, head: Bytes, body: Bytes) {
+    /// A frame larger than the peer's limit for its stream makes the peer close the link.
+    pub fn send_frame(&self, stream_kind: StreamKind, head: Bytes, body: Bytes) {
         let mut outbox = self.outbox();
-        outbox.push(class, Frame(head, body));
+        outbox.push(stream_kind, Frame(head, body));
         let writer = outbox.writer.take();
         drop(outbox);
         if let Some(writer) = writer {
@@ -167,9 +167,9 @@ impl Link {
     }
 
     /// As [`Link::send_frame`], for many frames: they go out with the next call of [`Transport::flush`](crate::Transport::flush), or when events are asked for next.
-    pub fn queue_frame(&self, class: Class, head: Bytes, body: Bytes) {
+    pub fn queue_frame(&self, stream_kind: StreamKind, head: Bytes, body: Bytes) {
         let mut outbox = self.outbox();
-        let queued = outbox.push(class, Frame(head, body));
+        let queued = outbox.push(stream_kind, Frame(head, body));
         if outbox.overflows() {
             drop(outbox);
             self.close_for_violation("it leaves urgent frames unread");
@@ -303,11 +303,11 @@ mod tests {
         let mut outbox = Outbox::default();
         let frame = || Frame(Bytes::from_static(&[0; 1 << 10]), Bytes::new());
         for _ in 0..CONTROL_BYTES_MAX >> 10 {
-            outbox.push(Class::Control, frame());
-            outbox.push(Class::Data, frame());
+            outbox.push(StreamKind::Control, frame());
+            outbox.push(StreamKind::Data, frame());
         }
         assert!(!outbox.overflows());
-        outbox.push(Class::Control, frame());
+        outbox.push(StreamKind::Control, frame());
         assert!(outbox.overflows());
     }
 }

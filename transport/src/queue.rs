@@ -15,7 +15,7 @@ use std::task::{Context, Poll, Waker};
 use bytes::Bytes;
 
 use crate::config::Limits;
-use crate::event::{Class, TransportEvent};
+use crate::event::{StreamKind, TransportEvent};
 use crate::sync::lock;
 
 /// The reading half of a link, from its announcement to its end.
@@ -38,8 +38,8 @@ struct State {
     sessions: Vec<Reading>,
     urgent: Vec<TransportEvent>,
     control_bytes: usize,
-    /// What QUIC has taken on of each link's classes.
-    written: BTreeMap<(u64, Class), usize>,
+    /// What QUIC has taken on of each link's streams.
+    written: BTreeMap<(u64, StreamKind), usize>,
     written_bytes: usize,
     data: Waiting,
     bulk: Waiting,
@@ -50,7 +50,7 @@ struct State {
     closed: bool,
 }
 
-/// Frames of one class that wait for the driver.
+/// Frames of one stream that wait for the driver.
 #[derive(Default)]
 struct Waiting {
     events: VecDeque<TransportEvent>,
@@ -107,12 +107,12 @@ impl Queue {
         self.add(|state| state.data.events.push_back(event));
     }
 
-    /// Adds to what QUIC has taken on of a class of a link's frames; the driver is woken for it only when that is much.
+    /// Adds to what QUIC has taken on of a stream of a link's frames; the driver is woken for it only when that is much.
     ///
     /// A wake-up for every small frame that was sent would go to another core just when this one is about to send the packet, and doubled the time of a round trip.
-    pub(crate) fn push_written(&self, link: u64, class: Class, more: usize) {
+    pub(crate) fn push_written(&self, link: u64, stream_kind: StreamKind, more: usize) {
         let mut state = lock(&self.state);
-        *state.written.entry((link, class)).or_default() += more;
+        *state.written.entry((link, stream_kind)).or_default() += more;
         state.written_bytes += more;
         let driver = if state.written_bytes >= self.written_bytes_quiet {
             state.driver.take()
@@ -125,20 +125,30 @@ impl Queue {
         }
     }
 
-    /// Adds frames of one class, which take up so much room in all (see [`frame_cost`]), and empties `frames`.
-    pub(crate) fn push_frames(&self, class: Class, frames: &mut Vec<TransportEvent>, bytes: usize) {
-        self.add(|state| match class {
-            Class::Control => {
+    /// Adds frames of one stream, which take up so much room in all (see [`frame_cost`]), and empties `frames`.
+    pub(crate) fn push_frames(
+        &self,
+        stream_kind: StreamKind,
+        frames: &mut Vec<TransportEvent>,
+        bytes: usize,
+    ) {
+        self.add(|state| match stream_kind {
+            StreamKind::Control => {
                 state.urgent.append(frames);
                 state.control_bytes += bytes;
             }
-            Class::Data => state.data.extend(frames, bytes),
-            Class::Bulk => state.bulk.extend(frames, bytes),
+            StreamKind::Data => state.data.extend(frames, bytes),
+            StreamKind::Bulk => state.bulk.extend(frames, bytes),
         });
     }
 
-    /// Ready when a reader may add frames of this class; else the reader's task is woken when it may.
-    pub(crate) fn poll_room(&self, class: Class, link: u64, cx: &mut Context<'_>) -> Poll<()> {
+    /// Ready when a reader may add frames of this stream; else the reader's task is woken when it may.
+    pub(crate) fn poll_room(
+        &self,
+        stream_kind: StreamKind,
+        link: u64,
+        cx: &mut Context<'_>,
+    ) -> Poll<()> {
         let mut state = lock(&self.state);
         if state.closed {
             return Poll::Ready(());
@@ -150,10 +160,10 @@ impl Queue {
             bulk,
             ..
         } = &mut *state;
-        let (bytes, bytes_max, readers) = match class {
-            Class::Control => (*control_bytes, self.control_bytes_max, control_readers),
-            Class::Data => (data.bytes, self.data_bytes_max, &mut data.readers),
-            Class::Bulk => (bulk.bytes, self.bulk_bytes_max, &mut bulk.readers),
+        let (bytes, bytes_max, readers) = match stream_kind {
+            StreamKind::Control => (*control_bytes, self.control_bytes_max, control_readers),
+            StreamKind::Data => (data.bytes, self.data_bytes_max, &mut data.readers),
+            StreamKind::Bulk => (bulk.bytes, self.bulk_bytes_max, &mut bulk.readers),
         };
         if bytes < bytes_max {
             return Poll::Ready(());
@@ -186,8 +196,12 @@ impl Queue {
             return Poll::Pending;
         }
         into.append(&mut state.urgent);
-        while let Some(((id, class), bytes)) = state.written.pop_first() {
-            into.push(TransportEvent::Written { id, class, bytes });
+        while let Some(((id, stream_kind), bytes)) = state.written.pop_first() {
+            into.push(TransportEvent::Written {
+                id,
+                stream_kind,
+                bytes,
+            });
         }
         state.written_bytes = 0;
         state.control_bytes = 0;
@@ -310,11 +324,11 @@ mod tests {
     use super::*;
     use crate::event::RefusalReason;
 
-    fn frames(class: Class, count: usize) -> Vec<TransportEvent> {
+    fn frames(stream_kind: StreamKind, count: usize) -> Vec<TransportEvent> {
         let bytes = Bytes::from_static(&[0; 100]);
         let frame = TransportEvent::Frame {
             id: 1,
-            class,
+            stream_kind,
             bytes,
         };
         (0..count).map(|_| frame.clone()).collect()
@@ -335,25 +349,29 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let mut out = Vec::new();
         assert_eq!(queue.poll_take(&mut cx, &mut out, 9), Poll::Pending);
-        queue.push_frames(Class::Data, &mut frames(Class::Data, 3), 300);
-        queue.push_frames(Class::Control, &mut frames(Class::Control, 2), 200);
-        let mut classes = || {
+        queue.push_frames(StreamKind::Data, &mut frames(StreamKind::Data, 3), 300);
+        queue.push_frames(
+            StreamKind::Control,
+            &mut frames(StreamKind::Control, 2),
+            200,
+        );
+        let mut stream_kinds = || {
             let mut out = Vec::new();
             let _ = queue.poll_take(&mut cx, &mut out, 2);
-            let classes = out.iter().map(|event| match event {
-                TransportEvent::Frame { class, .. } => *class,
+            let stream_kinds = out.iter().map(|event| match event {
+                TransportEvent::Frame { stream_kind, .. } => *stream_kind,
                 other => panic!("{other:?}"),
             });
-            classes.collect::<Vec<_>>()
+            stream_kinds.collect::<Vec<_>>()
         };
-        use Class::{Bulk, Control, Data};
-        assert_eq!(classes(), [Control, Control, Data, Data]);
-        assert_eq!(classes(), [Data]);
-        assert_eq!(classes(), []);
+        use StreamKind::{Bulk, Control, Data};
+        assert_eq!(stream_kinds(), [Control, Control, Data, Data]);
+        assert_eq!(stream_kinds(), [Data]);
+        assert_eq!(stream_kinds(), []);
         queue.push_frames(Bulk, &mut frames(Bulk, 3), 300);
         queue.push_frames(Data, &mut frames(Data, 1), 100);
-        assert_eq!(classes(), [Data, Bulk, Bulk]);
-        assert_eq!(classes(), [Bulk]);
+        assert_eq!(stream_kinds(), [Data, Bulk, Bulk]);
+        assert_eq!(stream_kinds(), [Bulk]);
     }
 
     #[test]
@@ -361,7 +379,7 @@ mod tests {
         let queue = queue();
         let mut cx = Context::from_waker(Waker::noop());
         let of = |link| {
-            let mut frames = frames(Class::Bulk, 3);
+            let mut frames = frames(StreamKind::Bulk, 3);
             for frame in &mut frames {
                 if let TransportEvent::Frame { id, .. } = frame {
                     *id = link;
@@ -369,8 +387,8 @@ mod tests {
             }
             frames
         };
-        queue.push_frames(Class::Bulk, &mut of(1), 300);
-        queue.push_frames(Class::Bulk, &mut of(2), 300);
+        queue.push_frames(StreamKind::Bulk, &mut of(1), 300);
+        queue.push_frames(StreamKind::Bulk, &mut of(2), 300);
         queue.push_end(TransportEvent::LinkDown {
             id: 2,
             peer: rolecast_membership::NodeId::from_bytes([2; 32]),
@@ -392,31 +410,40 @@ mod tests {
         let queue = queue();
         let mut cx = Context::from_waker(Waker::noop());
         let mut out = Vec::new();
-        queue.push_frames(Class::Data, &mut frames(Class::Data, 10), 1000);
-        assert!(queue.poll_room(Class::Data, 1, &mut cx).is_pending());
-        assert!(queue.poll_room(Class::Control, 1, &mut cx).is_ready());
-        queue.push_frames(Class::Control, &mut frames(Class::Control, 5), 500);
-        assert!(queue.poll_room(Class::Control, 1, &mut cx).is_pending());
+        queue.push_frames(StreamKind::Data, &mut frames(StreamKind::Data, 10), 1000);
+        assert!(queue.poll_room(StreamKind::Data, 1, &mut cx).is_pending());
+        assert!(queue.poll_room(StreamKind::Control, 1, &mut cx).is_ready());
+        queue.push_frames(
+            StreamKind::Control,
+            &mut frames(StreamKind::Control, 5),
+            500,
+        );
+        assert!(
+            queue
+                .poll_room(StreamKind::Control, 1, &mut cx)
+                .is_pending()
+        );
         let _ = queue.poll_take(&mut cx, &mut out, 0);
-        assert!(queue.poll_room(Class::Control, 1, &mut cx).is_ready());
-        assert!(queue.poll_room(Class::Data, 1, &mut cx).is_pending());
+        assert!(queue.poll_room(StreamKind::Control, 1, &mut cx).is_ready());
+        assert!(queue.poll_room(StreamKind::Data, 1, &mut cx).is_pending());
         let _ = queue.poll_take(&mut cx, &mut out, 1);
-        assert!(queue.poll_room(Class::Data, 1, &mut cx).is_ready());
-        queue.push_frames(Class::Bulk, &mut frames(Class::Bulk, 8), 800);
-        assert!(queue.poll_room(Class::Bulk, 1, &mut cx).is_pending());
-        assert!(queue.poll_room(Class::Data, 1, &mut cx).is_ready());
+        assert!(queue.poll_room(StreamKind::Data, 1, &mut cx).is_ready());
+        queue.push_frames(StreamKind::Bulk, &mut frames(StreamKind::Bulk, 8), 800);
+        assert!(queue.poll_room(StreamKind::Bulk, 1, &mut cx).is_pending());
+        assert!(queue.poll_room(StreamKind::Data, 1, &mut cx).is_ready());
         let _ = queue.poll_take(&mut cx, &mut out, 9);
         let _ = queue.poll_take(&mut cx, &mut out, 9);
-        assert!(queue.poll_room(Class::Bulk, 1, &mut cx).is_ready());
+        assert!(queue.poll_room(StreamKind::Bulk, 1, &mut cx).is_ready());
     }
 
     #[test]
     fn what_was_written_is_reported_together_once_it_is_much_or_something_else_happens() {
         let queue = queue();
         let mut cx = Context::from_waker(Waker::noop());
-        use Class::{Bulk, Data};
-        for (link, class, bytes) in [(1, Data, 10), (1, Data, 5), (2, Data, 7), (1, Bulk, 1)] {
-            queue.push_written(link, class, bytes);
+        use StreamKind::{Bulk, Data};
+        for (link, stream_kind, bytes) in [(1, Data, 10), (1, Data, 5), (2, Data, 7), (1, Bulk, 1)]
+        {
+            queue.push_written(link, stream_kind, bytes);
         }
         let mut out = Vec::new();
         assert!(queue.poll_take(&mut cx, &mut out, 9).is_pending() && out.is_empty());
@@ -425,7 +452,11 @@ mod tests {
         queue.push_written(3, Data, 40 << 10);
         assert!(queue.poll_take(&mut cx, &mut out, 0).is_ready());
         let written = out.iter().map(|event| match event {
-            TransportEvent::Written { id, class, bytes } => (*id, *class, *bytes),
+            TransportEvent::Written {
+                id,
+                stream_kind,
+                bytes,
+            } => (*id, *stream_kind, *bytes),
             other => panic!("{other:?}"),
         });
         let expected = [
@@ -458,7 +489,7 @@ mod tests {
     fn the_end_comes_after_everything_else() {
         let queue = queue();
         let mut cx = Context::from_waker(Waker::noop());
-        queue.push_frames(Class::Data, &mut frames(Class::Data, 1), 100);
+        queue.push_frames(StreamKind::Data, &mut frames(StreamKind::Data, 1), 100);
         queue.close();
         let mut out = Vec::new();
         queue.note(1);

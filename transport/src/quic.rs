@@ -265,7 +265,7 @@ fn enlarge_buffers_to(bytes: usize, socket: &UdpSocket) -> io::Result<()> {
 const PACKET_BYTES_MAX: u16 = 6500;
 /// The largest packet that every network carries (RFC 9000, section 14).
 pub(crate) const PACKET_BYTES_SAFE: u16 = 1200;
-/// One stream a class.
+/// One stream a stream.
 const STREAMS: u32 = 3;
 /// How far a peer may be ahead of the driver on one stream, in bytes.
 const STREAM_WINDOW: u32 = 8 << 20;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quinn::{AcceptUni, Connection, ConnectionError, ReadDatagram, ReadError, RecvStream};
 use tokio::time::timeout;
 
-use crate::event::{Class, LinkEnd, TransportEvent};
+use crate::event::{LinkEnd, StreamKind, TransportEvent};
 use crate::frames::Deframer;
 use crate::link::Link;
 use crate::problem::{Problem, code};
@@ -25,12 +25,20 @@ pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared)
         queue: &shared.queue,
     };
     let mut control = Lane::new(
-        Class::Control,
+        StreamKind::Control,
         limits.control_frame_bytes_max,
         Source::Open(control),
     );
-    let mut data = Lane::new(Class::Data, limits.data_frame_bytes_max, Source::Awaited);
-    let mut bulk = Lane::new(Class::Bulk, limits.data_frame_bytes_max, Source::Awaited);
+    let mut data = Lane::new(
+        StreamKind::Data,
+        limits.data_frame_bytes_max,
+        Source::Awaited,
+    );
+    let mut bulk = Lane::new(
+        StreamKind::Bulk,
+        limits.data_frame_bytes_max,
+        Source::Awaited,
+    );
     let mut datagrams = pin!(connection.read_datagram());
     // Streams are accepted in the order in which the peer opened them, whichever of them carried something first.
     let mut accept = pin!(connection.accept_uni());
@@ -62,9 +70,9 @@ pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared)
     }
 }
 
-/// One class of frames.
+/// One stream of frames.
 struct Lane {
-    class: Class,
+    stream_kind: StreamKind,
     source: Source,
     deframer: Deframer,
     chunks: Box<[Bytes; CHUNKS]>,
@@ -83,9 +91,9 @@ enum Source {
 }
 
 impl Lane {
-    fn new(class: Class, frame_bytes_max: usize, source: Source) -> Self {
+    fn new(stream_kind: StreamKind, frame_bytes_max: usize, source: Source) -> Self {
         Lane {
-            class,
+            stream_kind,
             source,
             deframer: Deframer::new(frame_bytes_max),
             chunks: Box::new([const { Bytes::new() }; CHUNKS]),
@@ -106,15 +114,15 @@ impl Lane {
                 Err(lost) => Source::Ended(Some(lost)),
             };
         }
-        let rounds = match self.class {
-            Class::Control | Class::Data => ROUNDS,
-            Class::Bulk => BULK_ROUNDS,
+        let rounds = match self.stream_kind {
+            StreamKind::Control | StreamKind::Data => ROUNDS,
+            StreamKind::Bulk => BULK_ROUNDS,
         };
         for _ in 0..rounds {
             if let Source::Ended(why) = &self.source {
                 return Poll::Ready(Ok(why.clone()));
             }
-            ready!(sink.queue.poll_room(self.class, sink.link, cx));
+            ready!(sink.queue.poll_room(self.stream_kind, sink.link, cx));
             ready!(self.poll_chunks(cx, sink))?;
         }
         // Other tasks have a right to run too.
@@ -139,24 +147,28 @@ impl Lane {
 
     fn deframe(&mut self, count: usize, sink: &Sink<'_>) -> Result<(), Problem> {
         let Lane {
-            class,
+            stream_kind,
             deframer,
             chunks,
             frames,
             ..
         } = self;
-        let (id, class) = (sink.link, *class);
+        let (id, stream_kind) = (sink.link, *stream_kind);
         let mut total = 0;
         for chunk in &mut chunks[..count] {
             deframer
                 .push(std::mem::take(chunk), |bytes| {
                     total += frame_cost(&bytes);
-                    frames.push(TransportEvent::Frame { id, class, bytes });
+                    frames.push(TransportEvent::Frame {
+                        id,
+                        stream_kind,
+                        bytes,
+                    });
                 })
                 .map_err(|error| Problem::Violation(error.to_string()))?;
         }
         if !frames.is_empty() {
-            sink.queue.push_frames(class, frames, total);
+            sink.queue.push_frames(stream_kind, frames, total);
         }
         Ok(())
     }

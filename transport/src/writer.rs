@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quinn::{SendStream, WriteError};
 use tokio::time::timeout;
 
-use crate::event::{Class, LinkEnd};
+use crate::event::{LinkEnd, StreamKind};
 use crate::frames::PREFIX;
 use crate::link::{Frame, Link, Waiting};
 use crate::shared::Shared;
@@ -110,7 +110,7 @@ impl Drop for End<'_> {
 
 /// Carries frames from a link's outbox to its streams.
 pub(crate) struct Writer {
-    /// In the order of [`Class::ALL`].
+    /// In the order of [`StreamKind::ALL`].
     lanes: [Lane; 3],
 }
 
@@ -124,7 +124,7 @@ enum Until {
 }
 
 impl Writer {
-    /// A writer to the streams of the classes; `preface` precedes all frames on that for control.
+    /// A writer to the streams of the streams; `preface` precedes all frames on that for control.
     pub(crate) fn new([control, data, bulk]: [SendStream; 3], preface: Bytes) -> Self {
         Writer {
             lanes: [
@@ -160,11 +160,11 @@ impl Writer {
                 return Poll::Ready(Ok(()));
             }
             let mut more = false;
-            for (lane, class) in self.lanes.iter_mut().zip(Class::ALL) {
+            for (lane, stream_kind) in self.lanes.iter_mut().zip(StreamKind::ALL) {
                 more |= lane.progress(cx)?;
                 let written = mem::take(&mut lane.taken_on);
-                if written > 0 && class != Class::Control {
-                    shared.queue.push_written(link.id(), class, written);
+                if written > 0 && stream_kind != StreamKind::Control {
+                    shared.queue.push_written(link.id(), stream_kind, written);
                 }
             }
             if !more {
@@ -177,7 +177,7 @@ impl Writer {
     }
 }
 
-/// One class of frames on its way into its stream.
+/// One stream of frames on its way into its stream.
 struct Lane {
     stream: SendStream,
     /// Frames taken over from the outbox.

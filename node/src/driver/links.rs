@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId};
-use rolecast_protocol::{Class, CloseReason, Input, LinkId};
-use rolecast_transport::{Class as Stream, CloseCode, DialError, LinkEnd, TransportEvent};
+use rolecast_protocol::{CloseReason, Input, LinkId, StreamKind};
+use rolecast_transport::{
+    CloseCode, DialError, LinkEnd, StreamKind as TransportStream, TransportEvent,
+};
 
 use super::Driver;
 use crate::members::MeshEvent;
@@ -16,18 +18,26 @@ use crate::simulation::Sight;
 impl Driver {
     pub(super) fn on_transport(&mut self, event: TransportEvent) {
         let input = match event {
-            TransportEvent::Frame { id, class, bytes } => Input::Frame {
+            TransportEvent::Frame {
+                id,
+                stream_kind,
+                bytes,
+            } => Input::Frame {
                 link: LinkId(id),
-                class: class_of(class),
+                stream_kind: stream_kind_of(stream_kind),
                 bytes,
             },
             TransportEvent::Datagram { id, bytes } => Input::Datagram {
                 link: LinkId(id),
                 bytes,
             },
-            TransportEvent::Written { id, class, bytes } => Input::Written {
+            TransportEvent::Written {
+                id,
+                stream_kind,
+                bytes,
+            } => Input::Written {
                 link: LinkId(id),
-                class: class_of(class),
+                stream_kind: stream_kind_of(stream_kind),
                 bytes,
             },
             TransportEvent::LinkUp {
@@ -87,15 +97,21 @@ impl Driver {
     }
 
     /// Queues a frame until the transport is flushed.
-    pub(super) fn send_frame(&self, link: LinkId, class: Class, head: Bytes, body: Bytes) {
-        let class = match class {
-            Class::Control => Stream::Control,
-            Class::Data => Stream::Data,
-            Class::Bulk => Stream::Bulk,
+    pub(super) fn send_frame(
+        &self,
+        link: LinkId,
+        stream_kind: StreamKind,
+        head: Bytes,
+        body: Bytes,
+    ) {
+        let stream_kind = match stream_kind {
+            StreamKind::Control => TransportStream::Control,
+            StreamKind::Data => TransportStream::Data,
+            StreamKind::Bulk => TransportStream::Bulk,
         };
         // What is sent over a link that is gone is sent again over the next one.
         if let Some(link) = self.links.get(&link) {
-            link.queue_frame(class, head, body);
+            link.queue_frame(stream_kind, head, body);
         }
     }
 
@@ -165,11 +181,11 @@ fn is_in_use(addr: SocketAddr) -> bool {
 }
 
 /// The engine's word for one of the transport's streams.
-fn class_of(stream: Stream) -> Class {
+fn stream_kind_of(stream: TransportStream) -> StreamKind {
     match stream {
-        Stream::Control => Class::Control,
-        Stream::Data => Class::Data,
-        Stream::Bulk => Class::Bulk,
+        TransportStream::Control => StreamKind::Control,
+        TransportStream::Data => StreamKind::Data,
+        TransportStream::Bulk => StreamKind::Bulk,
     }
 }
 

@@ -61,12 +61,12 @@ pub struct Limits {
     /// Bytes of one flow that its sender may have on the way before every live member has acknowledged them; one more message goes as long as they are not used up.
     /// The lowest value among the sender and all members counts.
     pub flow_window_bytes: usize,
-    /// Bytes of one class, data or bulk, kept for one peer until it has acknowledged them.
+    /// Bytes of one stream, data or bulk, kept for one peer until it has acknowledged them.
     pub session_bytes_max: usize,
     /// Bytes of each flow's last messages that its sender keeps for holders that take up the role later and ask for them; none, by default.
     /// A holder that asks gets no more of them than half of its window.
     pub replay_bytes: usize,
-    /// Bytes of one class handed to the transport for one link and not yet taken on by it.
+    /// Bytes of one stream handed to the transport for one link and not yet taken on by it.
     pub link_bytes_max: usize,
     /// Idle links that stay open: of more, those that have been idle longest are closed, and open again when there is something to send.
     /// There is no limit, by default.

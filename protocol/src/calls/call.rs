@@ -439,7 +439,7 @@ impl Engine {
             self.calls.pending.note_full(to.origin.node);
             return Err(ReplyError::Full);
         }
-        if !planted!(QuestionStaysOpen) {
+        if !planted!(RequestStaysOpen) {
             self.calls.pending.remove(&to);
         }
         // Whoever waits until everything has arrived waits for this too.

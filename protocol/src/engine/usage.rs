@@ -10,7 +10,7 @@ use crate::receiver::{FlowIn, Receiver};
 /// What is kept at one moment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of one class kept for the peer for which most is kept.
+    /// Bytes of one stream kept for the peer for which most is kept.
     /// Bounded by [`Limits::session_bytes_max`], above which relayed batches are dropped, plus what this node's own flows may have on the way.
     pub session_bytes_max: usize,
     /// Bytes kept for all peers.

@@ -4,16 +4,16 @@ use bytes::Bytes;
 use rolecast_membership::Epoch;
 
 use crate::api::mode::Dissemination;
-use crate::api::{Class, FlowId};
+use crate::api::{FlowId, StreamKind};
 use crate::fuzz::peer::Peer;
 use crate::fuzz::script::Script;
-use crate::wire::relay::{RelayHead, Relayed, RouteClass, RouteFrame};
+use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, Hello, encode_control, encode_head};
 
 /// Node 4, which the victim knows as a member and reaches over others only.
 pub(crate) struct Far {
-    /// The number of its way, and how many frames of each class went over it.
+    /// The number of its way, and how many frames of each stream went over it.
     route: u64,
     incarnation: Epoch,
     sent: [u64; 3],
@@ -45,17 +45,17 @@ impl Far {
     }
 
     /// What is relayed for it next, as frames of the hostile peer.
-    pub(crate) fn next(&mut self, script: &mut Script<'_>) -> Vec<(Class, Bytes)> {
+    pub(crate) fn next(&mut self, script: &mut Script<'_>) -> Vec<(StreamKind, Bytes)> {
         let mut frames = Vec::new();
         if !self.open || script.byte() < 8 {
             frames.extend(self.begin(script));
         }
-        let (class, frame) = match script.byte() {
-            0..=15 => (Class::Data, Bytes::new()),
+        let (stream_kind, frame) = match script.byte() {
+            0..=15 => (StreamKind::Data, Bytes::new()),
             16..=159 => self.peer.next(script),
             _ => script.frame(),
         };
-        frames.push(self.relay(script, class, &frame));
+        frames.push(self.relay(script, stream_kind, &frame));
         frames
     }
 
@@ -65,7 +65,7 @@ impl Far {
     }
 
     /// Frames that begin a way in a life of which nobody knows.
-    pub(crate) fn unborn(&mut self) -> Vec<(Class, Bytes)> {
+    pub(crate) fn unborn(&mut self) -> Vec<(StreamKind, Bytes)> {
         self.incarnation = Epoch(u64::MAX);
         let frames = self.begin(&mut Script::new(&[]));
         self.incarnation = Epoch(1);
@@ -74,7 +74,7 @@ impl Far {
     }
 
     /// Frames that begin a way, and one with a relayed frame in it, whose tag is written in a longer way than it need be.
-    pub(crate) fn nested(&mut self) -> Vec<(Class, Bytes)> {
+    pub(crate) fn nested(&mut self) -> Vec<(StreamKind, Bytes)> {
         let mut nothing = Script::new(&[]);
         let mut frames = self.begin(&mut nothing);
         let inner = RelayHead {
@@ -88,24 +88,29 @@ impl Far {
         let inner = [&[inner[0] + 1, inner[1] | 0x80, 0], &inner[2..]]
             .concat()
             .into();
-        frames.push(self.relay(&mut nothing, Class::Data, &inner));
+        frames.push(self.relay(&mut nothing, StreamKind::Data, &inner));
         frames
     }
 
     /// Begins a way, and the sessions over it.
-    fn begin(&mut self, script: &mut Script<'_>) -> Vec<(Class, Bytes)> {
+    fn begin(&mut self, script: &mut Script<'_>) -> Vec<(StreamKind, Bytes)> {
         self.open = true;
         self.route += 1;
         self.sent = [0; 3];
         let said = greeting(self.received, self.route, self.route - 1);
-        said.map(|(class, frame)| self.relay(script, class, &frame))
+        said.map(|(stream_kind, frame)| self.relay(script, stream_kind, &frame))
             .into()
     }
 
-    fn relay(&mut self, script: &mut Script<'_>, class: Class, frame: &Bytes) -> (Class, Bytes) {
-        let sent = &mut self.sent[class as usize];
+    fn relay(
+        &mut self,
+        script: &mut Script<'_>,
+        stream_kind: StreamKind,
+        frame: &Bytes,
+    ) -> (StreamKind, Bytes) {
+        let sent = &mut self.sent[stream_kind as usize];
         let what = Relayed::Frame(RouteFrame {
-            class: RouteClass::of(class),
+            stream_kind: RouteStream::of(stream_kind),
             route: self.route,
             answers: u64::from(script.below(3)),
             number: *sent,
@@ -118,8 +123,8 @@ impl Far {
             incarnation: self.incarnation,
             what,
         };
-        let class = head.stream();
-        (class, [&head.encode()[..], frame].concat().into())
+        let stream_kind = head.stream();
+        (stream_kind, [&head.encode()[..], frame].concat().into())
     }
 }
 
@@ -128,7 +133,7 @@ pub(crate) fn greeting(
     received: [u64; 2],
     generation: u64,
     routes_over: u64,
-) -> [(Class, Bytes); 3] {
+) -> [(StreamKind, Bytes); 3] {
     let hello = Hello {
         epoch: Epoch(1),
         addr: addr(),
@@ -146,8 +151,8 @@ pub(crate) fn greeting(
         })
     });
     [
-        (Class::Control, encode_control(&Control::Hello(hello))),
-        (Class::Data, data),
-        (Class::Bulk, bulk),
+        (StreamKind::Control, encode_control(&Control::Hello(hello))),
+        (StreamKind::Data, data),
+        (StreamKind::Bulk, bulk),
     ]
 }

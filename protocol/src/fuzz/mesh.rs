@@ -9,8 +9,8 @@ use rolecast_membership::{Epoch, Identity, Profile, Record, Time};
 use crate::api::config::{Config, Limits};
 use crate::api::mode::{Dissemination, Mode, Order};
 use crate::api::{
-    CallKind, Class, CloseReason, Delivery, Event, FlowId, InboxId, Input, LinkId, Output, Pick,
-    Seq, Target, Ticket,
+    CallKind, CloseReason, Delivery, Event, FlowId, InboxId, Input, LinkId, Output, Pick, Seq,
+    StreamKind, Target, Ticket,
 };
 use crate::engine::Engine;
 use crate::engine::usage::Usage;
@@ -155,17 +155,17 @@ impl Mesh {
                     .handle(self.now, Input::Datagram { link, bytes });
             }
             6..=9 => {
-                let (class, bytes) = self.peer.next(script);
-                self.hear(class, bytes);
+                let (stream_kind, bytes) = self.peer.next(script);
+                self.hear(stream_kind, bytes);
             }
             10 | 11 => {
-                for (class, bytes) in self.far.next(script) {
-                    self.hear(class, bytes);
+                for (stream_kind, bytes) in self.far.next(script) {
+                    self.hear(stream_kind, bytes);
                 }
             }
             _ => {
-                let (class, bytes) = script.frame();
-                self.hear(class, bytes);
+                let (stream_kind, bytes) = script.frame();
+                self.hear(stream_kind, bytes);
             }
         }
         self.settle();
@@ -174,17 +174,17 @@ impl Mesh {
 
     /// Hears a relayed frame within a relayed frame; says whether the way on which it came is heard any longer.
     pub(crate) fn hears_on_after_nesting(&mut self) -> bool {
-        for (class, bytes) in self.far.nested() {
+        for (stream_kind, bytes) in self.far.nested() {
             assert!(self.far.is_open());
-            self.hear(class, bytes);
+            self.hear(stream_kind, bytes);
         }
         self.far.is_open() && self.link.is_some()
     }
 
     /// Whether messages of node 4 are delivered after somebody began a way in its name, in a life that it does not have.
     pub(crate) fn hears_far_after_another_incarnation(&mut self) -> bool {
-        for (class, bytes) in self.far.unborn() {
-            self.hear(class, bytes);
+        for (stream_kind, bytes) in self.far.unborn() {
+            self.hear(stream_kind, bytes);
         }
         // Long enough for messages of each of its flows.
         let script: Vec<u8> = (0..=u8::MAX)
@@ -194,8 +194,8 @@ impl Mesh {
             .collect();
         let mut script = Script::new(&script);
         while !script.is_over() {
-            for (class, bytes) in self.far.next(&mut script) {
-                self.hear(class, bytes);
+            for (stream_kind, bytes) in self.far.next(&mut script) {
+                self.hear(stream_kind, bytes);
             }
         }
         self.delivered_of_far() > 0
@@ -235,23 +235,27 @@ impl Mesh {
         self.victim.handle(self.now, up);
         // It says what it has.
         self.settle();
-        for (class, bytes) in greeting(self.received, link.0, 0) {
-            let frame = Input::Frame { link, class, bytes };
+        for (stream_kind, bytes) in greeting(self.received, link.0, 0) {
+            let frame = Input::Frame {
+                link,
+                stream_kind,
+                bytes,
+            };
             self.victim.handle(self.now, frame);
         }
         link
     }
 
     /// Node 2 says something: if nobody can understand it, its link is closed.
-    fn hear(&mut self, class: Class, bytes: Bytes) {
+    fn hear(&mut self, stream_kind: StreamKind, bytes: Bytes) {
         let link = self.greet();
         self.settle();
         if self.link != Some(link) {
             return;
         }
-        let understood = match class {
-            Class::Control => decode_control(&bytes).is_some(),
-            Class::Data | Class::Bulk => {
+        let understood = match stream_kind {
+            StreamKind::Control => decode_control(&bytes).is_some(),
+            StreamKind::Data | StreamKind::Bulk => {
                 let data = decode_data(&bytes);
                 if let Some((head, body)) = &data {
                     self.note(head, body);
@@ -259,7 +263,11 @@ impl Mesh {
                 data.is_some()
             }
         };
-        let frame = Input::Frame { link, class, bytes };
+        let frame = Input::Frame {
+            link,
+            stream_kind,
+            bytes,
+        };
         self.victim.handle(self.now, frame);
         self.settle();
         assert!(understood || self.link.is_none(), "the link is still open");
@@ -378,7 +386,7 @@ impl Mesh {
             }
             Output::Frame {
                 link,
-                class: Class::Control,
+                stream_kind: StreamKind::Control,
                 head,
                 ..
             } if self.link == Some(link) => {
@@ -447,13 +455,16 @@ fn received(control: &[u8]) -> Option<[u64; 2]> {
 /// The same, if this is relayed to node 4.
 fn received_of_far(output: &Output) -> Option<[u64; 2]> {
     let Output::Frame {
-        class, head, body, ..
+        stream_kind,
+        head,
+        body,
+        ..
     } = output
     else {
         return None;
     };
     let frame = [&head[..], body].concat().into();
-    match decode_data(&frame).filter(|_| *class != Class::Control)? {
+    match decode_data(&frame).filter(|_| *stream_kind != StreamKind::Control)? {
         (DataHead::Relay(relay), inner) if relay.destination() == id(4) => received(&inner),
         _ => None,
     }
@@ -464,12 +475,12 @@ fn pass_on(now: Time, output: Output, other: &mut Engine) {
     let input = match output {
         Output::Frame {
             link: link @ (FRIENDLY | BEYOND),
-            class,
+            stream_kind,
             head,
             body,
         } => Input::Frame {
             link,
-            class,
+            stream_kind,
             bytes: [head, body].concat().into(),
         },
         Output::Datagram {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, Registration};
 
 use crate::api::mode::{Dissemination, Mode, Order};
-use crate::api::{Class, FlowId};
+use crate::api::{FlowId, StreamKind};
 use crate::fuzz::script::{REGISTRATION, Script, role};
 use crate::link::stream::StreamName;
 use crate::wire::batch::{Batch, Note};
@@ -58,7 +58,7 @@ impl Peer {
     }
 
     /// The next frame of one of the flows, or one that it has sent before.
-    pub(crate) fn next(&mut self, script: &mut Script<'_>) -> (Class, Bytes) {
+    pub(crate) fn next(&mut self, script: &mut Script<'_>) -> (StreamKind, Bytes) {
         let place = usize::from(script.below(5));
         if place == LARGE && !self.talks[LARGE].begun {
             // What is small announces what is large, in its place among the messages.
@@ -111,7 +111,7 @@ impl Talk {
     }
 
     /// The destination set: node 1, and the honest peer.
-    fn begin(&mut self) -> (Class, Bytes) {
+    fn begin(&mut self) -> (StreamKind, Bytes) {
         self.begun = true;
         let member = |number| DestMember {
             node: id(number),
@@ -150,18 +150,18 @@ impl Talk {
         Batch::single(payload.into(), None)
     }
 
-    fn batch(&mut self, batch: &Batch) -> (Class, Bytes) {
+    fn batch(&mut self, batch: &Batch) -> (StreamKind, Bytes) {
         self.next += 1;
         self.numbered(self.next - 1, batch)
     }
 
     /// One of the last messages again; a note may come as a message, which is a lie.
-    fn repeat(&self, back: u64) -> (Class, Bytes) {
+    fn repeat(&self, back: u64) -> (StreamKind, Bytes) {
         let number = self.next.saturating_sub(1 + back).max(1);
         self.numbered(number, &self.message(number))
     }
 
-    fn numbered(&self, first: u64, batch: &Batch) -> (Class, Bytes) {
+    fn numbered(&self, first: u64, batch: &Batch) -> (StreamKind, Bytes) {
         let head = DataHead::Batch {
             key: self.key,
             version: 1,
@@ -174,10 +174,10 @@ impl Talk {
         self.frame(&head, front, payload)
     }
 
-    fn frame(&self, head: &DataHead, front: &Bytes, payload: &Bytes) -> (Class, Bytes) {
-        let class = StreamName::of_flow(self.key.flow).class();
+    fn frame(&self, head: &DataHead, front: &Bytes, payload: &Bytes) -> (StreamKind, Bytes) {
+        let stream_kind = StreamName::of_flow(self.key.flow).stream_kind();
         let frame = [&encode_head(head)[..], front, payload].concat();
-        (class, frame.into())
+        (stream_kind, frame.into())
     }
 }
 

@@ -4,12 +4,12 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, Registration};
 
 use crate::api::mode::{Dissemination, Mode, Order};
-use crate::api::{Class, FlowId, Refusal};
+use crate::api::{FlowId, Refusal, StreamKind};
 use crate::link::stream::StreamName;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, Forwarded, Gone, Pull, Span, Why};
-use crate::wire::relay::{Failed, RelayHead, Relayed, RouteClass, RouteFrame};
+use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, WireAnswer, encode_control, encode_head,
@@ -77,20 +77,21 @@ impl<'a> Script<'a> {
         self.damage(frame)
     }
 
-    /// A frame with its class; one of eight is damaged, and one of sixteen has another class.
-    pub(crate) fn frame(&mut self) -> (Class, Bytes) {
+    /// A frame with its stream; one of eight is damaged, and one of sixteen has another stream.
+    pub(crate) fn frame(&mut self) -> (StreamKind, Bytes) {
         let kind = self.byte();
-        let (class, frame) = match kind % 4 {
-            0 => (Class::Control, self.control()),
+        let (stream_kind, frame) = match kind % 4 {
+            0 => (StreamKind::Control, self.control()),
             _ => self.data(),
         };
-        let class = match kind / 16 {
-            0 => [Class::Control, Class::Data, Class::Bulk][usize::from(self.below(3))],
-            _ => class,
+        let stream_kind = match kind / 16 {
+            0 => [StreamKind::Control, StreamKind::Data, StreamKind::Bulk]
+                [usize::from(self.below(3))],
+            _ => stream_kind,
         };
         match kind / 32 {
-            7 => (class, self.damage(frame)),
-            _ => (class, frame),
+            7 => (stream_kind, self.damage(frame)),
+            _ => (stream_kind, frame),
         }
     }
 
@@ -237,8 +238,8 @@ impl<'a> Script<'a> {
         }
     }
 
-    /// A frame of a session, in the class in which it belongs.
-    fn data(&mut self) -> (Class, Bytes) {
+    /// A frame of a session, in the stream in which it belongs.
+    fn data(&mut self) -> (StreamKind, Bytes) {
         let (head, body) = match self.below(19) {
             0 => {
                 let (from, to, first) = (self.epoch(), self.epoch(), self.number());
@@ -308,12 +309,15 @@ impl<'a> Script<'a> {
             DataHead::Batch { key, .. } => key.flow,
             _ => FlowId(0),
         };
-        let class = StreamName::of_flow(flow).class();
-        (class, [&encode_head(&head)[..], &body].concat().into())
+        let stream_kind = StreamName::of_flow(flow).stream_kind();
+        (
+            stream_kind,
+            [&encode_head(&head)[..], &body].concat().into(),
+        )
     }
 
     /// Something that goes over others: to the node that hears it, over it, or nowhere.
-    fn relayed(&mut self) -> (Class, Bytes) {
+    fn relayed(&mut self) -> (StreamKind, Bytes) {
         let all_hops: [&[u8]; 6] = [
             &[4, 2, 1],
             &[2, 1, 3],
@@ -335,12 +339,12 @@ impl<'a> Script<'a> {
                 (Relayed::Failed(Failed { to, route, beyond }), Bytes::new())
             }
             _ => {
-                let (class, inner) = match self.below(3) {
-                    0 => (RouteClass::Data, self.frame().1),
-                    _ => (RouteClass::Control, self.control()),
+                let (stream_kind, inner) = match self.below(3) {
+                    0 => (RouteStream::Data, self.frame().1),
+                    _ => (RouteStream::Control, self.control()),
                 };
                 let frame = RouteFrame {
-                    class,
+                    stream_kind,
                     route: self.number(),
                     answers: self.number(),
                     number: self.number(),
@@ -355,8 +359,8 @@ impl<'a> Script<'a> {
             incarnation: self.epoch(),
             what,
         };
-        let class = head.stream();
-        (class, [&head.encode()[..], &inner].concat().into())
+        let stream_kind = head.stream();
+        (stream_kind, [&head.encode()[..], &inner].concat().into())
     }
 
     fn payload(&mut self) -> Bytes {

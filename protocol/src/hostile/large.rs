@@ -5,7 +5,7 @@ use rolecast_membership::Time;
 
 use crate::api::config::Limits;
 use crate::api::mode::Dissemination;
-use crate::api::{Class, Delivery, FlowId, Input, LargeEnd, Output};
+use crate::api::{Delivery, FlowId, Input, LargeEnd, Output, StreamKind};
 use crate::hostile::{Linked, batch_frame, key};
 use crate::link::stream::StreamName;
 use crate::wire::batch::{Batch, Note};
@@ -35,12 +35,15 @@ impl Liar {
         Liar { linked, set }
     }
 
-    fn say(&mut self, class: Class, bytes: Bytes) -> Option<&'static str> {
-        self.linked.say(class, bytes)
+    fn say(&mut self, stream_kind: StreamKind, bytes: Bytes) -> Option<&'static str> {
+        self.linked.say(stream_kind, bytes)
     }
 
     fn announce(&mut self, set: &DestSet) -> Option<&'static str> {
-        self.say(Class::Bulk, encode_head(&DataHead::DestSet(set.clone())))
+        self.say(
+            StreamKind::Bulk,
+            encode_head(&DataHead::DestSet(set.clone())),
+        )
     }
 
     fn announce_as(&mut self, length: Option<u64>, oldest: u32) -> Option<&'static str> {
@@ -51,8 +54,8 @@ impl Liar {
     }
 
     fn batch(&mut self, flow: FlowId, first: u64, batch: &Batch) -> Option<&'static str> {
-        let class = StreamName::of_flow(flow).class();
-        self.say(class, batch_frame(key(flow), first, batch))
+        let stream_kind = StreamName::of_flow(flow).stream_kind();
+        self.say(stream_kind, batch_frame(key(flow), first, batch))
     }
 
     fn chunk(&mut self, first: u64, chunk: &'static [u8]) -> Option<&'static str> {
@@ -84,7 +87,7 @@ fn what_nobody_says_of_a_large_payload_closes_the_link() {
         }),
         ("the wrong stream", |liar| {
             let set = DataHead::DestSet(liar.set.clone());
-            liar.say(Class::Data, encode_head(&set))
+            liar.say(StreamKind::Data, encode_head(&set))
         }),
         ("more of a large payload than was announced", |liar| {
             let set = liar.set.clone();
@@ -113,7 +116,7 @@ fn what_nobody_says_of_a_large_payload_closes_the_link() {
             let large = None;
             let set = liar.set.clone();
             let head = DataHead::DestSet(DestSet { key, large, ..set });
-            assert_eq!(liar.say(Class::Data, encode_head(&head)), None);
+            assert_eq!(liar.say(StreamKind::Data, encode_head(&head)), None);
             liar.batch(flow, 1, &Batch::note(Note::End { complete: true }))
         }),
     ];
@@ -163,7 +166,7 @@ fn one_that_is_open_is_open_however_many_others_are_over() {
         let set = set(&linked, number);
         assert_eq!(linked.announce(&set), None);
         let end = Batch::note(Note::End { complete: true });
-        linked.hear(Class::Bulk, batch_frame(set.key, 1, &end));
+        linked.hear(StreamKind::Bulk, batch_frame(set.key, 1, &end));
     }
     for seconds in 1..8 {
         linked.handle(Time::from_millis(1_000 * seconds), Input::Timeout);
@@ -188,7 +191,7 @@ fn one_that_is_open_is_open_however_many_others_are_over() {
         evicted: vec![evicted],
         ..open
     };
-    let outputs = linked.hear(Class::Bulk, encode_head(&DataHead::DestSet(without)));
+    let outputs = linked.hear(StreamKind::Bulk, encode_head(&DataHead::DestSet(without)));
     let is_told = |output: &Output| {
         let Output::Deliver { delivery, .. } = output else {
             return false;

@@ -5,7 +5,7 @@ use rolecast_membership::{Epoch, NodeId};
 
 use crate::api::config::Limits;
 use crate::api::mode::{Dissemination, Mode, Order};
-use crate::api::{Class, FlowId, Output};
+use crate::api::{FlowId, Output, StreamKind};
 use crate::hostile::{Linked, batch_frame, deliveries, key};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestMember, DestSet};
@@ -38,7 +38,7 @@ impl Linked {
             deps: Vec::new(),
         };
         let frame = [&encode_head(&head)[..], &[0]].concat();
-        self.say(Class::Data, frame.into())
+        self.say(StreamKind::Data, frame.into())
     }
 
     fn digest(
@@ -67,7 +67,7 @@ impl Linked {
     }
 
     fn tell(&mut self, control: &Control<'_>) -> Option<&'static str> {
-        self.say(Class::Control, encode_control(control))
+        self.say(StreamKind::Control, encode_control(control))
     }
 
     /// The flow that the engine sends.
@@ -214,7 +214,7 @@ fn a_digest_or_a_pull_of_another_incarnation_of_this_node_is_nobodys_business() 
             assert_eq!(peer.digest(forged, 1_000, 1_000, 1_000), None);
             let (key, first, last) = (forged, 1, SEQ_MAX);
             let pull = Control::Pull(pull_of(key, first, last));
-            let outputs = peer.hear(Class::Control, encode_control(&pull));
+            let outputs = peer.hear(StreamKind::Control, encode_control(&pull));
             // Of a former life there is nothing any more; of a later one nothing is known.
             let answers = usize::from(epoch == Epoch(0));
             assert_eq!(outputs.len(), answers, "{outputs:?}");
@@ -246,7 +246,7 @@ fn a_digest_that_claims_too_much_of_a_third_nodes_flow_is_asked_for_and_reaches_
         };
         let digest = encode_control(&Control::Digest(vec![digest]));
         for _ in 0..100 {
-            for output in peer.hear(Class::Control, digest.clone()) {
+            for output in peer.hear(StreamKind::Control, digest.clone()) {
                 let Output::Frame { head, .. } = output else {
                     panic!("{output:?}");
                 };
@@ -267,7 +267,7 @@ fn a_pull_for_what_was_never_sent_brings_nothing() {
         for (first, last) in [(1, 1), (2, SEQ_MAX), (SEQ_MAX, SEQ_MAX)] {
             let key = FlowKey { flow, ..peer.own() };
             let pull = Control::Pull(pull_of(key, first, last));
-            for output in peer.hear(Class::Control, encode_control(&pull)) {
+            for output in peer.hear(StreamKind::Control, encode_control(&pull)) {
                 let Output::Frame { head, .. } = output else {
                     panic!("{output:?}");
                 };
@@ -291,7 +291,7 @@ fn a_batch_of_an_origin_that_nobody_announced_leaves_nothing_behind() {
                 flow: FLOW,
             };
             let batch = Batch::single(Bytes::from_static(b"forged"), None);
-            let outputs = peer.hear(Class::Data, batch_frame(unknown, 1, &batch));
+            let outputs = peer.hear(StreamKind::Data, batch_frame(unknown, 1, &batch));
             let delivered = |output: &Output| matches!(output, Output::Deliver { .. });
             assert!(!outputs.iter().any(delivered), "{outputs:?}");
         }
@@ -313,7 +313,7 @@ fn a_forged_incarnation_of_this_node_reaches_no_inbox() {
         };
         assert_eq!(peer.announce(&set), None);
         let batch = Batch::single(Bytes::from_static(b"forged"), None);
-        let outputs = peer.hear(Class::Data, batch_frame(set.key, 1, &batch));
+        let outputs = peer.hear(StreamKind::Data, batch_frame(set.key, 1, &batch));
         let delivered = |output: &Output| matches!(output, Output::Deliver { .. });
         assert!(!outputs.iter().any(delivered), "{outputs:?}");
     }
@@ -331,7 +331,7 @@ fn a_forged_incarnation_of_this_node_reaches_no_inbox() {
             received: [u64::MAX; 2],
             flows: vec![ack],
         };
-        let outputs = peer.hear(Class::Control, encode_control(&Control::Acks(acks)));
+        let outputs = peer.hear(StreamKind::Control, encode_control(&Control::Acks(acks)));
         assert!(outputs.is_empty(), "{outputs:?}");
     }
 }
@@ -366,7 +366,7 @@ fn a_claim_of_a_million_members_in_a_few_bytes_is_refused() {
         .expect("the member is there");
     let million = [0xc0, 0x84, 0x3d];
     let forged = [&frame[..first - 1], &million, &frame[first..]].concat();
-    let why = peer.say(Class::Data, forged.into());
+    let why = peer.say(StreamKind::Data, forged.into());
     assert_eq!(why, Some("a malformed data frame"));
 }
 
@@ -389,7 +389,7 @@ fn a_pull_for_what_is_gone_harms_nobody() {
         let gone = [Why::NotKept, Why::NotMeant, Why::LeftOut];
         let gone = gone.map(|why| Control::Gone(Gone { pull, why }));
         for control in std::iter::once(Control::Pull(pull)).chain(gone) {
-            for output in peer.hear(Class::Control, encode_control(&control)) {
+            for output in peer.hear(StreamKind::Control, encode_control(&control)) {
                 let Output::Frame { head, .. } = output else {
                     panic!("{pull:?}: {output:?}");
                 };
@@ -426,7 +426,7 @@ fn flows_that_wait_for_each_other_keep_nobody_busy() {
             deps: deps.collect(),
         };
         let frame = [&encode_head(&head)[..], &[0]].concat();
-        assert_eq!(deliveries(&peer.hear(Class::Data, frame.into())), 0);
+        assert_eq!(deliveries(&peer.hear(StreamKind::Data, frame.into())), 0);
     }
     assert_eq!(peer.engine.usage().flows, 2);
 }
@@ -441,7 +441,7 @@ fn what_is_said_twice_in_a_frame_is_answered_once() {
         ..FlowDigest::of_stability(key(FLOW), 0, 0)
     };
     let frame = encode_control(&Control::Digest(vec![digest; 20_000]));
-    let outputs = peer.hear(Class::Control, frame);
+    let outputs = peer.hear(StreamKind::Control, frame);
     let answers: usize = outputs.iter().map(digests_in).sum();
     assert_eq!(answers, 1);
 }

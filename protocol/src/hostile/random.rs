@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use rolecast_membership::{Epoch, Time};
 
 use crate::api::config::Limits;
-use crate::api::{Class, Delivery, Input, LinkId, Output};
+use crate::api::{Delivery, Input, LinkId, Output, StreamKind};
 use crate::hostile::engine;
 use crate::wire::strategies::{addr, frame, id};
 use crate::wire::{Control, Hello, encode_control};
@@ -25,7 +25,7 @@ proptest! {
         let mut now = Time::ZERO;
         let mut links: [Option<LinkId>; 2] = [None, None];
         let mut last_link = 0;
-        for (peer, (class, bytes), consume) in frames {
+        for (peer, (stream_kind, bytes), consume) in frames {
             now = Time::from_micros(now.as_micros() + 20_000);
             let link = *links[peer as usize].get_or_insert_with(|| {
                 last_link += 1;
@@ -33,10 +33,10 @@ proptest! {
                 engine.handle(now, Input::LinkUp { link, peer: id(2 + peer), addr: addr() });
                 let hello = Hello { epoch: Epoch(1), addr: addr(), window_bytes: 64, payload_bytes: 64, known: None, routes_over: 0 };
                 let bytes = encode_control(&Control::Hello(hello));
-                engine.handle(now, Input::Frame { link, class: Class::Control, bytes });
+                engine.handle(now, Input::Frame { link, stream_kind: StreamKind::Control, bytes });
                 link
             });
-            engine.handle(now, Input::Frame { link, class, bytes });
+            engine.handle(now, Input::Frame { link, stream_kind, bytes });
             engine.handle(now, Input::Timeout);
             while let Some(output) = engine.poll_output() {
                 match output {

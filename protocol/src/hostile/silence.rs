@@ -6,7 +6,7 @@ use rolecast_membership::{Epoch, Time};
 
 use crate::api::config::Limits;
 use crate::api::mode::Dissemination;
-use crate::api::{Class, FlowId};
+use crate::api::{FlowId, StreamKind};
 use crate::hostile::{Linked, role};
 use crate::receiver::FlowIn;
 use crate::wire::strategies::id;
@@ -29,7 +29,10 @@ fn whoever_has_spoken_while_something_was_missing_is_heard_for_good() {
     flow.dead_since = Some(died);
     assert!(peer.engine.is_unheard(&flow, id(2)));
     peer.now = died + Limits::default().gap_after;
-    peer.hear(Class::Control, encode_control(&Control::Digest(Vec::new())));
+    peer.hear(
+        StreamKind::Control,
+        encode_control(&Control::Digest(Vec::new())),
+    );
     assert!(!peer.engine.is_unheard(&flow, id(2)));
     peer.handle(
         peer.now + Duration::from_secs(30),

@@ -10,7 +10,7 @@ use rolecast_membership::{
 
 use crate::api::config::Limits;
 use crate::api::mode::Dissemination;
-use crate::api::{Class, Delivery, FlowId, Input, LinkId, Output};
+use crate::api::{Delivery, FlowId, Input, LinkId, Output, StreamKind};
 use crate::engine::Engine;
 use crate::hostile::{Linked, batch_frame, deliveries, key, reason, violations};
 use crate::wire::batch::Batch;
@@ -74,10 +74,10 @@ impl Linked {
             key,
             ..self.set(FLOW, Dissemination::Eager)
         };
-        let mut outputs = self.hear(Class::Data, encode_head(&DataHead::DestSet(set)));
+        let mut outputs = self.hear(StreamKind::Data, encode_head(&DataHead::DestSet(set)));
         for first in 1..=messages {
             let batch = Batch::single(Bytes::from_static(b"forged"), None);
-            outputs.extend(self.hear(Class::Data, batch_frame(key, first, &batch)));
+            outputs.extend(self.hear(StreamKind::Data, batch_frame(key, first, &batch)));
         }
         outputs
     }
@@ -108,7 +108,9 @@ impl Linked {
         }
         let frames = said(&mut introduced);
         assert!(!frames.is_empty(), "it says its record to whom asks for it");
-        let heard = frames.into_iter().map(|f| self.hear(Class::Control, f));
+        let heard = frames
+            .into_iter()
+            .map(|f| self.hear(StreamKind::Control, f));
         heard.collect::<Vec<_>>().concat()
     }
 
@@ -118,7 +120,7 @@ impl Linked {
         while membership.poll_output().is_some() {}
         for output in asked {
             if let Output::Frame {
-                class: Class::Control,
+                stream_kind: StreamKind::Control,
                 head,
                 ..
             } = output
@@ -130,7 +132,9 @@ impl Linked {
             }
         }
         let frames = said(&mut membership);
-        let heard = frames.into_iter().map(|f| self.hear(Class::Control, f));
+        let heard = frames
+            .into_iter()
+            .map(|f| self.hear(StreamKind::Control, f));
         heard.collect::<Vec<_>>().concat()
     }
 }
@@ -197,8 +201,15 @@ fn whoever_was_spoken_to_before_the_hello_vouches_for_that_incarnation() {
         addr: addr(),
     };
     peer.handle(Time::ZERO, up);
-    let (class, bytes) = (Class::Data, crate::hostile::resume(1));
-    peer.handle(Time::ZERO, Input::Frame { link, class, bytes });
+    let (stream_kind, bytes) = (StreamKind::Data, crate::hostile::resume(1));
+    peer.handle(
+        Time::ZERO,
+        Input::Frame {
+            link,
+            stream_kind,
+            bytes,
+        },
+    );
     peer.handle(Time::ZERO, Input::LinkDown { link });
 
     let mut asking = membership(2, 1, &[identity(1, 1)]);
@@ -206,7 +217,7 @@ fn whoever_was_spoken_to_before_the_hello_vouches_for_that_incarnation() {
     asking.ask_about(Time::ZERO, id(1), &[(node, Epoch(1)), (node, Epoch(2))]);
     let answers = said(&mut asking).into_iter();
     let answers: Vec<Output> = answers
-        .flat_map(|question| peer.hear(Class::Control, question))
+        .flat_map(|question| peer.hear(StreamKind::Control, question))
         .collect();
     for output in answers {
         if let Output::Frame { head, .. } = output
@@ -327,20 +338,27 @@ impl Other {
         let mut other = Other(link);
         other.hear(
             engine,
-            Class::Control,
+            StreamKind::Control,
             encode_control(&Control::Hello(hello)),
         );
-        other.hear(engine, Class::Data, crate::hostile::resume(1));
+        other.hear(engine, StreamKind::Data, crate::hostile::resume(1));
         other
     }
 
     fn say(&mut self, engine: &mut Engine, head: &DataHead) -> Vec<Output> {
-        self.hear(engine, Class::Data, encode_head(head))
+        self.hear(engine, StreamKind::Data, encode_head(head))
     }
 
-    fn hear(&mut self, engine: &mut Engine, class: Class, bytes: Bytes) -> Vec<Output> {
+    fn hear(&mut self, engine: &mut Engine, stream_kind: StreamKind, bytes: Bytes) -> Vec<Output> {
         let link = self.0;
-        engine.handle(Time::ZERO, Input::Frame { link, class, bytes });
+        engine.handle(
+            Time::ZERO,
+            Input::Frame {
+                link,
+                stream_kind,
+                bytes,
+            },
+        );
         std::iter::from_fn(|| engine.poll_output()).collect()
     }
 }

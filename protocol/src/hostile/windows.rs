@@ -5,7 +5,7 @@ use rolecast_membership::Epoch;
 
 use crate::api::config::Limits;
 use crate::api::mode::Dissemination;
-use crate::api::{Class, FlowId, Input, LinkId, Output};
+use crate::api::{FlowId, Input, LinkId, Output, StreamKind};
 use crate::hostile::{Linked, batch_frame, key, reason, resume};
 use crate::wire::batch::Batch;
 use crate::wire::strategies::{addr, id};
@@ -25,7 +25,7 @@ fn an_origin_that_minds_no_window_loses_its_link_and_fills_no_inbox() {
     let mut delivered = 0;
     let closed = (1..10_000).find(|&first| {
         let batch = Batch::single(Bytes::from_static(&[7; 1_000]), None);
-        let outputs = linked.hear(Class::Data, batch_frame(set.key, first, &batch));
+        let outputs = linked.hear(StreamKind::Data, batch_frame(set.key, first, &batch));
         delivered += outputs
             .iter()
             .filter(|output| matches!(output, Output::Deliver { .. }))
@@ -56,20 +56,20 @@ fn an_origin_that_minds_no_window_loses_its_link_and_fills_no_inbox() {
 #[test]
 fn a_session_of_more_frames_than_there_can_be_costs_the_link() {
     let mut linked = Linked::new(Limits::default());
-    assert_eq!(linked.say(Class::Data, resume(1 << 62)), None);
+    assert_eq!(linked.say(StreamKind::Data, resume(1 << 62)), None);
     let skipped = DataHead::Skipped {
         count: 1 << 62,
         flows: Vec::new(),
     };
-    let why = linked.say(Class::Data, encode_head(&skipped));
+    let why = linked.say(StreamKind::Data, encode_head(&skipped));
     assert_eq!(why, Some("more frames than there can be"));
     // Whatever it says after that is nobody's word.
-    assert_eq!(linked.say(Class::Data, resume(1)), None);
+    assert_eq!(linked.say(StreamKind::Data, resume(1)), None);
     assert_eq!(
         linked.announce(&linked.set(FlowId(1), Dissemination::Eager)),
         None
     );
     let batch = Batch::single(Bytes::from_static(b"x"), None);
-    let outputs = linked.hear(Class::Data, batch_frame(key(FlowId(1)), 1, &batch));
+    let outputs = linked.hear(StreamKind::Data, batch_frame(key(FlowId(1)), 1, &batch));
     assert!(outputs.is_empty(), "{outputs:?}");
 }

@@ -5,11 +5,11 @@ use rolecast_membership::{Epoch, Registration};
 
 use crate::api::config::Limits;
 use crate::api::mode::{Dissemination, Mode, Order};
-use crate::api::{CallId, Class, Event, FlowId, Input, LinkId, Output};
+use crate::api::{CallId, Event, FlowId, Input, LinkId, Output, StreamKind};
 use crate::hostile::{Linked, batch_frame, deliveries, key, reason, resume, role, violations};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestSet, LargeHead};
-use crate::wire::relay::{Failed, RelayHead, Relayed, RouteClass, RouteFrame};
+use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, Dep, Hello, SEQ_MAX, encode_control, encode_head};
 
@@ -39,7 +39,10 @@ impl Linked {
             deps: vec![Dep { source: 0, upto }],
         });
         let (front, payload) = batch.parts();
-        self.say(Class::Data, [&head[..], front, payload].concat().into())
+        self.say(
+            StreamKind::Data,
+            [&head[..], front, payload].concat().into(),
+        )
     }
 
     fn leave_out(&mut self, upto: u64) -> Option<&'static str> {
@@ -48,14 +51,14 @@ impl Linked {
             registration: Registration(0),
             upto,
         };
-        self.say(Class::Data, encode_head(&word))
+        self.say(StreamKind::Data, encode_head(&word))
     }
 
     fn greet(&mut self, window_bytes: u64) -> Option<&'static str> {
-        self.say(Class::Control, hello(1, window_bytes))
+        self.say(StreamKind::Control, hello(1, window_bytes))
     }
 
-    fn relay(&mut self, stream: Class, what: Relayed, body: &[u8]) -> Option<&'static str> {
+    fn relay(&mut self, stream: StreamKind, what: Relayed, body: &[u8]) -> Option<&'static str> {
         self.say(stream, relayed(what, body))
     }
 }
@@ -97,7 +100,7 @@ fn each_of_them_closes_the_link_for_its_own_reason() {
         ("a destination set with something behind it", || {
             let mut peer = Linked::new(Limits::default());
             let set = encode_head(&DataHead::DestSet(peer.set(FLOW, Dissemination::Eager)));
-            peer.say(Class::Data, [&set[..], b"x"].concat().into())
+            peer.say(StreamKind::Data, [&set[..], b"x"].concat().into())
         }),
         ("a batch that depends on no flow that there is", || {
             Linked::ordered(Order::Causal).depend(1)
@@ -125,26 +128,26 @@ fn each_of_them_closes_the_link_for_its_own_reason() {
             let mut batch = crate::wire::batch::BatchBuilder::new();
             (0..100_000).for_each(|call| batch.push(b"", Some(CallId(call + 1))));
             let batch = batch.take().expect("it has messages");
-            peer.say(Class::Data, batch_frame(key(FLOW), 1, &batch))
+            peer.say(StreamKind::Data, batch_frame(key(FLOW), 1, &batch))
         }),
         ("a session that resumes at an impossible frame", || {
-            Linked::new(Limits::default()).say(Class::Data, resume((1 << 62) + 1))
+            Linked::new(Limits::default()).say(StreamKind::Data, resume((1 << 62) + 1))
         }),
         ("a word about an impossible number of frames", || {
             let count = (1 << 62) + 1;
             let flows = Vec::new();
             let word = encode_head(&DataHead::Skipped { count, flows });
-            Linked::new(Limits::default()).say(Class::Data, word)
+            Linked::new(Limits::default()).say(StreamKind::Data, word)
         }),
         ("a failure with something behind it", || {
-            Linked::new(Limits::default()).relay(Class::Data, failed(), b"x")
+            Linked::new(Limits::default()).relay(StreamKind::Data, failed(), b"x")
         }),
         ("a relayed datagram that is longer than one", || {
             let mut peer = Linked::new(Limits::default());
-            peer.relay(Class::Data, Relayed::Datagram, &[7; 1_201])
+            peer.relay(StreamKind::Data, Relayed::Datagram, &[7; 1_201])
         }),
         ("a relayed frame on the wrong stream", || {
-            Linked::new(Limits::default()).relay(Class::Bulk, Relayed::Datagram, b"x")
+            Linked::new(Limits::default()).relay(StreamKind::Bulk, Relayed::Datagram, b"x")
         }),
         (
             "a large payload whose chunks are not in order, or wait to be safe",
@@ -177,7 +180,7 @@ fn each_of_them_closes_the_link_for_its_own_reason() {
                     role,
                     wants_reply,
                 };
-                peer.say(Class::Data, encode_head(&head))
+                peer.say(StreamKind::Data, encode_head(&head))
             })
         }),
     ];
@@ -192,13 +195,13 @@ fn a_hello_of_another_incarnation_than_its_route_is_counted_against_its_source()
     let mut peer = Linked::new(Limits::default());
     peer.introduce(3, 1);
     let frame = Relayed::Frame(RouteFrame {
-        class: RouteClass::Control,
+        stream_kind: RouteStream::Control,
         route: 1,
         answers: 0,
         number: 0,
         ahead: 0,
     });
-    let outputs = peer.hear(Class::Data, relayed(frame, &hello(2, 1)));
+    let outputs = peer.hear(StreamKind::Data, relayed(frame, &hello(2, 1)));
     let words = "a hello of another incarnation than that of its route";
     assert_eq!(violations(&outputs, id(3)), [words]);
     assert_eq!((reason(&outputs), deliveries(&outputs)), (None, 0));
@@ -209,9 +212,9 @@ fn a_hello_of_another_incarnation_than_its_route_is_counted_against_its_source()
 fn a_session_of_another_incarnation_than_its_route_is_refused() {
     let mut peer = Linked::new(Limits::default());
     peer.introduce(3, 1);
-    let frame = |class, number| {
+    let frame = |stream_kind, number| {
         Relayed::Frame(RouteFrame {
-            class,
+            stream_kind,
             route: 1,
             answers: 0,
             number,
@@ -219,8 +222,8 @@ fn a_session_of_another_incarnation_than_its_route_is_refused() {
         })
     };
     peer.hear(
-        Class::Data,
-        relayed(frame(RouteClass::Control, 0), &hello(1, 1)),
+        StreamKind::Data,
+        relayed(frame(RouteStream::Control, 0), &hello(1, 1)),
     );
     let resume = encode_head(&DataHead::Resume {
         from: Epoch(u64::MAX),
@@ -228,7 +231,10 @@ fn a_session_of_another_incarnation_than_its_route_is_refused() {
         first: 1,
         generation: 1,
     });
-    let outputs = peer.hear(Class::Data, relayed(frame(RouteClass::Data, 0), &resume));
+    let outputs = peer.hear(
+        StreamKind::Data,
+        relayed(frame(RouteStream::Data, 0), &resume),
+    );
     let words = "a session of another incarnation than that of its route";
     assert_eq!(violations(&outputs, id(3)), [words]);
 }
@@ -255,7 +261,7 @@ fn who_takes_shorter_payloads_than_this_node_is_named() {
             payload_bytes_max,
             ..Limits::default()
         };
-        let outputs = Linked::new(limits).hear(Class::Control, hello(1, 1 << 20));
+        let outputs = Linked::new(limits).hear(StreamKind::Control, hello(1, 1 << 20));
         let is_named = |output: &Output| match output {
             Output::Event(Event::SmallPayloads { peer, bytes_max }) => {
                 (*peer, *bytes_max) == (id(2), 16 << 20)

@@ -89,7 +89,7 @@ impl Engine {
         // Whoever is left out of the flow that announces it does not hear of it.
         holders.retain(|holder| !self.sender.flows[&parent].is_evicted(holder));
         let mut flow = FlowOut::new(id, role, mode, (self.me.id, self.me.epoch));
-        if !planted!(LargeEvictsNobody) {
+        if !planted!(LargeNeverEvicts) {
             flow.treat_slow(slow);
         }
         flow.set_holders(&holders);

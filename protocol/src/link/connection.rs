@@ -115,18 +115,18 @@ impl Link {
             Path::Direct(_) => {
                 let bytes = head.len() + body.len();
                 self.stream_mut(name).waiting.add_own(bytes);
-                let class = name.class();
+                let stream_kind = name.stream_kind();
                 let link = first;
                 out.push_back(Output::Frame {
                     link,
-                    class,
+                    stream_kind,
                     head,
                     body,
                 });
                 0
             }
             Path::Over(route) => {
-                route.hand_over((incarnation, first), name.class(), (head, body), out)
+                route.hand_over((incarnation, first), name.stream_kind(), (head, body), out)
             }
             // There is no first link.
             Path::IdleClosed(_) => 0,

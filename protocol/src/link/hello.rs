@@ -7,7 +7,7 @@ use rolecast_membership::{
     Event as MembershipEvent, Identity, Input as MembershipInput, NodeId, Time,
 };
 
-use crate::api::{Class, CloseReason, Event, LinkId, Output};
+use crate::api::{CloseReason, Event, LinkId, Output, StreamKind};
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::connection::Path;
@@ -105,7 +105,7 @@ impl Engine {
         match self.links.use_path(node) {
             Some(&Path::Direct(link)) => self.send_written_over(link, frame()),
             Some(Path::Over(_)) => {
-                let frame = (Class::Control, frame());
+                let frame = (StreamKind::Control, frame());
                 let incarnation = self.me.epoch;
                 self.links
                     .send_over_route(incarnation, node, frame, &mut self.out);
@@ -123,7 +123,7 @@ impl Engine {
     fn send_written_over(&mut self, link: LinkId, head: Bytes) {
         self.out.push_back(Output::Frame {
             link,
-            class: Class::Control,
+            stream_kind: StreamKind::Control,
             head,
             body: Bytes::new(),
         });
@@ -154,8 +154,8 @@ impl Engine {
         }
     }
 
-    pub(crate) fn on_written(&mut self, link: LinkId, class: Class, bytes: usize) {
-        if let Some(node) = self.links.on_written(link, class, bytes)
+    pub(crate) fn on_written(&mut self, link: LinkId, stream_kind: StreamKind, bytes: usize) {
+        if let Some(node) = self.links.on_written(link, stream_kind, bytes)
             && !planted!(PumpForgotten)
         {
             self.links.pump(self.me.epoch, node, &mut self.out);
@@ -163,14 +163,20 @@ impl Engine {
         }
     }
 
-    pub(crate) fn on_frame(&mut self, now: Time, link: LinkId, class: Class, frame: &Bytes) {
+    pub(crate) fn on_frame(
+        &mut self,
+        now: Time,
+        link: LinkId,
+        stream_kind: StreamKind,
+        frame: &Bytes,
+    ) {
         let Some(node) = self.links.node_of(link) else {
             return;
         };
         let from = (node, Carrier::Link(link));
-        let result = match class {
-            Class::Control => self.on_control(now, from, frame),
-            Class::Data | Class::Bulk => self.on_data(now, from, class, frame),
+        let result = match stream_kind {
+            StreamKind::Control => self.on_control(now, from, frame),
+            StreamKind::Data | StreamKind::Bulk => self.on_data(now, from, stream_kind, frame),
         };
         if let Err(what) = result {
             self.event(Event::Violation { peer: node, what });

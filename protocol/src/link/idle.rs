@@ -211,7 +211,7 @@ impl Links {
             ..Dial::default()
         };
         self.by_link.remove(&id);
-        if planted!(RestTakenForDeath) {
+        if planted!(IdleLinkTakenForDeath) {
             peer.unlinked_since = Some(now);
         } else {
             self.asleep.insert(node);
@@ -232,7 +232,7 @@ impl Links {
         else {
             return;
         };
-        if planted!(RestNotWoken) {
+        if planted!(IdleLinkNotWoken) {
             return;
         }
         rest.waking = Some(now);
@@ -323,7 +323,7 @@ impl Engine {
     pub(crate) fn on_idle_closed(&mut self, now: Time, node: NodeId) {
         self.group
             .membership
-            .handle(now, MembershipInput::PeerRests(node));
+            .handle(now, MembershipInput::LinkIdleClosed(node));
         self.lose_routes_over(now, node);
         // It may have been needed since this node asked.
         self.links.pump(self.me.epoch, node, &mut self.out);

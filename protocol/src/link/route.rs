@@ -1,6 +1,6 @@
 //! A way to a peer over other members, in the place of a link.
 //!
-//! It carries the same frames, in the same order within each class, but what is on it may get lost without a word, at any node and link that it goes over.
+//! It carries the same frames, in the same order within each stream, but what is on it may get lost without a word, at any node and link that it goes over.
 //! So frames are counted: the other end says if it misses one, and signs of life show it that what came last is missing too.
 //! A way that lost something is not mended; another one is opened, with a greater number, and begins with a hello like every link.
 //!
@@ -14,12 +14,12 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::api::{Class, LinkId, Output};
+use crate::api::{LinkId, Output, StreamKind};
 use crate::canary::planted;
 use crate::link::connection::{Link, Path};
 use crate::link::stream::StreamName;
 use crate::link::{Incoming, Links, Peer, Trial};
-use crate::wire::relay::{RelayHead, Relayed, RouteClass, RouteFrame};
+use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
 
 /// Whoever is not heard for so long is not heard over this way.
 pub(crate) const SILENCE: Duration = Duration::from_secs(4);
@@ -41,7 +41,7 @@ pub(crate) struct Route {
     pub(crate) opened_at: Time,
     /// When a sign of life is due.
     pub(crate) sign_at: Time,
-    /// How many frames of each class went over it.
+    /// How many frames of each stream went over it.
     sent: [u64; 3],
 }
 
@@ -68,22 +68,22 @@ impl Route {
         self.hops.get(place + 1).copied()
     }
 
-    /// Sends the next frame of a class over the first link, and before it, if it is long, that it comes; gives how many bytes others relay.
+    /// Sends the next frame of a stream over the first link, and before it, if it is long, that it comes; gives how many bytes others relay.
     pub(crate) fn hand_over(
         &mut self,
         (incarnation, first): (Epoch, LinkId),
-        class: Class,
+        stream_kind: StreamKind,
         frame: (Bytes, Bytes),
         out: &mut VecDeque<Output>,
     ) -> usize {
         let bytes = frame.0.len() + frame.1.len();
         let ahead = u32::try_from(bytes).unwrap_or(u32::MAX);
-        let sign =
-            (bytes > LONG_BYTES).then(|| self.put(incarnation, class, ahead, Default::default()));
+        let sign = (bytes > LONG_BYTES)
+            .then(|| self.put(incarnation, stream_kind, ahead, Default::default()));
         let mut relayed = 0;
         for envelope in sign
             .into_iter()
-            .chain([self.wrap(incarnation, class, frame)])
+            .chain([self.wrap(incarnation, stream_kind, frame)])
         {
             relayed += envelope.len_bytes();
             out.push_back(envelope.over(first));
@@ -91,26 +91,26 @@ impl Route {
         relayed
     }
 
-    /// Puts the next frame of a class into its envelope.
+    /// Puts the next frame of a stream into its envelope.
     pub(crate) fn wrap(
         &mut self,
         incarnation: Epoch,
-        class: Class,
+        stream_kind: StreamKind,
         frame: (Bytes, Bytes),
     ) -> Envelope {
-        self.put(incarnation, class, 0, frame)
+        self.put(incarnation, stream_kind, 0, frame)
     }
 
     fn put(
         &mut self,
         incarnation: Epoch,
-        class: Class,
+        stream_kind: StreamKind,
         ahead: u32,
         (head, body): (Bytes, Bytes),
     ) -> Envelope {
-        let sent = &mut self.sent[class as usize];
+        let sent = &mut self.sent[stream_kind as usize];
         let what = Relayed::Frame(RouteFrame {
-            class: RouteClass::of(class),
+            stream_kind: RouteStream::of(stream_kind),
             route: self.number,
             answers: self.answers,
             number: *sent,
@@ -124,7 +124,7 @@ impl Route {
 /// Something relayed that is ready to go.
 #[derive(Debug)]
 pub(crate) struct Envelope {
-    stream: Class,
+    stream: StreamKind,
     head: Bytes,
     body: Bytes,
 }
@@ -170,7 +170,7 @@ impl Envelope {
     }
 
     /// The stream on which it goes.
-    pub(crate) fn stream(&self) -> Class {
+    pub(crate) fn stream(&self) -> StreamKind {
         self.stream
     }
 
@@ -183,7 +183,7 @@ impl Envelope {
     pub(crate) fn over(self, link: LinkId) -> Output {
         Output::Frame {
             link,
-            class: self.stream,
+            stream_kind: self.stream,
             head: self.head,
             body: self.body,
         }
@@ -199,9 +199,9 @@ pub(crate) struct HeardRoute {
     pub(crate) back: Vec<NodeId>,
     /// When something came over it last.
     at: Time,
-    /// A long frame of this class is to come by this time.
-    awaited: Option<(RouteClass, Time)>,
-    /// How many frames of each class came; nothing counts any more once one is missing.
+    /// A long frame of this stream is to come by this time.
+    awaited: Option<(RouteStream, Time)>,
+    /// How many frames of each stream came; nothing counts any more once one is missing.
     next: Option<[u64; 3]>,
 }
 
@@ -236,7 +236,7 @@ impl HeardRoute {
                 false => Heard::Stale,
             };
         }
-        let first = frame.number == 0 && frame.class == RouteClass::Control;
+        let first = frame.number == 0 && frame.stream_kind == RouteStream::Control;
         *heard = Some(Box::new(HeardRoute {
             incarnation: head.incarnation,
             number: frame.route,
@@ -282,17 +282,18 @@ impl HeardRoute {
         let Some(next) = &mut self.next else {
             return Heard::Stale;
         };
-        let next = &mut next[frame.class as usize];
+        let next = &mut next[frame.stream_kind as usize];
         if *next != frame.number {
             self.next = None;
             return Heard::Missing;
         }
         *next += 1;
         self.at = now;
-        self.awaited.take_if(|(class, _)| *class == frame.class);
+        self.awaited
+            .take_if(|(stream_kind, _)| *stream_kind == frame.stream_kind);
         if frame.ahead > 0 {
             let patience = Duration::from_secs(1) * (frame.ahead / SLOWEST_BYTES);
-            self.awaited = Some((frame.class, now + patience));
+            self.awaited = Some((frame.stream_kind, now + patience));
         }
         Heard::Next
     }
@@ -556,7 +557,7 @@ impl Links {
         &mut self,
         incarnation: Epoch,
         node: NodeId,
-        (class, frame): (Class, Bytes),
+        (stream_kind, frame): (StreamKind, Bytes),
         out: &mut VecDeque<Output>,
     ) {
         let first = self.first_link(node);
@@ -564,7 +565,7 @@ impl Links {
         let Some(route) = self.get_mut(node).and_then(Peer::route_mut) else {
             return;
         };
-        let envelope = route.wrap(incarnation, class, (frame, Bytes::new()));
+        let envelope = route.wrap(incarnation, stream_kind, (frame, Bytes::new()));
         let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
         // What finds no link or no room is missed by the other end, which says so.
         if let Some((first, waiting)) = first
@@ -704,21 +705,21 @@ impl Links {
             .filter_map(|(node, peer)| Some((node, peer.route()?)))
     }
 
-    /// The peers on whose ways a sign of life is due, each with the classes of which something is on the way.
-    pub(crate) fn due_signs(&mut self, now: Time) -> Vec<(NodeId, Vec<Class>)> {
+    /// The peers on whose ways a sign of life is due, each with the streams of which something is on the way.
+    pub(crate) fn due_signs(&mut self, now: Time) -> Vec<(NodeId, Vec<StreamKind>)> {
         let mut due = Vec::new();
         for (&node, peer) in &mut self.by_node {
             let Some(route) = peer.route_mut().filter(|route| route.sign_at <= now) else {
                 continue;
             };
             route.sign_at = now + SIGN_EVERY;
-            let mut classes = vec![Class::Control];
+            let mut stream_kinds = vec![StreamKind::Control];
             if let Some(session) = &peer.session {
                 let streams = StreamName::ALL.into_iter();
                 let open = streams.filter(|&name| session.stream(name).on_the_way_bytes() > 0);
-                classes.extend(open.map(StreamName::class));
+                stream_kinds.extend(open.map(StreamName::stream_kind));
             }
-            due.push((node, classes));
+            due.push((node, stream_kinds));
         }
         due
     }
@@ -749,9 +750,9 @@ mod tests {
     #[test]
     fn a_route_on_which_a_frame_is_missing_is_heard_no_more() {
         let mut heard = None;
-        let mut hear = |incarnation, class, route, number| {
+        let mut hear = |incarnation, stream_kind, route, number| {
             let frame = RouteFrame {
-                class,
+                stream_kind,
                 route,
                 answers: 0,
                 number,
@@ -765,7 +766,7 @@ mod tests {
             };
             HeardRoute::hear(&mut heard, Time::ZERO, &head, &frame)
         };
-        use RouteClass::{Bulk, Control, Data};
+        use RouteStream::{Bulk, Control, Data};
         assert_eq!(hear(1, Control, 4, 0), Heard::First);
         assert_eq!(hear(1, Data, 4, 0), Heard::Next);
         assert_eq!(hear(1, Bulk, 4, 0), Heard::Next);
@@ -784,7 +785,7 @@ mod tests {
     #[test]
     fn a_route_that_its_peer_has_left_is_not_heard_whenever_it_comes() {
         let route = |incarnation, number| RouteFrame {
-            class: RouteClass::Control,
+            stream_kind: RouteStream::Control,
             route: number,
             answers: incarnation,
             number: 0,

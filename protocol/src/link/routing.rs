@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Identity, Input as MembershipInput, Liveness, NodeId, Time};
 
-use crate::api::{Class, Event, Reach};
+use crate::api::{Event, Reach, StreamKind};
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::route::{Carrier, Envelope, Heard, HeardRoute, SILENCE, Unpassed};
@@ -216,7 +216,7 @@ impl Engine {
     pub(crate) fn on_relay(
         &mut self,
         now: Time,
-        (peer, stream): (NodeId, Class),
+        (peer, stream): (NodeId, StreamKind),
         head: RelayHead,
         body: Bytes,
     ) -> Result<(), &'static str> {
@@ -313,10 +313,10 @@ impl Engine {
             return;
         }
         let from = (source, Carrier::Route(head.incarnation, frame.route));
-        let class = frame.class.class();
-        let result = match StreamName::of(class) {
+        let stream_kind = frame.stream_kind.stream_kind();
+        let result = match StreamName::of(stream_kind) {
             None => self.on_control(now, from, body),
-            Some(_) => self.on_data(now, from, class, body),
+            Some(_) => self.on_data(now, from, stream_kind, body),
         };
         if let Err(what) = result {
             self.event(Event::Violation { peer: source, what });
@@ -591,9 +591,9 @@ impl Engine {
         let alive = members.filter(|member| member.liveness == Liveness::Alive);
         let alive: BTreeSet<NodeId> = alive.map(|member| member.record.identity.id).collect();
         self.detour_around_dead_links(now);
-        for (node, classes) in self.links.due_signs(now) {
-            for class in classes {
-                let sign = (class, Bytes::new());
+        for (node, stream_kinds) in self.links.due_signs(now) {
+            for stream_kind in stream_kinds {
+                let sign = (stream_kind, Bytes::new());
                 self.links
                     .send_over_route(self.me.epoch, node, sign, &mut self.out);
             }

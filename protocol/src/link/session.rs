@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::api::{CallId, Class, FlowId, Origin, ReplyTo};
+use crate::api::{CallId, FlowId, Origin, ReplyTo, StreamKind};
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::route::Carrier;
@@ -221,10 +221,10 @@ impl Engine {
         &mut self,
         now: Time,
         (node, carrier): (NodeId, Carrier),
-        class: Class,
+        stream_kind: StreamKind,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
-        let stream = StreamName::of(class).expect("control is handled elsewhere");
+        let stream = StreamName::of(stream_kind).expect("control is handled elsewhere");
         let (head, body) = decode_data(frame).ok_or("a malformed data frame")?;
         match head {
             DataHead::Resume {
@@ -241,7 +241,7 @@ impl Engine {
                 if matches!(carrier, Carrier::Route(..)) {
                     return Err("a relayed frame within a relayed frame");
                 }
-                self.on_relay(now, (node, class), head, body)
+                self.on_relay(now, (node, stream_kind), head, body)
             }
             head => self.on_numbered(now, (node, stream, carrier), (head, body), frame),
         }

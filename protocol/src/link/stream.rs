@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use rolecast_membership::Time;
 
-use crate::api::{CallId, Class, FlowId};
+use crate::api::{CallId, FlowId, StreamKind};
 use crate::canary::planted;
 use crate::wire::{DataHead, FlowKey, WireAnswer, encode_head};
 
@@ -31,18 +31,18 @@ impl StreamName {
     }
 
     /// The stream that carries it.
-    pub(crate) fn class(self) -> Class {
+    pub(crate) fn stream_kind(self) -> StreamKind {
         match self {
-            StreamName::Data => Class::Data,
-            StreamName::Bulk => Class::Bulk,
+            StreamName::Data => StreamKind::Data,
+            StreamName::Bulk => StreamKind::Bulk,
         }
     }
 
     /// The stream that a stream carries, if it carries one.
-    pub(crate) fn of(class: Class) -> Option<Self> {
+    pub(crate) fn of(stream_kind: StreamKind) -> Option<Self> {
         StreamName::ALL
             .into_iter()
-            .find(|stream| stream.class() == class)
+            .find(|stream| stream.stream_kind() == stream_kind)
     }
 }
 

@@ -321,7 +321,7 @@ impl Engine {
         let Some(flow) = self.receiver.flows.get(&key) else {
             return;
         };
-        let one_high = u64::from(planted!(FloorOneHigh));
+        let one_high = u64::from(planted!(WatermarkOneHigh));
         let behind_holes = flow.kept_behind_holes();
         // Of more holes than members tell each other of, only the origin knows what is behind all of them.
         let told = behind_holes.as_ref().and_then(|behind| behind.last());
@@ -331,7 +331,7 @@ impl Engine {
         for member in self.members_beside(key) {
             let told = flow.known_to_have(member.node, member.epoch);
             let mut told = told.max(member.start - 1);
-            let counts = told > 0 || !planted!(FloorOfSome);
+            let counts = told > 0 || !planted!(WatermarkOfSome);
             if told < agreed && counts {
                 agreed = told;
             }

@@ -503,7 +503,7 @@ impl Engine {
         let key = self.own_key(id);
         let flow = self.sender.flows.get_mut(&id).expect("it is open");
         let members_with_undelivered = flow.members_with_undelivered();
-        if members_with_undelivered.is_empty() || planted!(DebtsUnannounced) {
+        if members_with_undelivered.is_empty() || planted!(UndeliveredUnannounced) {
             return;
         }
         let (version, announcement) = flow.announcement(key);

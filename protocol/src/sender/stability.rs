@@ -52,7 +52,7 @@ impl FlowOut {
         // Whoever waits until enough members have something needs to hear from those that keep it.
         let counts = self.safety.is_none();
         let held = self.members.values().map(|m| m.held.max(m.acked));
-        let held = match planted!(FloorOfFastest) {
+        let held = match planted!(WatermarkOfFastest) {
             true => held.max(),
             false => held.min(),
         };

@@ -12,7 +12,7 @@ use rolecast_membership::{
 };
 
 use crate::api::config::{Config, Limits};
-use crate::api::{Class, Event, FlowId, InboxId, Input, LinkId, Output, ReplyTo, Ticket};
+use crate::api::{Event, FlowId, InboxId, Input, LinkId, Output, ReplyTo, StreamKind, Ticket};
 use crate::engine::Engine;
 
 /// A few engines, joined by links with one millisecond of latency.
@@ -38,7 +38,7 @@ pub(crate) struct Net {
     /// How long each bulk frame takes that one node sends another, one after the other.
     pub(crate) slow: BTreeMap<(u8, u8), Duration>,
     /// How long each data frame is on its way from one node to another, or each one of control, if not as long as all others.
-    pub(crate) late: BTreeMap<(u8, u8, Class), Duration>,
+    pub(crate) late: BTreeMap<(u8, u8, StreamKind), Duration>,
     /// Until when the bulk frames take that are on such a way.
     busy: BTreeMap<(u8, u8), Time>,
     /// Inboxes whose application takes nothing.
@@ -61,7 +61,7 @@ pub(crate) struct Net {
 pub(crate) enum Due {
     Input(u8, Input),
     Connect(u8, u8),
-    Frame(LinkId, Class, Bytes),
+    Frame(LinkId, StreamKind, Bytes),
 }
 
 impl Net {
@@ -150,18 +150,18 @@ impl Net {
         match due {
             Due::Input(node, input) => self.input(node, input),
             Due::Connect(a, b) => self.connect(a, b),
-            Due::Frame(link, class, bytes) => {
+            Due::Frame(link, stream_kind, bytes) => {
                 // The link may have broken while the frame was on the way.
                 let Some(&(to, far)) = self.links.get(&link) else {
                     return;
                 };
                 let from = self.links[&far].0;
-                self.show_frame(from, to, class, &bytes);
+                self.show_frame(from, to, stream_kind, &bytes);
                 self.input(
                     to,
                     Input::Frame {
                         link: far,
-                        class,
+                        stream_kind,
                         bytes,
                     },
                 );
@@ -215,12 +215,12 @@ impl Net {
     }
 
     /// How long it takes until a frame that a node sends is there.
-    fn takes(&mut self, node: u8, link: LinkId, class: Class) -> Duration {
+    fn takes(&mut self, node: u8, link: LinkId, stream_kind: StreamKind) -> Duration {
         let to = self.links.get(&link).map(|&(to, _)| to);
-        if let Some(late) = to.and_then(|to| self.late.get(&(node, to, class))) {
+        if let Some(late) = to.and_then(|to| self.late.get(&(node, to, stream_kind))) {
             return *late;
         }
-        let slow = to.filter(|_| class == Class::Bulk);
+        let slow = to.filter(|_| stream_kind == StreamKind::Bulk);
         let Some((route, each)) = slow.and_then(|to| {
             let route = (node, to);
             Some((route, *self.slow.get(&route)?))
@@ -297,23 +297,23 @@ impl Net {
                 }
                 Output::Frame {
                     link,
-                    class,
+                    stream_kind,
                     head,
                     body,
                 } => {
                     let bytes: Bytes = [&head[..], &body[..]].concat().into();
-                    if class != Class::Control {
+                    if stream_kind != StreamKind::Control {
                         let written = Input::Written {
                             link,
-                            class,
+                            stream_kind,
                             bytes: bytes.len(),
                         };
                         self.at(Duration::ZERO, Due::Input(node, written));
                     }
                     let to = self.links.get(&link).map(|&(to, _)| to);
                     if !to.is_some_and(|to| self.is_mute(node, to)) {
-                        let after = self.takes(node, link, class);
-                        self.at(after, Due::Frame(link, class, bytes));
+                        let after = self.takes(node, link, stream_kind);
+                        self.at(after, Due::Frame(link, stream_kind, bytes));
                     }
                 }
                 Output::Deliver { inbox, delivery } => self.show_delivery(node, inbox, delivery),

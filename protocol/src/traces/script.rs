@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rolecast_membership::{Description, Place, RoleName, Time};
 
 use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
-use crate::api::{CallId, CallKind, Class, FlowId, Input, Pick, Refusal, Target};
+use crate::api::{CallId, CallKind, FlowId, Input, Pick, Refusal, StreamKind, Target};
 use crate::engine::Engine;
 use crate::traces::net::{Due, LATENCY, Net};
 use crate::wire::batch::{Batch, BatchBuilder};
@@ -98,11 +98,11 @@ impl Net {
                 self.slow.insert(route, words.millis(3));
             }
             "late" => {
-                let route = (words.node(1), words.node(2), Class::Data);
+                let route = (words.node(1), words.node(2), StreamKind::Data);
                 self.late.insert(route, words.millis(3));
             }
             "late-control" => {
-                let route = (words.node(1), words.node(2), Class::Control);
+                let route = (words.node(1), words.node(2), StreamKind::Control);
                 self.late.insert(route, words.millis(3));
             }
             "run" => self.run(words.millis(1)),
@@ -386,10 +386,10 @@ impl Net {
     /// Sends raw bytes from one node to another, as a hostile peer would.
     fn forge(&mut self, words: &Words<'_>) {
         let (a, b) = (words.node(1), words.node(2));
-        let class = match words.text(3) {
-            "control" => Class::Control,
-            "bulk" => Class::Bulk,
-            _ => Class::Data,
+        let stream_kind = match words.text(3) {
+            "control" => StreamKind::Control,
+            "bulk" => StreamKind::Bulk,
+            _ => StreamKind::Data,
         };
         let bytes = words.0[4..].iter();
         let bytes: Vec<u8> = bytes
@@ -398,7 +398,7 @@ impl Net {
         let links = &self.links;
         let between = |&(_, &(to, far)): &(_, &(u8, _))| to == b && links[&far].0 == a;
         let (&link, _) = links.iter().find(between).expect("they are linked");
-        self.at(LATENCY, Due::Frame(link, class, bytes.into()));
+        self.at(LATENCY, Due::Frame(link, stream_kind, bytes.into()));
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use rolecast_membership::{Event as MembershipEvent, NodeId};
 
 use crate::api::{
-    Class, Delivery, Event, Gap, InboxId, Input, LagReason, Lagged, ReplyTo, Started,
+    Delivery, Event, Gap, InboxId, Input, LagReason, Lagged, ReplyTo, Started, StreamKind,
 };
 use crate::traces::net::{Due, Net};
 use crate::wire::dest_set::{DestMember, DestSet};
@@ -226,15 +226,15 @@ impl Net {
         self.lines.push('\n');
     }
 
-    pub(crate) fn show_frame(&mut self, from: u8, to: u8, class: Class, bytes: &Bytes) {
-        if let Some(what) = Self::frame_text(class, bytes) {
+    pub(crate) fn show_frame(&mut self, from: u8, to: u8, stream_kind: StreamKind, bytes: &Bytes) {
+        if let Some(what) = Self::frame_text(stream_kind, bytes) {
             writeln!(self.lines, "  {from} -> {to} {what}").expect("a string");
         }
     }
 
-    fn frame_text(class: Class, bytes: &Bytes) -> Option<String> {
-        let what = match class {
-            Class::Control => match decode_control(bytes) {
+    fn frame_text(stream_kind: StreamKind, bytes: &Bytes) -> Option<String> {
+        let what = match stream_kind {
+            StreamKind::Control => match decode_control(bytes) {
                 Some(Control::Membership(_) | Control::Later) | None => return None,
                 Some(Control::Hello(hello)) => {
                     let known = hello
@@ -266,7 +266,7 @@ impl Net {
                     }
                 ),
             },
-            Class::Data | Class::Bulk => match decode_data(bytes) {
+            StreamKind::Data | StreamKind::Bulk => match decode_data(bytes) {
                 Some((DataHead::Relay(head), body)) => return Self::relay_text(&head, &body),
                 Some((head, _)) => Self::data_text(&head),
                 None => "rubbish".to_owned(),
@@ -288,7 +288,7 @@ impl Net {
                 None => "something is missing".to_owned(),
             },
             Relayed::Frame(_) if body.is_empty() => "a keep-alive".to_owned(),
-            Relayed::Frame(frame) => Self::frame_text(frame.class.class(), body)?,
+            Relayed::Frame(frame) => Self::frame_text(frame.stream_kind.stream_kind(), body)?,
         };
         Some(format!("relays {}: {inner}", hops.join(".")))
     }

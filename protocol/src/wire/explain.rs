@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 
-use crate::api::{Class, FlowId, Origin, Seq};
-use crate::wire::relay::{Relayed, RouteClass};
+use crate::api::{FlowId, Origin, Seq, StreamKind};
+use crate::wire::relay::{Relayed, RouteStream};
 use crate::wire::{
     BATCH_TAG, Control, DataHead, GONE_TAG, PULL_TAG, RELAY_TAG, control_tag, data_tag,
     decode_control, decode_data,
@@ -12,16 +12,18 @@ use crate::wire::{
 
 /// What a frame says, in the words of the code; for traces and diagrams, never to be parsed.
 #[must_use]
-pub fn explain(class: Class, frame: &Bytes) -> String {
-    let said = match class {
-        Class::Control => decode_control(frame).map(|control| match control {
+pub fn explain(stream_kind: StreamKind, frame: &Bytes) -> String {
+    let said = match stream_kind {
+        StreamKind::Control => decode_control(frame).map(|control| match control {
             Control::Membership(bytes) => format!("Membership({} bytes)", bytes.len()),
             other => format!("{other:?}"),
         }),
-        Class::Data | Class::Bulk => decode_data(frame).map(|(head, body)| match body.len() {
-            0 => format!("{head:?}"),
-            bytes => format!("{head:?} and {bytes} bytes"),
-        }),
+        StreamKind::Data | StreamKind::Bulk => {
+            decode_data(frame).map(|(head, body)| match body.len() {
+                0 => format!("{head:?}"),
+                bytes => format!("{head:?} and {bytes} bytes"),
+            })
+        }
     };
     said.unwrap_or_else(|| format!("{} bytes that nobody understands", frame.len()))
 }
@@ -30,8 +32,8 @@ pub fn explain(class: Class, frame: &Bytes) -> String {
 ///
 /// Whoever looks at a whole run can tell by that whether it has come to its end.
 #[must_use]
-pub fn carries_messages(class: Class, head: &Bytes, body: &Bytes) -> bool {
-    if class == Class::Control {
+pub fn carries_messages(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> bool {
+    if stream_kind == StreamKind::Control {
         // Whoever asks for messages again and again, and gets none, is not at rest.
         return matches!(control_tag(head), Some(PULL_TAG | GONE_TAG));
     }
@@ -42,7 +44,7 @@ pub fn carries_messages(class: Class, head: &Bytes, body: &Bytes) -> bool {
     match decode_data(head) {
         Some((DataHead::Relay(relay), inner)) => match relay.what {
             Relayed::Frame(frame) => {
-                frame.class != RouteClass::Control && !(inner.is_empty() && body.is_empty())
+                frame.stream_kind != RouteStream::Control && !(inner.is_empty() && body.is_empty())
             }
             Relayed::Datagram | Relayed::Failed(_) => false,
         },
@@ -52,8 +54,8 @@ pub fn carries_messages(class: Class, head: &Bytes, body: &Bytes) -> bool {
 
 /// How many bytes of payload are in a frame, whose bytes are `head` followed by `body`: what a session carries for applications, whether over a link or as a part of what goes over other members.
 #[must_use]
-pub fn payload_bytes(class: Class, head: &Bytes, body: &Bytes) -> usize {
-    if class == Class::Control {
+pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usize {
+    if stream_kind == StreamKind::Control {
         return 0;
     }
     if data_tag(head) != Some(RELAY_TAG) {
@@ -66,9 +68,9 @@ pub fn payload_bytes(class: Class, head: &Bytes, body: &Bytes) -> usize {
         // Whoever passes it on has all of it in the body; its source has not.
         Relayed::Frame(frame) => {
             let whole = [inner, body.clone()].concat().into();
-            match frame.class.class() {
-                Class::Control => 0,
-                Class::Data | Class::Bulk => {
+            match frame.stream_kind.stream_kind() {
+                StreamKind::Control => 0,
+                StreamKind::Data | StreamKind::Bulk => {
                     decode_data(&whole).map_or(0, |(_, payload)| payload.len())
                 }
             }
@@ -83,10 +85,12 @@ pub fn payload_bytes(class: Class, head: &Bytes, body: &Bytes) -> usize {
 #[must_use]
 pub fn messages_for(
     me: NodeId,
-    class: Class,
+    stream_kind: StreamKind,
     frame: &Bytes,
 ) -> Option<(Origin, FlowId, (Seq, Seq))> {
-    if class == Class::Control || ![Some(BATCH_TAG), Some(RELAY_TAG)].contains(&data_tag(frame)) {
+    if stream_kind == StreamKind::Control
+        || ![Some(BATCH_TAG), Some(RELAY_TAG)].contains(&data_tag(frame))
+    {
         return None;
     }
     match decode_data(frame)? {
@@ -103,7 +107,7 @@ pub fn messages_for(
             Relayed::Frame(frame) => match decode_data(&inner)? {
                 // One that is passed on in another one is refused.
                 (DataHead::Relay(_), _) => None,
-                _ => messages_for(me, frame.class.class(), &inner),
+                _ => messages_for(me, frame.stream_kind.stream_kind(), &inner),
             },
             Relayed::Datagram | Relayed::Failed(_) => None,
         },
@@ -126,14 +130,14 @@ mod tests {
             first: 17,
             generation: 2,
         };
-        let said = explain(Class::Data, &encode_head(&head));
+        let said = explain(StreamKind::Data, &encode_head(&head));
         assert_eq!(
             said,
             "Resume { from: Epoch(3), to: Epoch(4), first: 17, generation: 2 }"
         );
         let garbage = Bytes::from_static(&[0xff; 9]);
         assert_eq!(
-            explain(Class::Control, &garbage),
+            explain(StreamKind::Control, &garbage),
             "9 bytes that nobody understands"
         );
     }
@@ -157,7 +161,7 @@ mod tests {
             at: 1,
             incarnation: Epoch(3),
             what: Relayed::Frame(RouteFrame {
-                class: RouteClass::Data,
+                stream_kind: RouteStream::Data,
                 route: 1,
                 answers: 0,
                 number: 7,
@@ -169,26 +173,27 @@ mod tests {
             epoch: Epoch(4),
         };
         let brings = Some((origin, FlowId(5), (Seq(11), Seq(13))));
-        let said =
-            |me, class, frame: &Bytes| messages_for(NodeId::from_bytes([me; 32]), class, frame);
-        assert_eq!(said(2, Class::Data, &batch), brings);
-        assert_eq!(said(2, Class::Control, &batch), None);
+        let said = |me, stream_kind, frame: &Bytes| {
+            messages_for(NodeId::from_bytes([me; 32]), stream_kind, frame)
+        };
+        assert_eq!(said(2, StreamKind::Data, &batch), brings);
+        assert_eq!(said(2, StreamKind::Control, &batch), None);
         let relayed: Bytes = [over.clone(), batch].concat().into();
-        assert_eq!(said(3, Class::Data, &relayed), brings);
-        assert_eq!(said(2, Class::Data, &relayed), None, "it passes it on");
+        assert_eq!(said(3, StreamKind::Data, &relayed), brings);
+        assert_eq!(said(2, StreamKind::Data, &relayed), None, "it passes it on");
         let nested: Bytes = [over, relayed].concat().into();
-        assert_eq!(said(3, Class::Data, &nested), None);
+        assert_eq!(said(3, StreamKind::Data, &nested), None);
     }
 
     #[test]
     fn payload_is_counted_in_what_goes_over_others_and_nothing_else_is() {
-        let relayed = |class| {
+        let relayed = |stream_kind| {
             encode_head(&DataHead::Relay(RelayHead {
                 hops: [1, 2, 3].map(|one| NodeId::from_bytes([one; 32])).to_vec(),
                 at: 1,
                 incarnation: Epoch(3),
                 what: Relayed::Frame(RouteFrame {
-                    class,
+                    stream_kind,
                     route: 1,
                     answers: 0,
                     number: 7,
@@ -206,15 +211,15 @@ mod tests {
         let count = |head: &[&Bytes], body: &[&Bytes]| {
             let join =
                 |parts: &[&Bytes]| parts.iter().flat_map(|part| part.iter().copied()).collect();
-            payload_bytes(Class::Data, &join(head), &join(body))
+            payload_bytes(StreamKind::Data, &join(head), &join(body))
         };
-        let over = relayed(RouteClass::Data);
+        let over = relayed(RouteStream::Data);
         assert_eq!(count(&[&inner], &[&payload]), 7);
         assert_eq!(count(&[&over, &inner], &[&payload]), 7, "at its source");
         assert_eq!(count(&[&over], &[&inner, &payload]), 7, "passed on");
         assert_eq!(count(&[&over], &[&inner]), 0);
-        let control = relayed(RouteClass::Control);
+        let control = relayed(RouteStream::Control);
         assert_eq!(count(&[&control], &[&inner, &payload]), 0);
-        assert_eq!(payload_bytes(Class::Control, &payload, &payload), 0);
+        assert_eq!(payload_bytes(StreamKind::Control, &payload, &payload), 0);
     }
 }

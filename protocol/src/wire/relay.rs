@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
-use crate::api::Class;
+use crate::api::StreamKind;
 use crate::wire::{RELAY_TAG, data_tag, few};
 
 /// The most links that one way goes over, with three nodes between: as many as the longest shortest way among five nodes has.
@@ -41,14 +41,14 @@ pub(crate) enum Relayed {
 /// Which frame of which way this is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RouteFrame {
-    pub(crate) class: RouteClass,
+    pub(crate) stream_kind: RouteStream,
     /// The number of the way; the source gives each one that it opens a greater one.
     pub(crate) route: u64,
     /// The way of the destination over which the source heard it when it opened this one; 0 if it did not hear it.
     pub(crate) answers: u64,
-    /// How many frames of the class went over the way before.
+    /// How many frames of the stream went over the way before.
     pub(crate) number: u64,
-    /// Bytes of the next frame of the class, if that is so long that nothing may come for a while; 0 otherwise.
+    /// Bytes of the next frame of the stream, if that is so long that nothing may come for a while; 0 otherwise.
     pub(crate) ahead: u32,
 }
 
@@ -63,40 +63,40 @@ pub(crate) struct Failed {
     pub(crate) beyond: Option<NodeId>,
 }
 
-/// Of which class a frame would be over a link.
+/// Of which stream a frame would be over a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RouteClass {
+pub(crate) enum RouteStream {
     Control,
     Data,
     Bulk,
 }
 
-impl RouteClass {
-    /// The class of a frame.
-    pub(crate) fn of(class: Class) -> Self {
-        match class {
-            Class::Control => RouteClass::Control,
-            Class::Data => RouteClass::Data,
-            Class::Bulk => RouteClass::Bulk,
+impl RouteStream {
+    /// The stream of a frame.
+    pub(crate) fn of(stream_kind: StreamKind) -> Self {
+        match stream_kind {
+            StreamKind::Control => RouteStream::Control,
+            StreamKind::Data => RouteStream::Data,
+            StreamKind::Bulk => RouteStream::Bulk,
         }
     }
 
-    /// The class that the frame would have over a link.
-    pub(crate) fn class(self) -> Class {
+    /// The stream that the frame would have over a link.
+    pub(crate) fn stream_kind(self) -> StreamKind {
         match self {
-            RouteClass::Control => Class::Control,
-            RouteClass::Data => Class::Data,
-            RouteClass::Bulk => Class::Bulk,
+            RouteStream::Control => StreamKind::Control,
+            RouteStream::Data => StreamKind::Data,
+            RouteStream::Bulk => StreamKind::Bulk,
         }
     }
 }
 
 impl RelayHead {
     /// The stream that carries it on every link: never that of control, which waits for nobody else's frames.
-    pub(crate) fn stream(&self) -> Class {
+    pub(crate) fn stream(&self) -> StreamKind {
         match &self.what {
-            Relayed::Frame(frame) if frame.class == RouteClass::Bulk => Class::Bulk,
-            _ => Class::Data,
+            Relayed::Frame(frame) if frame.stream_kind == RouteStream::Bulk => StreamKind::Bulk,
+            _ => StreamKind::Data,
         }
     }
 
@@ -129,7 +129,7 @@ impl RelayHead {
         &self,
         peer: NodeId,
         me: NodeId,
-        stream: Class,
+        stream: StreamKind,
         body: &[u8],
     ) -> Result<(), &'static str> {
         let at = usize::from(self.at);
@@ -156,7 +156,7 @@ impl RelayHead {
         }
         let nested = data_tag(body) == Some(RELAY_TAG);
         match &self.what {
-            Relayed::Frame(frame) if frame.class != RouteClass::Control && nested => {
+            Relayed::Frame(frame) if frame.stream_kind != RouteStream::Control && nested => {
                 Err("a relayed frame within a relayed frame")
             }
             Relayed::Datagram if body.len() > DATAGRAM_BYTES_MAX => {
@@ -192,7 +192,7 @@ mod tests {
     }
 
     fn wrong(hops: &[u8], at: u8) -> Option<&'static str> {
-        let checked = head(hops, at).check(id(2), id(3), Class::Data, &[]);
+        let checked = head(hops, at).check(id(2), id(3), StreamKind::Data, &[]);
         checked.err()
     }
 
@@ -228,7 +228,7 @@ mod tests {
         let inner = head(&[1, 2, 3], 1).encode();
         assert_eq!(data_tag(&inner), Some(RELAY_TAG));
         let frame = RouteFrame {
-            class: RouteClass::Data,
+            stream_kind: RouteStream::Data,
             route: 1,
             answers: 0,
             number: 0,
@@ -238,10 +238,10 @@ mod tests {
             what: Relayed::Frame(frame),
             ..head(&[1, 2, 3], 2)
         };
-        let checked = outer.check(id(2), id(3), Class::Data, &inner);
+        let checked = outer.check(id(2), id(3), StreamKind::Data, &inner);
         assert_eq!(checked, Err("a relayed frame within a relayed frame"));
         let other = crate::wire::encode_head(&DataHead::Cancel { call: 1 });
-        assert_eq!(outer.check(id(2), id(3), Class::Data, &other), Ok(()));
-        assert!(outer.check(id(2), id(3), Class::Bulk, &other).is_err());
+        assert_eq!(outer.check(id(2), id(3), StreamKind::Data, &other), Ok(()));
+        assert!(outer.check(id(2), id(3), StreamKind::Bulk, &other).is_err());
     }
 }

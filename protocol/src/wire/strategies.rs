@@ -7,11 +7,11 @@ use proptest::prelude::*;
 use rolecast_membership::{Epoch, NodeId, Registration};
 
 use crate::api::mode::{Dissemination, Mode, Order};
-use crate::api::{Class, FlowId, Refusal};
+use crate::api::{FlowId, Refusal, StreamKind};
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undelivered};
 use crate::wire::digest::{Claim, FlowDigest, Forwarded, Gone, Pull, Span, Why};
-use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteClass, RouteFrame};
+use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, WireAnswer, encode_control, encode_head,
 };
@@ -150,16 +150,16 @@ fn note() -> impl Strategy<Value = Note> {
 
 /// The envelope of something relayed.
 fn relay() -> impl Strategy<Value = RelayHead> {
-    let class = prop_oneof![
-        Just(RouteClass::Control),
-        Just(RouteClass::Data),
-        Just(RouteClass::Bulk)
+    let stream_kind = prop_oneof![
+        Just(RouteStream::Control),
+        Just(RouteStream::Data),
+        Just(RouteStream::Bulk)
     ];
     let ahead = prop_oneof![9 => Just(0), 1 => any::<u32>()];
-    let frame = (class, 0u64..4, 0u64..4, 0u64..3, ahead);
-    let frame = frame.prop_map(|(class, route, answers, number, ahead)| {
+    let frame = (stream_kind, 0u64..4, 0u64..4, 0u64..3, ahead);
+    let frame = frame.prop_map(|(stream_kind, route, answers, number, ahead)| {
         Relayed::Frame(RouteFrame {
-            class,
+            stream_kind,
             route,
             answers,
             number,
@@ -329,16 +329,16 @@ fn control_frame() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-/// A frame with its class: such as engines send, or rubbish.
-pub(crate) fn frame() -> impl Strategy<Value = (Class, Bytes)> {
+/// A frame with its stream: such as engines send, or rubbish.
+pub(crate) fn frame() -> impl Strategy<Value = (StreamKind, Bytes)> {
     prop_oneof![
         6 => (data_frame(), any::<bool>()).prop_map(|(bytes, bulk)| {
-            (if bulk { Class::Bulk } else { Class::Data }, bytes)
+            (if bulk { StreamKind::Bulk } else { StreamKind::Data }, bytes)
         }),
-        3 => control_frame().prop_map(|bytes| (Class::Control, bytes)),
+        3 => control_frame().prop_map(|bytes| (StreamKind::Control, bytes)),
         1 => (any::<bool>(), proptest::collection::vec(any::<u8>(), 0..60)).prop_map(
             |(control, bytes)| {
-                (if control { Class::Control } else { Class::Data }, bytes.into())
+                (if control { StreamKind::Control } else { StreamKind::Data }, bytes.into())
             }
         ),
     ]

@@ -13,7 +13,7 @@ pub struct Bounds {
     untaken_bytes: usize,
     kept_bytes: usize,
     history_bytes: usize,
-    parked_bytes: usize,
+    quarantined_bytes: usize,
     calls: usize,
     flows: usize,
     inbox_bytes: usize,
@@ -35,7 +35,7 @@ impl Bounds {
             untaken_bytes: 2 * (limits.flow_window_bytes + batch_bytes_max),
             kept_bytes: limits.session_bytes_max + batch_bytes_max,
             history_bytes: limits.replay_bytes,
-            parked_bytes: limits.session_bytes_max / 4,
+            quarantined_bytes: limits.session_bytes_max / 4,
             calls: limits.calls_max,
             flows: FLOWS_MAX,
             // One call finds room in an empty inbox, however large it is.
@@ -100,7 +100,7 @@ pub fn check_usage(usage: &Usage, bounds: &Bounds) -> Result<(), Broken> {
         (
             "bytes that one peer said for lives unknown to this node",
             usage.quarantined_bytes_max,
-            bounds.parked_bytes,
+            bounds.quarantined_bytes,
         ),
         ("calls outstanding", usage.calls, bounds.calls),
         ("flows received", usage.flows, bounds.flows),

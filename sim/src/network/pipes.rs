@@ -1,11 +1,11 @@
-//! What is on its way: frames in order, class by class, and datagrams.
+//! What is on its way: frames in order, stream by stream, and datagrams.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::Time;
-use rolecast_protocol::{Class, LinkId};
+use rolecast_protocol::{LinkId, StreamKind};
 
 use super::{EndId, EndState, Network};
 use crate::film::Stamp;
@@ -21,7 +21,7 @@ pub(super) struct Packet {
     bytes: Bytes,
 }
 
-/// Frames of one class on their way to one end.
+/// Frames of one stream on their way to one end.
 #[derive(Debug, Default)]
 pub(super) struct Pipe {
     pub(super) frames: VecDeque<Packet>,
@@ -39,7 +39,7 @@ impl Network {
         &mut self,
         schedule: &mut Schedule<Happening>,
         from: EndId,
-        class: Class,
+        stream_kind: StreamKind,
         (bytes, stamp): (Bytes, Stamp),
     ) {
         let now = schedule.now();
@@ -50,25 +50,31 @@ impl Network {
         let (from_slot, to_slot, to) = (sender.party.slot, sender.peer_slot, from.other());
         let up_at = self.end(to).up_at;
         if self.end(to).state == EndState::Down {
-            self.note_unwritten(schedule, from, (class, bytes.len()), now);
+            self.note_unwritten(schedule, from, (stream_kind, bytes.len()), now);
             return;
         }
-        let joined = self.end_mut(to).pipe(class).joined(now);
+        let joined = self.end_mut(to).pipe(stream_kind).joined(now);
         let through = self.squeezed(now, (from_slot, to_slot), bytes.len());
-        self.note_unwritten(schedule, from, (class, bytes.len()), through);
+        self.note_unwritten(schedule, from, (stream_kind, bytes.len()), through);
         let due = match joined {
             // What is sent together travels together.
             Some(due) => due.max(through),
             None => through + self.latency(from_slot, to_slot) + self.held_up(from_slot, to_slot),
         };
-        let pipe = self.end_mut(to).pipe(class);
+        let pipe = self.end_mut(to).pipe(stream_kind);
         pipe.last_due = due.max(pipe.last_due).max(up_at);
         pipe.last_sent = now;
         let due = pipe.last_due;
         pipe.frames.push_back(Packet { due, stamp, bytes });
         if !pipe.waiting {
             pipe.waiting = true;
-            schedule.put(pipe.last_due, Happening::Arrive { end: to, class });
+            schedule.put(
+                pipe.last_due,
+                Happening::Arrive {
+                    end: to,
+                    stream_kind,
+                },
+            );
         }
     }
 
@@ -77,25 +83,31 @@ impl Network {
         &mut self,
         schedule: &mut Schedule<Happening>,
         to: EndId,
-        class: Class,
+        stream_kind: StreamKind,
     ) -> Option<(LinkId, Bytes, Stamp)> {
         let EndState::Up(link) = self.end(to).state else {
             return None;
         };
         let (from_slot, to_slot) = self.way_to(to);
         if self.is_cut(from_slot, to_slot) {
-            self.end_mut(to).pipe(class).waiting = false;
+            self.end_mut(to).pipe(stream_kind).waiting = false;
             return None;
         }
         let large = self.slots > LARGE;
-        let pipe = self.end_mut(to).pipe(class);
+        let pipe = self.end_mut(to).pipe(stream_kind);
         match pipe.frames.front().map(|packet| packet.due) {
             Some(due) if due <= schedule.now() => {
                 let packet = pipe.frames.pop_front()?;
                 Some((link, packet.bytes, packet.stamp))
             }
             Some(due) => {
-                schedule.put(due, Happening::Arrive { end: to, class });
+                schedule.put(
+                    due,
+                    Happening::Arrive {
+                        end: to,
+                        stream_kind,
+                    },
+                );
                 None
             }
             None => {
@@ -136,7 +148,7 @@ impl Network {
         arrivals.iter().flatten().count()
     }
 
-    /// The bytes of each class that this end's transport has taken on since it last said so.
+    /// The bytes of each stream that this end's transport has taken on since it last said so.
     pub(crate) fn written(&mut self, end: EndId) -> Option<(LinkId, [usize; 3])> {
         let (from, to) = (self.end(end).party.slot, self.end(end.other()).party.slot);
         let held = self.is_cut(from, to) && !self.links[end.link as usize].cushioned;
@@ -183,20 +195,20 @@ impl Network {
         let (from, to) = self.way_to(end);
         let delay_us = self.chance(from, to).between(0, 300_000);
         let again = schedule.now() + Duration::from_micros(if jam { 0 } else { delay_us });
-        for class in Class::ALL {
-            let pipe = self.end_mut(end).pipe(class);
+        for stream_kind in StreamKind::ALL {
+            let pipe = self.end_mut(end).pipe(stream_kind);
             if !pipe.waiting && !pipe.frames.is_empty() {
                 pipe.waiting = true;
                 pipe.last_due = pipe.last_due.max(again);
                 for packet in &mut pipe.frames {
                     packet.due = again.max(packet.due);
                 }
-                schedule.put(again, Happening::Arrive { end, class });
+                schedule.put(again, Happening::Arrive { end, stream_kind });
             }
         }
         let sender = end.other();
         if self.end(sender).unwritten != [0; 3] {
-            self.note_unwritten(schedule, sender, (Class::Data, 0), schedule.now());
+            self.note_unwritten(schedule, sender, (StreamKind::Data, 0), schedule.now());
         }
     }
 
@@ -204,8 +216,8 @@ impl Network {
     pub(crate) fn widen(&mut self, schedule: &mut Schedule<Happening>, end: EndId) {
         let (from, to) = self.way_to(end);
         let soon = schedule.now() + self.latency(from, to);
-        for class in Class::ALL {
-            let pipe = self.end_mut(end).pipe(class);
+        for stream_kind in StreamKind::ALL {
+            let pipe = self.end_mut(end).pipe(stream_kind);
             if pipe.last_due <= soon || pipe.frames.is_empty() {
                 continue;
             }
@@ -214,7 +226,7 @@ impl Network {
                 packet.due = soon.min(packet.due);
             }
             if pipe.waiting {
-                schedule.put(soon, Happening::Arrive { end, class });
+                schedule.put(soon, Happening::Arrive { end, stream_kind });
             }
         }
         let sender = end.other();
@@ -228,17 +240,17 @@ impl Network {
         &mut self,
         schedule: &mut Schedule<Happening>,
         end: EndId,
-        (class, bytes): (Class, usize),
+        (stream_kind, bytes): (StreamKind, usize),
         through: Time,
     ) {
-        if class == Class::Control {
+        if stream_kind == StreamKind::Control {
             return;
         }
         let (to, from) = self.way_to(end);
         let written_us = self.shape.written_us;
         let delay = self.chance(from, to).micros(0, written_us);
         let entry = self.end_mut(end);
-        entry.unwritten[class as usize] += bytes;
+        entry.unwritten[stream_kind as usize] += bytes;
         if !entry.writing {
             entry.writing = true;
             schedule.put(

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use rolecast_membership::{NodeId, Time};
-use rolecast_protocol::{Class, carries_messages};
+use rolecast_protocol::{StreamKind, carries_messages};
 
 use crate::check::ProcessId;
 use crate::film::{Film, Passage, Stamp};
@@ -27,7 +27,7 @@ pub(crate) struct Traffic {
 }
 
 /// From whom, to whom, and in which of a link's streams; `None` for datagrams.
-type Road = (NodeId, NodeId, Option<Class>);
+type Road = (NodeId, NodeId, Option<StreamKind>);
 
 impl Traffic {
     /// No traffic yet; it is filmed or not.
@@ -64,8 +64,8 @@ impl Traffic {
 
     /// A frame or a datagram leaves.
     pub(crate) fn leaves(&mut self, now: Time, road: Road, (head, body): (&Bytes, &Bytes)) {
-        let (from, to, class) = road;
-        if class.is_some_and(|class| carries_messages(class, head, body)) {
+        let (from, to, stream_kind) = road;
+        if stream_kind.is_some_and(|stream_kind| carries_messages(stream_kind, head, body)) {
             self.busy_at = now;
         }
         let ends = (self.processes.get(&from), self.processes.get(&to));
@@ -75,7 +75,9 @@ impl Traffic {
         let mut bytes = BytesMut::from(&head[..]);
         bytes.extend_from_slice(body);
         let bytes = bytes.freeze();
-        let stamp = self.film.leaves(now, (sender, receiver), class, &bytes);
+        let stamp = self
+            .film
+            .leaves(now, (sender, receiver), stream_kind, &bytes);
         self.on_way
             .entry(road)
             .or_default()

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Event as MembershipEvent, NodeId, RoleName, Time};
 use rolecast_protocol::{
-    Answer, CallId, Class, Engine, Event, FlowId, Limits, Origin, messages_for,
+    Answer, CallId, Engine, Event, FlowId, Limits, Origin, StreamKind, messages_for,
 };
 use tokio::sync::Notify;
 
@@ -213,31 +213,38 @@ impl Watch {
         self.seen().reached.clone()
     }
 
-    /// What an engine sends over its link to a peer: a frame of a class, or a datagram.
+    /// What an engine sends over its link to a peer: a frame of a stream, or a datagram.
     pub(crate) fn leaves(
         &self,
         (from, to): (NodeId, NodeId),
-        class: Option<Class>,
+        stream_kind: Option<StreamKind>,
         (head, body): (&Bytes, &Bytes),
     ) {
         let now = self.now();
         let mut seen = self.seen();
-        if class.is_some() {
+        if stream_kind.is_some() {
             seen.statistics.frames += 1;
             seen.statistics.frame_bytes += (head.len() + body.len()) as u64;
         }
-        if class == Some(Class::Data) {
+        if stream_kind == Some(StreamKind::Data) {
             seen.statistics.data_head_bytes += head.len() as u64;
             seen.statistics.payload_bytes_sent += body.len() as u64;
         }
-        seen.traffic.leaves(now, (from, to, class), (head, body));
+        seen.traffic
+            .leaves(now, (from, to, stream_kind), (head, body));
     }
 
     /// What an engine hears over its link to a peer.
-    pub(crate) fn arrives(&self, ends: (NodeId, NodeId), class: Option<Class>, bytes: &Bytes) {
+    pub(crate) fn arrives(
+        &self,
+        ends: (NodeId, NodeId),
+        stream_kind: Option<StreamKind>,
+        bytes: &Bytes,
+    ) {
         let now = self.now();
         let mut seen = self.seen();
-        seen.traffic.arrives(now, (ends.0, ends.1, class), bytes);
+        seen.traffic
+            .arrives(now, (ends.0, ends.1, stream_kind), bytes);
     }
 
     /// A link came up or went down at one end.
@@ -309,11 +316,11 @@ impl Watch {
         &self,
         process: ProcessId,
         me: NodeId,
-        (class, frame): (Class, &Bytes),
+        (stream_kind, frame): (StreamKind, &Bytes),
     ) {
         let ghost = &mut self.seen().ghost;
         if ghost.wants_arrivals()
-            && let Some((origin, flow, messages)) = messages_for(me, class, frame)
+            && let Some((origin, flow, messages)) = messages_for(me, stream_kind, frame)
         {
             ghost.arrived(process, (origin, flow), messages);
         }

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use rolecast::simulation::{Sight, Witness};
 use rolecast_membership::{Event as MembershipEvent, NodeId, Registration, RoleName, Time};
 use rolecast_protocol::{
-    Accepted, Batch, Class, CloseReason, Delivery, Engine, Event, FlowId, InboxId, Input, LinkId,
-    Mode, Origin, Output, Reach, Seq, SlowMembers, Ticket,
+    Accepted, Batch, CloseReason, Delivery, Engine, Event, FlowId, InboxId, Input, LinkId, Mode,
+    Origin, Output, Reach, Seq, SlowMembers, StreamKind, Ticket,
 };
 
 use super::journal::Journal;
@@ -330,30 +330,35 @@ impl ProcessWitness {
                     self.watch.link(me, peer, false);
                 }
             }
-            Input::Frame { link, class, bytes } => {
-                self.watch.note_arrival(self.process, me, (*class, bytes));
-                self.arrives(me, *link, Some(*class), bytes);
+            Input::Frame {
+                link,
+                stream_kind,
+                bytes,
+            } => {
+                self.watch
+                    .note_arrival(self.process, me, (*stream_kind, bytes));
+                self.arrives(me, *link, Some(*stream_kind), bytes);
             }
             Input::Datagram { link, bytes } => self.arrives(me, *link, None, bytes),
             _ => {}
         }
     }
 
-    fn arrives(&self, me: NodeId, link: LinkId, class: Option<Class>, bytes: &Bytes) {
+    fn arrives(&self, me: NodeId, link: LinkId, stream_kind: Option<StreamKind>, bytes: &Bytes) {
         if let Some(&peer) = self.links.get(&link) {
-            self.watch.arrives((peer, me), class, bytes);
+            self.watch.arrives((peer, me), stream_kind, bytes);
         }
     }
 
     /// The engine has the transport do something.
     fn says(&self, me: NodeId, output: &Output) {
-        let (link, class, parts) = match output {
+        let (link, stream_kind, parts) = match output {
             Output::Frame {
                 link,
-                class,
+                stream_kind,
                 head,
                 body,
-            } => (link, Some(*class), (head, body)),
+            } => (link, Some(*stream_kind), (head, body)),
             Output::Datagram { link, bytes } => (link, None, (bytes, &Bytes::new())),
             Output::Close {
                 reason: CloseReason::Idle,
@@ -362,7 +367,7 @@ impl ProcessWitness {
             _ => return,
         };
         if let Some(&peer) = self.links.get(link) {
-            self.watch.leaves((me, peer), class, parts);
+            self.watch.leaves((me, peer), stream_kind, parts);
         }
     }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, Time};
-use rolecast_protocol::{Class, Input, Reach};
+use rolecast_protocol::{Input, Reach, StreamKind};
 
 use super::{Happening, World};
 use crate::check::{ProcessId, Violation};
@@ -201,12 +201,27 @@ impl World<'_> {
         Ok(())
     }
 
-    pub(super) fn arrive(&mut self, now: Time, end: EndId, class: Class) -> Result<(), Violation> {
-        while let Some((link, bytes, stamp)) = self.network.arrive(&mut self.schedule, end, class) {
+    pub(super) fn arrive(
+        &mut self,
+        now: Time,
+        end: EndId,
+        stream_kind: StreamKind,
+    ) -> Result<(), Violation> {
+        while let Some((link, bytes, stamp)) =
+            self.network.arrive(&mut self.schedule, end, stream_kind)
+        {
             let process = self.network.end(end).party.process;
             self.film.arrives(now, stamp);
             self.hearing = Some(end);
-            let handled = self.input(now, process, Input::Frame { link, class, bytes });
+            let handled = self.input(
+                now,
+                process,
+                Input::Frame {
+                    link,
+                    stream_kind,
+                    bytes,
+                },
+            );
             self.hearing = None;
             handled?;
             if !self.runs(process) {
@@ -235,9 +250,17 @@ impl World<'_> {
         let process = self.network.end(end).party.process;
         match self.network.written(end) {
             Some((link, written)) => {
-                for (class, bytes) in Class::ALL.into_iter().zip(written) {
+                for (stream_kind, bytes) in StreamKind::ALL.into_iter().zip(written) {
                     if bytes > 0 {
-                        self.input(now, process, Input::Written { link, class, bytes })?;
+                        self.input(
+                            now,
+                            process,
+                            Input::Written {
+                                link,
+                                stream_kind,
+                                bytes,
+                            },
+                        )?;
                     }
                 }
                 Ok(())

@@ -3,8 +3,8 @@
 use bytes::{Bytes, BytesMut};
 use rolecast_membership::{Event as MembershipEvent, Time};
 use rolecast_protocol::{
-    Class, CloseReason, Delivery, Event, Gap, InboxId, Input, Lagged, Output, ReplyTo, SlowMembers,
-    Started, carries_messages, explain, payload_bytes,
+    CloseReason, Delivery, Event, Gap, InboxId, Input, Lagged, Output, ReplyTo, SlowMembers,
+    Started, StreamKind, carries_messages, explain, payload_bytes,
 };
 
 use super::{Happening, World};
@@ -43,20 +43,22 @@ impl World<'_> {
             }
             Output::Frame {
                 link,
-                class,
+                stream_kind,
                 head,
                 body,
             } => {
-                self.count_frame(class, &head, &body);
-                if carries_messages(class, &head, &body) {
+                self.count_frame(stream_kind, &head, &body);
+                if carries_messages(stream_kind, &head, &body) {
                     self.busy_at = now;
                 }
                 if let Some(end) = self.processes[process.0 as usize].links.get(link) {
                     let to = self.network.end(end.other()).party.process;
                     let bytes = self.joiner.join(head, body);
-                    let stamp = self.film.leaves(now, (process, to), Some(class), &bytes);
+                    let stamp = self
+                        .film
+                        .leaves(now, (process, to), Some(stream_kind), &bytes);
                     self.network
-                        .send(&mut self.schedule, end, class, (bytes, stamp));
+                        .send(&mut self.schedule, end, stream_kind, (bytes, stamp));
                     for unwritten in self.network.end(end).unwritten {
                         check_link(unwritten, &self.bounds)
                             .map_err(|broken| self.violation(now, process, broken))?;
@@ -69,11 +71,11 @@ impl World<'_> {
         Ok(())
     }
 
-    fn count_frame(&mut self, class: Class, head: &Bytes, body: &Bytes) {
+    fn count_frame(&mut self, stream_kind: StreamKind, head: &Bytes, body: &Bytes) {
         self.statistics.frames += 1;
         self.statistics.frame_bytes += (head.len() + body.len()) as u64;
-        if class != Class::Control {
-            let payload = payload_bytes(class, head, body);
+        if stream_kind != StreamKind::Control {
+            let payload = payload_bytes(stream_kind, head, body);
             self.statistics.data_head_bytes += (head.len() + body.len() - payload) as u64;
             self.statistics.payload_bytes_sent += payload as u64;
         }
@@ -287,12 +289,22 @@ impl World<'_> {
             Input::LinkDown { link } => (11, link.0, &[][..]),
             Input::DialFailed { addr } => (12, u64::from(addr.port()), &[][..]),
             Input::Datagram { link, bytes } => (13, link.0, &bytes[..]),
-            Input::Frame { link, class, bytes } => {
-                (number_of_class(14, *class), link.0, &bytes[..])
-            }
-            Input::Written { link, class, bytes } => {
-                let class = u64::from(*class == Class::Bulk);
-                (16, class << 60 ^ link.0 << 32 | *bytes as u64, &[][..])
+            Input::Frame {
+                link,
+                stream_kind,
+                bytes,
+            } => (number_of_stream_kind(14, *stream_kind), link.0, &bytes[..]),
+            Input::Written {
+                link,
+                stream_kind,
+                bytes,
+            } => {
+                let stream_kind = u64::from(*stream_kind == StreamKind::Bulk);
+                (
+                    16,
+                    stream_kind << 60 ^ link.0 << 32 | *bytes as u64,
+                    &[][..],
+                )
             }
             Input::Consumed { .. } => (17, 0, &[][..]),
             Input::Timeout => (18, 0, &[][..]),
@@ -311,8 +323,11 @@ impl World<'_> {
             Output::Close { link, .. } => (31, link.0, &[][..]),
             Output::Datagram { link, bytes } => (32, link.0, &bytes[..]),
             Output::Frame {
-                link, class, head, ..
-            } => (number_of_class(33, *class), link.0, &head[..]),
+                link,
+                stream_kind,
+                head,
+                ..
+            } => (number_of_stream_kind(33, *stream_kind), link.0, &head[..]),
             Output::Deliver { inbox, delivery } => {
                 (35, inbox.0 << 40 ^ number_of(delivery), &[][..])
             }
@@ -362,11 +377,11 @@ fn is_same(one: &Bytes, other: &Bytes) -> bool {
 }
 
 /// Control, data and bulk have a number each, of which the first two follow each other.
-fn number_of_class(first: u8, class: Class) -> u8 {
-    match class {
-        Class::Control => first,
-        Class::Data => first + 1,
-        Class::Bulk => first + 40,
+fn number_of_stream_kind(first: u8, stream_kind: StreamKind) -> u8 {
+    match stream_kind {
+        StreamKind::Control => first,
+        StreamKind::Data => first + 1,
+        StreamKind::Bulk => first + 40,
     }
 }
 
@@ -420,9 +435,13 @@ impl std::fmt::Display for Brief<'_> {
             Input::Datagram { link, bytes } => {
                 write!(f, "datagram on {link:?}: {} bytes", bytes.len())
             }
-            Input::Frame { link, class, bytes } => {
-                let says = explain(*class, bytes);
-                write!(f, "{class:?} frame on {link:?}: {says}")
+            Input::Frame {
+                link,
+                stream_kind,
+                bytes,
+            } => {
+                let says = explain(*stream_kind, bytes);
+                write!(f, "{stream_kind:?} frame on {link:?}: {says}")
             }
             other => write!(f, "{other:?}"),
         }
@@ -437,12 +456,12 @@ impl std::fmt::Display for BriefOut<'_> {
             }
             Output::Frame {
                 link,
-                class,
+                stream_kind,
                 head,
                 body,
             } => {
-                let says = explain(*class, &[&head[..], &body[..]].concat().into());
-                write!(f, "{class:?} frame on {link:?}: {says}")
+                let says = explain(*stream_kind, &[&head[..], &body[..]].concat().into());
+                write!(f, "{stream_kind:?} frame on {link:?}: {says}")
             }
             Output::Deliver {
                 inbox,

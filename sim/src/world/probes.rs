@@ -24,12 +24,15 @@ pub(super) struct Sightings {
 impl World<'_> {
     /// An engine gets what may be messages that several are to hold.
     pub(super) fn note_arrival(&mut self, process: ProcessId, input: &Input) {
-        let Input::Frame { class, bytes, .. } = input else {
+        let Input::Frame {
+            stream_kind, bytes, ..
+        } = input
+        else {
             return;
         };
         let me = self.processes[process.0 as usize].node;
         if self.ghost.wants_arrivals()
-            && let Some((origin, flow, messages)) = messages_for(me, *class, bytes)
+            && let Some((origin, flow, messages)) = messages_for(me, *stream_kind, bytes)
         {
             self.ghost.arrived(process, (origin, flow), messages);
         }

@@ -8,7 +8,7 @@ use rolecast_tests::PATIENCE;
 use rolecast_tests::mesh::{Member, Mesh};
 use rolecast_tests::process::Process;
 use rolecast_transport::{
-    Class, Events, Link, NodeKey, Transport, TransportConfig, TransportEvent, Trust,
+    Events, Link, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
 };
 
 #[test]
@@ -135,19 +135,19 @@ async fn a_member_that_breaks_the_protocol_is_cut_off_and_the_mesh_goes_on() {
         .await
         .expect("it joins");
 
-    let nonsense: [(Class, &[u8], &str); 5] = [
-        (Class::Control, &[0xff; 64], "malformed control frame"),
-        (Class::Control, b"", "malformed control frame"),
+    let nonsense: [(StreamKind, &[u8], &str); 5] = [
+        (StreamKind::Control, &[0xff; 64], "malformed control frame"),
+        (StreamKind::Control, b"", "malformed control frame"),
         // A hello that ends in the middle of its epoch.
-        (Class::Control, &[0, 0x80], "malformed control frame"),
-        (Class::Data, &[0xff; 64], "malformed data frame"),
+        (StreamKind::Control, &[0, 0x80], "malformed control frame"),
+        (StreamKind::Data, &[0xff; 64], "malformed data frame"),
         // A session that resumes at a frame with the number 0.
-        (Class::Data, &[0, 1, 1, 0, 1], "impossible frame"),
+        (StreamKind::Data, &[0, 1, 1, 0, 1], "impossible frame"),
     ];
-    for (class, bytes, why) in nonsense {
+    for (stream_kind, bytes, why) in nonsense {
         let mut liar = Liar::new(&mesh);
         let link = liar.dial(&member.addr).await;
-        link.send_frame(class, Bytes::copy_from_slice(bytes), Bytes::new());
+        link.send_frame(stream_kind, Bytes::copy_from_slice(bytes), Bytes::new());
         let told = liar.wait_until_closed().await;
         assert!(told.contains(why), "{bytes:?}: {told}");
         let reply = channel.request("are you well?").await.expect("it answers");

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use rolecast_membership::NodeId;
 use tokio::time::timeout;
 
-use crate::event::{Class, Events, LinkEnd, TransportEvent};
+use crate::event::{Events, LinkEnd, StreamKind, TransportEvent};
 use crate::{Link, MeshSecret, NodeKey, Transport, TransportConfig, Trust};
 
 /// A transport with what it has told so far.
@@ -99,9 +99,11 @@ impl Node {
         .await
     }
 
-    pub(crate) async fn frame(&mut self, wanted: Class) -> Bytes {
+    pub(crate) async fn frame(&mut self, wanted: StreamKind) -> Bytes {
         self.until(|event| match event {
-            TransportEvent::Frame { class, bytes, .. } if *class == wanted => Some(bytes.clone()),
+            TransportEvent::Frame {
+                stream_kind, bytes, ..
+            } if *stream_kind == wanted => Some(bytes.clone()),
             _ => None,
         })
         .await

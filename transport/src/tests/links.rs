@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::harness::{Node, config, linked, mesh, ordered_keys};
-use crate::event::{Class, DialError, LinkEnd, TransportEvent};
+use crate::event::{DialError, LinkEnd, StreamKind, TransportEvent};
 use crate::problem::code;
 use crate::{BindError, CloseCode, Counters, Link, NodeKey, Socket, Transport, TransportConfig};
 
@@ -39,20 +39,23 @@ async fn frames_of_all_sizes_arrive_in_order_in_both_classes() {
     ];
     for (salt, &size) in sizes.iter().enumerate() {
         let (head, body) = (pattern(size / 3, salt), pattern(size - size / 3, salt + 1));
-        to_b.send_frame(Class::Data, head.clone(), body.clone());
-        to_b.send_frame(Class::Bulk, head.clone(), body.clone());
+        to_b.send_frame(StreamKind::Data, head.clone(), body.clone());
+        to_b.send_frame(StreamKind::Bulk, head.clone(), body.clone());
         if size <= 1 << 20 {
-            to_b.send_frame(Class::Control, head, body);
+            to_b.send_frame(StreamKind::Control, head, body);
         }
     }
     let (mut control, mut data, mut bulk) = (Vec::new(), Vec::new(), Vec::new());
     let expected = 2 * sizes.len() + sizes.iter().filter(|&&size| size <= 1 << 20).count();
     b.until(|event| {
-        if let TransportEvent::Frame { class, bytes, .. } = event {
-            match class {
-                Class::Control => control.push(bytes.clone()),
-                Class::Data => data.push(bytes.clone()),
-                Class::Bulk => bulk.push(bytes.clone()),
+        if let TransportEvent::Frame {
+            stream_kind, bytes, ..
+        } = event
+        {
+            match stream_kind {
+                StreamKind::Control => control.push(bytes.clone()),
+                StreamKind::Data => data.push(bytes.clone()),
+                StreamKind::Bulk => bulk.push(bytes.clone()),
             }
         }
         (control.len() + data.len() + bulk.len() == expected).then_some(())
@@ -78,23 +81,27 @@ async fn queued_frames_go_out_when_flushed_or_when_events_are_asked_for() {
     // More than QUIC takes on at once: the rest must go out by itself.
     for number in 0..200u32 {
         let head = Bytes::copy_from_slice(&number.to_le_bytes());
-        to_b.queue_frame(Class::Data, head, pattern(100_000, 0));
+        to_b.queue_frame(StreamKind::Data, head, pattern(100_000, 0));
     }
     a.transport.flush();
     for number in 0..200u32 {
-        assert_eq!(b.frame(Class::Data).await[..4], number.to_le_bytes());
+        assert_eq!(b.frame(StreamKind::Data).await[..4], number.to_le_bytes());
     }
     // The answer makes `a` ask for events, which sends the question.
     to_b.queue_frame(
-        Class::Control,
+        StreamKind::Control,
         Bytes::new(),
         Bytes::from_static(b"question"),
     );
     let answer = async {
-        assert_eq!(b.frame(Class::Control).await, "question");
-        to_a.send_frame(Class::Control, Bytes::new(), Bytes::from_static(b"answer"));
+        assert_eq!(b.frame(StreamKind::Control).await, "question");
+        to_a.send_frame(
+            StreamKind::Control,
+            Bytes::new(),
+            Bytes::from_static(b"answer"),
+        );
     };
-    let (got, ()) = tokio::join!(a.frame(Class::Control), answer);
+    let (got, ()) = tokio::join!(a.frame(StreamKind::Control), answer);
     assert_eq!(got, "answer");
 }
 
@@ -157,10 +164,26 @@ async fn a_dial_from_both_ends_leaves_one_link() {
             a.dial(&b);
         }
         let (to_b, to_a) = (a.link_up().await, b.link_up().await);
-        to_b.send_frame(Class::Control, Bytes::new(), Bytes::from_static(b"from a"));
-        to_a.send_frame(Class::Control, Bytes::new(), Bytes::from_static(b"from b"));
-        assert_eq!(a.frame(Class::Control).await, "from b", "round {round}");
-        assert_eq!(b.frame(Class::Control).await, "from a", "round {round}");
+        to_b.send_frame(
+            StreamKind::Control,
+            Bytes::new(),
+            Bytes::from_static(b"from a"),
+        );
+        to_a.send_frame(
+            StreamKind::Control,
+            Bytes::new(),
+            Bytes::from_static(b"from b"),
+        );
+        assert_eq!(
+            a.frame(StreamKind::Control).await,
+            "from b",
+            "round {round}"
+        );
+        assert_eq!(
+            b.frame(StreamKind::Control).await,
+            "from a",
+            "round {round}"
+        );
         // The other connection must lose at both ends.
         let both = [&a, &b];
         settle(&both, |nodes| {
@@ -244,8 +267,12 @@ async fn a_dial_to_a_linked_node_ends_in_silence() {
         nodes.map(|node| node.duplicates).sum::<u64>() == 4
     })
     .await;
-    to_b.send_frame(Class::Data, Bytes::new(), Bytes::from_static(b"still here"));
-    assert_eq!(b.frame(Class::Data).await, "still here");
+    to_b.send_frame(
+        StreamKind::Data,
+        Bytes::new(),
+        Bytes::from_static(b"still here"),
+    );
+    assert_eq!(b.frame(StreamKind::Data).await, "still here");
     for node in [&a, &b] {
         assert_eq!(node.transport.counters().links_up, 1);
         assert_eq!(node.transport.counters().dials_failed, 0);
@@ -323,8 +350,8 @@ async fn a_node_that_was_replaced_behind_a_forwarded_port_is_reached_from_anothe
     assert_eq!(a.until(dial_failed).await, DialError::NotExpected { found });
     a.transport.dial(forwarded, None);
     let to_b = a.link_up().await;
-    to_b.send_frame(Class::Data, Bytes::new(), Bytes::from_static(b"hello"));
-    assert_eq!(b.frame(Class::Data).await, "hello");
+    to_b.send_frame(StreamKind::Data, Bytes::new(), Bytes::from_static(b"hello"));
+    assert_eq!(b.frame(StreamKind::Data).await, "hello");
     a.transport.close("the end").await;
     assert!(matches!(b.link_down().await, LinkEnd::ClosedByPeer { .. }));
 }
@@ -341,11 +368,15 @@ async fn a_closing_link_delivers_what_was_sent_before() {
     let (mut a, to_b, mut b, _to_a) = linked().await;
     for number in 0..1000u32 {
         let number = Bytes::copy_from_slice(&number.to_le_bytes());
-        to_b.send_frame(Class::Data, Bytes::new(), number);
+        to_b.send_frame(StreamKind::Data, Bytes::new(), number);
     }
     to_b.send_datagram(Bytes::from_static(b"farewell"));
     to_b.close(CloseCode(7), "moving house");
-    to_b.send_frame(Class::Data, Bytes::new(), Bytes::from_static(b"too late"));
+    to_b.send_frame(
+        StreamKind::Data,
+        Bytes::new(),
+        Bytes::from_static(b"too late"),
+    );
     let (mut frames, mut datagrams) = (0u32, 0);
     let why = b
         .until(|event| match event {
@@ -373,16 +404,20 @@ async fn control_does_not_wait_behind_data_that_nobody_takes() {
     let (_a, to_b, mut b, _to_a) = linked().await;
     let megabyte = pattern(1 << 20, 0);
     for _ in 0..64 {
-        to_b.send_frame(Class::Data, Bytes::new(), megabyte.clone());
+        to_b.send_frame(StreamKind::Data, Bytes::new(), megabyte.clone());
     }
-    to_b.send_frame(Class::Control, Bytes::new(), Bytes::from_static(b"urgent"));
+    to_b.send_frame(
+        StreamKind::Control,
+        Bytes::new(),
+        Bytes::from_static(b"urgent"),
+    );
     to_b.send_datagram(Bytes::from_static(b"urgent too"));
     let mut urgent = 0;
     b.until_taking(0, |event| {
         assert!(!matches!(
             event,
             TransportEvent::Frame {
-                class: Class::Data,
+                stream_kind: StreamKind::Data,
                 ..
             }
         ));
@@ -412,14 +447,14 @@ async fn data_does_not_wait_behind_bulk() {
     let (_a, to_b, mut b, _to_a) = linked().await;
     let megabyte = pattern(1 << 20, 0);
     for _ in 0..64 {
-        to_b.send_frame(Class::Bulk, Bytes::new(), megabyte.clone());
+        to_b.send_frame(StreamKind::Bulk, Bytes::new(), megabyte.clone());
     }
-    to_b.send_frame(Class::Data, Bytes::new(), Bytes::from_static(b"small"));
+    to_b.send_frame(StreamKind::Data, Bytes::new(), Bytes::from_static(b"small"));
     let (mut bulk, mut before) = (0, None);
     b.until(|event| {
         match event {
             TransportEvent::Frame {
-                class: Class::Bulk,
+                stream_kind: StreamKind::Bulk,
                 bytes,
                 ..
             } => {
@@ -443,11 +478,11 @@ async fn written_accounts_for_every_byte() {
     let mut handed = 0;
     for size in [0, 1, 10, 5000, 2 << 20, 100, 16 << 20, 64 << 10, 3] {
         to_b.send_frame(
-            Class::Data,
+            StreamKind::Data,
             pattern(size / 7, 0),
             pattern(size - size / 7, 0),
         );
-        to_b.send_frame(Class::Control, Bytes::new(), pattern(50, 0));
+        to_b.send_frame(StreamKind::Control, Bytes::new(), pattern(50, 0));
         handed += size;
     }
     let count = async {
@@ -466,14 +501,14 @@ async fn written_accounts_for_every_byte() {
         b.until(|event| match event {
             TransportEvent::Frame {
                 bytes,
-                class: Class::Data,
+                stream_kind: StreamKind::Data,
                 ..
             } if bytes.len() == 3 => Some(()),
             _ => None,
         })
         .await;
         // What is little is told with whatever happens next.
-        to_a.send_frame(Class::Control, Bytes::new(), Bytes::new());
+        to_a.send_frame(StreamKind::Control, Bytes::new(), Bytes::new());
     };
     let (written, ()) = tokio::join!(count, take);
     assert_eq!(written, handed);
@@ -490,7 +525,7 @@ async fn live_and_die(config: TransportConfig, stays: &mut Node) -> Link {
         let node = runtime.block_on(async {
             let mut node = Node::with_config(config);
             node.transport.dial(addr, None);
-            node.frame(Class::Control).await;
+            node.frame(StreamKind::Control).await;
             node
         });
         // Nothing of the node runs from here on.
@@ -498,7 +533,11 @@ async fn live_and_die(config: TransportConfig, stays: &mut Node) -> Link {
         drop(node);
     });
     let link = stays.link_up().await;
-    link.send_frame(Class::Control, Bytes::new(), Bytes::from_static(b"die"));
+    link.send_frame(
+        StreamKind::Control,
+        Bytes::new(),
+        Bytes::from_static(b"die"),
+    );
     life.await.unwrap();
     link
 }
@@ -527,11 +566,11 @@ async fn a_node_that_restarts_with_its_key_replaces_its_former_life() {
             .await;
         assert_eq!(down, Some((former.id(), LinkEnd::Replaced)));
         to_stays.send_frame(
-            Class::Control,
+            StreamKind::Control,
             Bytes::new(),
             Bytes::from_static(b"hello again"),
         );
-        assert_eq!(stays.frame(Class::Control).await, "hello again");
+        assert_eq!(stays.frame(StreamKind::Control).await, "hello again");
     }
 }
 
@@ -549,7 +588,7 @@ async fn packets_to_a_former_life_are_answered_with_a_reset() {
     let former = with(socket.try_clone().unwrap(), 1);
     let link = live_and_die(former, &mut stays).await;
     let _reborn = Node::with_config(with(socket, 2));
-    link.send_frame(Class::Control, Bytes::new(), pattern(2000, 0));
+    link.send_frame(StreamKind::Control, Bytes::new(), pattern(2000, 0));
     assert_eq!(stays.link_down().await, LinkEnd::Reset);
 }
 

@@ -7,7 +7,7 @@ use quinn::{Connection, ConnectionError, Endpoint, RecvStream, SendStream, Tokio
 use tokio::time::timeout;
 
 use super::harness::{Node, PATIENCE, config, mesh, ordered_keys};
-use crate::event::{Class, DialError, LinkEnd, RefusalReason, TransportEvent};
+use crate::event::{DialError, LinkEnd, RefusalReason, StreamKind, TransportEvent};
 use crate::link::Link;
 use crate::preface::Preface;
 use crate::problem::code;
@@ -131,7 +131,11 @@ async fn a_peer_that_stops_reading_a_stream_has_no_link() {
     let link = rude.link.as_ref().expect("it is up");
     let talks_on = async {
         loop {
-            link.send_frame(Class::Control, Bytes::new(), Bytes::from_static(b"listen"));
+            link.send_frame(
+                StreamKind::Control,
+                Bytes::new(),
+                Bytes::from_static(b"listen"),
+            );
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::harness::{Node, config, mesh};
 use super::wire::{Packet, Weather, Wire};
-use crate::event::{Class, LinkEnd, TransportEvent};
+use crate::event::{LinkEnd, StreamKind, TransportEvent};
 use crate::{CloseCode, Link, NodeKey};
 
 const LAN: Weather = Weather {
@@ -38,10 +38,10 @@ async fn send_frames(link: &Link, receiver: &mut Node, count: u32) {
     let body = Bytes::from(vec![7; 10_000]);
     for number in 0..count {
         let head = Bytes::copy_from_slice(&number.to_le_bytes());
-        link.send_frame(Class::Data, head, body.clone());
+        link.send_frame(StreamKind::Data, head, body.clone());
     }
     for number in 0..count {
-        let frame = receiver.frame(Class::Data).await;
+        let frame = receiver.frame(StreamKind::Data).await;
         assert_eq!(frame[..4], number.to_le_bytes());
         assert_eq!(frame.len(), 10_004);
     }
@@ -133,7 +133,7 @@ async fn story() -> Vec<Packet> {
         for _ in 0..2 {
             let link = node.link_up().await;
             let frame = Bytes::from(vec![1; 100_000]);
-            link.send_frame(Class::Data, Bytes::new(), frame);
+            link.send_frame(StreamKind::Data, Bytes::new(), frame);
             link.send_datagram(Bytes::from_static(b"gossip"));
         }
     }

@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
 
 use super::harness::{Node, config, linked, mesh};
-use crate::event::{Class, DialError, RefusalReason, TransportEvent};
+use crate::event::{DialError, RefusalReason, StreamKind, TransportEvent};
 use crate::{Limits, MeshSecret, NodeKey, Transport, Trust, TrustError, tls};
 
 fn refused(event: &TransportEvent) -> Option<RefusalReason> {
@@ -68,8 +68,12 @@ async fn rubbish_packets_do_nothing() {
         let packet: Vec<u8> = (0..length).map(|index| (index * length) as u8).collect();
         vandal.send_to(&packet, b.addr()).unwrap();
     }
-    to_b.send_frame(Class::Data, Bytes::new(), Bytes::from_static(b"unharmed"));
-    assert_eq!(b.frame(Class::Data).await, "unharmed");
+    to_b.send_frame(
+        StreamKind::Data,
+        Bytes::new(),
+        Bytes::from_static(b"unharmed"),
+    );
+    assert_eq!(b.frame(StreamKind::Data).await, "unharmed");
     assert_eq!(b.transport.counters().refused, 0);
     assert_eq!(a.transport.counters().links_down, 0);
 }

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, RoleName, Time};
 use rolecast_protocol::{
-    BatchBuilder, Class, Config, Delivery, Dissemination, Engine, FlowId, Input, Limits, LinkId,
-    Output,
+    BatchBuilder, Config, Delivery, Dissemination, Engine, FlowId, Input, Limits, LinkId, Output,
+    StreamKind,
 };
 
 pub(crate) struct Pair {
@@ -123,21 +123,26 @@ fn drain(engine: &mut Engine, now: Time) -> Drained {
     while let Some(output) = engine.poll_output() {
         match output {
             Output::Frame {
-                class, head, body, ..
+                stream_kind,
+                head,
+                body,
+                ..
             } => {
                 let bytes: Bytes = [&head[..], &body[..]].concat().into();
                 let written = Input::Written {
                     link: LINK,
-                    class,
+                    stream_kind,
                     bytes: bytes.len(),
                 };
-                if class != Class::Control {
+                if stream_kind != StreamKind::Control {
                     engine.handle(now, written);
                 }
                 let link = LINK;
-                drained
-                    .inputs
-                    .push_back(Input::Frame { link, class, bytes });
+                drained.inputs.push_back(Input::Frame {
+                    link,
+                    stream_kind,
+                    bytes,
+                });
             }
             Output::Datagram { bytes, .. } => {
                 drained
