@@ -1,6 +1,4 @@
-//! The words that the engine and its drivers exchange.
-//!
-//! What an inbox is told beside messages and gaps: where it begins, and what it was too slow for.
+//! The types that the engine and its drivers exchange: inputs, outputs, deliveries and events.
 
 pub(crate) mod commands;
 pub(crate) mod config;
@@ -15,42 +13,42 @@ use rolecast_membership::{Epoch, Event as MembershipEvent, NodeId, RoleName};
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 
-/// The name that the driver gave to one connection; never used again within one engine.
+/// The driver's identifier for one connection; never reused within one engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkId(pub u64);
 
-/// Which of a link's reliable streams: control never waits behind data, nor data behind bulk.
+/// One of a link's reliable streams: control never waits behind data, nor data behind bulk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamKind {
-    /// Small and urgent.
+    /// Small, urgent frames.
     Control,
-    /// Everything that carries payload, and what must stay in order with it.
+    /// Frames that carry payload, and frames that must stay in order with them.
     Data,
-    /// The parts of large payloads.
+    /// The chunks of large payloads.
     Bulk,
 }
 
 impl StreamKind {
-    /// All of them, the more urgent ones first.
+    /// All streams, most urgent first.
     pub const ALL: [StreamKind; 3] = [StreamKind::Control, StreamKind::Data, StreamKind::Bulk];
 }
 
-/// What happened outside.
+/// An external event that the driver reports to the engine.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// A link to a peer is open: frames of all streams and datagrams may be sent.
     /// A second `LinkUp` for the same peer replaces the first link.
     LinkUp {
-        /// The link's name.
+        /// The link's identifier.
         link: LinkId,
-        /// Whose key the other end proved to hold.
+        /// The node whose key the other end proved to hold.
         peer: NodeId,
-        /// Where the other end was seen.
+        /// The observed address of the other end.
         addr: SocketAddr,
     },
-    /// A link is gone, and with it everything on the way in it.
+    /// A link is closed, and the frames in flight on it are lost.
     LinkDown {
-        /// Which link.
+        /// The link.
         link: LinkId,
     },
     /// A dial that the engine asked for failed.
@@ -60,88 +58,88 @@ pub enum Input {
     },
     /// A datagram arrived.
     Datagram {
-        /// Over which link.
+        /// The link on which it arrived.
         link: LinkId,
-        /// What it holds.
+        /// The datagram's content.
         bytes: Bytes,
     },
     /// A whole frame arrived.
     Frame {
-        /// Over which link.
+        /// The link on which it arrived.
         link: LinkId,
-        /// On which of its streams.
+        /// The stream on which it arrived.
         stream_kind: StreamKind,
-        /// What it holds, in a buffer of its own: it may be kept for long.
+        /// The frame's content, in a buffer of its own, because the engine may keep it for a long time.
         bytes: Bytes,
     },
-    /// The transport has taken on bytes of data or bulk that were handed to it.
+    /// The transport has accepted bytes that the engine handed to it for the data or bulk stream.
     Written {
-        /// For which link.
+        /// The link.
         link: LinkId,
-        /// Of which stream.
+        /// The stream.
         stream_kind: StreamKind,
-        /// How many, since the last such word.
+        /// The number of bytes accepted since the last `Written`.
         bytes: usize,
     },
-    /// The application has taken what a delivery carried.
+    /// The program has taken the content of a delivery.
     Consumed {
         /// The delivery's ticket.
         ticket: Ticket,
     },
-    /// A deadline passed, or may have.
+    /// A deadline may have passed.
     Timeout,
 }
 
-/// What is to be done outside.
+/// An action that the engine asks the driver to perform.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Open a link.
     Dial {
-        /// To this address.
+        /// The address to dial.
         addr: SocketAddr,
         /// The node expected there, if it is known.
         peer: Option<NodeId>,
     },
     /// Close a link.
     Close {
-        /// Which one.
+        /// The link to close.
         link: LinkId,
-        /// Why.
+        /// The reason.
         reason: CloseReason,
     },
     /// Send a datagram, unreliably.
     Datagram {
-        /// Over this link.
+        /// The link to send it on.
         link: LinkId,
-        /// What it holds: at most 1,100 bytes.
+        /// The datagram's content: at most 1,100 bytes.
         bytes: Bytes,
     },
     /// Send one frame, whose bytes are `head` followed by `body`.
     Frame {
-        /// Over this link.
+        /// The link to send it on.
         link: LinkId,
-        /// On this of its streams.
+        /// The stream to send it on.
         stream_kind: StreamKind,
         /// The frame's first part.
         head: Bytes,
-        /// Its second part.
+        /// The frame's second part.
         body: Bytes,
     },
-    /// Put something into an inbox.
+    /// Put a delivery into an inbox.
     Deliver {
-        /// Which inbox.
+        /// The inbox.
         inbox: InboxId,
-        /// What.
+        /// The delivery.
         delivery: Delivery,
     },
-    /// Tell the application or the log.
+    /// Report an event to the program or the log.
     Event(Event),
 }
 
 /// Why a link is closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CloseReason {
-    /// Neither end needs it at this moment.
+    /// Neither end needs the link at the moment.
     Idle,
     /// The peer sent something that the protocol does not allow.
     Violation(&'static str),
@@ -158,15 +156,15 @@ pub enum CloseReason {
 pub enum Reach {
     /// Over this link.
     Direct(LinkId),
-    /// Over other members, this one first.
+    /// Over a route whose first hop is this member.
     Over(NodeId),
-    /// Over a link that is closed until there is something to send.
+    /// Over an idle-closed link, which reopens when there is something to send.
     IdleClosed,
-    /// Not at this moment.
+    /// The node cannot be reached at the moment.
     Unreachable,
 }
 
-/// One registration of a role, as its holder's driver knows it.
+/// The driver's identifier for one registration of a role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InboxId(pub u64);
 
@@ -177,7 +175,7 @@ pub struct InboxId(pub u64);
 /// # use rolecast_protocol::{FlowId, Gap, Origin, Seq};
 /// # let origin = Origin { node: NodeId::from_bytes([7; 32]), epoch: Epoch(1) };
 /// let gap = Gap::Range { origin, flow: FlowId(2), first: Seq(4), last: Seq(6) };
-/// // An origin that sends to a role both ways, eagerly and with best effort, has two flows to it.
+/// // An origin that sends to a role both eagerly and with best effort has two flows to it.
 /// assert!(matches!(gap, Gap::Range { flow: FlowId(2), .. }));
 /// ```
 #[derive(
@@ -186,16 +184,16 @@ pub struct InboxId(pub u64);
 pub struct FlowId(pub u32);
 
 impl FlowId {
-    /// The flows of large payloads have the numbers from this one on.
+    /// The first flow id used for large payloads.
     pub(crate) const LARGE_FIRST: FlowId = FlowId(1 << 31);
 
-    /// The flow of the large payload with this number, if there may be so many.
+    /// The flow id of the large payload with this number; `None` if the number is out of range.
     pub(crate) fn large(number: u32) -> Option<Self> {
         let last = u32::MAX - FlowId::LARGE_FIRST.0;
         (number <= last).then(|| FlowId(FlowId::LARGE_FIRST.0 + number))
     }
 
-    /// Whether its messages are the chunks of one large payload.
+    /// Whether this flow carries the chunks of one large payload.
     ///
     /// ```
     /// # use rolecast_protocol::FlowId;
@@ -207,7 +205,7 @@ impl FlowId {
     }
 }
 
-/// The position of a multicast within its flow, from 1; without holes.
+/// The sequence number of a multicast within its flow; numbers start at 1 and have no holes.
 ///
 /// ```
 /// # use rolecast_protocol::Seq;
@@ -218,11 +216,11 @@ impl FlowId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
-/// An anycast, unicast or request that awaits its end.
+/// Identifies a pending anycast, unicast or request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CallId(pub u64);
 
-/// Names what was delivered, to be handed back in [`Input::Consumed`].
+/// Identifies a delivery; the driver hands it back in [`Input::Consumed`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     pub(crate) kind: TicketKind,
@@ -231,15 +229,15 @@ pub struct Ticket {
 /// What a ticket stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TicketKind {
-    /// Multicasts up to this one of another node's flow.
+    /// The multicasts up to `upto` of another node's flow.
     Flow {
         key: FlowKey,
         upto: u64,
         bytes: usize,
     },
-    /// Multicasts up to this one of this node's own flow.
+    /// The multicasts up to `upto` of one of this node's flows.
     Own { flow: FlowId, upto: u64 },
-    /// A call, which takes so many bytes of its inbox's room.
+    /// A call that occupies `bytes` of its inbox.
     Call {
         inbox: InboxId,
         bytes: usize,
@@ -247,7 +245,7 @@ pub(crate) enum TicketKind {
     },
 }
 
-/// The sender of something: a node, and its incarnation.
+/// The sender of a message: a node and its incarnation.
 ///
 /// ```
 /// # use rolecast_membership::{Epoch, NodeId};
@@ -259,7 +257,7 @@ pub(crate) enum TicketKind {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
-    /// Which node.
+    /// The node.
     pub node: NodeId,
     /// The number of its incarnation.
     pub epoch: Epoch,
@@ -268,105 +266,107 @@ pub struct Origin {
 /// Where a reply goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplyTo {
-    /// Who asked.
+    /// The caller.
     pub origin: Origin,
-    /// Which of its calls.
+    /// The caller's identifier for the call.
     pub call: CallId,
 }
 
-/// What goes into an inbox.
+/// An item for an inbox.
 #[derive(Clone, Debug)]
 pub enum Delivery {
     /// Multicasts of one origin, in order: messages `first`, `first + 1`, ... of its flow.
     Messages {
-        /// Who sent them.
+        /// The sender.
         origin: Origin,
-        /// Which of the origin's flows.
+        /// The sender's flow.
         flow: FlowId,
-        /// The position of the first message.
+        /// The sequence number of the first message.
         first: Seq,
         /// The messages.
         batch: Batch,
-        /// To be handed back when the application has taken all of them.
+        /// To be handed back when the program has taken all of the messages.
         ticket: Ticket,
     },
     /// One anycast, unicast or request.
     Call {
-        /// Who sent it, and where a reply goes.
+        /// The caller, to which a reply goes.
         from: ReplyTo,
         /// Whether the sender awaits a reply.
         wants_reply: bool,
         /// The payload.
         payload: Bytes,
-        /// To be handed back when the application has taken it.
+        /// To be handed back when the program has taken the call.
         ticket: Ticket,
     },
-    /// The announcement of a large payload, in its place among the origin's multicasts.
-    /// Its chunks come on their own and may come first.
+    /// The announcement of a large payload, at its position among the origin's multicasts.
+    /// The chunks are delivered separately and may come first.
     Large {
-        /// Who sends it.
+        /// The sender.
         origin: Origin,
-        /// Which of the origin's flows announced it.
+        /// The flow that announced the payload.
         flow: FlowId,
-        /// The position in that flow.
+        /// The announcement's sequence number in that flow.
         seq: Seq,
-        /// The flow of its own.
+        /// The payload's own flow.
         large: FlowId,
-        /// Its length in bytes, if the origin knows it.
+        /// The payload's length in bytes, if the origin knows it.
         length: Option<u64>,
-        /// To be handed back when the application has taken the announcement.
+        /// To be handed back when the program has taken the announcement.
         ticket: Ticket,
     },
     /// The next chunk of a large payload.
     Chunk {
-        /// Who sends it.
+        /// The sender.
         origin: Origin,
         /// The payload's own flow.
         flow: FlowId,
         /// The chunk.
         chunk: Bytes,
-        /// To be handed back when the application has taken it.
+        /// To be handed back when the program has taken the chunk.
         ticket: Ticket,
     },
     /// The end of a large payload, after its last chunk.
     LargeEnd {
-        /// Who sent it.
+        /// The sender.
         origin: Origin,
         /// The payload's own flow.
         flow: FlowId,
-        /// How it ended.
+        /// How the payload ended.
         end: LargeEnd,
     },
-    /// The announcement of a large payload is lost, after or before a [`Delivery::Gap`] that says so, or without one if its sender died before this node heard of it.
-    /// Nobody will read the chunks: they count as taken when their tickets are handed back.
+    /// The announcement of a large payload is lost, so its chunks have no reader.
+    /// They count as taken when their tickets are handed back.
+    /// A [`Delivery::Gap`] for the announcement comes before or after this, unless the sender died before this node learned of the announcement.
     Unannounced {
-        /// Who sends it.
+        /// The sender.
         origin: Origin,
         /// The payload's own flow.
         large: FlowId,
     },
-    /// Messages that were meant for this inbox and will never come.
+    /// Messages that were addressed to this inbox and will never arrive.
     Gap(Gap),
-    /// A flow of which the inbox gets nothing before a certain message, because it was sent before.
+    /// The message at which this inbox starts in a flow; earlier ones were sent before it joined.
     Started(Started),
-    /// Messages that this inbox does not get because its program was too slow, before [`Delivery::Started`] if the flow goes on.
+    /// Messages that this inbox does not get because its program was too slow.
+    /// It precedes [`Delivery::Started`] if the flow continues.
     Lagged(Lagged),
 }
 
 /// How a large payload ended at one member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LargeEnd {
-    /// All of it was delivered.
+    /// The whole payload was delivered.
     Complete,
-    /// What was delivered is a first part of it, and nothing more will come: its sender broke off or died, or this node was declared down.
+    /// Only a prefix was delivered: the sender aborted or died, or this node was declared down.
     CutShort,
-    /// It is longer than [`crate::api::config::Limits::large_bytes_max`].
+    /// The payload is longer than `Limits::large_bytes_max`.
     TooLarge,
-    /// What was delivered is a first part of it: the program took it too slowly, and its sender went on without this node.
+    /// Only a prefix was delivered: the program read too slowly, and the sender evicted this node.
     Lagged,
 }
 
-/// Messages that an inbox will never get although they were meant for it.
+/// Messages that were addressed to an inbox and will never arrive.
 ///
 /// ```
 /// # use rolecast_membership::{Epoch, NodeId};
@@ -386,36 +386,36 @@ pub enum LargeEnd {
 pub enum Gap {
     /// Messages `first..=last` of this flow are lost to this inbox.
     Range {
-        /// Who sent them.
+        /// The sender.
         origin: Origin,
-        /// Which of the origin's flows.
+        /// The sender's flow.
         flow: FlowId,
-        /// The first lost one.
+        /// The first lost message.
         first: Seq,
-        /// The last lost one.
+        /// The last lost message.
         last: Seq,
     },
-    /// This node was declared down while it was alive: what was on its way to the former incarnation is lost.
+    /// This node was declared down while it was alive: the messages in flight to its previous incarnation are lost.
     DeclaredDown {
         /// The epoch that ended.
         epoch: Epoch,
     },
 }
 
-/// To whom a call goes.
+/// The destination of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Any one holder of the role, chosen so.
+    /// Any one holder of the role, chosen by the given policy.
     Any(RoleName, Pick),
-    /// This node, if it holds the role.
+    /// The given node, if it holds the role.
     Node(NodeId, RoleName),
-    /// Any one holder of a role, chosen so, among those that hold this narrower one as long as there is one.
+    /// Any one holder of a role, preferring the holders of a scoped role as long as there is one.
     Near {
         /// The role.
         role: RoleName,
-        /// The same, narrowed to where a holder is wanted.
+        /// The same role, scoped to the preferred place.
         first: RoleName,
-        /// How one is chosen.
+        /// How a holder is chosen.
         pick: Pick,
     },
 }
@@ -425,26 +425,26 @@ pub enum Target {
 /// ```
 /// # use rolecast_protocol::Pick;
 /// assert_eq!(Pick::default(), Pick::RoundRobin);
-/// // What belongs together goes to the same holder.
+/// // Requests with the same key go to the same holder.
 /// let pick = Pick::Sticky("user 17".into());
 /// assert_ne!(pick, Pick::Sticky("user 18".into()));
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Pick {
-    /// One after the other.
+    /// Each holder in turn.
     #[default]
     RoundRobin,
-    /// The one with the fewest pending requests of this node, and of equals one after the other.
-    /// Requests that timed out lately count as pending, so that a holder that hangs is left alone for a while.
+    /// The holder with the fewest pending requests from this node; ties are broken round-robin.
+    /// Requests that timed out recently count as pending, so a holder that hangs is avoided for a while.
     LeastOutstanding,
-    /// Always the same one for the same key, as long as it holds the role (rendezvous hashing).
+    /// Always the same holder for the same key, as long as it holds the role (rendezvous hashing).
     Sticky(Bytes),
 }
 
 /// What a holder is asked to do with a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallKind {
-    /// Take it: the call ends when the holder has put it into its inbox.
+    /// Accept it: the call ends when the holder has put it into its inbox.
     OneWay,
     /// Answer it: the call ends with the reply.
     Request,
@@ -453,11 +453,12 @@ pub enum CallKind {
 /// How a call ended at one holder.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// It is in the holder's inbox (one-way calls).
+    /// The message is in the holder's inbox (one-way calls).
     Taken,
     /// The holder replied.
     Reply(Bytes),
-    /// The holder refused: it did nothing with the message, unless its program had it and gave no answer ([`Refusal::Dropped`]).
+    /// The holder refused the message.
+    /// It did not act on it, unless its program took it and gave no reply ([`Refusal::Dropped`]).
     Refused(Refusal),
     /// The message was never handed to a link: trying again is safe.
     NotSent,
@@ -467,15 +468,15 @@ pub enum Answer {
     TimedOut,
 }
 
-/// Why a holder gave no answer to a message.
+/// Why a holder refused a message.
 ///
 /// ```
 /// # use rolecast_protocol::Refusal;
-/// /// Whether another holder might do what this one did not.
+/// /// Whether it is worth trying another holder.
 /// fn ask_another(refusal: Refusal) -> bool {
 ///     match refusal {
 ///         Refusal::NotHolder | Refusal::Busy => true,
-///         // Its program has seen the request, and decided.
+///         // The holder's program has seen the request and dropped it.
 ///         Refusal::Dropped => false,
 ///     }
 /// }
@@ -483,155 +484,160 @@ pub enum Answer {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Refusal {
-    /// It does not hold the role.
+    /// The node does not hold the role.
     NotHolder,
-    /// Its inbox is full.
+    /// The holder's inbox is full.
     Busy,
-    /// Its application dropped the request without a reply.
+    /// The holder's program dropped the request without a reply.
     Dropped,
 }
 
-/// What the application or the log wants to know.
+/// A notification for the program or the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     /// The mesh changed.
     Membership(Box<MembershipEvent>),
     /// The holders of a role changed, as seen by this node.
     Holders(RoleName),
-    /// A call, or one holder's part of a question to all, ended.
+    /// A call ended, or one holder's part of a request to all did.
     Answered {
-        /// Which call.
+        /// The call.
         call: CallId,
-        /// Which holder.
+        /// The holder.
         node: Option<NodeId>,
-        /// How it ended.
+        /// The outcome.
         answer: Answer,
-        /// Whether no further answer to this call comes.
+        /// Whether this is the last answer to the call.
         last: bool,
     },
-    /// A flow that refused a batch for want of room takes batches again.
+    /// A flow that refused a batch for lack of room accepts batches again.
     Writable(FlowId),
     /// Every member of the destination set has taken all messages up to `upto`, or was named in [`Event::Lost`], [`Event::Evicted`] or [`Event::Superseded`].
     Settled {
-        /// Which flow.
+        /// The flow.
         flow: FlowId,
         /// The last message.
         upto: Seq,
     },
-    /// As many members of their destination sets as the flow's mode asks for hold all messages up to `upto`, apart from those that were given up, and do not need this node to know so.
-    /// With a `k_safe` of one that is any member but the sender itself.
+    /// All messages up to `upto`, except those given up, are held by as many members as the flow's mode requires.
+    /// The members do not depend on this node to learn that.
+    /// With a `k_safe` of one, any member other than the sender suffices.
     Stable {
-        /// Which flow.
+        /// The flow.
         flow: FlowId,
         /// The last message.
         upto: Seq,
     },
-    /// Fewer than `k_safe` members hold these messages or are alive to get them: they are given up, and nobody delivers them who has not.
+    /// These messages are given up, because fewer than `k_safe` members hold them or are alive to receive them.
+    /// No member that has not delivered them yet will do so.
     Unstable {
-        /// Which flow.
+        /// The flow.
         flow: FlowId,
         /// The first message.
         first: Seq,
         /// The last message.
         upto: Seq,
     },
-    /// A member is meant no longer, because it was declared down, left, or dropped the role, and has not acknowledged these messages.
-    /// Those of them that were sent before it went may have reached it.
+    /// A member left the destination set without acknowledging these messages: it was declared down, left the mesh, or dropped the role.
+    /// The messages sent before that may have reached it.
     Lost {
-        /// Which flow.
+        /// The flow.
         flow: FlowId,
-        /// Which member.
+        /// The member.
         node: NodeId,
-        /// The last message that it acknowledged.
+        /// The last message that the member acknowledged.
         after: Seq,
-        /// The last message that was sent to it.
+        /// The last message sent to the member.
         upto: Seq,
     },
-    /// A member kept the window shut for too long: the flow goes on without it, and it has not acknowledged these messages.
-    /// It may take them yet, or is told that it lags.
+    /// A member was evicted because it kept the window full for too long, and has not acknowledged these messages.
+    /// It may still take them, or is told that it lagged.
     Evicted {
-        /// Which flow.
+        /// The flow.
         flow: FlowId,
-        /// Which member.
+        /// The member.
         node: NodeId,
-        /// The last message that it acknowledged.
+        /// The last message that the member acknowledged.
         after: Seq,
-        /// The last message that was sent to it.
+        /// The last message sent to the member.
         upto: Seq,
     },
-    /// A member keeps the window shut: the flow goes on without it, and keeps the last message of each key for it.
+    /// A member keeps the window full: the flow continues without it, and keeps the last message of each key for it.
     Lags {
-        /// Which flow.
+        /// The flow.
         flow: FlowId,
-        /// Which member.
+        /// The member.
         node: NodeId,
-        /// The last message that it acknowledged.
+        /// The last message that the member acknowledged.
         after: Seq,
-        /// The last message that was sent to it.
+        /// The last message sent to the member.
         upto: Seq,
     },
-    /// A member that lags does not get these messages: later ones have the same keys.
+    /// A lagging member does not get these messages, because later ones have the same keys.
     Superseded {
-        /// Which flow.
+        /// The flow.
         flow: FlowId,
-        /// Which member.
+        /// The member.
         node: NodeId,
         /// The first message.
         first: Seq,
         /// The last message.
         last: Seq,
     },
-    /// A member that was evicted or lagged has taken what it had, and is sent again what follows.
+    /// An evicted or lagging member has taken what it had, and gets the flow's messages again.
     Readmitted {
-        /// Which flow.
+        /// The flow.
         flow: FlowId,
-        /// Which member.
+        /// The member.
         node: NodeId,
-        /// The first message that is meant for it.
+        /// The first message addressed to the member after its readmission.
         start: Seq,
     },
-    /// A member takes nothing of a large payload, or nothing more, because it is longer than it takes.
+    /// A member refused a large payload, or the rest of it, because it exceeds the member's limit.
     LargeRefused {
         /// The payload's own flow.
         flow: FlowId,
-        /// Which member.
+        /// The member.
         node: NodeId,
     },
-    /// Every member has taken all of a large payload, or was named in [`Event::Lost`] or [`Event::LargeRefused`]: its flow is over, and takes no more chunks.
+    /// Every member has taken the whole large payload, or was named in [`Event::Lost`] or [`Event::LargeRefused`].
+    /// The payload's flow is over and accepts no more chunks.
     LargeOver {
         /// The payload's own flow.
         flow: FlowId,
     },
-    /// Nobody awaits the answer to this request any more: whoever asked gave up, left, was declared down or came back in another life, or this node goes on in another life itself.
+    /// The answer to this request is not awaited any more.
+    /// The caller gave up, left, was declared down or started another incarnation, or this node started another incarnation.
     Cancelled(ReplyTo),
-    /// There may be room again for answers to this node, one of which was refused with [`crate::api::error::ReplyError::Full`].
+    /// There may be room again for replies to the given node, after one failed with `ReplyError::Full`.
     Answerable(NodeId),
     /// Everything sent so far has been acknowledged or given up.
     Drained,
-    /// A peer takes shorter payloads than this node does, which all nodes of a mesh should agree on: whatever is longer costs the link to it, each time anew.
+    /// A peer has a lower payload limit than this node, although all nodes of a mesh should have the same.
+    /// Every payload above the peer's limit closes the link to it.
     SmallPayloads {
-        /// Which peer.
+        /// The peer.
         peer: NodeId,
-        /// The longest payload that it takes in one piece, in bytes.
+        /// The longest payload that the peer accepts in one piece, in bytes.
         bytes_max: u64,
     },
     /// A peer broke the protocol; its link is being closed.
     Violation {
-        /// Which peer.
+        /// The peer.
         peer: NodeId,
-        /// What it did.
+        /// A description of the violation.
         what: &'static str,
     },
 }
 
-/// Where an inbox begins in a flow, or goes on after messages that were not meant for it: those just before `first` were not.
+/// The message at which an inbox starts or resumes in a flow; the messages just before `first` were not addressed to it.
 ///
-/// That happens if the flow began before the inbox did, and if the sender had declared this node down for a while and came back with a new epoch.
-/// In the second case the inbox has had messages of the flow before, and [`Gap::Range`](crate::api::Gap::Range) names what it missed of those that were meant for it.
+/// This is reported if the flow began before the inbox did, or if the sender had declared this node down for a while and came back with a new epoch.
+/// In the second case the inbox has had messages of the flow before, and [`Gap::Range`] names the messages that were addressed to it and did not arrive.
 ///
-/// An inbox that asked for earlier messages gets those that the sender keeps, and then what is sent from then on.
+/// An inbox that asked for a replay first gets the earlier messages that the sender keeps, and then all later ones.
 ///
-/// An inbox gets none of this if it gets the flow from its first message on, or if it goes on without a hole after the sender came back with a new epoch.
+/// Nothing is reported if the inbox gets the flow from its first message on, or if it continues without a hole after the sender came back with a new epoch.
 ///
 /// ```
 /// # use rolecast_membership::{Epoch, NodeId};
@@ -648,18 +654,20 @@ pub enum Event {
 pub struct Started {
     /// The sender.
     pub origin: Origin,
-    /// Which of the sender's flows.
+    /// The sender's flow.
     pub flow: FlowId,
-    /// The first message that is meant for the inbox.
+    /// The first message addressed to the inbox.
     pub first: Seq,
-    /// How many messages from `first` on were sent before the inbox began, and come because it asked for them; fewer than it asked for, if the sender keeps no more.
+    /// How many messages from `first` on are replayed, that is, were sent before the inbox began.
+    /// This is fewer than the inbox asked for if the sender keeps fewer.
     pub replayed: u64,
 }
 
-/// Messages that an inbox does not get because its program did not take what was sent before, so that the sender went on without it.
+/// Messages that an inbox does not get because its program was too slow and the sender continued without it.
 ///
-/// What the inbox had received by then comes before this.
-/// After an eviction, [`Started`] comes next, with the first message that is meant for the inbox again; in place of superseded messages come the later ones with their keys.
+/// The messages that the inbox had already received come before this item.
+/// After an eviction, [`Started`] follows, with the first message that is addressed to the inbox again.
+/// Superseded messages are replaced by later ones with the same keys.
 ///
 /// ```
 /// # use rolecast_membership::{Epoch, NodeId};
@@ -677,17 +685,17 @@ pub struct Started {
 pub struct Lagged {
     /// The sender.
     pub origin: Origin,
-    /// Which of the sender's flows.
+    /// The sender's flow.
     pub flow: FlowId,
-    /// The first message that does not come.
+    /// The first skipped message.
     pub first: Seq,
-    /// The last message that does not come.
+    /// The last skipped message.
     pub last: Seq,
-    /// Why they do not.
+    /// Why the messages were skipped.
     pub reason: LagReason,
 }
 
-/// Why an inbox that lagged does not get something.
+/// Why messages were skipped for a slow inbox.
 ///
 /// ```
 /// # use rolecast_protocol::LagReason;
@@ -702,8 +710,9 @@ pub struct Lagged {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LagReason {
-    /// The sender went on without it.
+    /// The sender evicted the inbox and continued without it.
     Evicted,
-    /// The sender kept only the last message of each key for it, and sent later ones with the same keys; or there were more keys than are kept, and these messages were the oldest.
+    /// The sender kept only the last message of each key for the inbox, and later messages had the same keys.
+    /// This is also the reason if there were more keys than the sender keeps, and these messages were the oldest.
     Superseded,
 }

@@ -1,8 +1,8 @@
-//! Anycasts, unicasts, requests and scatter-gathers that await their end.
+//! The state of calls: anycasts, unicasts, requests and scatter-gathers.
 //!
-//! The questions that this node was asked and has not answered.
+//! `Calls` has this node's outstanding calls. `PendingRequests` has the requests that this node received and has not answered.
 //!
-//! A holder's right to answer ends with its answer, or when nobody awaits one any more: whoever asked gave up, or one of the two lives between which the question travelled is over.
+//! A request stops being pending when the holder answers it, when the caller cancels it, or when the incarnation of the caller or of the holder ends.
 
 pub(crate) mod call;
 
@@ -20,19 +20,19 @@ use crate::api::{CallId, CallKind, Origin, Pick, ReplyTo, Target};
 /// The calls of this node that are outstanding.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
-    /// Boxed, because the map's nodes have room for eleven.
+    /// Calls are boxed, because each B-tree node reserves room for eleven values.
     by_id: BTreeMap<CallId, Box<Call>>,
     by_deadline: BTreeSet<(Time, CallId)>,
-    /// How many answers each node owes, among them some that owe none.
+    /// How many answers are outstanding from each node. Some entries are 0.
     undelivered: BTreeMap<NodeId, u32>,
-    /// How many calls in a row a life of a node let end without an answer, and when the last one.
+    /// For each node: its incarnation, how many calls to it timed out in a row, and when the last one did.
     unanswered: BTreeMap<NodeId, (Epoch, u32, Time)>,
     last_id: u64,
     /// Where the next round-robin choice of each role starts.
     turns: BTreeMap<RoleName, NodeId>,
-    /// Requests of others that this node has to answer.
+    /// The requests that this node has to answer.
     pub(crate) pending: PendingRequests,
-    /// Whether another node has ever called this one.
+    /// Whether this node has ever received a call.
     pub(crate) called_ever: bool,
 }
 
@@ -43,12 +43,12 @@ pub(crate) struct Call {
     pub(crate) kind: Kind,
 }
 
-/// What differs between a call to one and a question to all.
+/// Whether a call goes to one holder or is a request to all.
 #[derive(Debug)]
 pub(crate) enum Kind {
     /// One holder is to answer.
     One(One),
-    /// Every one of these is to answer.
+    /// Every node in `waiting` still has to answer.
     All { waiting: BTreeMap<NodeId, Epoch> },
 }
 
@@ -58,16 +58,16 @@ pub(crate) struct One {
     pub(crate) target: Target,
     pub(crate) kind: CallKind,
     pub(crate) payload: Bytes,
-    /// The holder that has it, in which life.
+    /// The holder to which the call was sent, and its incarnation.
     pub(crate) at: (NodeId, Epoch),
-    /// The number of its frame in that holder's session; `None` if the holder is this node itself.
+    /// The number of the call's frame in the session with that holder; `None` if the holder is this node itself.
     pub(crate) frame: Option<u64>,
-    /// Holders that refused it or could not be reached.
+    /// Holders that refused the call or could not be reached.
     pub(crate) tried: BTreeSet<NodeId>,
 }
 
 impl Call {
-    /// From which life of a node an answer is awaited, if from any.
+    /// The incarnation of `node` from which the call awaits an answer, if any.
     fn awaited_from(&self, node: NodeId) -> Option<Epoch> {
         match &self.kind {
             Kind::One(one) => (one.at.0 == node).then_some(one.at.1),
@@ -77,7 +77,7 @@ impl Call {
 }
 
 impl Calls {
-    /// A number for the next call.
+    /// Allocates the id of the next call.
     pub(crate) fn next_id(&mut self) -> CallId {
         self.last_id += 1;
         CallId(self.last_id)
@@ -108,7 +108,7 @@ impl Calls {
         self.by_id.insert(id, Box::new(Call { deadline, kind }));
     }
 
-    /// Takes a call out.
+    /// Removes a call.
     pub(crate) fn remove(&mut self, id: CallId) -> Option<Box<Call>> {
         let call = self.by_id.remove(&id)?;
         self.by_deadline.remove(&(call.deadline, id));
@@ -123,7 +123,7 @@ impl Calls {
         Some(call)
     }
 
-    /// Takes out a call to one whose answer has to come from this node; puts nothing in its place.
+    /// Removes a call to one holder if that holder is `at`. Returns the call and its deadline.
     pub(crate) fn remove_one_at(&mut self, id: CallId, at: NodeId) -> Option<(One, Time)> {
         match &self.by_id.get(&id)?.kind {
             Kind::One(one) if one.at.0 == at => {}
@@ -136,7 +136,8 @@ impl Calls {
         }
     }
 
-    /// Notes one holder's answer to a question to all; says whether it was the last one, or `None` if none was awaited from it.
+    /// Records one holder's answer to a request to all.
+    /// Returns whether it was the last answer, or `None` if none was awaited from that holder.
     pub(crate) fn answer_of_many(&mut self, id: CallId, node: NodeId) -> Option<bool> {
         let Kind::All { waiting } = &mut self.by_id.get_mut(&id)?.kind else {
             return None;
@@ -150,7 +151,7 @@ impl Calls {
         Some(last)
     }
 
-    /// Whether a call awaits an answer from this life of a node.
+    /// Whether a call awaits an answer from this incarnation of a node.
     pub(crate) fn awaits(&self, id: CallId, node: NodeId, epoch: Epoch) -> bool {
         self.by_id
             .get(&id)
@@ -166,7 +167,7 @@ impl Calls {
         }
     }
 
-    /// The calls that await an answer from a life of a node before this one.
+    /// The calls that await an answer from an incarnation of `node` before `epoch`.
     pub(crate) fn awaiting_before(&self, node: NodeId, epoch: Epoch) -> Vec<CallId> {
         if self.undelivered_by(node) == 0 {
             return Vec::new();
@@ -179,7 +180,7 @@ impl Calls {
             .collect()
     }
 
-    /// Takes out a call whose deadline has passed.
+    /// Removes a call whose deadline has passed.
     pub(crate) fn pop_expired(&mut self, now: Time) -> Option<(CallId, Box<Call>)> {
         let &(_, id) = self
             .by_deadline
@@ -193,7 +194,7 @@ impl Calls {
         self.by_deadline.first().map(|&(deadline, _)| deadline)
     }
 
-    /// Chooses one of the holders, which come sorted by node.
+    /// Chooses one of the holders, which must be sorted by node id.
     pub(crate) fn choose(
         &mut self,
         now: Time,
@@ -231,12 +232,12 @@ impl Calls {
         Some(chosen)
     }
 
-    /// A node has answered something.
+    /// Resets a node's count of timeouts, because it has answered a call.
     pub(crate) fn on_answer(&mut self, node: NodeId) {
         self.unanswered.remove(&node);
     }
 
-    /// A life of a node has let a call's deadline pass.
+    /// Counts a call to this incarnation of a node that timed out.
     pub(crate) fn on_silence(&mut self, now: Time, (node, epoch): (NodeId, Epoch)) {
         if self.unanswered.len() > UNDELIVERED_MAX {
             self.unanswered.clear();
@@ -248,8 +249,8 @@ impl Calls {
         self.unanswered.insert(node, entry);
     }
 
-    /// How many answers a holder owes, those included that nobody awaits any more: one that hangs has not done its work.
-    /// After a while it is asked once more.
+    /// A holder's load: its outstanding calls plus its recent timeouts, since a holder that hangs has not done that work.
+    /// Timeouts stop counting after `HANGS`, so that the holder is tried again.
     fn load(&self, now: Time, (node, epoch): (NodeId, Epoch)) -> u32 {
         let unanswered = self.unanswered.get(&node);
         let hangs =
@@ -258,7 +259,7 @@ impl Calls {
         self.undelivered_by(node).saturating_add(unanswered)
     }
 
-    /// How many answers a node owes.
+    /// How many answers are outstanding from a node.
     fn undelivered_by(&self, node: NodeId) -> u32 {
         self.undelivered.get(&node).copied().unwrap_or(0)
     }
@@ -272,11 +273,11 @@ impl Calls {
     }
 }
 
-/// Nodes of which it is kept that they owe nothing, because they will owe something again.
+/// How many nodes' counters are kept before they are pruned. A counter at 0 is kept until then, because it is likely to be used again.
 const UNDELIVERED_MAX: usize = 1_024;
-/// For so long a node that did not answer is taken to hang.
+/// How long a node counts as hanging after a call to it timed out.
 const HANGS: Duration = Duration::from_secs(10);
-/// Roles whose turn is remembered.
+/// The most roles whose round-robin position is remembered.
 const ROUND_ROBIN_MAX: usize = 4_096;
 
 /// The weight of a node for a key: rendezvous hashing takes the node with the greatest (Thaler, Ravishankar: "Using Name-Based Mappings to Increase Hit Rates", 1998).
@@ -287,44 +288,44 @@ fn weight(key: &[u8], node: &NodeId) -> u64 {
     hasher.finish()
 }
 
-/// What this node may still answer.
+/// The requests that this node may still answer.
 ///
-/// It holds what the application holds: to drop a request is to answer it.
+/// The application bounds their number: when it drops a request, the request is answered.
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
-    /// By who asked; none of the sets is empty.
+    /// The delivered requests, by caller. None of the inner maps is empty.
     open: BTreeMap<Origin, BTreeMap<CallId, Keeper>>,
-    /// Nodes an answer to which was refused for want of room.
+    /// Callers for which an answer was refused because their session was full.
     full: BTreeSet<NodeId>,
-    /// Questions that nobody wants answered any more and that were not delivered, because they are held back or did not come yet.
+    /// Requests that were cancelled before delivery, because they are held back or have not arrived yet.
     withdrawn: BTreeSet<ReplyTo>,
-    /// Lives that asked and were not known to go on, since when they have been doubted.
+    /// Callers that are not known to be alive, each with the time at which a tick first noticed that.
     doubted: BTreeMap<Origin, Option<Time>>,
 }
 
-/// Who has a question that was delivered.
+/// Where a delivered request is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keeper {
-    /// A call that waits in its inbox.
+    /// The request waits in an inbox.
     Inbox,
-    /// The application has it, or may have.
+    /// The application has taken the request, or may have.
     Application,
 }
 
-/// The most questions that are remembered as not wanted before they are delivered.
+/// The most requests that are remembered as cancelled before delivery.
 const WITHDRAWN_MAX: usize = 4_096;
 
-/// The most questions of one node that wait for answers while there is no room for them on the way back.
+/// The most pending requests of one caller while its session has no room for answers.
 const OPEN_WITHOUT_ROOM_MAX: usize = 256;
 
 impl PendingRequests {
-    /// A question was delivered.
+    /// Records a delivered request.
     pub(crate) fn insert(&mut self, to: ReplyTo, keeper: Keeper) {
         let calls = self.open.entry(to.origin).or_default();
         calls.insert(to.call, keeper);
     }
 
-    /// The application has taken a call out of its inbox.
+    /// Records that the application has taken a call out of its inbox.
     pub(crate) fn on_taken(&mut self, to: &ReplyTo) {
         let calls = self.open.get_mut(&to.origin);
         if let Some(keeper) = calls.and_then(|calls| calls.get_mut(&to.call)) {
@@ -340,17 +341,17 @@ impl PendingRequests {
         })
     }
 
-    /// A question was delivered whose asker may be gone, so that nobody would ever say that it is not wanted any more.
+    /// Records a caller that may be gone, in which case nothing else would ever cancel its requests.
     pub(crate) fn doubt(&mut self, asker: Origin) {
         self.doubted.entry(asker).or_default();
     }
 
-    /// Whether there are askers that may be gone.
+    /// Whether any caller may be gone.
     pub(crate) fn has_doubts(&self) -> bool {
         !self.doubted.is_empty()
     }
 
-    /// Takes out the askers that are known to go on, and those that have been doubted for so long; gives the latter.
+    /// Stops tracking the callers that are known to be alive, and those that have been in doubt for `after`. Returns the latter.
     pub(crate) fn take_given_up(
         &mut self,
         now: Time,
@@ -369,7 +370,7 @@ impl PendingRequests {
         given_up
     }
 
-    /// Nobody wants the answer to a question that was not delivered yet.
+    /// Records the cancellation of a request that has not been delivered yet.
     pub(crate) fn withdraw(&mut self, to: ReplyTo) {
         self.withdrawn.insert(to);
         if self.withdrawn.len() > WITHDRAWN_MAX {
@@ -377,7 +378,7 @@ impl PendingRequests {
         }
     }
 
-    /// Whether a question that is being delivered is not wanted any more; forgets that.
+    /// Whether a request was cancelled before its delivery. Removes the record of the cancellation.
     pub(crate) fn take_withdrawn(&mut self, to: &ReplyTo) -> bool {
         self.withdrawn.remove(to)
     }
@@ -388,13 +389,13 @@ impl PendingRequests {
         calls.is_some_and(|calls| calls.contains_key(&to.call))
     }
 
-    /// Whether somebody leaves answers lying for which there is no room, and asks more and more.
+    /// Whether a caller has too many pending requests while its session has no room for answers.
     pub(crate) fn are_too_many(&self, asker: Origin) -> bool {
         let open = self.open.get(&asker).map_or(0, BTreeMap::len);
         open >= OPEN_WITHOUT_ROOM_MAX && self.full.contains(&asker.node)
     }
 
-    /// A question was answered, or needs no answer; says whether it was open.
+    /// Removes a request that was answered or needs no answer. Returns whether it was pending.
     pub(crate) fn remove(&mut self, to: &ReplyTo) -> bool {
         let Entry::Occupied(mut calls) = self.open.entry(to.origin) else {
             return false;
@@ -410,7 +411,7 @@ impl PendingRequests {
         self.open.values().map(BTreeMap::len).sum()
     }
 
-    /// Takes out what was asked in lives of a node before `epoch`.
+    /// Removes and returns the requests from incarnations of `node` before `epoch`.
     pub(crate) fn take_before(&mut self, node: NodeId, epoch: Epoch) -> Vec<ReplyTo> {
         let first = Origin {
             node,
@@ -424,7 +425,7 @@ impl PendingRequests {
         self.take(over)
     }
 
-    /// Takes out what was asked by all nodes but this one.
+    /// Removes and returns the requests from all callers except `node`.
     pub(crate) fn take_all_but(&mut self, node: NodeId) -> Vec<ReplyTo> {
         let others = self.open.keys().filter(|origin| origin.node != node);
         let others = others.copied().collect();
@@ -440,12 +441,12 @@ impl PendingRequests {
         taken
     }
 
-    /// An answer to this node was refused for want of room.
+    /// Records that an answer to `node` was refused because its session was full.
     pub(crate) fn note_full(&mut self, node: NodeId) {
         self.full.insert(node);
     }
 
-    /// There may be room for answers to this node again; says whether one was refused since that was said last.
+    /// Whether an answer to `node` was refused since the last call of this method. Called when its session may have room again.
     pub(crate) fn take_full(&mut self, node: NodeId) -> bool {
         self.full.remove(&node)
     }
@@ -499,7 +500,7 @@ mod calls_tests {
         calls.note_undelivered(b, 2);
         calls.note_undelivered(c, 1);
         assert_eq!([(); 2].map(|()| choose(&mut calls)), [a, a]);
-        // It hangs: what it never answered is not done.
+        // The first holder hangs: its timed-out calls count as load.
         (0..2).for_each(|_| calls.on_silence(Time::ZERO, three[0]));
         assert_eq!([(); 2].map(|()| choose(&mut calls)), [c, c]);
         let later = Time::ZERO + HANGS;

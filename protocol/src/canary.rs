@@ -1,6 +1,6 @@
 //! Bugs that can be planted in the engine on purpose, to show that the checks of the simulator find them.
 //!
-//! Each has its place in the code, one line with `planted!`, which is the constant `false` in builds without the feature `canaries`.
+//! Each bug is one line in the code with `planted!`, which is the constant `false` in builds without the feature `canaries`.
 
 /// Whether this bug is planted in the engines of this thread.
 #[cfg(feature = "canaries")]
@@ -10,7 +10,7 @@ macro_rules! planted {
     };
 }
 
-/// No bugs are planted in what people use.
+/// Production builds have no planted bugs.
 #[cfg(not(feature = "canaries"))]
 macro_rules! planted {
     ($bug:ident) => {
@@ -33,7 +33,7 @@ mod list {
             }
 
             impl Canary {
-                /// All of them, in the order of the way of a message.
+                /// All bugs, in the order of a message's path through the engine.
                 pub const ALL: &[Canary] = &[$(Canary::$name,)+];
 
                 /// What is wrong in an engine with this bug, in one sentence.
@@ -63,139 +63,139 @@ mod list {
 
     canaries! {
         // Sending.
-        /// A sender does not deliver to itself what it sends to a role of its own.
+        /// A sender does not deliver its own messages to itself when it holds the role.
         OwnDeliveryForgotten,
         /// A flow keeps the destination set with which it was opened.
         DestSetStale,
         /// Only the first destination set of a flow is announced in a session.
         DestSetAnnouncedOnce,
-        /// A batch is taken although the flow's window is full.
+        /// A batch is accepted although the flow's window is full.
         WindowIgnored,
-        /// A flow that refused a batch does not say that it has room again.
+        /// A flow that refused a batch does not report that it has room again.
         WritableForgotten,
-        /// A position is left out between two batches.
+        /// A sequence number is skipped between two batches.
         NumberLeftOut,
-        /// A member that comes later is undelivered one message too many.
+        /// A member that joins later starts one message too early.
         StartOneEarly,
-        /// A member that comes later misses its first message.
+        /// A member that joins later misses its first message.
         StartOneLate,
-        /// A flow is settled as far as its fastest member is.
+        /// A flow is settled up to the acknowledgement of its fastest member.
         SettledByFastest,
 
         // Slow receivers.
-        /// A member that was evicted goes on registration the window.
+        /// An evicted member keeps blocking the window.
         EvictedStillHoldsWindow,
-        /// A member that was evicted is not told so.
+        /// An evicted member is not told of its eviction.
         EvictedUntold,
-        /// A member has half the time before it is evicted.
+        /// A slow member is evicted after half the configured time.
         EvictedTooSoon,
-        /// What an inbox did not get because it was evicted is not reported.
+        /// The messages that an inbox missed while it was evicted are not reported.
         LaggedUnreported,
-        /// A flow that keeps the last of each key waits for its slow members.
+        /// A `KeepLast` flow waits for its slow members.
         KeepLastWaits,
         /// A member lags as soon as half of its window is full.
         LagsTooSoon,
-        /// Of each key the first message is kept for a member that lags, and not the last.
+        /// The first message of each key is kept for a lagging member instead of the last.
         FirstKept,
-        /// Of what was kept for a member that lags, it gets only the end.
+        /// A lagging member gets only the last run of the messages kept for it.
         KeptUnsent,
-        /// A sender is not told what a member that lags does not get.
+        /// The sending program is not told which messages were superseded for a lagging member.
         SupersededUntold,
-        /// An inbox is not told what it does not get because later messages have the same keys.
+        /// An inbox is not told which messages were superseded.
         SupersededUnreported,
 
         // Replays.
-        /// What a member asks for of the past is not sent to it.
+        /// The replay that a member asks for is not sent.
         ReplayUnsent,
-        /// A member gets one former message more than it asks for.
+        /// A member is replayed one message more than it asks for.
         ReplayTooLong,
-        /// An inbox is not told that what it gets first was sent before it began.
+        /// An inbox is not told that its first messages are replayed.
         ReplayUntold,
-        /// An inbox is told that the first message of the present is one of the past.
+        /// An inbox is told that the first live message is a replayed one.
         ReplayOverLive,
 
         // Receiving.
-        /// A relayed message is delivered again.
+        /// A forwarded duplicate is delivered again.
         DuplicateDelivered,
-        /// A message that came too early is delivered at once.
+        /// A message that arrives out of order is delivered at once.
         OrderIgnored,
-        /// The watermark stays one behind what was delivered.
+        /// The receiver's watermark stays one behind the last delivered message.
         WatermarkBehind,
-        /// The next message counts as one that was seen.
+        /// The next expected message is treated as a duplicate.
         DuplicateTooFar,
-        /// What was sent to a role goes on being delivered after that was dropped.
+        /// Messages are still delivered after the role was dropped.
         DroppedRoleDelivered,
-        /// What was delivered before its turn, of a flow without order, is not remembered.
+        /// In an unordered flow, messages delivered ahead of a hole are not remembered.
         EarlyForgotten,
-        /// Of a flow without order everything before what the program took last counts as taken.
+        /// In an unordered flow, the acknowledgement covers holes before the last message taken.
         AckOverHole,
-        /// An inbox that gets a flow from the middle on is not told so.
+        /// An inbox that starts in the middle of a flow is not told so.
         StartUnreported,
 
-        // Whose word is heard.
-        /// Members pass on what nobody said, and whoever hears it does not ask who that should have been.
+        // Messages of unknown origins.
+        /// Members forward invented messages, and receivers do not check that their origin exists.
         StrangersHeard,
-        /// Members pass on what nobody said.
+        /// Members forward invented messages.
         StrangersInvented,
 
-        // Relaying.
-        /// A receiver does not relay what it received first.
+        // Forwarding.
+        /// A receiver does not forward a batch when it first gets it.
         RelayForgotten,
-        /// A receiver relays to all but one of the members.
+        /// A receiver forwards to all but one of the members.
         RelayOneShort,
-        /// What a session drops for want of room is not only what somebody else may have.
+        /// A full session also drops the sender's own unacknowledged batches, which no other node may have.
         OwnBatchesDropped,
-        /// Acknowledgements wait for relays to a peer whose link is lost.
+        /// Acknowledgements keep waiting for batches forwarded to a peer whose link is lost.
         RelaysNotReleased,
 
         // Spreading by digests.
-        /// A batch is not kept for those who may miss it.
+        /// A batch is not retained for members that may miss it.
         NotRetained,
-        /// No digests are given.
+        /// No digests are sent.
         DigestsSilent,
-        /// What a digest offers is not asked for.
+        /// Missing messages that a digest offers are not pulled.
         PullForgotten,
-        /// What is missing is asked for but for its first message.
+        /// A pull omits the first missing message.
         PullOneLate,
-        /// Whoever asks for what it misses gets no answer.
+        /// A pull gets no answer.
         PullUnanswered,
-        /// What a member was sent because it asked is never sent to it again.
+        /// Messages sent in answer to a pull are never sent to that member again.
         PullAnsweredOnce,
-        /// The stability is one message too high.
+        /// The stability watermark is one message too high.
         WatermarkOneHigh,
-        /// Members that said nothing do not hold the stability.
+        /// The stability watermark ignores members that have reported nothing.
         WatermarkOfSome,
-        /// The origin says that everybody has what its fastest member has.
+        /// The origin takes the position of its fastest member as the stability watermark.
         WatermarkOfFastest,
-        /// What is kept goes when its origin dies.
+        /// Retained batches are released when their origin dies.
         RetainedGoesWithOrigin,
 
         // Spreading by gossip.
-        /// The origin does not keep what it sent to a few members only.
+        /// The origin does not retain batches that it sent to only some members.
         OriginKeepsNothing,
-        /// The origin does not tell those to whom it did not send.
+        /// The origin sends no digests to the members that it did not send to.
         OriginSilent,
 
         // Causal order.
-        /// Batches do not say what they depend on.
+        /// Batches do not name their dependencies.
         DependenciesForgotten,
-        /// What a batch depends on is not waited for.
+        /// A receiver does not wait for a batch's dependencies.
         DependenciesIgnored,
 
-        // Waiting to be safe.
-        /// A message is taken for safe when one member fewer holds it than was asked for.
+        // k-safety.
+        /// A message counts as safe when one member fewer than required holds it.
         SafeOneShort,
-        /// Few members deliver what is safe before enough of them know that it is.
+        /// In a small role, members deliver a safe message before enough of them know that it is safe.
         SafetyUnknown,
-        /// What a node said in another life counts for the one that is meant.
+        /// A node's claim from another incarnation counts for the incarnation in the destination set.
         HolderOfAnotherIncarnation,
-        /// What cannot become safe at the moment is given up at once.
+        /// A message that cannot become safe at the moment is given up at once.
         HopelessAtOnce,
 
         // Missing messages.
-        /// What is missing of a dead origin is given up at once, whoever may have it.
+        /// Missing messages of a dead origin are given up at once, although another member may have them.
         GivenUpTooSoon,
-        /// What is given up is not reported.
+        /// Messages that are given up are not reported as a gap.
         GapUnreported,
         /// A gap reaches one message too far.
         GapTooLong,
@@ -203,95 +203,95 @@ mod list {
         GapNotKept,
 
         // Large payloads.
-        /// Whoever reads a large payload is told that it is complete when its sender has died in the middle.
+        /// The reader of a large payload is told that it is complete although its sender died in the middle.
         LargeCutIsComplete,
-        /// Whoever reads a large payload is not told that its sender has died in the middle.
+        /// The reader of a large payload is not told that its sender died in the middle.
         LargeCutUnreported,
-        /// A large payload is taken whatever its length.
+        /// A large payload is accepted regardless of its length.
         LargeUnlimited,
-        /// A large payload is over for its sender as soon as the end of it is sent.
+        /// A large payload is over for its sender as soon as its end is sent.
         LargeOverEarly,
-        /// A large payload waits for its slow readers, whatever its channel is to do with them.
+        /// A large payload waits for its slow readers regardless of its channel's policy.
         LargeNeverEvicts,
-        /// Whoever read a large payload too slowly is not told that its sender went on without it.
+        /// A slow reader of a large payload is not told that it was evicted.
         LargeLagUntold,
 
         // Acknowledgements.
-        /// What came is acknowledged before the program has taken it.
+        /// Messages are acknowledged before the program has taken them.
         AckBeforeTaken,
         /// A member's acknowledgement counts for one message more.
         AckOneFar,
-        /// A link that comes back repeats no acknowledgements.
+        /// Acknowledgements are not repeated when a link comes back.
         AckNotRepeated,
 
         // Sessions and links.
-        /// A link that comes back starts with what is new, not with what was missed.
+        /// A link that comes back starts with new frames instead of resending the missed ones.
         ResendForgotten,
-        /// A session goes on behind what the peer had already, without saying so.
+        /// A session skips frames that the peer already has, without telling the peer.
         JumpUntold,
-        /// A session goes on over another link or way without saying where.
+        /// A session switches to another link or route without a `Resume`.
         SwitchNotResumed,
-        /// Who passes on what is for others delivers it too.
+        /// A relaying node also delivers the frames that it relays.
         RelayDelivers,
-        /// A link that has come back while its peer is reached over others is never relied on again.
+        /// A link that comes back while its peer is reached over a route is never used again.
         LinkNeverTakenBack,
-        /// A way is found that comes to a node twice.
+        /// A route may visit a node twice.
         RouteWithLoop,
-        /// A route that a node opens after a restart is taken for one from before.
+        /// A route that a node opens after a restart is mistaken for an earlier one.
         RouteTakenForOld,
-        /// A link that rests is not woken, whatever is to be sent.
+        /// An idle-closed link is not reopened when there is something to send.
         IdleLinkNotWoken,
-        /// A link that rests counts as one that is dead.
+        /// An idle-closed link counts as dead.
         IdleLinkTakenForDeath,
         /// A session resumes one frame too late.
         ResumeOneLate,
-        /// A session takes one more frame as acknowledged than was.
+        /// A session counts one frame too many as acknowledged.
         SessionAckOneFar,
-        /// The session with a life that is over goes on.
+        /// The session with an incarnation that has ended stays in use.
         DeadSessionKept,
-        /// A link does not go on when the transport has room again.
+        /// A link does not resume sending when the transport has room again.
         PumpForgotten,
         /// A link that was lost is not dialled again.
         RedialForgotten,
 
-        // Who is alive and holds what.
-        /// A member that is down goes on registration its roles.
+        // Membership and roles.
+        /// A member that is declared down keeps its roles.
         DownHoldsRoles,
-        /// A role that a member dropped is not taken off it.
+        /// A member still counts as a holder of a role that it dropped.
         DroppedRoleKept,
-        /// That a member moved changes nothing for the roles that are narrowed to a place.
+        /// A member's move to another place does not update the scoped roles.
         MoveUnnoticed,
-        /// Whoever moves to a place is sent again what was sent there before, if it asked for that as it took up the role.
+        /// A member that moves to a place gets a replay of the messages sent there, if it asked for one when it registered.
         MoveReplays,
-        /// Inboxes do not hear that the node was declared down.
+        /// Inboxes are not told that the node was declared down.
         RenewalUnreported,
-        /// Flows go on in a life of the node that is over.
+        /// Flows continue in an incarnation of the node that has ended.
         RenewalKeepsFlows,
-        /// Whoever missed what a sender's former life sent hears of it with its next message, if there is one.
+        /// A member learns of its undelivered ranges only with the sender's next message, if there is one.
         UndeliveredUnannounced,
 
         // Calls.
-        /// A call goes into an inbox of whatever role the node holds.
+        /// A call goes into the inbox of any role that the node holds.
         CallMisrouted,
-        /// The end of a call is reported twice.
+        /// The outcome of a call is reported twice.
         AnsweredTwice,
-        /// A call that was given up is answered yet.
+        /// The answer to a cancelled call is still reported.
         CancelIgnored,
         /// A call whose deadline has passed does not end.
         DeadlineSilent,
         /// A call that may have been taken is given to another holder.
         UnknownRetried,
-        /// A call that was handed to a link is said not to have been sent.
+        /// A call that was handed to a link is reported as not sent.
         WithdrawnTooLate,
-        /// A question may be answered again.
+        /// A request can be answered more than once.
         RequestStaysOpen,
-        /// An inbox takes calls whatever room they take.
+        /// An inbox accepts calls regardless of its size limit.
         InboxUnbounded,
-        /// More calls are taken than may be outstanding.
+        /// More calls are accepted than may be pending.
         CallsUnbounded,
-        /// A node that stopped and has come back goes on being passed over.
+        /// A node that stopped and restarted is still passed over for calls.
         StoppingOutlivesRestart,
-        /// A node that drains says that all is done while something is on the way.
+        /// A draining node reports that it has drained while messages are in flight.
         DrainedEarly,
     }
 }

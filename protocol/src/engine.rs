@@ -1,6 +1,12 @@
 //! The engine: what one node does with messages.
 //!
-//! The work is divided by subject: [`links`] brings links up and moves frames over them, [`rest`] has those rest that nobody uses, [`routes`] goes over others where there is none, [`send`], [`receive`], [`relay`], [`digest`], [`closing`], [`pull`], [`missing`], [`acknowledge`] and [`evict`] are what becomes of a multicast, [`large_out`] and [`large_in`] of a large one, [`call`] does what is addressed to one holder or awaits replies, [`mesh`] follows who is alive and holds what, [`place`] which of them are where, [`vouch`] minds whose word is heard, [`view`] says what this node knows, and [`usage`] and [`budget`] tell and bound how much is kept.
+//! The work is divided by subject:
+//!
+//! - `link` brings links up, moves frames over them, closes idle ones, and routes over other nodes where there is no link.
+//! - `group` tracks the live members, their roles and their places.
+//! - `sender`, `receiver`, `repair` and `ordering` carry a multicast, and `large` carries a large payload.
+//! - `calls` handles what is addressed to one holder or awaits replies.
+//! - `view` answers queries, `usage` reports and bounds memory, and `stop` shuts the node down.
 
 pub(crate) mod due;
 pub(crate) mod stop;
@@ -30,7 +36,7 @@ use crate::sender::Sender;
 /// After every call of a method that takes `now`, drain [`Engine::poll_output`] to `None`, carry out what it says, and ask [`Engine::poll_timeout`] when to call [`Engine::handle`] with [`Input::Timeout`] at the latest.
 /// The same calls with the same arguments give the same outputs on every machine.
 ///
-/// A method panics only on a bug: no peer's bytes and no order of calls make it.
+/// A method panics only on a bug: neither a peer's bytes nor the order of calls can cause a panic.
 pub struct Engine {
     pub(crate) me: Identity,
     pub(crate) limits: Limits,
@@ -46,20 +52,20 @@ pub struct Engine {
     pub(crate) out: VecDeque<Output>,
 }
 
-/// When this node looks after things next, and whether it stops.
+/// The time of the next tick, and the progress of a shutdown.
 #[derive(Debug)]
 pub(crate) struct Lifecycle {
-    /// When what has no deadline of its own is looked after next.
+    /// When the next tick runs the periodic work that has no deadline of its own.
     pub(crate) tick_at: Time,
     pub(crate) draining: bool,
-    /// Calls are refused, because this node stops.
+    /// Whether calls are refused because this node is stopping.
     pub(crate) stopping: bool,
     pub(crate) drained: bool,
 }
 
-/// For so many outputs room is kept when there are none.
+/// The largest capacity that the output queue keeps while it is empty.
 const OUTPUTS_ROOM: usize = 256;
-/// How often what has no deadline of its own is looked after.
+/// The interval of the periodic work that has no deadline of its own.
 pub(crate) const TICK: Duration = Duration::from_millis(500);
 
 impl fmt::Debug for Engine {
@@ -71,7 +77,7 @@ impl fmt::Debug for Engine {
 }
 
 impl Engine {
-    /// A node with this configuration, whose every random choice follows from `seed`.
+    /// Creates an engine with this configuration. All its random choices derive from `seed`.
     #[must_use]
     pub fn new(config: Config, seed: u64, now: Time) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -106,7 +112,7 @@ impl Engine {
         engine
     }
 
-    /// Takes in what happened; whatever it is, this does not fail.
+    /// Handles an input. This never fails, whatever the input is.
     pub fn handle(&mut self, now: Time, input: Input) {
         if self.lifecycle.tick_at < now && !self.needs_tick() {
             self.lifecycle.tick_at = self.lifecycle.tick_at.in_step(TICK, now);
@@ -140,14 +146,14 @@ impl Engine {
         self.check_drained();
     }
 
-    /// What is to be done next; `None` when that is nothing.
+    /// The next output for the driver to carry out; `None` if there is none.
     pub fn poll_output(&mut self) -> Option<Output> {
         let output = self.out.pop_front();
         if output.is_none() {
-            // What comes next goes where the last was, which is still in the processor's caches.
+            // Rewind the ring buffer, so that the next outputs reuse memory that is still in the processor's caches.
             self.out.clear();
             if self.out.capacity() > OUTPUTS_ROOM {
-                // What there was to say when everybody came at once needs no room for ever.
+                // Release the memory of a burst, such as when many members join at once.
                 self.out = VecDeque::new();
             }
         }
@@ -176,7 +182,7 @@ impl Engine {
         ])
     }
 
-    /// The application has taken a delivery.
+    /// Records that the application has taken a delivery.
     pub(crate) fn on_consumed(&mut self, now: Time, ticket: Ticket) {
         match ticket.kind {
             TicketKind::Own { flow, upto } => self.on_own_taken(flow, upto),
@@ -217,9 +223,9 @@ impl Engine {
         self.links.dial_due(now, &mut self.out);
     }
 
-    /// Whether there is anything that has no deadline of its own and may have to be looked after.
+    /// Whether there may be periodic work for a tick to do.
     pub(crate) fn needs_tick(&self) -> bool {
-        // Asked at every event, and mostly answered by what comes first.
+        // This runs on every event, so the conditions that are most often true come first.
         !self.receiver.flows.is_empty()
             || !self.sender.flows.is_empty()
             || !self.links.are_all_linked()
@@ -230,7 +236,7 @@ impl Engine {
             || self.calls.pending.has_doubts()
     }
 
-    /// Looks after what has no deadline of its own.
+    /// Runs the periodic work that has no deadline of its own.
     pub(crate) fn tick(&mut self, now: Time) {
         self.look_after_routes(now);
         self.release_stuck_relays(now);
@@ -247,7 +253,7 @@ impl Engine {
         self.receiver.bound_flows();
         self.receiver.count_announced();
         self.forget_doubtful_peers(now);
-        // Last, because what went before may use a link: the other end would close it before it reads that.
+        // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
         self.follow_membership(now);
         self.close_idle_links(now);
     }
@@ -281,7 +287,7 @@ impl Engine {
         if let Some(to) = request {
             self.on_question(to, Keeper::Inbox);
         }
-        // When a program has taken a part of a batch is not told.
+        // The engine is not told when the application takes part of a batch, so these requests count as taken.
         for to in asked {
             self.on_question(to, Keeper::Application);
         }

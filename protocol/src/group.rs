@@ -1,4 +1,4 @@
-//! Who is alive, who holds what, and what follows when that changes.
+//! The live members, the holders of each role, and the engine's reaction to membership changes.
 
 pub(crate) mod scope;
 
@@ -23,17 +23,17 @@ use crate::wire::Control;
 
 /// How long the node with the greater id leaves the dialling to the other.
 const DIAL_COURTESY: Duration = Duration::from_millis(300);
-/// How long batches are kept for a node that is neither a member nor linked, and its questions open.
+/// How long batches are kept, and requests stay pending, for a node that is neither a member nor linked.
 const DOUBT_MAX: Duration = Duration::from_secs(30);
 
-/// The mesh as this node sees it: who is alive, and who holds which role.
+/// The mesh as this node sees it: the live members and the holders of each role.
 pub(crate) struct Group {
     pub(crate) membership: Membership,
     /// The roles that this node holds.
     pub(crate) roles: BTreeMap<RoleName, OwnRole>,
     pub(crate) inboxes: BTreeMap<InboxId, Inbox>,
     pub(crate) last_inbox: u64,
-    /// Who holds what among the live members and this node.
+    /// The holders of each role among the live members and this node.
     pub(crate) holders: BTreeMap<RoleName, BTreeMap<NodeId, (Epoch, Registration)>>,
 }
 
@@ -65,7 +65,7 @@ impl Group {
 }
 
 impl Engine {
-    /// Carries out what membership asks for and takes over what it says.
+    /// Drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
     pub(crate) fn follow_membership(&mut self, now: Time) {
         while let Some(output) = self.group.membership.poll_output() {
             match output {
@@ -73,7 +73,7 @@ impl Engine {
                 MembershipOutput::Frame { to, bytes } => {
                     self.send_control_to(to, &Control::Membership(&bytes));
                 }
-                // Whoever is there may tell others another address.
+                // The seed is linked already, although it may advertise another address.
                 MembershipOutput::DialSeed { addr } if self.links.is_linked_at(addr) => {}
                 MembershipOutput::DialSeed { addr } => {
                     self.out.push_back(Output::Dial { addr, peer: None });
@@ -103,7 +103,7 @@ impl Engine {
             return;
         }
         let is_sent = self.send_datagram_over_others(to.id, &bytes);
-        // The link to one that is down is tried all the same: nothing else would.
+        // A node that is declared down is dialled even if a route exists, because nothing else would dial it.
         if is_sent && self.group.membership.member(to.id).is_some() {
             return;
         }
@@ -120,13 +120,13 @@ impl Engine {
             MembershipEvent::Updated { before, after } => {
                 self.change_registrations(&before, &after);
                 self.follow_place(&before, &after);
-                // What it says of its roles is no reason to dial it sooner.
+                // A change of roles is no reason to dial the peer sooner.
                 if before.identity != after.identity {
                     self.on_alive(now, after.identity);
                 }
             }
             MembershipEvent::Replaced { before, after } => {
-                // Something may have been sent to a life in between, of which only others spoke.
+                // Frames may have been sent to an incarnation in between, which this node knew only through other members.
                 let former = Epoch(after.identity.epoch.0.saturating_sub(1));
                 self.end_incarnation(now, after.identity.id, former);
                 self.change_registrations(&before, &after);
@@ -171,14 +171,14 @@ impl Engine {
         self.tell_the_unaware(now);
     }
 
-    /// This life of a peer, and all before it, are over.
+    /// Ends this incarnation of a peer and all earlier ones.
     fn end_incarnation(&mut self, now: Time, node: NodeId, epoch: Epoch) {
         let ended = self.links.end_incarnation(node, epoch);
         let next = Epoch(epoch.0.saturating_add(1));
         self.on_incarnation_ended(now, node, next, ended);
     }
 
-    /// Lives of a peer before `epoch` are over; these frames were not delivered to them.
+    /// Settles the calls, requests and `undelivered` frames of a peer's incarnations before `epoch`, which have ended.
     pub(crate) fn on_incarnation_ended(
         &mut self,
         now: Time,
@@ -208,7 +208,7 @@ impl Engine {
         self.wake_refused_flows();
     }
 
-    /// This node was declared down while it lived and goes on in another life.
+    /// Starts this node's next incarnation, after it was declared down while alive.
     fn on_renewed(&mut self, now: Time, identity: Identity) {
         self.lose_all_routes(now);
         self.end_all_idle(now);
@@ -257,11 +257,11 @@ impl Engine {
             .filter_map(|(node, link)| Some((node, link.hello?)))
             .collect();
         for (node, epoch) in incarnations {
-            // Without a session nothing could be acknowledged to a peer that has nothing to send.
+            // The session has to exist, or this node could not send acknowledgements to a peer that sends no data frames.
             self.links.session(node, epoch);
             self.links.pump(self.me.epoch, node, &mut self.out);
         }
-        // Only in the present life, so that what is placed elsewhere stays there.
+        // Calls are retried only once the next incarnation is set up, so that a retried call is not ended with the old sessions.
         for (call, node) in unsent {
             self.retry(call, node, Answer::NotSent);
         }
@@ -298,7 +298,7 @@ impl Engine {
         self.hold_all(after);
     }
 
-    /// A node holds a role.
+    /// Records that a node holds a role.
     pub(crate) fn hold(
         &mut self,
         node: NodeId,
@@ -311,7 +311,7 @@ impl Engine {
         }
     }
 
-    /// A node does not hold a role any longer.
+    /// Records that a node has ceased to hold a role.
     pub(crate) fn unhold(&mut self, node: NodeId, role: &RoleName) {
         let Some(holders) = self.group.holders.get_mut(role) else {
             return;
@@ -329,7 +329,7 @@ impl Engine {
             .sender
             .by_role
             .range((role.clone(), Mode::FIRST, SlowMembers::Wait)..);
-        // A narrowed role comes right behind the one that it narrows.
+        // Scoped roles sort directly after their base role.
         let flows = flows.take_while(|((to, ..), _)| to.is_within(role));
         let flows: Vec<FlowId> = flows.map(|(_, &flow)| flow).collect();
         for flow in flows {
@@ -357,7 +357,7 @@ impl Engine {
             .collect()
     }
 
-    /// Keeps as little as possible for nodes of whose existence there is no sign, and forgets peers of which nothing is left.
+    /// Drops as much as possible of what is kept for nodes that are neither members nor linked, and removes unused peers.
     pub(crate) fn forget_doubtful_peers(&mut self, now: Time) {
         self.end_doubted_questions(now, DOUBT_MAX);
         let unlinked = self.links.iter().filter(|(_, peer)| peer.link.is_none());

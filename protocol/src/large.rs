@@ -1,8 +1,8 @@
-//! Large payloads: what is known of one at its origin and at a member.
+//! Large payloads: their state at the origin and at a member.
 //!
-//! A large payload is a flow of its own, whose messages are its chunks and then one word about how it ended.
-//! It is meant for those for whom the message is meant that announces it, and for nobody who comes later.
-//! Everything else about it is as for every flow: it spreads in the same ways, its window holds its origin back, and members fetch from each other what an origin that died left behind.
+//! A large payload is a flow of its own, whose messages are its chunks followed by an `End` note.
+//! Its destination set is that of the message that announces it; holders that join later do not get it.
+//! Otherwise it behaves like any flow: it uses the same dissemination, its window slows the origin down, and members repair it among themselves if the origin dies.
 
 pub(crate) mod incoming;
 pub(crate) mod outgoing;
@@ -19,48 +19,48 @@ use crate::wire::FlowKey;
 pub(crate) struct Outgoing {
     /// The flow whose message announced it.
     pub(crate) parent: FlowId,
-    /// Its length, if that is known from the start.
+    /// The length in bytes, if it is known from the start.
     pub(crate) length: Option<u64>,
-    /// What was sent of it.
+    /// The number of bytes sent so far.
     pub(crate) bytes: u64,
-    /// Nothing more of it is sent.
+    /// Whether the `End` note has been sent.
     pub(crate) ended: bool,
-    /// It is more than this node takes itself, if it is a member.
+    /// Whether the payload exceeds this node's own limit, which matters if this node is a member.
     pub(crate) refused_here: bool,
-    /// This node's own reader was told how it ended.
+    /// Whether the local reader has been told how the payload ended.
     pub(crate) over_here: bool,
-    /// When it began, no earlier one was on its way any more below this number.
+    /// All large payloads numbered below this one were over when this payload began.
     pub(crate) oldest: FlowId,
 }
 
 /// A large payload at a member.
 #[derive(Debug)]
 pub(crate) struct Incoming {
-    /// Its length, if its origin knew it from the start.
+    /// The length in bytes, if the origin knew it from the start.
     pub(crate) length: Option<u64>,
-    /// What was delivered of it.
+    /// The number of bytes delivered so far.
     pub(crate) bytes: u64,
     pub(crate) stage: Stage,
-    /// Whether the message that announces it was delivered, or its reader knows that it never will be.
+    /// Whether the announcement was delivered, or the inbox was told that it never will be.
     pub(crate) announced: bool,
-    /// When something of it came last.
+    /// When the payload last made progress.
     pub(crate) progress_at: Time,
-    /// Whether its origin was told, in the session, that this member needs nothing more of it.
+    /// Whether the origin was told, with a `Finished` frame, that this member needs nothing more.
     pub(crate) reported: bool,
-    /// Since when there has been nothing to do for it.
+    /// Since when there has been no work left for this payload.
     pub(crate) idle_since: Option<Time>,
 }
 
-/// What becomes of a large payload at a member.
+/// The stage of a large payload at a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// It is being delivered.
+    /// Chunks are being delivered.
     Open,
-    /// Its reader was told how it ended.
+    /// The reader was told how the payload ended.
     Ended,
-    /// It is larger than this node takes.
+    /// The payload exceeds this node's limit.
     Refused,
-    /// Nobody reads it here.
+    /// The payload has no local reader.
     Closed,
 }
 
@@ -78,28 +78,28 @@ impl Incoming {
     }
 }
 
-/// Own large payloads that are over but for members that were left out of them and do not know that yet.
+/// This node's large payloads that are over, except that some evicted members may not know of their eviction yet.
 #[derive(Debug, Default)]
 pub(crate) struct Untold(BTreeMap<FlowId, Vec<Notice>>);
 
-/// What a member has to acknowledge before it knows that it was left out.
+/// The frame that an evicted member must acknowledge before the origin can be sure that it knows of its eviction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Notice {
     pub(crate) node: NodeId,
     pub(crate) incarnation: Epoch,
-    /// The number of the last frame for it in the bulk stream.
+    /// The number of the last frame queued for the member on the bulk stream.
     pub(crate) number: u64,
 }
 
 impl Untold {
-    /// A large payload is over but for these members.
+    /// Records a payload that is over, with the eviction notices that are still unacknowledged.
     pub(crate) fn add(&mut self, flow: FlowId, notices: Vec<Notice>) {
         if !notices.is_empty() {
             self.0.insert(flow, notices);
         }
     }
 
-    /// The first large payload of which somebody is still to be told.
+    /// The oldest large payload with an unacknowledged eviction notice.
     pub(crate) fn oldest(&mut self, is_told: impl Fn(&Notice) -> bool) -> Option<FlowId> {
         self.0.retain(|_, notices| {
             notices.retain(|notice| !is_told(notice));
@@ -109,27 +109,28 @@ impl Untold {
     }
 }
 
-/// Which large payloads of other nodes are over here, so that what comes late of one is not taken for another one.
+/// The large payloads of other nodes that are over at this node, so that a late frame is not mistaken for the start of a payload.
 #[derive(Debug, Default)]
 pub(crate) struct Finished {
     incarnations: BTreeMap<(NodeId, Epoch), Lifecycle>,
 }
 
-/// Of one life of an origin.
+/// The finished payloads of one incarnation of an origin.
 #[derive(Debug, Default)]
 struct Lifecycle {
-    /// Everything below this number is over.
+    /// All payloads numbered below this are over.
     stability: u32,
-    /// Ranges of numbers above it that are over, by their first one; none touches another.
+    /// The finished ranges above that number, as first and last; no two are adjacent.
     ranges: BTreeMap<u32, u32>,
     dead_since: Option<Time>,
 }
 
-/// The most ranges kept of one life; beyond it the lowest are closed up, as if what is between them were over.
+/// The maximum number of ranges kept for one incarnation.
+/// Beyond it, the lowest ranges are merged, and the payloads between them count as over.
 const RANGES_MAX: usize = 1_024;
 
 impl Finished {
-    /// This one is over.
+    /// Records that a payload is over.
     pub(crate) fn insert(&mut self, key: FlowKey) {
         let incarnation = self
             .incarnations
@@ -138,22 +139,23 @@ impl Finished {
         incarnation.insert(key.flow.0);
     }
 
-    /// The origin says that all below this one are over; this counts only if something of that life was finished here.
+    /// Records the origin's statement that all payloads below `oldest` are over.
+    /// Has no effect unless a payload of that incarnation has finished here.
     pub(crate) fn raise(&mut self, key: FlowKey, oldest: FlowId) {
         if let Some(incarnation) = self.incarnations.get_mut(&(key.origin, key.epoch)) {
             incarnation.raise(oldest.0);
         }
     }
 
-    /// Whether this is a large payload that is over.
+    /// Whether `key` names a large payload that is over.
     pub(crate) fn contains(&self, key: FlowKey) -> bool {
-        // All other flows have numbers below every stability.
+        // Ordinary flows have lower numbers than any large payload, and would otherwise count as over.
         let incarnation = self.incarnations.get(&(key.origin, key.epoch));
         key.flow.is_large()
             && incarnation.is_some_and(|incarnation| incarnation.contains(key.flow.0))
     }
 
-    /// Drops the lives that have been over for long, by `is_over`; gives them.
+    /// Forgets the incarnations that have been over, according to `is_over`, for `after`; returns them.
     pub(crate) fn forget(
         &mut self,
         now: Time,

@@ -1,4 +1,4 @@
-//! The other nodes as the engine talks to them: a link when there is one, or a way over others, a session with their present life, and the dialling that keeps links up.
+//! The engine's state for each peer: a link or a route over other nodes, a session with the peer's current incarnation, and the dialling that keeps links up.
 
 pub(crate) mod bulk;
 pub(crate) mod connection;
@@ -30,83 +30,84 @@ use crate::link::session::Session;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::{DataHead, FlowKey, Heads, encode_head};
 
-/// Every peer that there is a link to, or a session with, or a reason to dial.
+/// The table of peers: every node with which this node has a link or a session, or which it wants to dial.
 #[derive(Debug)]
 pub(crate) struct Links {
-    /// In boxes, so that looking for one goes over little.
+    /// Peers are boxed, so that a lookup touches little memory.
     by_node: BTreeMap<NodeId, Box<Peer>>,
     by_link: BTreeMap<LinkId, NodeId>,
     gone: BTreeMap<NodeId, Gone>,
     link_bytes_max: usize,
-    /// The time of what is being handled.
+    /// The time of the input or command that is being handled.
     pub(crate) now: Time,
-    /// When something small last came, or was handed in to be sent.
+    /// When small traffic (a message or a call) was last sent or received.
     small: Small,
-    /// When each peer may have to be dialled; what counts is what it says itself.
+    /// When each peer may be due for a dial. Entries can be stale: the peer's own `dial.at` decides.
     dials: BinaryHeap<Reverse<(Time, NodeId)>>,
-    /// The number of the way that was opened last.
+    /// The number of the route that was opened last.
     last_route: u64,
-    /// How many peers are reached over others, or have a link that is on trial.
+    /// How many peers are reached over a route or have a link on trial.
     detours: usize,
-    /// Peers whose links rest and are not needed.
+    /// Peers whose links are idle-closed and not needed.
     asleep: BTreeSet<NodeId>,
-    /// Peers whose links rested and are needed.
+    /// Peers whose links are idle-closed and are being reopened.
     waking: BTreeSet<NodeId>,
-    /// Links between others that did not work lately.
+    /// Links that recently failed as part of a route.
     pub(crate) avoided: Avoided,
-    /// Who calls over others without being a member, with the way back, while its call is handled.
+    /// The source of a relayed datagram and the route back to it, if the source is not a member.
+    /// Set only while that datagram is handled.
     pub(crate) called: Option<(NodeId, Vec<NodeId>)>,
     pub(crate) heads: Heads,
 }
 
 /// One other node.
 ///
-/// A mesh of n nodes has n² of these, so that what most of them never need is made when it is needed.
+/// A mesh of n nodes has n² of these, so fields that most peers never need are allocated on first use.
 #[derive(Debug, Default)]
 pub(crate) struct Peer {
-    /// What carries what is sent to it.
+    /// The link or route that carries frames to the peer.
     pub(crate) link: Option<Link>,
-    /// A link that has come up while it is reached over others.
+    /// A link that came up while the peer is reached over a route.
     trial: Option<Box<Trial>>,
-    /// What carries the generation of each stream that comes in, in the order of [`StreamName::ALL`].
+    /// The current inbound generation of each stream and its carrier, in the order of [`StreamName::ALL`].
     incoming: [Option<Box<Incoming>>; 2],
-    /// Its way to this node, if it has one.
+    /// The peer's route to this node, if it has one.
     pub(crate) heard: Option<Box<HeardRoute>>,
-    /// How often in a row a way to it failed, and when the next one may be opened.
+    /// How many routes to the peer failed in a row. This determines `next_route_at`, the earliest time to open another one.
     failed_routes: u32,
-    /// How often in a row its link was lost soon after it had come up.
+    /// How many links to the peer in a row were lost soon after they came up.
     losses: u32,
     next_route_at: Time,
-    /// Since when there is no link to it that holds, although one was tried.
+    /// Since when this node has tried in vain to get a stable link to the peer.
     unlinked_since: Option<Time>,
     pub(crate) session: Option<Session>,
-    /// Bytes of one flow that it lets its origin have on the way, as it said last.
+    /// The peer's flow window, from its latest hello: how many bytes of one flow an origin may have in flight to it.
     pub(crate) window_bytes: Option<usize>,
-    /// The latest of its lives that is over.
+    /// The latest incarnation of the peer that has ended.
     pub(crate) dead_epoch: Option<Epoch>,
-    /// The life in which it stops and takes no calls.
+    /// The incarnation in which the peer announced that it is stopping and refuses calls.
     pub(crate) stopping: Option<Epoch>,
-    /// The same, as it was known in this node's own former life: it may be alive again.
+    /// The value of `dead_epoch` in an earlier incarnation of this node. That incarnation of the peer may be alive after all.
     pub(crate) doubtful_epoch: Option<Epoch>,
-    /// When a life of it was last found to be over.
+    /// When this node last learned that an incarnation of the peer had ended.
     ended_at: Option<Time>,
-    /// The life in which it is a member, and since when.
+    /// The incarnation in which the peer is a member, and since when.
     present: Option<(Epoch, Time)>,
-    /// Datagrams that wait for a link, with since when; only the latest few.
+    /// The latest few datagrams that wait for a link, each with the time at which it was queued.
     waiting: VecDeque<(Time, Bytes)>,
-    /// When its link came up last, and where the peer was.
+    /// When the latest link to the peer came up. `linked_addr` is the peer's address on that link.
     linked_at: Option<Time>,
     linked_addr: Option<SocketAddr>,
-    /// When it was last reached after a time in which it was not.
+    /// When the peer last became reachable after having been unreachable.
     met_at: Option<Time>,
     hearing: Hearing,
-    /// Since when nothing but a session speaks for its existence.
+    /// Since when the peer has been neither a member nor linked, so that only a session suggests that it exists.
     pub(crate) doubted_since: Option<Time>,
     dial: Dial,
     usage: Use,
 }
 
-/// A link that has to hold before it is relied on.
+/// A link on trial: it has to stay up for a while before it replaces a route.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Trial {
     id: LinkId,
@@ -114,54 +115,54 @@ pub(crate) struct Trial {
     hello: Option<Epoch>,
 }
 
-/// A generation of a stream that comes in.
+/// The inbound generation of a stream.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Incoming {
     carrier: Carrier,
-    /// How many repeated frames are still to come in.
+    /// How many of the next frames are retransmissions of frames that this node already has.
     repeated: u64,
 }
 
-/// What becomes of a link that has come up.
+/// How a link that has come up is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NewLink {
-    /// There was none before.
+    /// The peer had no link before.
     First,
-    /// It takes the place of another one.
+    /// The link replaces another link.
     Instead,
-    /// The peer is reached over others until this link has held for a while.
+    /// The peer is reached over a route until this link has stayed up for a while.
     OnTrial,
 }
 
-/// What a link was that is gone.
+/// The state of a link at the time when it went down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LostLink {
-    /// What was sent went over it.
+    /// The link carried the traffic to the peer.
     ReliedOn,
-    /// The peer is reached over others, or not at all.
+    /// The link was on trial: the peer is reached over a route, or not at all.
     OnTrial,
-    /// It rests from here on, as this node had asked.
+    /// The peer closed the link as idle, at this node's request.
     Idle,
 }
 
-/// Who was not linked for less time than this has missed nothing that is not said again, and is not news.
+/// A peer that reconnects within this time has missed nothing that is not repeated, and does not count as having been unreachable.
 const BLINK: Duration = Duration::from_millis(500);
-/// Datagrams kept for a peer that is not linked yet.
+/// The most datagrams that are queued for a peer without a link.
 const WAITING_DATAGRAMS_MAX: usize = 4;
-/// For so long: what a datagram says of the mesh was true when it was written.
+/// How long a datagram stays queued. What it says about the mesh goes stale.
 const WAITING_MAX: Duration = Duration::from_secs(2);
-/// The most peers that there are sessions with.
+/// The most peers with which this node has sessions.
 const PEERS_MAX: usize = 16_384;
-/// A link to a new member is there within this, or something is in its way.
+/// The first link to a member that has just joined comes up within this time, unless something blocks it.
 const MEETING: Duration = Duration::from_secs(1);
 
 impl Peer {
-    /// Whether there is a link to it that has carried its hello, whether it rests or not.
+    /// Whether the peer has said hello over its link or route. An idle-closed link counts.
     pub(crate) fn is_linked(&self) -> bool {
         self.link.as_ref().is_some_and(|link| link.hello.is_some())
     }
 
-    /// Whether it became a member a moment ago, so that the first link to it is on its way.
+    /// Whether the peer joined a moment ago, so that the first link to it is probably about to come up.
     pub(crate) fn is_expected(&self, now: Time) -> bool {
         let lately = |(_, since): (Epoch, Time)| now < since + MEETING;
         let unmet = self.linked_at.is_none() && self.dial.addr.is_some();
@@ -212,18 +213,18 @@ impl Links {
             .filter_map(|peer| peer.session.as_ref())
     }
 
-    /// Whether there is a link that holds, or rests, to every peer that is known.
+    /// Whether every known peer has a link that is in use or idle-closed.
     pub(crate) fn are_all_linked(&self) -> bool {
         let linked = self.by_link.len() + self.asleep.len() + self.waking.len();
         linked == self.by_node.len() && self.detours == 0
     }
 
-    /// Whether there are links that rested and are needed.
+    /// Whether any idle-closed link is being reopened.
     pub(crate) fn are_any_waking(&self) -> bool {
         !self.waking.is_empty()
     }
 
-    /// The peers whose link has carried their hello, whether it rests or not.
+    /// The peers that have said hello over their link or route. Idle-closed links count.
     pub(crate) fn linked(&self) -> impl Iterator<Item = (NodeId, &Link)> {
         self.iter().filter_map(|(node, peer)| {
             peer.link
@@ -233,27 +234,27 @@ impl Links {
         })
     }
 
-    /// Whether there is a link to this peer that has carried its hello, whether it rests or not.
+    /// Whether this peer has said hello over its link or route. An idle-closed link counts.
     pub(crate) fn is_linked(&self, node: NodeId) -> bool {
         self.get(node).is_some_and(Peer::is_linked)
     }
 
-    /// Whether there is a link, be it at rest, to a peer that was found at this address.
+    /// Whether there is a link, open or idle-closed, to a peer at this address.
     pub(crate) fn is_linked_at(&self, addr: SocketAddr) -> bool {
         let mut there = self.by_node.values();
-        // Who is reached over others may be elsewhere by now.
+        // A peer that is reached over a route may have changed its address.
         let is_there = |peer: &Peer| peer.link.is_some() && !peer.is_detoured();
         there.any(|peer| peer.linked_addr == Some(addr) && is_there(peer))
     }
 
-    /// Whether a peer stops and takes no calls in this life, as it has said.
+    /// Whether this incarnation of a peer has announced that it is stopping and refuses calls.
     pub(crate) fn is_stopping(&self, node: NodeId, epoch: Epoch) -> bool {
         let stops_in = self.get(node).and_then(|peer| peer.stopping);
         stops_in
             .is_some_and(|incarnation| incarnation == epoch || planted!(StoppingOutlivesRestart))
     }
 
-    /// When a link came up last, or a life was found to be over, of all peers but this one.
+    /// The latest time at which a peer other than `but` became reachable, or one of its incarnations was found to have ended.
     pub(crate) fn changed_at(&self, but: NodeId) -> Option<Time> {
         let others = self.iter().filter(|&(node, _)| node != but);
         others
@@ -261,7 +262,7 @@ impl Links {
             .max()
     }
 
-    /// A link is up; says what becomes of it.
+    /// Records a link that has come up, and returns how it is used.
     pub(crate) fn link_up(
         &mut self,
         now: Time,
@@ -288,7 +289,7 @@ impl Links {
             return NewLink::OnTrial;
         }
         peer.trial = None;
-        // Whose link rested, or is replaced, was there all the time.
+        // A peer whose link was idle-closed, or is being replaced, was reachable all along.
         if peer.link.is_none() && !blinked {
             peer.met_at = Some(now);
         }
@@ -304,7 +305,7 @@ impl Links {
         }
     }
 
-    /// A link is gone; gives its peer, and what it was.
+    /// Records that a link went down. Returns its peer and the state that the link was in.
     pub(crate) fn link_down(&mut self, id: LinkId) -> Option<(NodeId, LostLink)> {
         let node = *self.by_link.get(&id)?;
         let now = self.now;
@@ -323,7 +324,7 @@ impl Links {
         Some((node, LostLink::ReliedOn))
     }
 
-    /// The datagrams that waited for this peer's link.
+    /// Takes the datagrams that were queued for this peer and have not expired.
     pub(crate) fn take_waiting(&mut self, now: Time, node: NodeId) -> Vec<Bytes> {
         let peer = self.get_mut(node);
         let waiting = peer.map(|peer| std::mem::take(&mut peer.waiting));
@@ -331,7 +332,7 @@ impl Links {
         waiting.into_iter().flatten().filter_map(fresh).collect()
     }
 
-    /// Keeps a datagram until there is a link.
+    /// Queues a datagram until there is a link.
     pub(crate) fn wait_with(&mut self, now: Time, node: NodeId, datagram: Bytes) {
         let waiting = &mut self.make(node).waiting;
         if waiting.len() == WAITING_DATAGRAMS_MAX {
@@ -340,8 +341,8 @@ impl Links {
         waiting.push_back((now, datagram));
     }
 
-    /// The session with this life of a peer, made if need be; `None` if that life is over or there are too many peers.
-    /// A session with an earlier life must have been ended before.
+    /// The session with this incarnation of a peer, created on demand; `None` if the incarnation has ended or there are too many peers.
+    /// The caller must first end any session with an earlier incarnation.
     pub(crate) fn session(&mut self, node: NodeId, epoch: Epoch) -> Option<&mut Session> {
         if self.by_node.len() >= PEERS_MAX && !self.by_node.contains_key(&node) {
             return None;
@@ -354,8 +355,8 @@ impl Links {
         (session.peer_epoch == epoch).then_some(session)
     }
 
-    /// Appends a frame to a stream of the session with this life of a peer and sends what can be sent.
-    /// Gives the frame's number; `None` if that life is over.
+    /// Appends a frame to a stream of the session with this incarnation of a peer, and sends as much as possible.
+    /// Returns the frame's number, or `None` if the incarnation has ended.
     pub(crate) fn push(
         &mut self,
         own_epoch: Epoch,
@@ -390,7 +391,7 @@ impl Links {
         }
         let mut relayed = [0; 2];
         for name in StreamName::ALL {
-            // The other end expects nothing of a stream before there is something.
+            // An empty stream needs no `Resume`: the peer expects nothing on it until there is a frame to send.
             if session.stream(name).is_settled() {
                 continue;
             }
@@ -426,7 +427,7 @@ impl Links {
         self.count_relayed(first, relayed);
     }
 
-    /// Wakes the link to a peer if there is something to be sent to it.
+    /// Reopens the idle-closed link to a peer if the session has frames to send.
     fn wake_for_session(&mut self, node: NodeId) {
         let Some(peer) = self.get(node).filter(|peer| peer.is_asleep()) else {
             return;
@@ -437,12 +438,12 @@ impl Links {
         }
     }
 
-    /// A message or a call is sent, or has come: what is large yields to what follows.
+    /// Records that a message or call was sent or received, so that bulk traffic yields to further ones.
     pub(crate) fn on_small(&mut self, now: Time) {
         self.small.on_small(now);
     }
 
-    /// The peer has so many bulk frames of this session.
+    /// Records that the peer has received `received` bulk frames of the session.
     pub(crate) fn on_bulk_acknowledged(&mut self, node: NodeId, received: u64) {
         let (now, small) = (self.now, self.small);
         let link = self.get_mut(node).and_then(|peer| peer.link.as_mut());
@@ -451,7 +452,7 @@ impl Links {
         }
     }
 
-    /// The transport has taken on bytes of a link.
+    /// Records that the transport has accepted bytes of a link. Returns the link's peer.
     pub(crate) fn on_written(
         &mut self,
         id: LinkId,
@@ -465,7 +466,7 @@ impl Links {
         Some(node)
     }
 
-    /// This life of a peer, and all before it, are over; gives what its session had not delivered.
+    /// Ends this incarnation of a peer and all earlier ones. Returns the session's unacknowledged frames.
     pub(crate) fn end_incarnation(&mut self, node: NodeId, epoch: Epoch) -> Vec<(Cargo, bool)> {
         let now = self.now;
         let peer = self.make(node);
@@ -484,7 +485,7 @@ impl Links {
         }
     }
 
-    /// The peer is known to be in this life: ends sessions with earlier ones; gives what they had not delivered.
+    /// Ends the session with an incarnation of the peer before `epoch`, if there is one. Returns its unacknowledged frames.
     pub(crate) fn enter_incarnation(&mut self, node: NodeId, epoch: Epoch) -> Vec<(Cargo, bool)> {
         match self.get(node).and_then(|peer| peer.session.as_ref()) {
             Some(session) if session.peer_epoch < epoch => {
@@ -495,7 +496,7 @@ impl Links {
         }
     }
 
-    /// The peer lives in this life: none before it is heard any more.
+    /// Records that the peer is a member in this incarnation. Frames of earlier incarnations are ignored from here on.
     pub(crate) fn outlive(&mut self, node: NodeId, epoch: Epoch) {
         let now = self.now;
         let peer = self.make(node);
@@ -503,17 +504,18 @@ impl Links {
             peer.present = Some((epoch, now));
         }
         let before = epoch.0.checked_sub(1).map(Epoch);
-        // It was taken for over while nothing was heard of it, and is not.
+        // This incarnation may have been considered ended while it was silent, but it is alive.
         let dead = peer.dead_epoch.filter(|&dead| dead != epoch);
         peer.dead_epoch = dead.max(before);
     }
 
-    /// Ends every session because this node's own life changed; gives what they had not delivered.
+    /// Ends every session because this node starts another incarnation. Returns the unacknowledged frames of each session.
     pub(crate) fn end_own_incarnation(&mut self) -> Vec<(NodeId, Vec<(Cargo, bool)>)> {
         self.recall();
         let ended = self.by_node.iter_mut().filter_map(|(&node, peer)| {
             peer.incoming = [None, None];
-            // Two parts of a mesh may have declared each other down: this node goes on in a new life, in which a peer that did not have to renew itself is alive again.
+            // Two parts of a mesh may have declared each other down.
+            // A peer in the other part may have kept its epoch, and is then alive again for this node's next incarnation.
             peer.doubtful_epoch = peer.doubtful_epoch.max(peer.dead_epoch.take());
             peer.doubted_since = None;
             let session = peer.session.take()?;
@@ -522,7 +524,7 @@ impl Links {
         ended.collect()
     }
 
-    /// A peer turned out not to know the destination sets of a flow that were announced to it.
+    /// Forgets which destination sets of a flow were announced to a peer, because the peer turned out not to know them.
     pub(crate) fn forget_sets_at(&mut self, (node, epoch): (NodeId, Epoch), key: FlowKey) {
         if let Some(session) = self.session(node, epoch) {
             session.forget_flow(key);

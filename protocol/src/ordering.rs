@@ -1,17 +1,18 @@
-//! OwnRole messages back until enough members hold them.
+//! k-safety: holds messages back until enough members hold them.
 //!
-//! A flow that is k-safe delivers a message only when k members of the message's destination set are known to hold it, the origin among them if it is a member.
-//! Every member tells the others how far it holds the flow, and how far it knows it to be *safe*, that is held by k of them; both are cumulative, and to know the second from anybody is as good as to count.
+//! A k-safe flow delivers a message only when k members of the message's destination set are known to hold it; the origin counts if it is a member.
+//! Every member reports how far it holds the flow, and how far it knows the flow to be *safe*, that is, held by k members.
+//! Both numbers are cumulative, and another node's report that a message is safe is as good as counting the holders.
 //!
-//! That is uniform reliable broadcast by counting acknowledgements (Cachin, Guerraoui, Rodrigues: "Introduction to Reliable and Secure Distributed Programming", 2011, algorithms 3.4 and 3.5), with k in place of a majority.
-//! Where k members are left after any k − 1 crashes, which takes a destination set of 2k − 1, all survivors come to count k holders, as there with a majority.
-//! In a smaller set the survivors could be too few to ever count so many, and could not tell whether one that crashed had counted them.
-//! So there a member delivers only when k members know that the message is safe, of which one survives and says so; or when everybody knows who is alive and has not dropped the role.
+//! This is uniform reliable broadcast by counting acknowledgements (Cachin, Guerraoui, Rodrigues: "Introduction to Reliable and Secure Distributed Programming", 2011, algorithms 3.4 and 3.5), with k in place of a majority.
+//! In a destination set of at least 2k − 1 members, k are left after any k − 1 crashes, so all survivors eventually count k holders, as they do with a majority.
+//! In a smaller set the survivors may be too few to count k holders, and cannot tell whether a crashed member had counted them.
+//! So in such a set a member delivers only when k members know that the message is safe, since one of them survives and reports it.
+//! It also delivers when all members know it that are alive and have not dropped the role.
 //!
-//! When what waits to be safe is given up.
-//!
-//! What cannot become safe any more, because fewer than k members hold it or are alive to get it, is given up after a patience, with a `Gap`.
-//! *Invariant: nothing is given up before everybody who may be alive has said since that it does not know better, or was silent for very long.*
+//! A message cannot become safe if fewer than k members hold it or are alive to get it.
+//! Such a message is given up after a timeout, with a `Gap`.
+//! *Invariant: a message is given up only after every member that may be alive has since sent a report that changes nothing, or has been silent for very long.*
 
 pub(crate) mod causal;
 pub(crate) mod safe;
@@ -30,52 +31,52 @@ use crate::wire::FlowKey;
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::digest::{Claim, FORWARDED_MAX, FlowDigest, Forwarded, Span};
 
-/// What messages wait for before they are delivered.
+/// The causal-order and k-safety state that is shared by all flows.
 #[derive(Debug, Default)]
 pub(crate) struct Ordering {
     pub(crate) causality: Causality,
-    /// Flows of which others are to be told who holds what.
+    /// The flows for which a safety report is scheduled.
     pub(crate) tells: Due<FlowKey>,
 }
 
-/// What is known of who holds the messages of one flow, at a member or at the origin.
+/// Tracks which members hold the messages of one flow, at a member or at the origin.
 #[derive(Debug)]
 pub(crate) struct Safety {
     /// How many members have to hold a message.
     k: usize,
     me: NodeId,
     origin: NodeId,
-    /// What is said of messages before this one does not count.
+    /// The first message that this node's claim covers.
     from: u64,
-    /// Of these it is known all the same that enough members held them.
+    /// A range before `from` that is nevertheless known to have been safe.
     known: Option<Span>,
-    /// Everything up to here is held here.
+    /// This node holds every message up to this one.
     held: u64,
-    /// Everything up to here is known to be held by k members.
+    /// Every message up to this one is known to be held by k members.
     safe: u64,
-    /// Everything up to here may be delivered.
+    /// Every message up to this one may be delivered.
     deliverable: u64,
-    /// What is held and not done with, in order and without holes.
+    /// The held batches that are neither delivered nor given up, in order and without holes.
     pending: VecDeque<Pending>,
     said: BTreeMap<NodeId, Said>,
-    /// Whether anything was ever sent to so few that they wait for each other's word.
+    /// Whether any batch had a destination set of fewer than 2k − 1 members, in which members wait for each other's claims.
     to_few: bool,
-    /// What was last told to others: how far this node is, and how far the flow is safe.
+    /// The values of `held` and `safe` in the last report, as `news` gives them.
     told: (u64, u64),
     told_at: Option<Time>,
-    /// When it was last looked which batches can still become safe.
+    /// When `hopeless` last checked which batches can still become safe.
     looked_at: Option<Time>,
 }
 
-/// A batch that is held.
+/// A held batch that awaits delivery.
 #[derive(Debug)]
 struct Pending {
     first: u64,
     last: u64,
     set: Arc<DestSet>,
-    /// Since when it is known to be safe.
+    /// Since when the batch is known to be safe.
     safe_since: Option<Time>,
-    /// Since when it cannot become safe.
+    /// Since when the batch has been unable to become safe.
     hopeless_since: Option<Time>,
 }
 
@@ -86,25 +87,26 @@ impl Pending {
     }
 }
 
-/// What this node knows of the others beside what they say of the flow.
+/// What this node knows of other nodes apart from their reports on the flow.
 pub(crate) trait Others {
-    /// Whether a life goes on.
+    /// Whether an incarnation is a live member.
     fn is_alive(&self, node: NodeId, epoch: Epoch) -> bool;
 
-    /// Whether it may go on, as far as this node has heard.
+    /// Whether an incarnation is not known to have ended.
     fn may_live(&self, node: NodeId, epoch: Epoch) -> bool;
 
-    /// Whether what a life says is to be waited for, as it has been since then: it goes on, or this node may have yet to hear that it does.
+    /// Whether to keep waiting for an incarnation's claim, which has been awaited since `since`.
+    /// That is so if the incarnation is alive, or if this node may not have heard of it yet.
     fn is_awaited(&self, node: NodeId, epoch: Epoch, since: Time) -> bool;
 
-    /// What time it is.
+    /// The current time.
     fn now(&self) -> Time;
 
-    /// Whether a member has dropped the role since, whether it took it up again or not.
+    /// Whether a member has dropped the registration that `member` names, even if it has registered the role again.
     fn has_dropped(&self, role: &RoleName, member: &DestMember) -> bool;
 }
 
-/// What another node said last.
+/// The latest report of another node.
 #[derive(Clone, Copy, Debug)]
 struct Said {
     epoch: Epoch,
@@ -113,7 +115,7 @@ struct Said {
     at: Time,
 }
 
-/// How long what is told of a flow waits for company, if something was told just before.
+/// The minimum interval between two safety reports for a flow, which lets several changes share one report.
 pub(crate) const TELL_PERIOD: Duration = Duration::from_millis(1);
 
 impl Said {
@@ -128,7 +130,7 @@ impl Said {
 }
 
 impl Safety {
-    /// Of a flow of which nothing before message `from` is meant for this node.
+    /// Creates the state for a flow in which `from` is the first message addressed to this node.
     pub(crate) fn new(k_safe: u8, me: NodeId, origin: NodeId, from: u64) -> Self {
         Safety {
             k: k_safe.into(),
@@ -148,17 +150,17 @@ impl Safety {
         }
     }
 
-    /// Everything up to here is held here.
+    /// This node holds every message up to this one.
     pub(crate) fn held(&self) -> u64 {
         self.held
     }
 
-    /// Everything up to here may be delivered.
+    /// Every message up to this one may be delivered.
     pub(crate) fn deliverable(&self) -> u64 {
         self.deliverable
     }
 
-    /// What this node, which holds the flow up to `upto`, says of it to others.
+    /// The digest that reports this node's claim, and that it holds the flow up to `upto`.
     pub(crate) fn digest(
         &self,
         (key, version): (FlowKey, u32),
@@ -177,12 +179,12 @@ impl Safety {
         }
     }
 
-    /// Whether nothing waits.
+    /// Whether no batch is pending.
     pub(crate) fn is_done(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// What this node claims of the flow.
+    /// This node's claim for the flow.
     pub(crate) fn claim(&self) -> Claim {
         Claim {
             from: self.from,
@@ -191,7 +193,7 @@ impl Safety {
         }
     }
 
-    /// A batch that follows what is held is held too.
+    /// Marks as held the batch that directly follows the held ones.
     pub(crate) fn hold(&mut self, first: u64, last: u64, set: Arc<DestSet>) {
         self.held = last;
         self.to_few |= self.is_few(&set);
@@ -204,14 +206,14 @@ impl Safety {
         });
     }
 
-    /// Nothing up to here matters any more: it was delivered.
+    /// Removes the pending batches up to `upto`, which were delivered.
     pub(crate) fn done(&mut self, upto: u64) {
         while self.pending.front().is_some_and(|p| p.last <= upto) {
             self.pending.pop_front();
         }
     }
 
-    /// What may not be delivered yet was given up up to here: nothing that is said of it counts.
+    /// Gives up the messages up to `upto` that are not deliverable yet; this node's claim stops covering them.
     pub(crate) fn give_up(&mut self, upto: u64) {
         self.know_for_good(self.deliverable.min(upto));
         self.done(upto);
@@ -221,7 +223,8 @@ impl Safety {
         self.deliverable = self.deliverable.max(upto);
     }
 
-    /// Nothing is meant for this node of what it does not hold before message `from`; what it said of what it held stays true.
+    /// Skips to message `from`, because the earlier messages that this node does not hold are not addressed to it.
+    /// Its claim for the messages that it held stays valid.
     pub(crate) fn pass_over(&mut self, from: u64) {
         self.done(from - 1);
         self.held = self.held.max(from - 1);
@@ -229,7 +232,7 @@ impl Safety {
         self.deliverable = self.deliverable.max(from - 1);
     }
 
-    /// That what this node claims is safe up to here stays true, whatever it gives up after that.
+    /// Records in `known` that the messages up to `upto` are safe, so that the claim still says so after later ones are given up.
     fn know_for_good(&mut self, upto: u64) {
         let (first, last) = (self.from, upto);
         if first <= last {
@@ -239,9 +242,9 @@ impl Safety {
         }
     }
 
-    /// Starts over with message `from`, in another registration of the role or another life.
+    /// Restarts at message `from`, for another registration of the role or another incarnation.
     pub(crate) fn restart(&mut self, from: u64) {
-        // Whoever waits to know that this node knew what is safe waits for nothing more.
+        // Other members may be waiting to learn that this node knew these messages to be safe.
         self.know_for_good(self.safe.min(from - 1));
         self.give_up(from - 1);
         self.pending.clear();
@@ -250,7 +253,7 @@ impl Safety {
         self.deliverable = from - 1;
     }
 
-    /// Another node said how far it holds the flow, and what it knows.
+    /// Records another node's report: how far it holds the flow, and its claim.
     pub(crate) fn on_said(
         &mut self,
         now: Time,
@@ -274,7 +277,7 @@ impl Safety {
         }
     }
 
-    /// Another node passes on what others said.
+    /// Records the claims of other members that a peer has forwarded.
     pub(crate) fn on_heard(&mut self, heard: &[Forwarded]) {
         for &Forwarded {
             node,
@@ -291,9 +294,9 @@ impl Safety {
         }
     }
 
-    /// What others said, to be passed on to those who cannot hear them.
+    /// The claims of other nodes, to be forwarded to members that cannot hear them directly.
     ///
-    /// Where it is enough to know that a message is safe, whoever says that it is need not say who holds it, if its own word `counts`.
+    /// Where knowing that a message is safe suffices for delivery, this node omits the claims that its own claim implies, provided that its own claim `counts`.
     pub(crate) fn forwarded_claims(&self, counts: bool) -> Vec<Forwarded> {
         let own_word_is_enough = |said: &Said| {
             let same_start = said.claim.from == self.from;
@@ -312,20 +315,20 @@ impl Safety {
         said.take(FORWARDED_MAX).collect()
     }
 
-    /// The first and the last batch that is pending.
+    /// The first and the last pending batch.
     fn ends(&self) -> impl Iterator<Item = &Pending> {
         [self.pending.front(), self.pending.back()]
             .into_iter()
             .flatten()
     }
 
-    /// How far this life of a node knows the flow to be safe, as far as it said.
+    /// The message up to which this incarnation of a node has reported the flow to be safe.
     pub(crate) fn safe_by(&self, node: NodeId, epoch: Epoch) -> u64 {
         let said = self.said.get(&node).filter(|said| said.epoch == epoch);
         said.map_or(0, |said| said.claim.safe)
     }
 
-    /// Keeps only what these nodes, and those who are meant by what is pending, said.
+    /// Drops all reports except those of the origin, of current members, and of the addressees of pending batches.
     pub(crate) fn retain_said(&mut self, is_member: impl Fn(NodeId) -> bool) {
         let mut said = std::mem::take(&mut self.said);
         said.retain(|&node, _| {
@@ -335,7 +338,7 @@ impl Safety {
         self.said = said;
     }
 
-    /// Counts again; says whether more may be delivered than before.
+    /// Recomputes `safe` and `deliverable`; returns whether more messages may be delivered than before.
     pub(crate) fn advance(&mut self, others: &impl Others) -> bool {
         let before = self.deliverable;
         let mut next = self.pending.partition_point(|p| p.last <= self.safe);
@@ -360,16 +363,16 @@ impl Safety {
     fn is_safe(&self, pending: &Pending) -> bool {
         self.holders_of(pending) + usize::from(planted!(SafeOneShort)) >= self.k
             || self.said.iter().any(|(&node, said)| {
-                // Of what was sent while it was left out, a node says nothing.
+                // A node's claim does not cover messages that were sent while it was evicted.
                 let member = pending.set.member(node);
                 let meant = member.is_some_and(|member| member.epoch == said.epoch);
                 (meant || node == self.origin) && said.knows(pending)
             })
     }
 
-    /// How many members hold a batch that is pending here; of more than enough, enough.
+    /// The number of members that hold a pending batch, capped at k.
     fn holders_of(&self, pending: &Pending) -> usize {
-        // A set may name many who never say anything.
+        // Iterate over the reports, since a set may name many members that never report.
         let certain = [self.me, self.origin];
         let said = self.said.keys().filter(|node| !certain.contains(node));
         let certain = &certain[..if self.me == self.origin { 1 } else { 2 }];
@@ -379,7 +382,7 @@ impl Safety {
         holders.take(self.k).count()
     }
 
-    /// Whether too few are left after k − 1 crashes to count k holders again.
+    /// Whether the set is too small for k members to be left after k − 1 crashes.
     fn is_few(&self, set: &DestSet) -> bool {
         set.members.len() + 1 < 2 * self.k
     }
@@ -396,39 +399,40 @@ impl Safety {
         let since = pending.safe_since.unwrap_or_default();
         let waited_for = |member: &DestMember| {
             let awaited = others.is_awaited(member.node, member.epoch, since);
-            // Whoever has dropped the role has nowhere to see a gap.
+            // A member that has dropped the role has no inbox in which it could see a gap.
             !knows(&member) && awaited && !others.has_dropped(&pending.set.role, member)
         };
         members.iter().filter(knows).count() >= self.k || !members.iter().any(waited_for)
     }
 
-    /// What a member said in the life that is meant.
+    /// A member's report, if it comes from the incarnation that `member` names.
     fn said_by(&self, member: &DestMember) -> Option<&Said> {
         let said = self.said.get(&member.node);
         said.filter(|said| said.epoch == member.epoch || planted!(HolderOfAnotherIncarnation))
     }
 
     fn holds(&self, member: &DestMember, pending: &Pending) -> bool {
-        // What is pending is held here, and by whoever sent it.
+        // A pending batch is held by this node and by its origin.
         [self.me, self.origin].contains(&member.node)
             || self.said_by(member).is_some_and(|said| said.holds(pending))
     }
 
-    /// Whether the others are to be told something, and when.
+    /// When the next safety report is due, if there is anything to report.
     pub(crate) fn tell_at(&self, now: Time) -> Option<Time> {
         let soonest = self.told_at.map_or(now, |at| at + TELL_PERIOD);
-        // One who holds a message is always there.
+        // With k = 1 no reports are needed, since a node that has a message is its one holder.
         (self.k > 1 && self.told != self.news()).then(|| soonest.max(now))
     }
 
-    /// Everything is about to be told.
+    /// Marks the current state as reported.
     pub(crate) fn on_told(&mut self, now: Time) {
         self.told = self.news();
         self.told_at = Some(now);
     }
 
-    /// What the others do not know by themselves: that the origin holds what it sent, they do.
-    /// Where it is enough to count who holds a message, they do so; only the origin says what came of it.
+    /// The values of `held` and `safe` whose change needs a report; 0 for one that the other nodes can infer.
+    /// They know that the origin holds what it sent.
+    /// Where counting holders suffices, each member counts for itself, and only the origin reports `safe`.
     fn news(&self) -> (u64, u64) {
         let origin = self.me == self.origin;
         let held = if origin { 0 } else { self.held };
@@ -436,12 +440,12 @@ impl Safety {
         (held, safe)
     }
 
-    /// Whether this node or others may wait for what each says of a message.
+    /// Whether this node or another one may be waiting for claims.
     pub(crate) fn needs_words(&self) -> bool {
         self.k > 1 && (self.to_few || !self.is_done())
     }
 
-    /// So many others are told at once: most of them hear of enough holders then, even if some are slow.
+    /// The number of members that get each report; enough for most members to hear of k holders even if some are slow.
     pub(crate) fn told_at_once(&self) -> usize {
         match self.to_few {
             true => ROUND_MAX,
@@ -449,28 +453,29 @@ impl Safety {
         }
     }
 
-    /// The first message that is pending.
+    /// The first pending message.
     pub(crate) fn first(&self) -> Option<u64> {
         self.pending.front().map(|pending| pending.first)
     }
 
-    /// Those who are meant by the first batch that is pending.
+    /// The destination set of the first pending batch.
     pub(crate) fn first_set(&self) -> Option<&Arc<DestSet>> {
         self.pending.front().map(|pending| &pending.set)
     }
 }
 
 impl Safety {
-    /// Looks whether the first batch that is held here and not safe can still become so; gives its last message when that has been hopeless for so long.
+    /// Checks which pending batches can still become safe; returns the last message of the first batch if it is time to give that one up.
     ///
-    /// Whoever is alive, or may be in a life of which this node has not heard, has to have said meanwhile that it does not know better, or `forget_after` has to be over.
+    /// The batch must have been hopeless for `gap_after`.
+    /// Every member that is or may be alive must also have sent a report meanwhile, unless `forget_after` has passed.
     pub(crate) fn hopeless(
         &mut self,
         now: Time,
         (gap_after, forget_after): (Duration, Duration),
         others: &impl Others,
     ) -> Option<u64> {
-        // What follows a batch that is given up has been looked at a moment ago.
+        // A repeated call at the same time follows a batch that was given up; the later batches were checked a moment ago.
         let all = self.looked_at.replace(now) != Some(now);
         let count = if all { usize::MAX } else { 1 };
         let count = count.min(self.pending.len());
@@ -484,14 +489,14 @@ impl Safety {
             for end in [&mut *first, &mut *last] {
                 end.hopeless_since = self.hopeless_since(now, end, others);
             }
-            // Where neither the first nor the last has hope, none of those between them has.
+            // If both the first and the last batch are hopeless, so are those in between.
             let hopeless = first.hopeless_since.and(last.hopeless_since).is_some();
             for pending in between {
                 pending.hopeless_since = hopeless.then_some(pending.hopeless_since.unwrap_or(now));
             }
         }
         self.pending = queue;
-        // What is safe comes first, whatever it waits for.
+        // Only the first batch can be given up: a safe batch goes before later ones, whatever it is waiting for.
         let pending = self.pending.front()?;
         let (since, last) = (pending.hopeless_since?, pending.last);
         let silent = |member: &DestMember| {
@@ -500,7 +505,7 @@ impl Safety {
                 && others.may_live(member.node, member.epoch)
                 && said.is_none_or(|said| said.at < since + gap_after / 2)
         };
-        // What is on its way to a member that has dropped the role may arrive yet, and counts then.
+        // A batch in flight to a member that has dropped the role may still arrive, and counts if it does.
         let may_get_it = |member: &DestMember| {
             others.is_alive(member.node, member.epoch)
                 && !self.holds(member, pending)
@@ -513,7 +518,7 @@ impl Safety {
         (!patient || planted!(HopelessAtOnce)).then_some(last)
     }
 
-    /// Whether two batches that follow each other are meant for the same members and wait for the same.
+    /// Whether two consecutive batches have the same destination set and wait for the same condition.
     fn are_alike(&self, a: &Pending, b: &Pending) -> bool {
         let waits_for = |p: &Pending| (p.last > self.safe, p.last > self.deliverable);
         Arc::ptr_eq(&a.set, &b.set) && waits_for(a) == waits_for(b)
@@ -522,13 +527,14 @@ impl Safety {
     fn hopeless_since(&self, now: Time, pending: &Pending, others: &impl Others) -> Option<Time> {
         let hopeless = match pending.last > self.safe {
             true => !self.may_become_safe(pending, others),
-            // Whoever waits to know that it is safe waits in vain.
+            // A safe batch waits in vain for the claim of a member that has given it up.
             false => pending.last > self.deliverable && self.is_given_up(pending, others),
         };
         hopeless.then_some(pending.hopeless_since.unwrap_or(now))
     }
 
-    /// Whether enough members hold a batch, or are alive and sure to get it: whoever has dropped the role gets what is on its way, and nothing else.
+    /// Whether k members hold a batch, or are alive and sure to get it.
+    /// A member that has dropped the role gets only what is already in flight.
     fn may_become_safe(&self, pending: &Pending, others: &impl Others) -> bool {
         let may_get = |member: &DestMember| {
             others.is_alive(member.node, member.epoch)
@@ -540,7 +546,7 @@ impl Safety {
         holders.take(self.k).count() >= self.k
     }
 
-    /// Whether somebody who is alive, and whom it concerns, has given a batch up.
+    /// Whether a live member that still holds the role has given the batch up.
     fn is_given_up(&self, pending: &Pending, others: &impl Others) -> bool {
         let mut members = pending.set.members.iter();
         members.any(|member| {
@@ -571,7 +577,7 @@ mod tests {
         NodeId::from_bytes([number; 32])
     }
 
-    /// All are alive, and these have dropped the role.
+    /// All nodes are alive, and the listed ones have dropped the role.
     struct Dropped(&'static [u8]);
 
     impl Others for Dropped {
@@ -596,7 +602,7 @@ mod tests {
         }
     }
 
-    /// No other node is known as a member, at this time.
+    /// No other node is known as a member; the field is the current time.
     struct Unheard(Time);
 
     impl Others for Unheard {
@@ -621,7 +627,8 @@ mod tests {
         }
     }
 
-    /// What node 2 knows of a flow of node 1 to so many members, of which it holds one message, as do those who said so.
+    /// Node 2's state for a flow from node 1 to `members` members.
+    /// Node 2 holds message 1, and so do the nodes in `said`, each given with the `from` of its claim.
     fn safety(k_safe: u8, members: u8, said: &[(u8, u64)]) -> Safety {
         let mut safety = Safety::new(k_safe, node(2), node(1), 1);
         let members = (1..=members).map(|number| DestMember {
@@ -672,7 +679,7 @@ mod tests {
 
     #[test]
     fn who_was_left_out_goes_on_speaking_for_what_it_held_and_for_nothing_else() {
-        // Node 3 holds message 1, was left out of message 2, and is taken back at message 3.
+        // Node 3 holds message 1, is evicted for message 2, and is readmitted at message 3.
         let mut back = safety(2, 4, &[(4, 1)]);
         assert_eq!((back.claim().from, back.claim().safe), (1, 1));
         back.pass_over(3);
@@ -738,12 +745,12 @@ mod tests {
     fn whoever_knows_that_a_message_is_safe_need_not_say_who_holds_it() {
         check(&safety(4, 7, &[(3, 1)]), 0, &[3]);
         check(&safety(4, 7, &[(3, 1), (4, 1)]), 1, &[]);
-        // Whose word does not count passes on those that do.
+        // A node whose own claim does not count forwards the claims that do.
         let heard = safety(4, 7, &[(3, 1), (4, 1)]).forwarded_claims(false);
         assert!(heard.iter().map(|heard| heard.node).eq([3, 4].map(node)));
-        // Who began later says something else.
+        // The claim of a member that started later is not implied by this node's.
         check(&safety(4, 7, &[(3, 1), (4, 1), (5, 2)]), 1, &[5]);
-        // Among few, each has to know who knows.
+        // In a small set, each member has to learn which others know that the message is safe.
         check(&safety(4, 6, &[(3, 1), (4, 1)]), 1, &[3, 4]);
     }
 
@@ -775,7 +782,8 @@ mod tests {
             safe,
             known: None,
         };
-        // Among four each waits for the others to know that three hold it; node 4 holds the role anew since.
+        // In a set of four, each member waits until others know that three hold the message.
+        // Node 4 has registered the role again since the message was sent.
         let of_four = || {
             let mut safety = safety(3, 4, &[]);
             safety.on_said(Time::ZERO, (node(1), Epoch(1)), 1, known(1, 1));

@@ -1,6 +1,7 @@
-//! The receiving side of a flow: what came, what is missing, and what may be acknowledged.
+//! The receiving side of a flow: which messages have arrived, which are missing, and which may be acknowledged.
 //!
-//! The state is a watermark, the few batches that came too early, and what still awaits the application or a relay: nothing grows with the number of messages.
+//! The state of a flow is a watermark, the few batches that arrived out of order, and the batches that the application has yet to take or a peer has yet to acknowledge.
+//! None of it grows with the number of messages.
 
 pub(crate) mod acknowledge;
 pub(crate) mod arrived;
@@ -34,18 +35,18 @@ use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::digest::{Claim, FlowDigest, Forwarded, Span};
 
-/// What this node receives from others.
+/// The state of all flows that this node receives.
 #[derive(Debug, Default)]
 pub(crate) struct Receiver {
     pub(crate) flows: BTreeMap<FlowKey, FlowIn>,
     pub(crate) forgotten: Forgotten,
-    /// Large payloads that are over.
+    /// Large payloads that have ended.
     pub(crate) finished: Finished,
     pub(crate) acks: DueAcks,
     pub(crate) words: Words,
 }
 
-/// The most flows that a node receives.
+/// The maximum number of flows that a node receives.
 pub(crate) const FLOWS_IN_MAX: usize = 65_536;
 
 /// A flow of another node, as a member of its destination set sees it.
@@ -53,71 +54,73 @@ pub(crate) const FLOWS_IN_MAX: usize = 65_536;
 pub(crate) struct FlowIn {
     pub(crate) key: FlowKey,
     pub(crate) mode: Mode,
-    /// Who announced it: its origin, or whoever did so first as long as that has not.
+    /// The peer that announced the flow: the origin, or the first peer to announce it until the origin does.
     pub(crate) announcer: NodeId,
-    /// This node's registration of the role, as the newest destination set that names it says.
+    /// This node's registration of the role, according to the newest destination set that names this node.
     registration: Registration,
-    /// The life of this node that the flow's state belongs to.
+    /// The incarnation of this node that the flow's state belongs to.
     own_epoch: Epoch,
-    /// Where messages go; `None` if this node does not hold the role any longer.
+    /// The inbox that gets the messages; `None` if this node has dropped the role.
     inbox: Option<InboxId>,
-    /// The role that it is sent to, once it has had an inbox.
+    /// The role that the flow is sent to; known once the flow has had an inbox.
     role: Option<RoleName>,
-    /// Nothing above this is acknowledged: without an inbox nobody takes it, which the origin learns from the record.
+    /// No message above this one is acknowledged, because there is no inbox to take it.
+    /// The origin learns of that from this node's record.
     ack_limit: u64,
     newest_version: u32,
     /// The destination sets that batches may still refer to, with their encoded announcements.
     dest_sets: DestSets,
-    /// The first message that is meant for this node.
+    /// The first message that is addressed to this node.
     start: u64,
-    /// Everything up to here was delivered, refused, or given up.
+    /// Every message up to this one was delivered, refused, or given up.
     watermark: u64,
-    /// What came too early, or is held back, by its first message; of an unordered flow also what was delivered too early.
+    /// Batches that arrived out of order or are held back.
+    /// In an unordered flow, also the ranges that were delivered ahead of the watermark.
     early: Early,
-    /// The first message of what came too early and may be delivered at once.
+    /// In an unordered flow, the first message of the batch that has just arrived and may be delivered at once.
     fresh: Option<u64>,
-    /// In causal order, what everything up to here depends on was delivered.
+    /// In causal order, the dependencies of all messages up to this one have been delivered.
     allowed: u64,
-    /// Messages up to here are known to exist.
+    /// The highest message that is known to exist.
     known_upto: u64,
-    /// Of those, it is known to whom they go as far as this.
+    /// The highest existing message whose destination set is known.
     addressed_upto: u64,
-    /// To whom the others go is known from this version of the destination set on.
+    /// The version of the destination set that is needed to know the destinations of the messages above `addressed_upto`.
     addressed_in: u32,
-    /// Since when the first missing message has been missed.
+    /// Since when the first missing message has been missing.
     missing_since: Option<Time>,
-    /// What other members gave up, as far as it is missing here as well: the first of it.
+    /// The first range that other members gave up and that is missing here too.
     given_up_by_others: Option<Span>,
     untaken: Untaken,
-    /// Batches that were passed on and not acknowledged by every peer, by their last message.
+    /// Forwarded batches that some peer has not acknowledged, keyed by their last message.
     relays: BTreeMap<u64, RelayedBatch>,
-    /// How far the other members are.
+    /// The progress that the other members have reported.
     pub(crate) others: Progress,
-    /// Which of them are told next how far this one is.
+    /// Selects the members that get this node's next digest.
     pub(crate) turns: RoundRobin,
-    /// What is kept for other members, if the flow spreads by reference.
+    /// The batches retained for other members, if the flow spreads by digests.
     pub(crate) retained: Retained,
-    /// Whether it does so because somebody had no room for all that it was to pass on.
+    /// Whether the flow has fallen back to digests, because some member had no room to forward every batch.
     fell_back: bool,
-    /// Who holds what, if messages wait for that.
+    /// Which members hold which messages, if delivery waits for that.
     pub(crate) safety: Option<Box<Safety>>,
-    /// What was last acknowledged to the origin.
+    /// The last message that was acknowledged to the origin.
     acked: u64,
-    /// How far the origin was told that this member has the flow, whether its program has taken that or not.
+    /// The last message reported to the origin as received, whether or not the application has taken it.
     told_held: u64,
-    /// Whether the origin was told that this registration of the role is over and takes nothing more.
+    /// Whether the final acknowledgement for this registration was sent.
     has_said_final: bool,
     /// Bytes taken since the last acknowledgement.
     pub(crate) unacked_bytes: usize,
-    /// Since when the origin's life is over.
+    /// Since when the origin's incarnation counts as ended.
     pub(crate) dead_since: Option<Time>,
-    /// How far those that lag were told that it goes, since its origin is dead.
+    /// The last message reported to lagging members since the origin died.
     pub(crate) told_lagging: u64,
-    /// The newest destination set and the last message when it was looked up to whom the messages went.
+    /// The values of `newest_version` and `known_upto` when the addressees were last computed.
     looked_up: Option<(u32, u64)>,
-    /// If its origin goes on without this node, what is known of that.
+    /// Set while the origin has evicted this node.
     evicted: Option<EvictedIn>,
-    /// If its messages are the chunks of a large payload, what is known of that.
+    /// Set if the flow's messages are the chunks of a large payload.
     pub(crate) large: Option<Incoming>,
 }
 
@@ -134,23 +137,23 @@ pub(crate) struct Ready {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) batch: Batch,
-    /// How many messages at the batch's front were delivered before.
+    /// How many messages at the front of the batch were already delivered.
     pub(crate) skip: u32,
 }
 
-/// What a batch turned out to be.
+/// The outcome of receiving a batch.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
     /// Seen before.
     Duplicate,
-    /// Seen for the first time; deliver what is ready, and relay it.
+    /// Seen for the first time: the caller delivers what is ready and forwards the batch.
     First,
-    /// Too early, and there is no room to keep it.
+    /// Out of order, and there is no room to buffer it.
     NoRoom,
 }
 
 impl FlowIn {
-    /// The flow as the first destination set that names this node describes it.
+    /// Creates the state of a flow from `member`, this node's entry in the first destination set that names it.
     pub(crate) fn new(key: FlowKey, mode: Mode, member: &DestMember, start: u64) -> Self {
         let &DestMember {
             node,
@@ -206,9 +209,9 @@ impl FlowIn {
         }
     }
 
-    /// Learns a version of the destination set, in which `own` is this node's entry, be it left out or not.
-    /// If that names a later registration or life of this node, what belonged to the earlier one is dropped; says whether that is so.
-    /// Messages up to `given_up` were given up before anything of the flow came.
+    /// Records a version of the destination set; `own` is this node's entry in it, as a member or as evicted.
+    /// If `own` names a later registration or incarnation of this node, drops the state of the earlier one and returns `true`.
+    /// Messages up to `given_up` were given up before any frame of the flow arrived.
     pub(crate) fn learn(
         &mut self,
         set: DestSet,
@@ -241,28 +244,29 @@ impl FlowIn {
         restarted
     }
 
-    /// No batch that is still to come refers to a version before this one.
+    /// Drops the destination sets before `version`, to which no future batch refers.
     pub(crate) fn forget_dest_sets_before(&mut self, version: u32) {
         self.dest_sets.forget_before(version);
     }
 
-    /// Bytes of the destination sets.
+    /// The size of the stored destination sets in bytes.
     pub(crate) fn dest_sets_bytes(&self) -> usize {
         self.dest_sets.bytes()
     }
 
-    /// Forgets the oldest destination sets until no more than this is kept.
+    /// Drops the oldest destination sets until at most `bytes_max` remain.
     pub(crate) fn shrink_dest_sets_to(&mut self, bytes_max: usize) {
         self.dest_sets.shrink_to(bytes_max);
     }
 
-    /// Lets go of what came latest of all that came too early, until no more than this is kept; it is missed from here on.
-    /// What this member said that it holds stays.
+    /// Drops the highest-numbered buffered batches until at most `bytes_max` remain; their messages count as missing again.
+    /// Batches that this member has reported as held are never dropped.
     pub(crate) fn shrink_early_to(&mut self, bytes_max: usize) {
         self.early.shrink_to(self.held(), bytes_max);
     }
 
-    /// From this message on it is undelivered to this registration of the role, which may have begun when no destination set of the flow came any more.
+    /// Restarts the flow at `first` for the registration in `member`, if that is later than the current one.
+    /// The messages from `first` on are undelivered to that registration, which may have begun after the flow's last destination set.
     pub(crate) fn pass_to(&mut self, member: &DestMember, first: u64) {
         if (member.epoch, member.registration) > (self.own_epoch, self.registration) {
             self.restart(member.epoch, member.registration, (first, 0));
@@ -275,7 +279,7 @@ impl FlowIn {
         self.start = start;
         self.watermark = match replayed {
             0 => self.watermark.max(start - 1),
-            // What the registration before was given, this one asks for.
+            // The registration asks for a replay of messages that the previous one was given.
             _ => start - 1,
         };
         self.early.clear();
@@ -302,14 +306,16 @@ impl FlowIn {
         self.dest_sets.get(version)
     }
 
-    /// Whom a batch with a destination set of this version concerns yet: if that is forgotten, or a later one came first, those whom the newest one names.
+    /// The destination set to use for a batch of this version.
+    /// Falls back to the newest set if this version was dropped, or was overtaken by a later one.
     pub(crate) fn dest_set_for(&self, version: u32) -> Option<&KnownDestSet> {
         let newest = self.newest_dest_set();
         let later = newest.filter(|known| version < known.set.version);
         self.dest_set(version).or(later)
     }
 
-    /// Whether this version of the destination set goes with a batch that is about to be passed on: with the first one that refers to it.
+    /// Whether this version of the destination set has to accompany a batch that is about to be forwarded.
+    /// True for the first batch that refers to the version.
     pub(crate) fn pass_on_set(&mut self, version: u32) -> bool {
         self.dest_sets.pass_on(version)
     }
@@ -320,7 +326,7 @@ impl FlowIn {
         oldest.unwrap_or(self.newest_version)
     }
 
-    /// To whom the messages went that came; nobody if nothing has changed since that was looked up.
+    /// The addressees of the messages received so far; empty if nothing has changed since the last call.
     pub(crate) fn take_addressees(&mut self) -> Vec<Addressee> {
         let present = (self.newest_version, self.known_upto);
         match self.looked_up.replace(present) == Some(present) {
@@ -329,7 +335,7 @@ impl FlowIn {
         }
     }
 
-    /// A life of this node or another one is over: it has to be looked up again who may not know of messages.
+    /// Makes `take_addressees` compute its result again, because an incarnation of this node or of another one has ended.
     pub(crate) fn on_incarnation_over(&mut self) {
         self.looked_up = None;
     }
@@ -339,7 +345,8 @@ impl FlowIn {
         self.dest_sets.newest()
     }
 
-    /// Whether the flow's origin, or anybody for whom something of it was meant as far as this node still knows, is one of those.
+    /// Whether `is_one` matches the origin, or a node that any kept destination set names.
+    /// Also true if no destination set is kept.
     pub(crate) fn concerns(&self, is_one: impl Fn(NodeId, Epoch) -> bool) -> bool {
         let mut sets = self.dest_sets.all().peekable();
         sets.peek().is_none()
@@ -352,44 +359,45 @@ impl FlowIn {
             })
     }
 
-    /// Whether what is missing is of use here: a large payload that is over needs nothing more.
+    /// Whether missing messages are still needed; a large payload that has ended needs none.
     pub(crate) fn is_wanted(&self) -> bool {
         let large = self.large.as_ref();
         large.is_none_or(|large| large.stage == Stage::Open)
     }
 
-    /// What came too early is not wanted any more.
+    /// Drops all buffered batches and stops waiting for the missing ones.
     pub(crate) fn give_up_early(&mut self) {
         self.early.clear();
         self.missing_since = None;
     }
 
-    /// Whether members keep what others may miss.
+    /// Whether members retain batches that other members may miss.
     pub(crate) fn keeps(&self) -> bool {
         self.fell_back || spread::keeps(self.mode)
     }
 
-    /// Not everything is passed on to everybody: from here on members keep what others may miss, if all who stay up are to have it.
+    /// Falls back to digests, because some batch was not forwarded to every member.
+    /// From here on members retain batches for each other, if the dissemination promises agreement.
     pub(crate) fn fall_back(&mut self) {
         self.fell_back |= spread::of(self.mode).agrees();
     }
 
-    /// Everybody has everything again: from here on it is passed on as before.
+    /// Ends the fallback to digests once no batch is retained and none is missing.
     pub(crate) fn recover(&mut self) {
         self.fell_back &= !self.retained.is_empty() || self.held() < self.known_upto;
     }
 
-    /// Whether nobody has anything to do for what came.
+    /// Whether no batch is waiting to be taken, waiting for a peer's acknowledgement, or retained.
     pub(crate) fn is_at_rest(&self) -> bool {
         self.untaken.is_empty() && self.relays.is_empty() && self.retained.is_empty()
     }
 
-    /// What this member claims of the flow, if messages wait until enough members hold them.
+    /// This member's claim, if messages wait until k members hold them.
     pub(crate) fn claim(&self) -> Option<Claim> {
         self.safety.as_ref().map(|safety| safety.claim())
     }
 
-    /// What this member says when it is asked how far it is.
+    /// The digest with which this member answers a peer's digest.
     pub(crate) fn answer(&self) -> FlowDigest {
         FlowDigest {
             key: self.key,
@@ -403,21 +411,22 @@ impl FlowIn {
         }
     }
 
-    /// What others said of that.
+    /// The claims of other members that this node forwards.
     pub(crate) fn forwarded_claims(&self) -> Vec<Forwarded> {
         let safety = self.safety.as_ref();
-        // In another life, in which it has no inbox for this, its own word counts for nobody.
+        // Without an inbox, as in a later incarnation, this node's own claim does not count for other members.
         let counts = self.inbox.is_some();
         safety.map_or_else(Vec::new, |safety| safety.forwarded_claims(counts))
     }
 
-    /// Everything up to here was received, or given up.
+    /// Every message up to this one was received or given up.
     pub(crate) fn held(&self) -> u64 {
         let safety = self.safety.as_ref();
         safety.map_or(self.watermark, |safety| safety.held())
     }
 
-    /// Up to here this member waits for nothing: with nowhere to deliver to, it keeps what it has for others only, and what it misses is no loss.
+    /// The message up to which this member waits for nothing.
+    /// A member without an inbox retains batches only for other members, so the holes between them are no loss.
     pub(crate) fn awaits_nothing_upto(&self) -> u64 {
         match self.inbox() {
             Some(_) => self.watermark,
@@ -429,19 +438,20 @@ impl FlowIn {
         }
     }
 
-    /// If this member waits for nothing itself although it misses something: what it keeps behind that for others.
+    /// The ranges that this member has beyond its holes, if it has holes but no inbox that waits for them.
     pub(crate) fn kept_behind_holes(&self) -> Option<Vec<Span>> {
         let misses = self.inbox().is_none() && self.awaits_nothing_upto() > self.held();
         misses.then(|| self.beyond())
     }
 
-    /// Whether another member has all that this one keeps, these messages behind holes too; what this one misses is nothing that it can give.
+    /// Whether another member has reported every message that this one has, including the ranges `behind_holes`.
+    /// The holes do not matter, since this member cannot supply them.
     pub(crate) fn has_as_much(&self, node: NodeId, epoch: Epoch, behind_holes: &[Span]) -> bool {
         let has = |span: &Span| self.others.has_beyond(node, epoch, span);
         self.others.told_by(node, epoch) >= self.held() && behind_holes.iter().all(has)
     }
 
-    /// Everything up to here was delivered, refused, or given up.
+    /// Every message up to this one was delivered, refused, or given up.
     pub(crate) fn watermark(&self) -> u64 {
         self.watermark
     }
@@ -451,7 +461,7 @@ impl FlowIn {
         self.newest_version
     }
 
-    /// How far this node was given anything of the flow.
+    /// The watermark, if it has reached the first message addressed to this node.
     pub(crate) fn given(&self) -> Option<u64> {
         (self.watermark >= self.start).then_some(self.watermark)
     }
@@ -461,17 +471,17 @@ impl FlowIn {
         self.registration
     }
 
-    /// The life of this node that the flow's state belongs to.
+    /// The incarnation of this node that the flow's state belongs to.
     pub(crate) fn own_epoch(&self) -> Epoch {
         self.own_epoch
     }
 
-    /// Bytes that the application was handed and has not taken.
+    /// Bytes delivered to the application that it has not taken yet.
     pub(crate) fn untaken_bytes(&self) -> usize {
         self.untaken.bytes()
     }
 
-    /// Bytes that came too early.
+    /// Bytes of the batches that arrived out of order or are held back.
     pub(crate) fn early_bytes(&self) -> usize {
         self.early.bytes()
     }
@@ -519,7 +529,7 @@ mod tests {
         flow
     }
 
-    /// How far the origin is told that the flow is taken, if there is news.
+    /// The message acknowledged to the origin, if an acknowledgement is due.
     fn acknowledge(flow: &mut FlowIn) -> Option<u64> {
         flow.take_acknowledgement().map(|ack| ack.upto)
     }
@@ -685,7 +695,7 @@ mod tests {
             Arrival::First
         );
         assert_eq!(ready(&mut flow), [(1, 1, 0), (2, 2, 0)]);
-        // What found no room is missed, and given up in the end if nobody brings it again.
+        // The batch that found no room counts as missing, and is given up unless a peer sends it again.
         assert_eq!(flow.give_up(NOW, u64::MAX), Some((3, 3)));
     }
 

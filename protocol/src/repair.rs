@@ -1,12 +1,15 @@
-//! What a member keeps of a flow that spreads by reference, until everybody who is meant has it.
+//! Repair: a member retains a flow's batches until every member of the destination set has them.
 //!
-//! Every member says now and then how far it has a flow (its *digest*), and whoever misses something fetches it from one that has it: anti-entropy with cumulative digests, as in Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987, section 1.3), with the destination set in place of all replicas.
-//! A message is kept until the *stability* has passed it: the origin says in each batch how far every member has acknowledged, and the members' digests show the same without the origin.
+//! Every member periodically reports its progress in a flow (its *digest*), and a member that misses messages pulls them from one that has them.
+//! This is anti-entropy with cumulative digests, as in Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987, section 1.3), with the destination set in place of all replicas.
+//! A message is retained until the *stability watermark* has passed it.
+//! The origin puts that watermark in every batch, and members can also compute it from each other's digests.
 //!
-//! What is kept has a bound of its own, which an origin that minds its window does not reach: no batch is sent further above the stability than that.
-//! At the bound the oldest goes, and whoever still misses it is told of a gap.
+//! The retained bytes have a limit.
+//! An origin that respects its window never reaches it, because it sends no batch that far above the stability watermark.
+//! At the limit the oldest batch is dropped, and a member that still misses it gets a gap.
 //!
-//! When the others hear of it is for the [`Rounds`] to say.
+//! [`Rounds`] decides when digests are sent.
 
 pub(crate) mod digest;
 pub(crate) mod fetch;
@@ -32,36 +35,37 @@ use crate::wire::batch::BATCH_OVERHEAD_BYTES;
 use crate::wire::dest_set::DestSet;
 use crate::wire::digest::Pull;
 
-/// How this node and others fill each other's gaps.
+/// The repair state that is shared by all flows.
 #[derive(Debug, Default)]
 pub(crate) struct Repair {
     pub(crate) digests: DueDigests,
-    /// Multicasts that this node has passed on, each counted for every member to which it went.
+    /// The number of messages that this node has forwarded, counted once for each recipient.
     pub(crate) relayed: u64,
 }
 
-/// What is kept of one flow.
+/// The retained batches of one flow.
 #[derive(Debug, Default)]
 pub(crate) struct Retained {
-    /// When the others are told how far this node is.
+    /// The anti-entropy timer: when this node sends its next digest.
     pub(crate) rounds: Rounds,
-    /// By first message, in the order of the numbers.
+    /// Keyed by their first message.
     batches: BTreeMap<u64, RetainedBatch>,
-    /// How many of them refer to each destination set, by its version: one each, unless the origin gives a version twice.
+    /// How many batches refer to each destination set, by version.
+    /// A version has one set, unless the origin uses the version twice.
     versions: BTreeMap<u32, Vec<(Arc<DestSet>, usize)>>,
     /// Bytes of the batches, and of each destination set that they refer to.
     bytes: usize,
-    /// Everybody who is meant and lives, as far as this node knows, has everything up to here.
+    /// The local stability watermark: every member that this node considers alive has every message up to it.
     stability: u64,
-    /// Everybody who is meant has everything up to here, or the origin does not wait for who has not.
+    /// The agreed stability watermark: every member has every message up to it, except members for which the origin does not wait.
     agreed: u64,
-    /// The last message that was kept when this node began to stop.
+    /// The last message that was retained when this node began to stop.
     stops_after: u64,
-    /// What each other member was sent because it asked: in which of its lives, up to which message, and when last.
+    /// What was sent to each member in answer to its pulls: the member's epoch, the last message, and the time of the last answer.
     sent: BTreeMap<NodeId, (Epoch, u64, Time)>,
 }
 
-/// A batch as it came, with the destination set that it refers to.
+/// A batch as received, with the destination set that it refers to.
 #[derive(Clone, Debug)]
 pub(crate) struct RetainedBatch {
     pub(crate) first: u64,
@@ -72,7 +76,7 @@ pub(crate) struct RetainedBatch {
 }
 
 impl RetainedBatch {
-    /// Whether it has something for this life of a node.
+    /// Whether any message of the batch is addressed to this incarnation of a node.
     fn is_meant_for(&self, node: NodeId, epoch: Epoch) -> bool {
         let member = self.known.set.member(node);
         member.is_some_and(|m| m.epoch == epoch && m.start <= self.last)
@@ -83,7 +87,7 @@ impl RetainedBatch {
     }
 }
 
-/// What a member is to be sent that asks for messages `first..=last`, but for what is on its way to it.
+/// The batches that answer a pull for `first..=last`, a range that excludes messages already in flight to the member.
 #[derive(Debug)]
 pub(crate) struct Wanted {
     pub(crate) first: u64,
@@ -91,20 +95,20 @@ pub(crate) struct Wanted {
     pub(crate) batches: Vec<RetainedBatch>,
 }
 
-/// Whether a batch refers to this very destination set, which the two then share.
+/// Whether a batch shares this very instance of a destination set.
 fn is_of(set: &Arc<DestSet>, batch: &RetainedBatch) -> bool {
     Arc::ptr_eq(set, &batch.known.set)
 }
 
-/// After so long, what a member was sent because it asked is sent again if it asks again.
+/// After this time, messages sent in answer to a pull are sent again if the member pulls them again.
 const SEND_PATIENCE: Duration = Duration::from_secs(5);
-/// Bytes after which the answer to one pull ends; the rest is pulled again.
+/// The answer to one pull ends after this many bytes; the member pulls the rest again.
 const PULL_BYTES: usize = 1 << 20;
-/// Batches that are looked at to answer one pull; the rest is pulled again.
+/// The maximum number of batches examined for one pull; the member pulls the rest again.
 const PULL_BATCHES: usize = 4_096;
 
 impl Retained {
-    /// Nothing yet, of what the others are told at this pace.
+    /// Creates an empty store whose digests are sent at this pace.
     pub(crate) fn new(pace: Pace) -> Self {
         Retained {
             rounds: Rounds::new(pace),
@@ -112,7 +116,7 @@ impl Retained {
         }
     }
 
-    /// Keeps a batch; what is too old goes when that is more than `bytes_max`.
+    /// Retains a batch, and drops the oldest ones if that exceeds `bytes_max`.
     pub(crate) fn keep(&mut self, now: Time, batch: RetainedBatch, bytes_max: usize) {
         if batch.last <= self.stability {
             return;
@@ -125,7 +129,7 @@ impl Retained {
         self.rounds.on_batch(now);
     }
 
-    /// Lets the oldest go until no more than this is kept.
+    /// Drops the oldest batches until at most `bytes_max` remain.
     pub(crate) fn shrink_to(&mut self, bytes_max: usize) {
         while self.bytes > bytes_max
             && let Some((_, oldest)) = self.batches.pop_first()
@@ -164,20 +168,20 @@ impl Retained {
         }
     }
 
-    /// Something happened that the others should hear of soon.
+    /// Schedules a digest soon, if any batch is retained.
     pub(crate) fn on_news(&mut self, now: Time) {
         if !self.batches.is_empty() {
             self.rounds.on_news(now);
         }
     }
 
-    /// Everybody who is meant has everything up to here, whoever is taken for dead by whom.
+    /// Raises the agreed stability watermark, which does not depend on any node's view of which members are down.
     pub(crate) fn agree(&mut self, stability: u64) {
         self.agreed = self.agreed.max(stability);
         self.rise(stability);
     }
 
-    /// Everybody who is meant and lives has everything up to here; what nobody needs goes.
+    /// Raises the local stability watermark and drops the batches at or below it.
     pub(crate) fn rise(&mut self, stability: u64) {
         self.stability = self.stability.max(stability);
         while let Some(entry) = self.batches.first_entry()
@@ -191,26 +195,26 @@ impl Retained {
         }
     }
 
-    /// Whether nothing changes if everybody who is meant has everything up to here.
+    /// Whether `agree(stability)` would change nothing.
     pub(crate) fn has_agreed(&self, stability: u64) -> bool {
         let at_rest = !self.batches.is_empty() || self.rounds.is_stopped();
         stability <= self.agreed && at_rest
     }
 
-    /// Whether there is no point in telling the others yet: all of them have what they could fetch.
+    /// Whether a digest would be useless at this point, because all members have every message that it would offer.
     pub(crate) fn has_no_offer(&self) -> bool {
         self.rounds.has_no_offer(self.agreed)
     }
 
-    /// Keeps in mind only what these members were sent.
+    /// Drops the records of answered pulls for nodes that are not members.
     pub(crate) fn retain_sent(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.sent.retain(|&node, _| is_member(node));
     }
 
-    /// What a member is to be sent that asks for messages; notes that it is sent.
-    /// `None` if all of it is on its way.
+    /// Selects the batches that answer a member's pull, and marks them as sent.
+    /// Returns `None` if all requested messages are already in flight.
     ///
-    /// This node has everything up to `held`.
+    /// This node has every message up to `held`.
     pub(crate) fn take_wanted(
         &mut self,
         now: Time,
@@ -218,7 +222,7 @@ impl Retained {
         pull: &Pull,
         held: u64,
     ) -> Option<Wanted> {
-        // What was sent before is on its way, in a session that loses nothing.
+        // Messages that were sent before are in flight in a reliable session.
         let first = match pull.lacks_set {
             true => pull.first,
             false => self.first_to_send(now, (node, epoch), pull.first),
@@ -226,7 +230,7 @@ impl Retained {
         if first > pull.last {
             return None;
         }
-        // However little of it is meant for whoever asks, an answer takes no longer than that.
+        // Bound the work for one pull, however few of the batches are addressed to the requester.
         let newest = self.batches.values().next_back();
         let start = newest.and_then(|batch| Some(batch.known.set.member(node)?.start));
         let from = first.max(start.unwrap_or(first)).min(pull.last);
@@ -243,7 +247,7 @@ impl Retained {
             })
             .cloned()
             .collect();
-        // Of what this node has no more than a part of, the rest may yet be asked for.
+        // Batches beyond a hole are not marked as sent, so that the member can still pull the hole.
         let sent = batches.last().map(|batch| batch.last.min(held));
         self.on_sent(now, (node, epoch), sent);
         self.on_news(now);
@@ -254,8 +258,8 @@ impl Retained {
         })
     }
 
-    /// Of what a member asks for from `first` on, the first message that is not on its way to it.
-    /// What was sent long ago may have made way for something else, and goes again.
+    /// The first message from `first` on that is not in flight to the member.
+    /// Messages sent long ago may have been dropped for lack of room, and are sent again.
     fn first_to_send(&self, now: Time, (node, epoch): (NodeId, Epoch), first: u64) -> u64 {
         match self.sent.get(&node) {
             Some(&(incarnation, upto, at)) if incarnation == epoch => {
@@ -270,16 +274,16 @@ impl Retained {
         }
     }
 
-    /// A member is being sent what it asked for, up to this message.
+    /// Records that a member's pull was answered up to message `upto`.
     fn on_sent(&mut self, now: Time, (node, epoch): (NodeId, Epoch), upto: Option<u64>) {
         if let Some(upto) = upto {
             self.sent.insert(node, (epoch, upto, now));
         }
     }
 
-    /// The batches that hold something of `first..=last`, in order.
+    /// The batches that overlap `first..=last`, in order.
     pub(crate) fn range(&self, first: u64, last: u64) -> impl Iterator<Item = &RetainedBatch> {
-        // Batches do not overlap, so that at most one begins before and reaches that far.
+        // Batches do not overlap, so at most one starts before `first` and reaches into the range.
         let before = self.batches.range(..=first).next_back();
         let start = before.map_or(first, |(&start, _)| start);
         let batches = self.batches.range(start..=last.max(start));
@@ -287,34 +291,34 @@ impl Retained {
         batches.filter(move |batch| batch.last >= first)
     }
 
-    /// How far everybody is who is meant and lives, as far as this node knows.
+    /// The local stability watermark, which ignores members that this node considers down.
     pub(crate) fn stability(&self) -> u64 {
         self.stability
     }
 
-    /// How far everybody who is meant is.
+    /// The agreed stability watermark, which covers all members.
     pub(crate) fn agreed(&self) -> u64 {
         self.agreed
     }
 
-    /// This node begins to stop, and waits until all members have what is kept at this moment.
+    /// Records that this node begins to stop; it waits until all members have the batches retained at this moment.
     pub(crate) fn begin_stop(&mut self) {
         let newest = self.batches.last_key_value();
         self.stops_after = newest.map_or(0, |(_, newest)| newest.last);
     }
 
-    /// Whether nothing is kept for which a node waits that stops.
+    /// Whether all batches for which a stopping node waits have been released.
     pub(crate) fn may_stop(&self) -> bool {
         let oldest = self.batches.first_key_value();
         oldest.is_none_or(|(&first, _)| first > self.stops_after)
     }
 
-    /// Whether nothing is kept.
+    /// Whether no batch is retained.
     pub(crate) fn is_empty(&self) -> bool {
         self.batches.is_empty()
     }
 
-    /// Bytes kept.
+    /// The retained bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

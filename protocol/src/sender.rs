@@ -1,4 +1,4 @@
-//! The sending side of a flow: who is meant, what is on the way, and how far each member is.
+//! The sending side of a flow: its destination set, the messages in flight, and each member's progress.
 
 pub(crate) mod destination;
 pub(crate) mod evict;
@@ -30,90 +30,92 @@ use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestSet, UNDELIVERED_MAX, Undelivered};
 
-/// What this node sends to roles.
+/// The state of all flows that this node sends.
 #[derive(Debug, Default)]
 pub(crate) struct Sender {
     pub(crate) flows: BTreeMap<FlowId, FlowOut>,
     pub(crate) by_role: BTreeMap<(RoleName, Mode, SlowMembers), FlowId>,
-    /// Flows whose members may have to hear that all of them have everything.
+    /// Deadlines at which a flow may have to send its final stability watermark to its members.
     pub(crate) closings: Due<FlowId>,
-    /// Flows of which members may have to be evicted.
+    /// Deadlines at which a flow may have to evict slow members.
     pub(crate) evictions: Due<FlowId>,
-    /// The number of the large payload sent last.
+    /// The number of the most recent large payload.
     pub(crate) last_large: u32,
     pub(crate) untold: Untold,
 }
 
-/// The most flows that a node sends.
+/// The maximum number of flows that a node sends.
 pub(crate) const FLOWS_OUT_MAX: usize = 4_096;
 
-/// A flow of this node.
+/// A flow of which this node is the origin.
 #[derive(Debug)]
 pub(crate) struct FlowOut {
     pub(crate) id: FlowId,
     pub(crate) role: RoleName,
     pub(crate) mode: Mode,
-    /// The number of the next message.
+    /// The sequence number of the next message.
     next: u64,
-    /// The present life of this node.
+    /// The current incarnation of this node.
     epoch: Epoch,
-    /// The life in which message 1 was, or will be, sent.
+    /// The incarnation in which message 1 was, or will be, sent.
     born: Epoch,
-    /// The first message of the present life.
+    /// The first message of the current incarnation.
     first: u64,
     version: u32,
     members: BTreeMap<NodeId, MemberOut>,
-    /// Members that went before they had acknowledged everything: if one comes back in the same life, it has to hear of what it missed.
+    /// Former members that left the destination set with unacknowledged messages.
+    /// If one returns in the same incarnation, it must be told what it missed.
     gone: BTreeMap<NodeId, MemberOut>,
-    /// Registrations of the role that are over, whose final acknowledgement is waited for.
+    /// Registrations that have ended and whose final acknowledgement is awaited.
     leaving: BTreeMap<Holder, Leaving>,
-    /// The encoded announcement of the present version, made when it is first sent.
+    /// The encoded `DestSet` frame of the current version, cached on first use.
     announcement: Option<Bytes>,
-    /// The present destination set, made when it is first asked for.
+    /// The current destination set, cached on first use.
     set: Option<Arc<DestSet>>,
-    /// Batches that some member has not acknowledged: last message and bytes.
+    /// The batches that some member has not acknowledged, each as its last message and its size in bytes.
     in_flight: VecDeque<(u64, usize)>,
     in_flight_bytes: usize,
-    /// Every member has acknowledged up to here, or was given up, or lags behind.
+    /// Every member that does not lag has acknowledged all messages up to here, or was given up.
     settled: u64,
-    /// Those that lag have too.
+    /// Like `settled`, but lagging members count too.
     taken: u64,
-    /// Who holds what, if messages wait for that.
+    /// Tracks which members hold which messages, if the flow is k-safe.
     pub(crate) safety: Option<Box<OwnSafety>>,
-    /// As many members as the mode asks for hold everything up to here, and the program was told so.
+    /// All messages up to here are held by as many members as the mode requires, and the program has been told so.
     stable: u64,
-    /// Members other than this node are known to hold everything up to here between them, but for what was lost with all that it was meant for.
+    /// Each message up to here is known to be held by some member other than this node, or was lost together with its whole destination set.
     arrived: u64,
-    /// Some member holds more, beyond something that nobody is known to hold.
+    /// Whether some member holds messages after `arrived`, beyond a message that no member is known to hold.
     ahead: bool,
-    /// In causal order, the flows that batches may depend on: the number of each, and how far the last batch said it was given.
+    /// In causal order, the flows that batches may depend on.
+    /// Each has its index in the destination set and the position that the last batch named as its dependency.
     sources: BTreeMap<FlowKey, (u32, u64)>,
-    /// What the members know of how far all of them are.
+    /// What the members were last told about the stability watermark.
     told: Told,
-    /// What is kept for members to whom it was not sent, if the flow spreads so that there are any.
+    /// Batches retained for members that did not get them directly, if the dissemination sends to only some members.
     pub(crate) retained: Retained,
-    /// Which of them are told next how far the flow is.
+    /// Selects the members that get the next digest.
     pub(crate) turns: RoundRobin,
-    /// Whether a batch was refused for want of room since the flow was last writable.
+    /// Whether a batch was refused for lack of room since the flow was last writable.
     pub(crate) refused: bool,
-    /// Which members it goes on without.
+    /// The policy for slow members, and the members that are evicted.
     eviction: Eviction,
-    /// What is kept for members that come later.
+    /// Recent messages, kept for replay to members that join later.
     history: History,
-    /// If its messages are the chunks of a large payload, what is known of that.
+    /// The state of the large payload, if this flow carries the chunks of one.
     pub(crate) large: Option<Outgoing>,
 }
 
-/// Who holds what of this node's own flow, and what it sent to itself and has not delivered.
+/// The k-safety state of one of this node's flows: which members hold which messages, and the batches that await local delivery.
 #[derive(Debug)]
 pub(crate) struct OwnSafety {
     pub(crate) safety: Safety,
     waiting: VecDeque<OwnBatch>,
-    /// The first and the last message of what it has delivered and its program has not taken, with the registration of the role that got it.
+    /// The batches that were delivered locally and that the program has not taken: first message, last message, and the registration that received them.
     untaken: VecDeque<(u64, u64, Registration)>,
 }
 
-/// A batch that this node sent to itself, in the registration of the role that was meant.
+/// A batch that this node sent to itself, with the registration to which it was addressed.
 #[derive(Debug)]
 pub(crate) struct OwnBatch {
     first: u64,
@@ -125,42 +127,44 @@ pub(crate) struct OwnBatch {
 /// A holder of a role, as a destination set names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Holder {
-    /// Which node.
+    /// The node.
     pub node: NodeId,
-    /// Which of its incarnations.
+    /// The node's incarnation.
     pub epoch: Epoch,
-    /// Which of its registrations; for a pattern, the oldest of those that it stands for.
+    /// The node's registration of the role; for a pattern, the oldest registration that matches.
     pub registration: Registration,
 }
 
-/// The most members that went of which is remembered what they missed.
+/// The maximum number of former members whose undelivered ranges are remembered.
 const GONE_MAX: usize = 1_024;
 
-/// How far a member is.
+/// A member's progress, as the sender sees it.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberOut {
     epoch: Epoch,
     registration: Registration,
     start: u64,
-    /// What it says of messages before this one does not count: others belonged to an earlier registration, or another life.
+    /// The member's claims about messages before this one do not count: those messages belong to an earlier registration or another incarnation.
     speaks_from: u64,
-    /// How many messages from there on were sent before it came.
+    /// How many messages from `start` on were sent before the member joined.
     replayed: u64,
-    /// What was meant for it in former lives of this node and was not acknowledged.
+    /// The ranges that earlier incarnations of this node addressed to the member and that it has not acknowledged.
     undelivered: Vec<Undelivered>,
     acked: u64,
-    /// It has everything up to here, whether its program has taken that or not, if that is more.
+    /// The member has received all messages up to here, whether or not its program has taken them.
+    /// Only meaningful if it is greater than `acked`.
     held: u64,
-    /// If it is another node, the last message that arrived there, as far as somebody may miss one before that.
+    /// The last message known to have reached the member, if that is another node.
+    /// Only tracked while an earlier message may not have reached any member.
     arrived: u64,
-    /// Whether this node, if it is the member, has been delivered something.
+    /// If the member is this node: whether anything has been delivered to it.
     begun: bool,
-    /// It has given the role up, and takes nothing more.
+    /// Whether the member has sent its final acknowledgement: it has dropped the role and takes nothing more.
     has_said_final: bool,
 }
 
 impl MemberOut {
-    /// It has acknowledged everything up to here that was sent since it came.
+    /// The member's cumulative acknowledgement, with replayed messages counted as acknowledged.
     fn acked_live(&self) -> u64 {
         match self.replayed {
             0 => self.acked,
@@ -168,8 +172,8 @@ impl MemberOut {
         }
     }
 
-    /// Everything up to `upto` that it has not acknowledged is undelivered to it from the end of this life on.
-    /// Of what was sent before it came, it knows by itself if it was told of it.
+    /// Records the unacknowledged messages up to `upto` as an undelivered range of the sender's incarnation `epoch`.
+    /// Replayed messages are not included: a member that was told of them detects their loss itself.
     fn note_undelivered(&mut self, epoch: Epoch, upto: u64) {
         let acked = self.acked_live();
         if acked < upto {
@@ -185,7 +189,7 @@ impl MemberOut {
     }
 }
 
-/// A member that was given up before it had acknowledged everything.
+/// A member that was given up before it had acknowledged all messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LostMember {
     pub(crate) node: NodeId,
@@ -238,7 +242,8 @@ impl FlowOut {
         }
     }
 
-    /// Takes over who holds the role; gives the members that are no longer meant and had not acknowledged everything.
+    /// Updates the destination set to `holders`.
+    /// Returns the members that left the set with unacknowledged messages.
     pub(crate) fn set_holders(&mut self, holders: &[Holder]) -> Vec<LostMember> {
         let same = |holder: &Holder, member: &MemberOut| {
             (holder.epoch, holder.registration) == (member.epoch, member.registration)
@@ -271,7 +276,7 @@ impl FlowOut {
         self.retained
             .retain_sent(|node| members.contains_key(&node));
         let upto = self.next - 1;
-        // Whoever goes in the middle of a large payload misses the rest, however much it has taken.
+        // A member that leaves in the middle of a large payload misses the rest, even if it has acknowledged every chunk so far.
         let begun = self.is_under_way();
         before.retain(|_, member| member.acked < upto || begun || !member.undelivered.is_empty());
         for member in before.values_mut() {
@@ -289,7 +294,7 @@ impl FlowOut {
         lost
     }
 
-    /// A holder of the role that was no member before, or comes back.
+    /// Creates the state for a holder that joins the destination set or returns to it.
     fn begin_member(&mut self, holder: &Holder) -> MemberOut {
         let same = |member: &MemberOut| {
             (holder.epoch, holder.registration) == (member.epoch, member.registration)
@@ -317,7 +322,7 @@ impl FlowOut {
         }
     }
 
-    /// Forgets what those missed that went first, if there are too many.
+    /// Bounds `gone` by forgetting the members that left first.
     fn forget_gone(&mut self) {
         let too_many = self.gone.len().saturating_sub(GONE_MAX);
         if too_many == 0 {
@@ -340,12 +345,12 @@ impl FlowOut {
         }
     }
 
-    /// Whether it is the flow of a large payload of which more is to come.
+    /// Whether this flow carries a large payload that has not ended.
     fn is_under_way(&self) -> bool {
         self.large.as_ref().is_some_and(|large| !large.ended)
     }
 
-    /// Nothing more is meant for this member; says whether it was one.
+    /// Removes a member from the destination set; returns whether it was in it.
     pub(crate) fn remove_member(
         &mut self,
         node: NodeId,
@@ -360,7 +365,7 @@ impl FlowOut {
         true
     }
 
-    /// The version of the present destination set.
+    /// The version of the current destination set.
     pub(crate) fn version(&self) -> u32 {
         self.version
     }
@@ -371,13 +376,14 @@ impl FlowOut {
         self.set = None;
     }
 
-    /// Whether it is meant for this registration of the role.
+    /// Whether the destination set contains this registration.
     pub(crate) fn names(&self, node: NodeId, epoch: Epoch, registration: Registration) -> bool {
         let member = self.members.get(&node);
         member.is_some_and(|member| (member.epoch, member.registration) == (epoch, registration))
     }
 
-    /// Starts over in another life of this node: what was on the way in the former one is given up.
+    /// Restarts the flow in another incarnation of this node, and gives up the messages in flight.
+    /// Returns the members that had not acknowledged them.
     pub(crate) fn renew(&mut self, own: (NodeId, Epoch)) -> Vec<LostMember> {
         let upto = self.next - 1;
         self.first = self.next;
@@ -398,7 +404,7 @@ impl FlowOut {
             if node == own.0 {
                 member.epoch = own.1;
             }
-            // Of whoever was left out it is known.
+            // The loss at an evicted member was reported when it was evicted.
             let after = member.acked_live();
             if (after < upto || begun) && !evicted.contains(&node) {
                 lost.push(LostMember { node, after, upto });
@@ -412,7 +418,7 @@ impl FlowOut {
         lost
     }
 
-    /// Numbers `count` messages and notes that their bytes are on the way; gives the first number.
+    /// Assigns sequence numbers to `count` messages and counts their bytes as in flight; returns the first number.
     pub(crate) fn push(&mut self, count: u32, bytes: usize) -> u64 {
         let first = self.next + u64::from(planted!(NumberLeftOut));
         self.next = first + u64::from(count);
@@ -423,7 +429,7 @@ impl FlowOut {
         first
     }
 
-    /// The member that has taken least of what is on the way.
+    /// The member with the lowest acknowledgement, among those that have messages in flight.
     pub(crate) fn slowest(&self) -> Option<NodeId> {
         let (last, _) = self.in_flight.back()?;
         let behind = self.members.iter().filter(|(_, m)| m.acked < *last);
@@ -436,7 +442,7 @@ impl FlowOut {
         self.in_flight_bytes < window_bytes
     }
 
-    /// A member has taken everything up to `upto`; says whether that is news.
+    /// Records that a member has taken all messages up to `upto`; returns whether its acknowledgement advanced.
     pub(crate) fn acknowledge(
         &mut self,
         node: NodeId,
@@ -444,7 +450,7 @@ impl FlowOut {
         registration: Registration,
         upto: u64,
     ) -> bool {
-        // Nobody can have taken what was not sent.
+        // A member cannot have taken messages that were not sent.
         let upto = (upto + u64::from(planted!(AckOneFar))).min(self.next - 1);
         let lagging = self.eviction.lagging_mut(node);
         match self.members.get_mut(&node).or(lagging) {
@@ -467,7 +473,7 @@ impl FlowOut {
         }
     }
 
-    /// Whoever has taken the last chunk of a large payload that has ended has taken its end too.
+    /// Extends an acknowledgement of the last chunk of an ended large payload to cover its `End` note.
     pub(crate) fn with_end(&self, upto: u64) -> u64 {
         let ended = self.large.as_ref().is_some_and(|large| large.ended);
         if ended && upto.checked_add(2) == Some(self.next) {
@@ -477,7 +483,8 @@ impl FlowOut {
         }
     }
 
-    /// Frees what every member has taken; gives how far that is, if it got further.
+    /// Frees the part of the window that every member has acknowledged.
+    /// Returns the position that all members have reached, lagging ones included, if it advanced.
     pub(crate) fn settle(&mut self) -> Option<u64> {
         let last = self.next - 1;
         let acked = self.members.values().map(|member| member.acked);
@@ -504,10 +511,10 @@ impl FlowOut {
         })
     }
 
-    /// The first message that is meant for a member that has been delivered nothing before, and is from here on.
-    /// Gives as well how many from there on were sent before it came.
+    /// Marks the first delivery to a member; returns `None` on later calls.
+    /// Returns the first message addressed to the member, and how many messages from there on are replayed.
     pub(crate) fn begin_at(&mut self, node: NodeId) -> Option<(u64, u64)> {
-        // What was sent to it before it was left out may be delivered only then.
+        // The first delivery may come after the member was evicted.
         let left_out = self.eviction.members.get_mut(&node);
         let left_out = left_out.map(|evicted| &mut evicted.member);
         let member = self.members.get_mut(&node).or(left_out)?;
@@ -515,21 +522,21 @@ impl FlowOut {
         begins.then_some((member.start, member.replayed))
     }
 
-    /// The present members: node and life.
+    /// The current members, as node and epoch.
     pub(crate) fn members(&self) -> impl Iterator<Item = (NodeId, Epoch)> + '_ {
         self.members
             .iter()
             .map(|(&node, member)| (node, member.epoch))
     }
 
-    /// The members that have not acknowledged everything: node, life, and the first message that is meant for each.
+    /// The members with unacknowledged messages, as node, epoch, and the first message addressed to the member.
     pub(crate) fn behind(&self) -> impl Iterator<Item = (NodeId, Epoch, u64)> + '_ {
         let last = self.next - 1;
         let behind = self.members.iter().filter(move |(_, m)| m.acked < last);
         behind.map(|(&node, member)| (node, member.epoch, member.start))
     }
 
-    /// The members that have to hear of what they missed in a former life of this node.
+    /// The members that must be told of undelivered ranges from an earlier incarnation of this node.
     pub(crate) fn members_with_undelivered(&self) -> Vec<(NodeId, Epoch)> {
         let members_with_undelivered = self
             .members
@@ -540,10 +547,10 @@ impl FlowOut {
             .collect()
     }
 
-    /// How far a member is; everything, if it is none.
+    /// The cumulative acknowledgement of a member, or `u64::MAX` if the node is not a member.
     ///
-    /// One that was evicted is as far as it was: what is on its way to it still comes, and nobody else may have it.
-    /// Only of a large payload it needs nothing more.
+    /// An evicted member keeps its position: it still gets the messages in flight, and no other node may have them.
+    /// The exception is a large payload, of which an evicted member needs nothing more.
     pub(crate) fn acknowledged_by(&self, node: NodeId) -> u64 {
         let evicted = self.eviction.members.get(&node);
         let evicted = evicted.filter(|_| !self.id.is_large());
@@ -552,22 +559,22 @@ impl FlowOut {
         member.map_or(u64::MAX, |member| member.acked)
     }
 
-    /// The number of the next message.
+    /// The sequence number of the next message.
     pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
-    /// The life of this node to which the next message belongs.
+    /// The incarnation of this node to which the next message belongs.
     pub(crate) fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// How many members there are.
+    /// The number of members.
     pub(crate) fn member_count(&self) -> usize {
         self.members.len()
     }
 
-    /// Whether something up to this message is meant for this life of a node.
+    /// Whether any message up to `upto` is addressed to this incarnation of a node.
     pub(crate) fn is_meant(&self, (node, epoch): (NodeId, Epoch), upto: u64) -> bool {
         let member = self.members.get(&node);
         member.is_some_and(|member| member.epoch == epoch && member.start <= upto)
@@ -579,25 +586,25 @@ impl FlowOut {
         self.members.get(&node).map(|member| member.registration)
     }
 
-    /// The registration of a member, or of one that it goes on without: what was sent to it before is for it.
+    /// The registration of a member, even an evicted one: messages sent before the eviction are still addressed to it.
     pub(crate) fn any_registration_of(&self, node: NodeId) -> Option<Registration> {
         self.registration_of(node)
             .or_else(|| self.evicted_registration(node))
     }
 
-    /// Every member that does not lag has acknowledged everything up to here.
+    /// Every member that does not lag has acknowledged all messages up to here.
     pub(crate) fn settled(&self) -> u64 {
         self.settled
     }
 
-    /// Whether nothing is on the way, nothing is kept for anybody who lags, and nobody has a final acknowledgement to say.
+    /// Whether nothing is in flight, no member lags, and no final acknowledgement is awaited.
     pub(crate) fn is_settled(&self) -> bool {
         self.in_flight.is_empty()
             && self.eviction.lagging().next().is_none()
             && self.acked_by_leaving().next().is_none()
     }
 
-    /// Whether it is meant for nobody, and nobody has a final acknowledgement to say.
+    /// Whether the destination set is empty and no final acknowledgement is awaited.
     pub(crate) fn is_deserted(&self) -> bool {
         self.members.is_empty() && self.acked_by_leaving().next().is_none()
     }
@@ -658,7 +665,7 @@ mod tests {
         let mut flow = flow(&[]);
         let one = |number: u32| {
             let mut id = [0; 32];
-            // Whoever goes last has the lowest id.
+            // The member that leaves last has the lowest id.
             id[..4].copy_from_slice(&(!number).to_be_bytes());
             Holder {
                 node: NodeId::from_bytes(id),
@@ -736,7 +743,7 @@ mod tests {
         );
         assert_eq!(undelivered(&flow, 2), (vec![first_incarnation], 12));
 
-        // Lives in which nothing was sent to it owe it nothing.
+        // An incarnation that sent nothing to the member adds no undelivered range.
         flow.renew((node(9), Epoch(3)));
         flow.push(2, 20);
         flow.renew((node(9), Epoch(4)));

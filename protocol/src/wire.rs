@@ -1,8 +1,8 @@
-//! What engines say to each other.
+//! The frames that engines exchange, and their encoding.
 //!
 //! Control frames are one postcard value each.
 //! A data frame is the length of its head, the head, which is one postcard value, and the payload, if there is one.
-//! Later versions may append fields to a frame or a head, which are skipped here, and have other kinds of frames, which are ignored.
+//! Later versions may append fields to a frame or a head, and may add kinds of frames; this version skips the former and ignores the latter.
 //! The transport bounds the length of a frame before it allocates it, and no field of a head can claim more than the frame holds.
 
 pub(crate) mod batch;
@@ -31,74 +31,75 @@ use crate::wire::relay::RelayHead;
 /// A frame on the control stream.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Control<'a> {
-    /// First on every link, and again when the sender's life changes.
+    /// The first frame on every link, repeated when the sender starts another incarnation.
     Hello(Hello),
-    /// What the sender has received and passed on.
+    /// Acknowledges what the sender has received and forwarded.
     Acks(Acks),
-    /// For the membership layer.
+    /// A frame of the membership layer.
     #[serde(borrow, serialize_with = "bytes_at_once")]
     Membership(&'a [u8]),
-    /// How far the sender has flows that spread by reference.
+    /// The sender's progress in flows that are repaired by digests.
     Digest(Vec<FlowDigest>),
-    /// The sender asks for what it misses.
+    /// The sender asks for messages that it misses.
     Pull(Pull),
-    /// The sender was asked for this and has nothing of it.
+    /// Answers a `Pull`: the sender has none of the requested messages.
     Gone(Gone),
-    /// The sender has no use for this link at this moment, in its own life and this one of the receiver's, who may close it.
+    /// The sender has no use for this link at the moment, and the receiver may close it.
+    /// This applies only between the two named incarnations.
     Idle {
-        /// The sender's life.
+        /// The sender's incarnation.
         from: Epoch,
-        /// The receiver's life.
+        /// The receiver's incarnation.
         to: Epoch,
     },
-    /// The sender stops, and takes no calls from here on.
+    /// The sender is stopping, and refuses calls from here on.
     Stopping {
-        /// The sender's life.
+        /// The sender's incarnation.
         epoch: Epoch,
     },
-    /// Something that a later version says.
+    /// A kind of frame from a later version.
     #[serde(skip)]
     Later,
 }
 
-/// Who speaks, and what it already has.
+/// The sender's incarnation, its limits, and how much of the session it already has.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hello {
-    /// The sender's life.
+    /// The sender's incarnation.
     pub(crate) epoch: Epoch,
-    /// Where the sender is dialled.
+    /// The address at which the sender can be dialled.
     pub(crate) addr: SocketAddr,
-    /// Bytes of one flow that the sender lets its origin have on the way.
+    /// How many bytes of one flow an origin may have in flight to the sender.
     pub(crate) window_bytes: u64,
-    /// The longest payload in one piece that the sender takes, in bytes.
+    /// The longest payload that the sender accepts in one piece, in bytes.
     pub(crate) payload_bytes: u64,
-    /// The receiver's life as the sender knows it, and how many frames of its session the sender has.
+    /// The receiver's incarnation as the sender knows it, and how many frames of that session the sender has.
     pub(crate) known: Option<(Epoch, Received)>,
-    /// Over ways up to this number the sender does not come any more, whatever of them arrives yet.
+    /// The sender has given up its routes with numbers up to this one, even if frames of them still arrive.
     pub(crate) routes_over: u64,
 }
 
-/// Acknowledgements, gathered.
+/// The acknowledgements for a session and for its flows, in one frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Acks {
-    /// The sender's life.
+    /// The sender's incarnation.
     pub(crate) from: Epoch,
-    /// The receiver's life.
+    /// The receiver's incarnation.
     pub(crate) to: Epoch,
-    /// How many frames of the session with the receiver's life the sender has.
+    /// How many frames of the session between these incarnations the sender has.
     pub(crate) received: Received,
-    /// Flows of the receiver's life of which the sender is a member.
+    /// Acknowledgements for the receiver's flows of which the sender is a member.
     pub(crate) flows: Vec<FlowAck>,
 }
 
-/// A member has taken a flow up to here.
+/// A member's cumulative acknowledgement: its program has taken the flow up to `upto`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlowAck {
     pub(crate) flow: FlowId,
     pub(crate) registration: Registration,
     pub(crate) upto: u64,
-    /// So many more it has, which its program has not taken: others need not keep them for it.
-    /// [`FlowAck::LAST`] if it has given the role up, and takes nothing more.
+    /// How many further messages the member has that its program has not taken; other nodes need not retain them for it.
+    /// [`FlowAck::LAST`] marks the final acknowledgement: the member has dropped the role and takes nothing more.
     pub(crate) waiting: u64,
 }
 
@@ -109,7 +110,7 @@ impl FlowAck {
         self.waiting == FlowAck::LAST
     }
 
-    /// The member is known to have everything up to here.
+    /// The member is known to have all messages up to here.
     pub(crate) fn held(&self) -> u64 {
         match self.is_last() {
             true => self.upto,
@@ -118,7 +119,7 @@ impl FlowAck {
     }
 }
 
-/// A flow, named so that every node understands it.
+/// Identifies a flow across the mesh.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct FlowKey {
     pub(crate) origin: NodeId,
@@ -127,7 +128,7 @@ pub(crate) struct FlowKey {
 }
 
 impl FlowKey {
-    /// Who sends it.
+    /// The flow's origin.
     pub(crate) fn origin(self) -> Origin {
         Origin {
             node: self.origin,
@@ -139,15 +140,15 @@ impl FlowKey {
 /// The head of a frame on the data or the bulk stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum DataHead {
-    /// What follows on this stream is the session between these lives, from frame `first` on.
-    /// The sender gives each generation of a stream a greater number, so that whatever carries an earlier one and comes later is known to be over.
+    /// What follows on this stream is the session between these incarnations, from frame `first` on.
+    /// The sender numbers the generations of a stream, so that the receiver can ignore a link or route that carries an earlier generation.
     Resume {
         from: Epoch,
         to: Epoch,
         first: u64,
         generation: u64,
     },
-    /// Who is meant by a flow's messages from here on.
+    /// The destination set of the flow's batches that name its version.
     DestSet(DestSet),
     /// Messages `first ..` of a flow; the body is a batch.
     Batch {
@@ -155,13 +156,13 @@ pub(crate) enum DataHead {
         version: u32,
         first: u64,
         count: u32,
-        /// Every member has acknowledged every message up to here, as the origin knew when it sent this.
+        /// The stability watermark: every member has all messages up to here, as far as the origin knew when it sent the batch.
         stability: u64,
-        /// In causal order, how far the origin had been given other flows; only what changed since the batch before.
+        /// In causal order, how far other flows had been delivered to the origin; only the entries that changed since the previous batch.
         #[serde(deserialize_with = "few::<SOURCES_MAX, _, _>")]
         deps: Vec<Dep>,
     },
-    /// Stands for `count` frames that the sender dropped for want of room, and says how far they concerned each flow.
+    /// Replaces `count` frames that the sender dropped for lack of room, and says up to which message each flow is affected.
     Skipped {
         count: u64,
         flows: Vec<(FlowKey, u64)>,
@@ -172,38 +173,38 @@ pub(crate) enum DataHead {
         role: RoleName,
         wants_reply: bool,
     },
-    /// The end of a call; the body is the payload, if there is one.
+    /// The outcome of a call; the body is the reply's payload, if there is one.
     Answer { call: u64, answer: WireAnswer },
-    /// The sender no longer wants the answer to this call of its own.
-    /// In the session, so that it comes after the question, and whatever becomes of the link.
+    /// The sender cancels one of its calls.
+    /// It travels in the session, so that it arrives after the request and survives the loss of a link.
     Cancel { call: u64 },
-    /// The sender needs nothing more of a large payload of the receiver: it has taken all of it, or refuses it.
-    /// In the session, so that it comes whatever becomes of the link, and the flow can be forgotten.
+    /// The sender needs nothing more of one of the receiver's large payloads: it has taken all of it, or refuses it.
+    /// It travels in the session, so that it survives the loss of a link and the sender can forget the flow.
     Finished {
         flow: FlowId,
         registration: Registration,
         refused: bool,
     },
-    /// The sender was left out of a flow of the receiver, has taken all of it that it has, and wants to be meant again.
+    /// The sender was evicted from one of the receiver's flows, has taken all messages that it has, and asks to be readmitted.
     Rejoin {
         flow: FlowId,
         registration: Registration,
-        /// The last message that it has.
+        /// The last message that the sender has.
         upto: u64,
     },
-    /// The receiver lags behind a flow of the sender: of the messages up to `upto` nothing more comes, because later ones have the same keys.
-    /// In the session, so that it comes in its place before what follows.
+    /// The receiver lags behind one of the sender's flows, and gets no more messages up to `upto`, because later ones have the same keys.
+    /// It travels in the session, so that it arrives in order with the batches.
     LeftOut {
         flow: FlowId,
         registration: Registration,
         upto: u64,
     },
-    /// The sender has given up these messages, which it missed of a flow whose origin is dead: nobody who is alive has them.
+    /// The sender has given up these messages, which it missed of a flow whose origin is dead, because no live member has them.
     GivenUp { key: FlowKey, first: u64, upto: u64 },
-    /// Something on its way over other members; the body is that.
-    /// In no session: whoever passes it on takes no part.
+    /// A frame or datagram that travels over a route; the body is its content.
+    /// It belongs to no session, because the relaying nodes are not a party to it.
     Relay(RelayHead),
-    /// Something that a later version says: it counts as a frame of the session, and means nothing here.
+    /// A kind of frame from a later version: it counts as a frame of the session and is otherwise ignored.
     #[serde(skip)]
     Later,
 }
@@ -216,15 +217,15 @@ pub(crate) enum WireAnswer {
     Refused(Refusal),
 }
 
-/// How far the origin of a batch had been given another flow.
+/// A causal dependency: how far another flow had been delivered to the origin of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Dep {
-    /// The flow's place among the sources of the destination set.
+    /// The flow's index in the `sources` of the destination set.
     pub(crate) source: u32,
     pub(crate) upto: u64,
 }
 
-/// A list of at most `MAX` elements, for which no more is allocated.
+/// Deserializes a list of at most `MAX` elements, without allocating for more.
 pub(crate) fn few<'de, const MAX: usize, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
@@ -254,10 +255,10 @@ where
     deserializer.deserialize_seq(Few::<MAX, T>(PhantomData))
 }
 
-/// No message has a number above this.
+/// The highest valid sequence number.
 pub(crate) const SEQ_MAX: u64 = 1 << 62;
 
-/// Writes what a slice of bytes is written as anyway, but not byte by byte.
+/// Serializes a byte slice in one step; the encoding is the same as byte by byte.
 fn bytes_at_once<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
@@ -281,7 +282,7 @@ pub(crate) fn encode_head(head: &DataHead) -> Bytes {
     }
 }
 
-/// Writes a head that is so short that its length takes one byte.
+/// Encodes a head whose length fits into one byte; `None` if it is longer.
 fn write_head<'a>(head: &DataHead, usual: &'a mut [u8; USUAL_BYTES]) -> Option<&'a [u8]> {
     let (length, rest) = usual.split_first_mut()?;
     let bytes = postcard::to_slice(head, rest).ok()?.len();
@@ -289,9 +290,9 @@ fn write_head<'a>(head: &DataHead, usual: &'a mut [u8; USUAL_BYTES]) -> Option<&
     Some(&usual[..=bytes])
 }
 
-/// Encodes heads next to each other, so that only some of them cost an allocation.
+/// Encodes heads into a shared buffer, so that only some of them cost an allocation.
 ///
-/// One that is kept keeps those beside it: this is for what goes and is acknowledged soon.
+/// A head that is kept keeps the whole buffer alive, so this is for frames that are acknowledged soon.
 #[derive(Debug, Default)]
 pub(crate) struct Heads(BytesMut);
 
@@ -318,7 +319,7 @@ pub(crate) fn decode_control(frame: &[u8]) -> Option<Control<'_>> {
     Some(control)
 }
 
-/// The tag of the last kind of [`Control`] that is known.
+/// The highest known tag of [`Control`].
 const CONTROL_TAG_MAX: u32 = 7;
 
 /// The tag of a [`Control::Pull`].
@@ -330,21 +331,21 @@ pub(crate) const GONE_TAG: u32 = 5;
 /// The tag of a [`DataHead::Batch`].
 pub(crate) const BATCH_TAG: u32 = 2;
 
-/// The tag of a [`DataHead::Relay`], which is the last kind that is known.
+/// The tag of a [`DataHead::Relay`], which is the highest known tag.
 pub(crate) const RELAY_TAG: u32 = 11;
 
-/// Which kind of control frame this is, by its place in [`Control`]; the rest may be malformed.
+/// The variant index of a [`Control`] frame; the rest of the frame is not validated.
 pub(crate) fn control_tag(frame: &[u8]) -> Option<u32> {
     let (tag, _) = postcard::take_from_bytes(frame).ok()?;
     Some(tag)
 }
 
-/// Which kind of data frame this is, by its place in [`DataHead`]; the rest may be malformed.
+/// The variant index of a data frame's [`DataHead`]; the rest of the frame is not validated.
 pub(crate) fn data_tag(frame: &[u8]) -> Option<u32> {
     control_tag(split_head(frame)?.0)
 }
 
-/// Takes the encoded head of a data frame apart from what follows.
+/// Splits a data frame into its encoded head and the rest.
 fn split_head(frame: &[u8]) -> Option<(&[u8], &[u8])> {
     let (bytes, rest) = postcard::take_from_bytes::<usize>(frame).ok()?;
     rest.split_at_checked(bytes)
@@ -364,16 +365,16 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
     let mut usual = [0; USUAL_BYTES];
     match postcard::to_slice(value, &mut usual) {
         Ok(bytes) => Bytes::copy_from_slice(bytes),
-        // It is longer than usual.
+        // The value does not fit into the stack buffer.
         Err(_) => postcard::to_extend(value, Vec::with_capacity(2 * USUAL_BYTES))
             .expect("these types always encode")
             .into(),
     }
 }
 
-/// The longest number before a head.
+/// The maximum size of the varint that precedes a head.
 const LENGTH_BYTES_MAX: usize = 10;
-/// What all but destination sets and long lists of acknowledgements fit into.
+/// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
 const USUAL_BYTES: usize = 256;
 
 #[cfg(test)]
@@ -386,7 +387,7 @@ mod tests {
     use super::*;
     use crate::wire::strategies::{control, data_head, frame};
 
-    /// Whoever speaks another version refuses a link, and does not take for rubbish what it reads.
+    /// A change of format needs another major version, so that other versions refuse the link instead of misreading its frames.
     #[test]
     fn the_format_is_that_of_the_version() {
         let mut runner = TestRunner::deterministic();
@@ -478,7 +479,7 @@ mod tests {
         );
     }
 
-    /// What a later version adds is skipped, and not taken for rubbish.
+    /// Fields and frames that a later version adds are skipped, not rejected as malformed.
     #[test]
     fn later_versions_are_understood_as_far_as_they_say_the_same() {
         let head = DataHead::Cancel { call: 7 };

@@ -1,4 +1,4 @@
-//! What a driver may ask of the engine.
+//! The commands that a driver can give to the engine.
 
 use std::net::SocketAddr;
 
@@ -16,19 +16,19 @@ use crate::repair::spread;
 use crate::sender::{FLOWS_OUT_MAX, FlowOut};
 use crate::wire::batch::Batch;
 
-/// A batch that is on its way.
+/// A batch that the engine has accepted for sending.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accepted {
-    /// The position of its first message.
+    /// The sequence number of its first message.
     pub first: Seq,
-    /// The position of its last message.
+    /// The sequence number of its last message.
     pub last: Seq,
     /// How many members its destination set has.
     pub members: usize,
 }
 
 impl Engine {
-    /// Takes up a role: what is sent to it from here on is delivered to the inbox.
+    /// Registers a role: messages sent to it from here on are delivered to the returned inbox.
     ///
     /// # Errors
     /// [`TakeUpError`]: the role was not taken up and nothing has changed.
@@ -36,7 +36,8 @@ impl Engine {
         self.take_up_with(now, role, 0)
     }
 
-    /// Takes up a role, and asks whoever sends to it for up to so many messages of each flow that were sent before, as far as they are kept ([`Limits::replay_bytes`]).
+    /// Registers a role, and asks each sender to replay up to `replay` earlier messages of each flow.
+    /// A sender replays only what it keeps (`Limits::replay_bytes`).
     ///
     /// # Errors
     /// [`TakeUpError`]: the role was not taken up and nothing has changed.
@@ -102,7 +103,7 @@ impl Engine {
         self.open_flow_for(now, role, mode, SlowMembers::Wait)
     }
 
-    /// The same, of a flow that does this with members that keep its window shut; flows that do not do the same are not the same.
+    /// Like `open_flow`, with a policy for members that keep the window full; different policies give different flows.
     ///
     /// # Errors
     /// [`OpenFlowError`]: no flow was opened.
@@ -151,7 +152,7 @@ impl Engine {
         Ok(id)
     }
 
-    /// Sends a batch to all holders of the flow's role as seen at this moment, possibly none.
+    /// Sends a batch to all holders of the flow's role in this node's current view, possibly none.
     ///
     /// # Errors
     /// [`MulticastError`]: nothing was sent and no number was taken.
@@ -166,22 +167,23 @@ impl Engine {
         Ok(accepted)
     }
 
-    /// The member because of which a flow has no room, if one is: it has taken least of what was sent, or too much is on its way to it.
+    /// The member that blocks a flow, if any: it has the lowest acknowledgement, or too many bytes are in flight to it.
     #[must_use]
     pub fn slowest(&self, flow: FlowId) -> Option<NodeId> {
         self.slowest_member(flow)
     }
 
-    /// The nodes that a flow goes on without, because they were too slow; those that lag behind it are not among them.
+    /// The nodes that are evicted from a flow because they were too slow; lagging members are not included.
     #[must_use]
     pub fn left_out(&self, flow: FlowId) -> Vec<NodeId> {
         let flow = self.sender.flows.get(&flow).into_iter();
         flow.flat_map(FlowOut::left_out).collect()
     }
 
-    /// Announces a large payload to all holders of the flow's role as seen at this moment, possibly none, in its place in the flow; gives the number of its own flow, for its chunks.
+    /// Announces a large payload, at its position in the flow, to all holders of the flow's role in this node's current view, possibly none.
+    /// Returns the id of the payload's own flow, to which its chunks are sent.
     ///
-    /// [`Event::LargeOver`] ends it.
+    /// `Event::LargeOver` reports the end of that flow.
     ///
     /// # Errors
     /// [`MulticastError`]: nothing was sent and no number was taken.
@@ -196,16 +198,17 @@ impl Engine {
         Ok(opened)
     }
 
-    /// Something waits until another large payload may begin in a flow.
+    /// Tells the engine that the program is waiting to begin another large payload in a flow.
     ///
-    /// While [`LARGE_OPEN_MAX`] of them are on their way, a flow that goes on without slow members does so too if none of them comes to its end, as when a payload is refused with [`MulticastError::Full`].
+    /// If `LARGE_OPEN_MAX` payloads are in flight, this starts the flow's eviction timer, as a refusal with [`MulticastError::Full`] does.
+    /// A flow that evicts slow members then does so unless one of the payloads finishes in time.
     pub fn await_large(&mut self, now: Time, flow: FlowId) {
         if self.sender.is_full_of_larges(flow) {
             self.sender.note_shut_to_larges(now, flow);
         }
     }
 
-    /// Nothing waits any more until another large payload may begin in a flow, so that nobody is gone on without for it.
+    /// Tells the engine that the program has stopped waiting to begin a large payload in a flow, so that no member is evicted for it.
     pub fn await_no_large(&mut self, flow: FlowId) {
         if let Some(flow) = self.sender.flows.get_mut(&flow) {
             flow.reopen_to_larges();
@@ -223,11 +226,11 @@ impl Engine {
         Ok(())
     }
 
-    /// Ends a large payload: it is complete, or what was sent of it is all that will come.
-    /// The window does not hold this back.
+    /// Ends a large payload, either as complete or as cut short after the chunks sent so far.
+    /// A full window does not delay this.
     ///
     /// # Errors
-    /// [`ChunkError`]: it goes on.
+    /// [`ChunkError`]: the payload was not ended by this call.
     pub fn end_large(
         &mut self,
         now: Time,
@@ -240,8 +243,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Asks all holders, as one multicast of the flow.
-    /// Every one's answer comes as [`Event::Answered`], the last with `last` set.
+    /// Sends a request to all holders, as one multicast of the flow.
+    /// Each holder's answer comes as `Event::Answered`, the last one with `last` set.
     ///
     /// # Errors
     /// [`MulticastError`]: nothing was sent and no number was taken.
@@ -257,7 +260,7 @@ impl Engine {
         Ok(asked)
     }
 
-    /// Sends to one holder; the end comes as [`Event::Answered`].
+    /// Sends a call to one holder; its outcome comes as `Event::Answered`.
     ///
     /// # Errors
     /// [`CallError`]: nothing was sent.
@@ -275,10 +278,10 @@ impl Engine {
         Ok(call)
     }
 
-    /// The same, with a number for the call that the driver chose.
+    /// Like `call`, with a call number that the driver chooses.
     ///
-    /// It has to be another one than those of all calls that await their end, and far above those that the engine gives out itself, which it counts from one.
-    /// A call that ended without an answer may be made again under its number, by which its holders know it.
+    /// The number must differ from those of all pending calls, and be far above the engine's own numbers, which count from one.
+    /// A call that ended without an answer may be repeated with the same number, by which holders recognise it.
     ///
     /// # Errors
     /// [`CallError`]: nothing was sent.
@@ -297,7 +300,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Gives up a call: no answer will be reported.
+    /// Cancels a call: no answer will be reported.
     pub fn cancel(&mut self, now: Time, call: CallId) {
         self.cancel_call(call);
         self.follow_membership(now);
@@ -319,7 +322,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether an answer to this request, which was delivered here, is still awaited.
+    /// Whether the caller still awaits an answer to this request, which was delivered to this node.
     #[must_use]
     pub fn is_awaited(&self, to: ReplyTo) -> bool {
         self.calls.pending.contains(&to)
@@ -331,7 +334,7 @@ impl Engine {
         self.calls.awaited(call)
     }
 
-    /// Looks for the mesh at these addresses instead of the former seeds; at most [`SEEDS_MAX`](crate::membership::SEEDS_MAX) of them count.
+    /// Replaces the seed addresses at which the node looks for the mesh; at most `SEEDS_MAX` of them are used.
     pub fn set_seeds(&mut self, now: Time, seeds: Vec<SocketAddr>) {
         self.group.membership.set_seeds(now, seeds);
         self.follow_membership(now);

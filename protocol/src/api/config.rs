@@ -1,4 +1,4 @@
-//! What an engine starts with, and the bounds of what it keeps.
+//! An engine's configuration and resource limits.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -9,18 +9,18 @@ use rolecast_membership::{Profile, Record};
 use crate::canary::Canary;
 use crate::wire::batch::BATCH_BYTES_FULL;
 
-/// What an engine starts with.
+/// The configuration with which an engine starts.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The node's own record; its identity is the node's identity.
     pub record: Record,
     /// Addresses at which some other node may be found.
     pub seeds: Vec<SocketAddr>,
-    /// How patient failure detection is.
+    /// The timing profile of failure detection.
     pub profile: Profile,
-    /// The bounds of everything that is kept.
+    /// The resource limits.
     pub limits: Limits,
-    /// A bug to plant, for tests of the checks.
+    /// A bug to plant, to test that the simulator's checks find it.
     #[cfg(feature = "canaries")]
     pub canary: Option<Canary>,
 }
@@ -40,46 +40,48 @@ impl Config {
     }
 }
 
-/// The bounds of everything that is kept.
+/// A node's resource limits.
 ///
 /// ```
 /// # use rolecast_protocol::Limits;
-/// // Small messages only, and no more than 256 KiB on the way to a slow holder.
+/// // Small messages only, and no more than 256 KiB in flight to a slow holder.
 /// let limits = Limits { payload_bytes_max: 64 << 10, flow_window_bytes: 256 << 10, ..Limits::default() };
 /// assert!(limits.payload_bytes_max < limits.flow_window_bytes);
 /// ```
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// The largest payload that travels in one piece, in bytes: of a call, and of one chunk of a large payload.
-    /// Set the same on all nodes of a mesh: a node that is sent more than it takes closes the link, again and again.
+    /// The largest payload that travels in one piece, in bytes; it applies to calls and to each chunk of a large payload.
+    /// Set the same value on all nodes of a mesh: a node closes the link each time that it is sent a longer payload.
     pub payload_bytes_max: usize,
-    /// Above this length in bytes, or above `payload_bytes_max` if that is less, a multicast's payload travels as a large one, on a stream of its own and in chunks.
-    /// The engine leaves it to its driver to send it so.
+    /// A multicast longer than this many bytes, or than `payload_bytes_max` if that is less, travels as a large payload: in chunks, on a separate stream.
+    /// The driver applies this threshold, not the engine.
     pub large_bytes_min: usize,
-    /// The longest large payload that this node takes, in bytes; what is longer is refused as soon as that is known.
+    /// The longest large payload that this node accepts, in bytes; a longer one is refused as soon as it is known to be longer.
     pub large_bytes_max: u64,
-    /// Bytes of one flow that its sender may have on the way before every live member has acknowledged them; one more message goes as long as they are not used up.
-    /// The lowest value among the sender and all members counts.
+    /// How many bytes of one flow may be in flight, that is, not yet acknowledged by every live member.
+    /// A message is accepted as long as the window is not full, even if it then exceeds the window.
+    /// The lowest value among the sender and all members applies.
     pub flow_window_bytes: usize,
-    /// Bytes of one stream, data or bulk, kept for one peer until it has acknowledged them.
+    /// How many unacknowledged bytes of one stream, data or bulk, are buffered for one peer.
     pub session_bytes_max: usize,
-    /// Bytes of each flow's last messages that its sender keeps for holders that take up the role later and ask for them; none, by default.
-    /// A holder that asks gets no more of them than half of its window.
+    /// How many bytes of each flow's most recent messages the sender keeps, to replay them to later holders that ask for them; none by default.
+    /// A holder gets at most half of its window as a replay.
     pub replay_bytes: usize,
-    /// Bytes of one stream handed to the transport for one link and not yet taken on by it.
+    /// How many bytes of one stream of a link may be handed to the transport and not yet accepted by it.
     pub link_bytes_max: usize,
-    /// Idle links that stay open: of more, those that have been idle longest are closed, and open again when there is something to send.
-    /// There is no limit, by default.
+    /// How many idle links stay open; there is no limit by default.
+    /// Beyond the limit, the links that have been idle longest are closed, and reopen when there is something to send.
     pub links_max: usize,
-    /// How long a link has to be idle before it may be closed; if messages open it again soon after that, twice as long the next time, and so on up to sixteen times as long.
+    /// How long a link must be idle before it may be closed.
+    /// The time doubles, up to sixteen times this value, whenever messages reopen the link soon after it was closed.
     pub link_idle: Duration,
-    /// Bytes of requests and messages to one holder that wait in one inbox; a larger one finds room in an empty inbox.
+    /// How many bytes of requests and one-way messages to one holder may wait in one inbox; an empty inbox also accepts a larger message.
     pub inbox_bytes_max: usize,
-    /// Requests and messages to one holder that this node may have pending.
+    /// How many requests and one-way messages to one holder this node may have pending.
     pub calls_max: usize,
     /// How long a receiver waits for a missing message of a sender that is gone before it reports a `Gap`.
     pub gap_after: Duration,
-    /// How long a node remembers what it knows of a dead sender's flows.
+    /// How long a node remembers the state of a dead sender's flows.
     pub forget_after: Duration,
 }
 
@@ -104,7 +106,7 @@ impl Default for Limits {
 }
 
 impl Limits {
-    /// The most bytes of one batch: the largest payload, or small ones that were gathered.
+    /// The maximum size of one batch in bytes, whether it holds the largest payload or many small ones.
     ///
     /// ```
     /// # use rolecast_protocol::Limits;
@@ -115,7 +117,7 @@ impl Limits {
         self.payload_bytes_max.max(2 * BATCH_BYTES_FULL) + 32
     }
 
-    /// The same, as an engine keeps them: with room for one message, or one link, where there would be room for none, and never more than can be counted.
+    /// These limits as an engine applies them: raised to allow at least one message and one link, and capped so that arithmetic cannot overflow.
     ///
     /// ```
     /// # use rolecast_protocol::Limits;
@@ -135,7 +137,7 @@ impl Limits {
             session_bytes_max: bytes(self.session_bytes_max),
             replay_bytes: bytes(self.replay_bytes),
             link_bytes_max: bytes(self.link_bytes_max).max(1),
-            // A node without a link has nobody who tells it news.
+            // A node without a link would get no membership updates.
             links_max: self.links_max.max(1),
             link_idle: time(self.link_idle),
             inbox_bytes_max: bytes(self.inbox_bytes_max),
@@ -146,9 +148,9 @@ impl Limits {
     }
 }
 
-/// A frame says its length in four bytes, and has more in it than a payload.
+/// A frame's length field has four bytes, and a frame holds a head in addition to its payload.
 const PAYLOAD_BYTES_MAX: usize = u32::MAX as usize - (1 << 20);
-/// Multiples of limits are added up.
+/// Leaves headroom, because multiples of limits are added up.
 const BYTES_MAX: usize = usize::MAX >> 8;
-/// A hundred years; times are multiplied too.
+/// A hundred years, which leaves headroom, because durations are multiplied too.
 const TIME_MAX: Duration = Duration::from_secs(100 * 365 * 86_400);

@@ -6,10 +6,10 @@ use rolecast_membership::RecordError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TakeUpError {
-    /// This node holds the role already.
+    /// This node already holds the role.
     #[error("this node already holds the role: drop the other inbox first")]
     Held,
-    /// The record would pass a limit.
+    /// The node's record would exceed a limit.
     #[error(transparent)]
     Record(#[from] RecordError),
     /// The node is leaving.
@@ -24,21 +24,21 @@ pub enum OpenFlowError {
     /// Too many flows are open.
     #[error("a node sends at most {max} flows at once: one for each role and way of spreading")]
     TooMany {
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// Nobody keeps what is sent with best effort, so that it can be neither k-safe nor in causal order.
+    /// No member retains best-effort messages, so they can be neither k-safe nor causally ordered.
     #[error(
         "what is sent with best effort is kept by nobody, and so can be neither k-safe nor in causal order"
     )]
     NotKept,
-    /// Nobody would be sent anything.
+    /// Gossip with a fanout of zero would reach no member.
     #[error("gossip with a fanout of zero reaches nobody")]
     NoFanout,
-    /// What spreads by gossip cannot be in causal order.
+    /// Gossip cannot be combined with causal order.
     #[error("what spreads by gossip cannot be in causal order")]
     NotCausal,
-    /// Something may be left out only where the origin sends everything to everybody itself, in the usual order and waiting for nobody.
+    /// `KeepLast` requires that the origin sends directly to every member, in FIFO order and without k-safety.
     #[error(
         "only the last of each key can be kept in the usual order, without k_safe and without gossip"
     )]
@@ -48,7 +48,7 @@ pub enum OpenFlowError {
     Pattern,
 }
 
-/// Why a batch was not taken.
+/// Why a batch was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MulticastError {
@@ -60,30 +60,30 @@ pub enum MulticastError {
     TooLarge {
         /// Its length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
     /// Too many calls are outstanding.
     #[error("at most {max} calls may be outstanding at once")]
     TooManyCalls {
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// This life of the node has sent all the large payloads that it has numbers for, 2³¹ of them.
+    /// This incarnation of the node has used all 2³¹ numbers for large payloads.
     #[error("this node has no numbers left for large payloads: restart it")]
     Exhausted,
-    /// A flow that keeps only the last of each key takes neither large payloads nor questions to all.
+    /// A `KeepLast` flow accepts neither large payloads nor requests to all.
     #[error("where only the last of each key is kept, nothing large is sent and nothing asked")]
     NotKeepLast,
-    /// Nobody holds the role, as far as this node knows (questions to all only).
+    /// No node holds the role, as far as this node knows (requests to all only).
     #[error("no node holds the role, as far as this node knows")]
     NoHolder,
     /// Fewer nodes hold the role, as far as this node knows, than the flow's `k_safe` asks for.
     #[error("{holders} nodes hold the role, and {wanted} are to hold every message")]
     TooFewHolders {
-        /// How many there are.
+        /// The number of holders.
         holders: usize,
-        /// How many there have to be.
+        /// The number of holders required.
         wanted: usize,
     },
     /// No such flow.
@@ -94,14 +94,14 @@ pub enum MulticastError {
     Leaving,
 }
 
-/// Why a chunk of a large payload, or its end, was not taken.
+/// Why a chunk of a large payload, or its end, was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ChunkError {
     /// The window is full: [`crate::api::Event::Writable`] says when to try again.
     #[error("the slowest holder has not yet taken what was sent before")]
     Full,
-    /// It has ended, or nobody takes anything of it any more.
+    /// The payload has ended, or no member is receiving it any more.
     #[error("nobody takes anything more of this payload")]
     Over,
     /// The chunk is larger than the limit.
@@ -109,19 +109,19 @@ pub enum ChunkError {
     TooLarge {
         /// Its length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
-    /// It is longer than was announced.
+    /// The payload is longer than announced.
     #[error("the payload was announced with {length} bytes, and has more")]
     Beyond {
-        /// What was announced.
+        /// The announced length in bytes.
         length: u64,
     },
-    /// It is shorter than was announced.
+    /// The payload is shorter than announced.
     #[error("the payload was announced with {length} bytes, and has fewer")]
     Short {
-        /// What was announced.
+        /// The announced length in bytes.
         length: u64,
     },
 }
@@ -130,10 +130,10 @@ pub enum ChunkError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CallError {
-    /// Nobody holds the role, as far as this node knows.
+    /// No node holds the role, as far as this node knows.
     #[error("no node holds the role, as far as this node knows")]
     NoHolder,
-    /// Too much waits for the chosen holder.
+    /// Too many bytes are queued for the chosen holder.
     #[error("too much already waits for the holder")]
     Full,
     /// A payload is larger than the limit.
@@ -141,13 +141,13 @@ pub enum CallError {
     TooLarge {
         /// Its length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
     /// Too many calls are outstanding.
     #[error("at most {max} calls may be outstanding at once")]
     TooManyCalls {
-        /// The bound.
+        /// The limit.
         max: usize,
     },
     /// The node is leaving.
@@ -159,10 +159,11 @@ pub enum CallError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplyError {
-    /// Whoever asked is gone or no longer waits, or the question was answered before.
+    /// The caller is gone or has stopped waiting, or the request was already answered.
     #[error("whoever asked no longer waits")]
     Gone,
-    /// Too much waits for whoever asked: the question may still be answered, and [`crate::api::Event::Answerable`] says when to try again.
+    /// Too many bytes are queued for the caller.
+    /// The request may still be answered, and `Event::Answerable` says when to try again.
     #[error("too much already waits for whoever asked")]
     Full,
     /// The reply is larger than the limit.
@@ -170,7 +171,7 @@ pub enum ReplyError {
     TooLarge {
         /// Its length in bytes.
         bytes: usize,
-        /// The bound.
+        /// The limit.
         max: usize,
     },
 }

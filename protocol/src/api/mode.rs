@@ -1,6 +1,4 @@
-//! What a sender may ask for: how its multicasts spread, in which order they come, and how safe they are before they do.
-//!
-//! What a flow does when a member does not take what was sent to it.
+//! The settings of a flow: dissemination, order, k-safety, and the policy for slow members.
 
 use std::fmt;
 use std::time::Duration;
@@ -29,29 +27,31 @@ use crate::repair::spread::{self, Audience};
     serde::Deserialize,
 )]
 pub enum Dissemination {
-    /// Receivers keep what they got, tell each other how far they are, and fetch what they miss: agreement, at O(n) payloads.
-    /// When the sender dies in the middle, the survivors have a message two round trips and ten milliseconds after the first of them, or four round trips if one takes longer than a few milliseconds.
-    /// That holds if their links are up and there are at most nine of them; it takes twice as long in a role of 81, and so on, since each tells eight others at a time.
+    /// Receivers retain messages, exchange digests of what they have, and fetch what they miss: agreement, at O(n) payloads.
+    /// If the sender dies in the middle, all survivors have a message two round trips and ten milliseconds after the first of them got it.
+    /// It takes four round trips if a round trip is longer than a few milliseconds.
+    /// These figures hold for at most nine survivors whose links are up.
+    /// Each receiver sends digests to eight others at a time, so a role of 81 takes twice as long, and so on.
     #[default]
     Digest,
     /// Every receiver forwards a message when it first gets it: agreement, at O(n²) payloads, one hop after the first survivor has the message.
     Eager,
     /// Only the sender sends: no agreement if it dies.
     BestEffort,
-    /// For large roles: the sender sends to `fanout` holders, and every holder forwards what it got first to `fanout` others, drawn at random.
-    /// A holder that is left out fetches the message from others: agreement as with `Digest`, within O(log n) hops for nearly all holders.
-    /// It costs `fanout` payloads for each holder, and no more than that leave the sender.
-    /// How soon a holder has a message is a matter of chance.
+    /// For large roles: the sender sends to `fanout` random holders, and each holder forwards a message to `fanout` random others when it first gets it.
+    /// A holder that is missed fetches the message from others: agreement as with `Digest`, within O(log n) hops for nearly all holders.
+    /// It costs `fanout` payloads for each holder, and the sender sends no more than that.
+    /// The latency at each holder is random.
     ///
     /// A fanout of zero is refused, and so is [`Order::Causal`].
     Gossip {
-        /// To how many others each node sends; [`Dissemination::gossip`] chooses a usual number.
+        /// The number of nodes to which each node sends; [`Dissemination::gossip`] chooses a usual value.
         fanout: u8,
     },
 }
 
 impl Dissemination {
-    /// All of them.
+    /// All variants.
     ///
     /// ```
     /// # use rolecast_protocol::Dissemination;
@@ -67,7 +67,7 @@ impl Dissemination {
 
     /// Gossip with the usual fanout, four.
     ///
-    /// Of a hundred holders, two get a message only when they fetch it; a higher fanout makes that rarer and costs as many more payloads.
+    /// About two in a hundred holders have to fetch a message; a higher fanout makes that rarer and costs proportionally more payloads.
     ///
     /// ```
     /// # use rolecast_protocol::Dissemination;
@@ -91,7 +91,7 @@ impl fmt::Display for Dissemination {
     }
 }
 
-/// In which order a receiver gets the multicasts of one sender.
+/// The order in which a receiver gets the multicasts of one sender.
 ///
 /// ```
 /// # use rolecast_protocol::Order;
@@ -111,17 +111,17 @@ impl fmt::Display for Dissemination {
     serde::Deserialize,
 )]
 pub enum Order {
-    /// As they come: none waits for an earlier one that is missing.
+    /// In order of arrival: a message does not wait for an earlier one that is missing.
     Unordered,
-    /// As they were sent.
+    /// In the order in which they were sent.
     #[default]
     Fifo,
-    /// As they were sent, and after everything in this order that the sender, as a holder of the role, had received before it sent them.
+    /// In the order in which they were sent, and after all causally ordered messages that the sender had received as a holder of the role before it sent them.
     Causal,
 }
 
 impl Order {
-    /// All of them.
+    /// All variants.
     ///
     /// ```
     /// # use rolecast_protocol::Order;
@@ -130,7 +130,7 @@ impl Order {
     pub const ALL: [Order; 3] = [Order::Unordered, Order::Fifo, Order::Causal];
 }
 
-/// What is promised to the multicasts of a flow, all of which have the same.
+/// The guarantees of a flow, which apply to all of its multicasts.
 ///
 /// ```
 /// # use rolecast_protocol::{Dissemination, Mode};
@@ -142,34 +142,34 @@ impl Order {
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
 pub struct Mode {
-    /// How they spread.
+    /// How the multicasts spread.
     pub dissemination: Dissemination,
-    /// In which order a receiver gets them.
+    /// The order in which a receiver gets them.
     pub order: Order,
-    /// How many members of its destination set hold a message before one of them delivers it: with one, nobody waits for another.
+    /// How many members of the destination set must hold a message before any of them delivers it; with one, no member waits for another.
     pub k_safe: u8,
 }
 
 impl Mode {
-    /// The one that comes before all others.
+    /// The smallest mode in sort order.
     pub(crate) const FIRST: Mode = Mode {
         dissemination: Dissemination::Digest,
         order: Order::Unordered,
         k_safe: 0,
     };
 
-    /// Whether messages may have to wait after they were received and come in turn.
+    /// Whether a message may be held back although it has arrived and is next in its flow.
     pub(crate) fn holds_back(self) -> bool {
         self.k_safe > 1 || self.order == Order::Causal
     }
 
-    /// Whether the origin sends everything to everybody itself, in its own order, and nothing waits for anything but what was sent before it.
+    /// Whether the origin sends every message directly to every member, in FIFO order and without k-safety.
     pub(crate) fn is_plain(self) -> bool {
         let to_all = spread::of(self).on_origination() == Audience::All;
         to_all && self.order == Order::Fifo && self.k_safe <= 1
     }
 
-    /// Whether there can be a flow with this mode: somebody has to keep what others wait for.
+    /// Whether a flow can have this mode: if messages are held back, members must retain them for each other.
     ///
     /// ```
     /// use rolecast_protocol::{Dissemination, Mode};
@@ -204,7 +204,7 @@ impl From<Dissemination> for Mode {
     }
 }
 
-/// What a flow does when a member keeps its window shut.
+/// What a flow does when a member keeps its window full.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -218,22 +218,23 @@ impl From<Dissemination> for Mode {
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SlowMembers {
-    /// It takes nothing more until that member has taken something.
+    /// The flow accepts no more messages until that member has taken some.
     #[default]
     Wait,
-    /// It goes on without that member.
+    /// The flow evicts that member and continues without it.
     Evict {
-        /// After the window was shut for so long.
+        /// How long the window may stay full before the eviction.
         after: Duration,
     },
-    /// It goes on at once, and keeps for that member the last message of each key, which the member gets when it has taken what it has.
+    /// The flow continues at once, and keeps the last message of each key for that member.
+    /// The member gets these messages when it has taken the earlier ones.
     KeepLast,
 }
 
 impl SlowMembers {
-    /// Whether a flow with this mode may do so.
+    /// Whether this policy can be combined with `mode`.
     ///
-    /// Where something may be left out, nothing may depend on it or come in another order.
+    /// If messages may be skipped, no message may depend on them or be delivered out of order.
     pub(crate) fn goes_with(self, mode: Mode) -> bool {
         self != SlowMembers::KeepLast || mode.is_plain()
     }

@@ -1,4 +1,4 @@
-//! Calls: what is addressed to one holder, and the answers to questions.
+//! Placing calls at one holder, and answering calls and requests.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,12 +18,12 @@ use crate::link::Links;
 use crate::link::stream::{Cargo, StreamName};
 use crate::wire::{DataHead, WireAnswer};
 
-/// What an inbox accounts for a call besides its payload, in bytes.
+/// The bytes that a call counts against its inbox's limit, in addition to its payload.
 const CALL_OVERHEAD: usize = 64;
 
-// Asking.
+// The caller's side.
 impl Links {
-    /// Takes a call back that was never handed to a link; says whether that could be done.
+    /// Withdraws a call if it was never handed to a link. Returns whether it did.
     fn withdraw(&mut self, one: &One) -> bool {
         let (node, epoch) = one.at;
         let session = self.get_mut(node).and_then(|peer| peer.session.as_mut());
@@ -82,11 +82,11 @@ impl Engine {
         Ok(call)
     }
 
-    /// Chooses a holder that was not tried yet; one that is linked, if the choice is free and there is one.
+    /// Chooses a holder that was not tried yet. Linked holders are preferred, unless the target or a sticky key determines the holder.
     fn choose(&mut self, target: &Target, tried: &BTreeSet<NodeId>) -> Option<(NodeId, Epoch)> {
         let (role, pick) = match target {
             Target::Node(node, _) if tried.contains(node) => return None,
-            // It has to be said in which role it is called.
+            // The call has to name a concrete role, so the node must hold one that matches the pattern.
             Target::Node(node, role) if role.is_pattern() => {
                 let holders = self.holders_of(role).into_iter();
                 let mut holders = holders.map(|holder| (holder.node, holder.epoch));
@@ -101,7 +101,7 @@ impl Engine {
             Target::Near { role, first, pick } => {
                 let near = Target::Any(first.clone(), pick.clone());
                 let near = self.choose(&near, tried);
-                // One that stops is the last resort.
+                // A holder that is stopping is the last resort.
                 let near = near.filter(|&(node, epoch)| !self.links.is_stopping(node, epoch));
                 let anywhere = || Target::Any(role.clone(), pick.clone());
                 return near.or_else(|| self.choose(&anywhere(), tried));
@@ -127,11 +127,11 @@ impl Engine {
             }
         }
         let chosen = calls.choose(now, role, pick, goes_on);
-        // One that stops says itself that it does not take it.
+        // If only stopping holders are left, one of them gets the call and refuses it itself.
         chosen.or_else(|| calls.choose(now, role, pick, untried))
     }
 
-    /// Sends a call to the holder that was chosen and notes that it awaits its end.
+    /// Sends a call to the chosen holder and records it as outstanding.
     fn place(&mut self, call: CallId, mut one: One, deadline: Time) {
         let role = match &one.target {
             Target::Any(role, _) | Target::Node(_, role) | Target::Near { role, .. } => {
@@ -163,7 +163,7 @@ impl Engine {
         }
     }
 
-    /// Tries another holder after one that did nothing with the call; if there is none, that is the end.
+    /// Retries a call at another holder, after `node` did not act on it. If there is no other holder, the call ends with `answer`.
     pub(crate) fn retry(&mut self, call: CallId, node: NodeId, answer: Answer) {
         let Some((mut one, deadline)) = self.calls.remove_one_at(call, node) else {
             return;
@@ -204,7 +204,7 @@ impl Engine {
         }
     }
 
-    /// Tells a holder that no answer is wanted any more.
+    /// Tells a holder that a call is cancelled.
     fn say_cancelled(&mut self, call: CallId, (node, epoch): (NodeId, Epoch)) {
         if node == self.me.id {
             let origin = Origin { node, epoch };
@@ -236,7 +236,7 @@ impl Engine {
                     for (index, &node) in waiting.keys().enumerate() {
                         self.answered(call, node, Answer::TimedOut, index + 1 == count);
                     }
-                    // This node may be one of those that were asked: it hears last that the call has ended.
+                    // This node may be one of the holders, so the cancellations come after the events that end the call.
                     for at in waiting {
                         self.say_cancelled(call, at);
                     }
@@ -245,7 +245,7 @@ impl Engine {
         }
     }
 
-    /// Ends what was asked of lives of a node before `epoch`, but for the calls in `unsent`, which never reached a link.
+    /// Ends the calls to incarnations of `node` before `epoch` with an unknown outcome, except those in `unsent`, which never reached a link.
     pub(crate) fn end_sent_calls_to(
         &mut self,
         node: NodeId,
@@ -265,7 +265,7 @@ impl Engine {
         }
     }
 
-    /// A holder's answer has come.
+    /// Handles a holder's answer.
     pub(crate) fn on_answer(
         &mut self,
         from: Origin,
@@ -293,9 +293,9 @@ impl Engine {
     }
 }
 
-// Answering.
+// The holder's side.
 impl Engine {
-    /// A call has come.
+    /// Handles an incoming call.
     pub(crate) fn on_call(
         &mut self,
         from: Origin,
@@ -307,7 +307,8 @@ impl Engine {
         let any = self.group.roles.values().next().copied();
         let any = any.filter(|_| planted!(CallMisrouted));
         let registration = self.own_role(role).or(any);
-        // Somebody else had better do what this node would not finish; what it asks itself it may need for an answer.
+        // A stopping node leaves calls to other holders, since it might not finish them.
+        // It still accepts its own calls, which it may need in order to answer a request.
         let refuses = self.lifecycle.stopping && from.node != self.me.id;
         let Some(registration) = registration.filter(|_| !refuses) else {
             self.refuse(from, call, Refusal::NotHolder);
@@ -321,7 +322,7 @@ impl Engine {
             .get_mut(&inbox)
             .expect("a registration has an inbox");
         let bytes = payload.len() + CALL_OVERHEAD;
-        // What is larger than an inbox finds room in an empty one.
+        // An empty inbox accepts a call even if the call exceeds the inbox's limit.
         let full = kept.call_bytes > 0 && kept.call_bytes + bytes > self.limits.inbox_bytes_max;
         let no_route_back = wants_reply && self.calls.pending.are_too_many(from);
         if (full || no_route_back) && !planted!(InboxUnbounded) {
@@ -351,12 +352,12 @@ impl Engine {
         }
     }
 
-    /// A question is about to be delivered.
+    /// Records a request that is being delivered as pending, or reports it as cancelled.
     pub(crate) fn on_question(&mut self, to: ReplyTo, keeper: Keeper) {
         let Origin { node, epoch } = to.origin;
         let over = node != self.me.id && self.links.is_over(node, epoch);
         if over || self.calls.pending.take_withdrawn(&to) {
-            // It came around a third node, after its sender had gone, or was held back for too long.
+            // The request was forwarded by a third node after its caller had gone, or was held back until the caller cancelled it.
             self.event(Event::Cancelled(to));
         } else {
             self.calls.pending.insert(to, keeper);
@@ -366,14 +367,14 @@ impl Engine {
         }
     }
 
-    /// Whether whoever asks is this node, or there is a sign that it is there: then it is noticed when it goes.
+    /// Whether the caller is this node or a live member. The end of such a caller is noticed.
     fn goes_on_asking(&self, Origin { node, epoch }: Origin) -> bool {
         let member = self.group.membership.member(node);
         let alive = member.is_some_and(|member| member.record.identity.epoch == epoch);
         node == self.me.id || alive
     }
 
-    /// Ends what was asked by lives of which there has been no sign for so long, because they were over when it came.
+    /// Cancels the requests of callers that have not been known to be alive for `after`. Their incarnations had ended before the requests arrived.
     pub(crate) fn end_doubted_questions(&mut self, now: Time, after: Duration) {
         let mut questions = std::mem::take(&mut self.calls.pending);
         let given_up = questions.take_given_up(now, after, |asker| self.goes_on_asking(asker));
@@ -383,31 +384,32 @@ impl Engine {
         }
     }
 
-    /// Whoever asked no longer wants the answer.
+    /// Handles a caller's cancellation of a request.
     pub(crate) fn on_cancel(&mut self, to: ReplyTo) {
         if self.calls.pending.remove(&to) {
             self.event(Event::Cancelled(to));
         } else {
-            // It is held back, or comes yet over another node than its sender.
+            // The request is held back, or is still to be forwarded by a third node.
             self.calls.pending.withdraw(to);
         }
     }
 
-    /// Lives of a node before `epoch` are over: nobody awaits answers to what they asked.
+    /// Cancels the pending requests from incarnations of `node` before `epoch`, which have ended.
     pub(crate) fn end_questions_of(&mut self, node: NodeId, epoch: Epoch) {
         for to in self.calls.pending.take_before(node, epoch) {
             self.event(Event::Cancelled(to));
         }
     }
 
-    /// This node's own life is over, and with it what others asked it; what it asked itself never left it.
+    /// Cancels the pending requests of other nodes, because this node's incarnation has ended.
+    /// Its requests to itself stay, since they never left the node.
     pub(crate) fn end_questions_of_others(&mut self) {
         for to in self.calls.pending.take_all_but(self.me.id) {
             self.event(Event::Cancelled(to));
         }
     }
 
-    /// There may be room in the session with this peer again.
+    /// Emits `Event::Answerable` if an answer to this peer was refused, since its session may have room again.
     pub(crate) fn wake_refused_answers(&mut self, node: NodeId) {
         if self.calls.pending.take_full(node) {
             self.event(Event::Answerable(node));
@@ -442,7 +444,7 @@ impl Engine {
         if !planted!(RequestStaysOpen) {
             self.calls.pending.remove(&to);
         }
-        // Whoever waits until everything has arrived waits for this too.
+        // A draining node has to wait for this answer's acknowledgement too.
         self.lifecycle.drained = false;
         match self.send_answer(to.origin, to.call, answer, payload) {
             true => Ok(()),
@@ -450,12 +452,12 @@ impl Engine {
         }
     }
 
-    /// Tells whoever asked that nothing was done.
+    /// Tells the caller that this node did not act on its call.
     pub(crate) fn refuse(&mut self, to: Origin, call: CallId, refusal: Refusal) {
         self.send_answer(to, call, WireAnswer::Refused(refusal), Bytes::new());
     }
 
-    /// Sends the end of a call; says whether whoever asked is still in that life.
+    /// Sends the answer to a call. Returns `false` if the caller's incarnation has ended.
     fn send_answer(
         &mut self,
         to: Origin,
@@ -464,7 +466,7 @@ impl Engine {
         payload: Bytes,
     ) -> bool {
         if to.node == self.me.id {
-            // Also in a later life: what this node asks of itself never left it.
+            // This holds across this node's incarnations too: a call to itself never left the node.
             self.on_answer(to, call, answer, payload);
             return true;
         }

@@ -1,12 +1,12 @@
-//! What is to be looked after, and when.
+//! A queue of timers.
 
 use std::collections::BTreeSet;
 
 use rolecast_membership::Time;
 
-/// Things of one kind, by the time at which each may be due.
+/// Items ordered by the time at which each may be due.
 ///
-/// Whoever takes one out sees whether it still is: what was put off is there twice, or was added anew.
+/// Entries can be stale, so the caller has to check whether an item that it takes is due: a postponed item may be in the queue twice, or may have been added again.
 #[derive(Debug)]
 pub(crate) struct Due<T>(BTreeSet<(Time, T)>);
 
@@ -17,17 +17,17 @@ impl<T> Default for Due<T> {
 }
 
 impl<T: Ord + Copy> Due<T> {
-    /// When something may be due.
+    /// The earliest time at which an item may be due.
     pub(crate) fn at(&self) -> Option<Time> {
         self.0.first().map(|&(at, _)| at)
     }
 
-    /// Notes that something may be due at this time.
+    /// Schedules an item for `at`.
     pub(crate) fn add(&mut self, at: Time, what: T) {
         self.0.insert((at, what));
     }
 
-    /// Something may be due at another time than was noted, or not at all.
+    /// Moves an item from the time `before` to the time `at`. `None` means not scheduled.
     pub(crate) fn change(&mut self, what: T, (before, at): (Option<Time>, Option<Time>)) {
         if let Some(before) = before {
             self.0.remove(&(before, what));
@@ -37,7 +37,7 @@ impl<T: Ord + Copy> Due<T> {
         }
     }
 
-    /// Takes out what may be due first, if that is by now, with its time.
+    /// Removes the earliest item and returns it with its time, if that time has come.
     pub(crate) fn take(&mut self, now: Time) -> Option<(Time, T)> {
         self.at().filter(|at| *at <= now)?;
         self.0.pop_first()

@@ -1,7 +1,10 @@
-//! How a node stops: it refuses calls, which go to other holders; refuses new work; waits until what it sent has arrived, and until all members have what it keeps for them; and leaves.
+//! Graceful shutdown.
 //!
-//! Others go on sending to it meanwhile.
-//! So it waits for what it kept or passed on when it began to stop, and not for a moment at which nothing is on its way at all, which a steady stream never leaves.
+//! A stopping node first refuses calls, which then go to other holders, and next refuses further work.
+//! It waits until its own messages are acknowledged and all members have the messages that it retains for them. Then it leaves.
+//!
+//! Other nodes keep sending to it meanwhile, and under steady traffic something is always in flight.
+//! So it waits only for what it had retained or forwarded when it began to stop.
 
 use rolecast_membership::{NodeId, Time};
 
@@ -15,13 +18,13 @@ use crate::wire::{Control, FlowKey, encode_control};
 impl Engine {
     /// Refuses all calls from here on, which then go to other holders, and tells the linked peers, so that they send none.
     ///
-    /// What was asked before may still be answered.
+    /// Calls that arrived earlier may still be answered.
     pub fn stop_taking_calls(&mut self, now: Time) {
         self.links.now = now;
         if !std::mem::replace(&mut self.lifecycle.stopping, true) && self.may_be_called() {
             let epoch = self.me.epoch;
             let frame = encode_control(&Control::Stopping { epoch });
-            // Whose link rests is told when it wakes.
+            // A peer with an idle-closed link is told when the link is reopened.
             let awake = self.links.iter().filter(|(_, peer)| !peer.is_idle_closed());
             for node in awake.map(|(node, _)| node).collect::<Vec<_>>() {
                 self.send_written_to(node, &frame);
@@ -29,19 +32,19 @@ impl Engine {
         }
     }
 
-    /// Whether it refuses calls because it stops.
+    /// Whether this node refuses calls because it is stopping.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
         self.lifecycle.stopping
     }
 
-    /// Whether others may be about to call it: it has taken up a role beside that of all, dropped or not, or was called before.
+    /// Whether other nodes may be about to call this node: it has ever registered a role besides the broadcast role, or has been called before.
     #[must_use]
     pub fn may_be_called(&self) -> bool {
         self.group.last_inbox > 1 || self.calls.called_ever
     }
 
-    /// Whether an answer of this node is awaited.
+    /// Whether this node has pending requests to answer.
     #[must_use]
     pub fn is_asked(&self) -> bool {
         self.calls.pending.len() > 0
@@ -49,7 +52,7 @@ impl Engine {
 
     /// Refuses the calls that no application has taken out of its inbox, for which [`Input::Consumed`](crate::api::Input::Consumed) has not come; they go to other holders.
     ///
-    /// Gives those that were refused.
+    /// Returns the refused calls.
     pub fn refuse_waiting_calls(&mut self, now: Time) -> Vec<ReplyTo> {
         self.links.now = now;
         let waiting = self.calls.pending.waiting();
@@ -75,7 +78,7 @@ impl Engine {
         self.check_drained();
     }
 
-    /// Whether [`Event::Drained`] has come, and nothing was sent since.
+    /// Whether [`Event::Drained`] was emitted, and nothing was sent since.
     #[must_use]
     pub fn is_drained(&self) -> bool {
         self.lifecycle.drained
@@ -89,7 +92,7 @@ impl Engine {
         self.follow_membership(now);
     }
 
-    /// Notes what others may miss of what is kept and passed on at this moment.
+    /// Marks the messages that are retained or being forwarded at this moment as those that the node waits for.
     fn begin_stop(&mut self) {
         for flow in self.receiver.flows.values_mut() {
             flow.retained.begin_stop();
@@ -103,17 +106,17 @@ impl Engine {
         }
     }
 
-    /// Whether no member needs this node for what it has of another node's flow.
+    /// Whether no member depends on the messages that this node retains of another node's flow.
     fn may_leave(&self, flow: &FlowIn) -> bool {
         let FlowKey { origin, epoch, .. } = flow.key;
         match self.links.is_linked(origin) && !self.is_over(origin, epoch) {
-            // What has come since this node began to stop, its origin sends to the others too.
+            // The origin itself sends the other members whatever arrived since this node began to stop.
             true => flow.retained.may_stop(),
             false => flow.retained.is_empty(),
         }
     }
 
-    /// Says that everything has been acknowledged or given up, if it has.
+    /// Emits `Event::Drained` once a draining node has nothing left to wait for.
     pub(crate) fn check_drained(&mut self) {
         if !self.lifecycle.draining || self.lifecycle.drained {
             return;
@@ -124,7 +127,7 @@ impl Engine {
         }
     }
 
-    /// Whether all that was sent has been acknowledged or given up, and nobody needs what is kept here.
+    /// Whether everything sent has been acknowledged or given up, and no member needs the messages that this node retains.
     fn awaits_nothing(&self) -> bool {
         let mut own = self.sender.flows.values();
         self.calls.len() == 0

@@ -1,33 +1,33 @@
-//! How much an engine keeps.
+//! The engine's memory usage, and the limits on all received flows together.
 //!
-//! What is kept of all flows together: each flow has bounds of its own, and a peer may speak of many flows.
+//! Each flow has its own limits, but a peer may announce many flows.
 
 #[cfg(doc)]
 use crate::api::config::Limits;
 use crate::engine::Engine;
 use crate::receiver::{FlowIn, Receiver};
 
-/// What is kept at one moment.
+/// A snapshot of what the engine keeps in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of one stream kept for the peer for which most is kept.
-    /// Bounded by [`Limits::session_bytes_max`], above which relayed batches are dropped, plus what this node's own flows may have on the way.
+    /// Bytes in the fullest stream of any session.
+    /// Bounded by [`Limits::session_bytes_max`], above which forwarded batches are dropped, plus what this node's own flows may have in flight.
     pub session_bytes_max: usize,
     /// Bytes kept for all peers.
     pub session_bytes: usize,
-    /// Bytes that came too early in the flow in which most did; bounded by [`Limits::flow_window_bytes`] and one batch.
+    /// The most bytes of any flow that arrived out of order; bounded by [`Limits::flow_window_bytes`] and one batch.
     pub early_bytes_max: usize,
-    /// Bytes kept for other members of the flow of which most are; bounded by twice [`Limits::flow_window_bytes`] and two batches.
+    /// The most bytes of any flow that are retained for other members; bounded by twice [`Limits::flow_window_bytes`] and two batches.
     pub retained_bytes_max: usize,
-    /// The same, of flows whose origin lives: when nothing is missed any more, nothing is kept.
-    /// What a dead one sent may be kept until [`Limits::forget_after`].
+    /// As `retained_bytes_max`, for flows whose origin is alive. It falls to 0 when no member misses a message.
+    /// A dead origin's messages may be retained until [`Limits::forget_after`].
     pub retained_of_living_bytes_max: usize,
-    /// Bytes that the application was handed and has not taken, of the flow of which most are.
-    /// Peers that mind the window keep it at [`Limits::flow_window_bytes`] and a batch; at four times that, no more is taken in.
+    /// The most bytes of any flow that were delivered and that the application has not taken.
+    /// Senders that respect the window keep this within [`Limits::flow_window_bytes`] and one batch. At four times that, the engine accepts no more.
     pub untaken_bytes_max: usize,
-    /// Bytes kept for members that lag, of the flow of which most are; bounded by [`Limits::session_bytes_max`], or one message.
+    /// The most bytes of any flow that are kept for lagging members; bounded by [`Limits::session_bytes_max`], or one message.
     pub kept_bytes_max: usize,
-    /// Bytes kept for members that come later, of the flow of which most are; bounded by [`Limits::replay_bytes`].
+    /// The most bytes of any flow that are kept for replay to later holders; bounded by [`Limits::replay_bytes`].
     pub history_bytes_max: usize,
     /// Calls outstanding; bounded by [`Limits::calls_max`].
     pub calls: usize,
@@ -35,14 +35,14 @@ pub struct Usage {
     pub questions: usize,
     /// Flows received; bounded by 65,536, and beyond that by a quarter of them for each origin that announces its flows itself.
     pub flows: usize,
-    /// Bytes of what a peer said in the name of lives that nobody has vouched for yet, of the peer that said most; bounded by a quarter of [`Limits::session_bytes_max`].
+    /// The most bytes from any peer that are quarantined because no member has confirmed their origin's incarnation; bounded by a quarter of [`Limits::session_bytes_max`].
     pub quarantined_bytes_max: usize,
-    /// Bytes of calls waiting in the inbox in which most wait; bounded by [`Limits::inbox_bytes_max`].
+    /// The most bytes of calls that wait in any inbox; bounded by [`Limits::inbox_bytes_max`].
     pub inbox_bytes_max: usize,
 }
 
 impl Engine {
-    /// How much is kept at this moment.
+    /// The current memory usage.
     #[must_use]
     pub fn usage(&self) -> Usage {
         let mut usage = Usage {
@@ -64,7 +64,7 @@ impl Engine {
                 let most = &mut usage.retained_of_living_bytes_max;
                 *most = flow.retained.bytes().max(*most);
             }
-            // Of a dead sender nobody may ever hear what announces a large payload, and its chunks go with its flow.
+            // The announcement of a dead sender's large payload may never arrive. Its chunks are then dropped with the flow, and do not count here.
             let unheard = flow.large.as_ref().is_some_and(|large| !large.announced);
             if flow.dead_since.is_none() || !unheard {
                 usage.untaken_bytes_max = usage.untaken_bytes_max.max(flow.untaken_bytes());
@@ -81,15 +81,15 @@ impl Engine {
     }
 }
 
-/// What is kept of all flows for other members, in bytes.
+/// The limit on bytes retained for other members, over all flows.
 const RETAINED_BYTES_MAX: usize = 512 << 20;
-/// What came too early in all flows, in bytes.
+/// The limit on bytes that arrived out of order, over all flows.
 const EARLY_BYTES_MAX: usize = 256 << 20;
-/// The destination sets of all flows, in bytes.
+/// The limit on bytes of destination sets, over all flows.
 const DEST_SETS_BYTES_MAX: usize = 256 << 20;
 
 impl Receiver {
-    /// Sees to it that what is kept of all flows together is not too much, at the cost of those of which most is kept.
+    /// Enforces the limits over all flows, by shrinking the flows that keep the most.
     pub(crate) fn bound_flows(&mut self) {
         self.bound(
             RETAINED_BYTES_MAX,
@@ -127,7 +127,7 @@ impl Receiver {
     }
 }
 
-/// The largest share that everybody may have so that nobody needs give up anything below it and all together have no more than `total`.
+/// The max-min fair share: the largest cap for which the capped demands sum to at most `total`.
 fn fair_share(mut wanted: Vec<usize>, total: usize) -> usize {
     wanted.sort_unstable();
     let mut left = total;

@@ -1,4 +1,4 @@
-//! What this node knows of the mesh and of its own flows, for those who ask.
+//! Read-only queries about the mesh and this node's own flows.
 
 use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName};
 
@@ -9,11 +9,11 @@ use crate::sender::{FlowOut, Holder};
 /// What is known of one incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Incarnation {
-    /// It is a member, or linked.
+    /// The incarnation is a member, or has a link to this node.
     Alive,
-    /// It left, was declared down, or a later one took its place.
+    /// The incarnation left, was declared down, or was replaced by a later one.
     Over,
-    /// There is no sign of it: it may come to be a member, or have gone unheard.
+    /// There is no sign of the incarnation: it may still join, or may have ended unnoticed.
     Unheard,
 }
 
@@ -24,7 +24,7 @@ impl Engine {
         self.sender.flows.get(&flow).map_or(0, FlowOut::version)
     }
 
-    /// The nodes that a message of a flow goes to at this moment, those that lag included, in the order of their ids.
+    /// The current destination set of a flow, lagging members included, sorted by node id.
     #[must_use]
     pub fn destinations(&self, flow: FlowId) -> Vec<NodeId> {
         let meant = self.sender.flows.get(&flow).map(FlowOut::meant);
@@ -32,7 +32,7 @@ impl Engine {
         meant.map(|(node, _)| node).collect()
     }
 
-    /// The last message that each of them acknowledged, and each node that gave the role up a moment ago.
+    /// The last message of a flow that each destination acknowledged. Nodes that gave the role up a moment ago are included.
     #[must_use]
     pub fn acknowledged(&self, flow: FlowId) -> Vec<(NodeId, Seq)> {
         let acknowledged = self.sender.flows.get(&flow).map(FlowOut::acknowledged);
@@ -40,7 +40,7 @@ impl Engine {
         acknowledged.map(|(node, upto)| (node, Seq(upto))).collect()
     }
 
-    /// This node, in its present life.
+    /// This node's identity in its current incarnation.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.me
@@ -56,18 +56,18 @@ impl Engine {
         std::iter::once(own).chain(self.others().cloned()).collect()
     }
 
-    /// What this node says about itself.
+    /// This node's own record.
     #[must_use]
     pub fn record(&self) -> &Record {
         self.group.membership.record()
     }
 
-    /// The live members other than this node, as it sees them, in the order of their ids.
+    /// The live members other than this node, as it sees them, sorted by id.
     pub fn others(&self) -> impl Iterator<Item = &Member> {
         self.group.membership.members()
     }
 
-    /// The live member with this id, as this node sees it; this node itself is none.
+    /// The live member with this id, as this node sees it; `None` for this node itself.
     #[must_use]
     pub fn other(&self, node: NodeId) -> Option<&Member> {
         self.group.membership.member(node)
@@ -80,13 +80,13 @@ impl Engine {
         holders.map(|holder| holder.node).collect()
     }
 
-    /// The same, with the incarnation and the registration in which each holds the role.
+    /// As [`Engine::holders`], with the incarnation and the registration in which each node holds the role.
     #[must_use]
     pub fn registrations(&self, role: &RoleName) -> Vec<Holder> {
         self.holders_of(role)
     }
 
-    /// What becomes of one incarnation of a node, as far as this node knows.
+    /// The state of one incarnation of a node, as far as this node knows.
     #[must_use]
     pub fn incarnation(&self, node: NodeId, epoch: Epoch) -> Incarnation {
         let present = match node == self.me.id {
@@ -106,7 +106,7 @@ impl Engine {
         }
     }
 
-    /// The incarnation of a node that gave the answer which the engine told of last.
+    /// The incarnation of `node` that gave the answer which the engine reported last.
     #[must_use]
     pub fn epoch_of(&self, node: NodeId) -> Option<Epoch> {
         if node == self.me.id {
@@ -114,7 +114,7 @@ impl Engine {
         }
         let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
         let present = session.map(|session| session.peer_epoch);
-        // It may have ended in the very moment in which its answer came.
+        // The incarnation may have ended just as its answer arrived.
         present.or_else(|| self.links.dead_epoch(node))
     }
 
@@ -124,7 +124,7 @@ impl Engine {
         self.links.get(peer)?.direct()
     }
 
-    /// Multicasts that this node has passed on, each counted for every member to which it went.
+    /// How many multicasts this node has forwarded, each counted once for every member to which it was sent.
     #[must_use]
     pub fn relayed(&self) -> u64 {
         self.repair.relayed

@@ -1,7 +1,8 @@
-//! Narrowed roles, and patterns: which holders of a role are where, and which roles have names that begin alike.
+//! Scoped roles and patterns: the holders of a role in a given place, and the roles whose names share a prefix.
 //!
-//! A narrowed role is a role like any other to its flows.
-//! That a node moved is that it dropped some of them and took up others, in registrations of their own: the registration of such a registration is the later of the version at which the node took up the role and the one at which it came to where it is.
+//! To its flows, a scoped role is a role like any other.
+//! A node that moves drops some scoped roles and takes up others, each with its own registration.
+//! That registration is the later of two record versions: the one at which the node took up the role, and the one at which it came to its place.
 
 use std::collections::BTreeMap;
 
@@ -17,9 +18,9 @@ use crate::sender::Holder;
 use crate::wire::FlowKey;
 
 impl Engine {
-    /// Says something else about this node from here on.
+    /// Changes this node's description.
     ///
-    /// Whatever is on its way to a role that is narrowed to where the node was is not meant for it any more, as if it had dropped that role.
+    /// Messages in flight to a role that is scoped to the node's former place are not delivered here, as if the node had dropped that role.
     ///
     /// # Errors
     /// [`RecordError`]: nothing has changed.
@@ -36,9 +37,9 @@ impl Engine {
         Ok(())
     }
 
-    /// A node says something else about itself: who holds the roles that are narrowed has changed.
+    /// Updates the holders of scoped roles after a node's description has changed.
     ///
-    /// One that went elsewhere and came back is where it was, in other registrations.
+    /// A node that moved away and back has the same description, but other registrations.
     pub(crate) fn follow_place(&mut self, before: &Record, after: &Record) {
         let same = before.placed == after.placed;
         if same && Description::of(before) == Description::of(after) || planted!(MoveUnnoticed) {
@@ -71,7 +72,7 @@ impl Engine {
         self.own_role(role).is_some()
     }
 
-    /// What a live node says of itself, be it this one.
+    /// The record of a live member, or of this node.
     pub(crate) fn record_of(&self, node: NodeId) -> Option<&Record> {
         if node == self.me.id {
             return Some(self.record());
@@ -82,7 +83,7 @@ impl Engine {
             .map(|member| &member.record)
     }
 
-    /// The holders of a narrowed role.
+    /// The holders of a scoped role.
     pub(crate) fn holders_there(&self, role: &RoleName) -> Vec<Holder> {
         let place = role.place();
         let holders = self.group.holders.get(&role.base()).into_iter().flatten();
@@ -97,7 +98,7 @@ impl Engine {
         there.collect()
     }
 
-    /// The roles that a pattern stands for and somebody holds, narrowed as it is.
+    /// The roles that match a pattern and have holders, each with the pattern's scope.
     #[must_use]
     pub fn matching(&self, pattern: &RoleName) -> Vec<RoleName> {
         let Some(prefix) = pattern.prefix() else {
@@ -111,7 +112,7 @@ impl Engine {
             .collect()
     }
 
-    /// The roles that somebody holds whose names begin so.
+    /// The roles that have holders and whose names start with `prefix`.
     fn roles_known_from<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a RoleName> {
         let begin = move |role: &&RoleName| role.as_str().starts_with(prefix);
         let first = RoleName::new(prefix).expect("a pattern was checked");
@@ -122,7 +123,7 @@ impl Engine {
             .take_while(begin)
     }
 
-    /// Those that hold any of the roles that a pattern stands for, each once.
+    /// The holders of any role that matches a pattern, each node once.
     pub(crate) fn holders_of_any(&self, pattern: &RoleName) -> Vec<Holder> {
         let matching = self.matching(pattern);
         let mut holders: BTreeMap<NodeId, Holder> = BTreeMap::new();
@@ -133,7 +134,7 @@ impl Engine {
         holders.into_values().collect()
     }
 
-    /// The role in which a node is called: one that it holds of those that a pattern stands for.
+    /// The role to name in a call to `node`. For a pattern, this is a random matching role that the node holds.
     pub(crate) fn role_at(&mut self, node: NodeId, role: &RoleName) -> RoleName {
         if !role.is_pattern() {
             return role.clone();
@@ -147,7 +148,7 @@ impl Engine {
         held.swap_remove(one)
     }
 
-    /// Large payloads of this node to narrowed roles that it holds itself, and where it reads them.
+    /// This node's own large payloads to scoped roles that it holds itself, each with the inbox that reads it.
     fn own_larges_read_here(&self) -> Vec<(FlowId, InboxId)> {
         let read = |id: FlowId| {
             let role = &self.sender.flows[&id].role;
@@ -157,7 +158,7 @@ impl Engine {
         self.sender.larges().filter_map(read).collect()
     }
 
-    /// Of its own large payloads to roles that this node holds no longer because it moved, its reader gets no more either.
+    /// Cuts short the local readers of this node's own large payloads to scoped roles that it lost by moving.
     fn end_own_elsewhere(&mut self, read: Vec<(FlowId, InboxId)>) {
         let (node, epoch) = (self.me.id, self.me.epoch);
         for (flow, inbox) in read {
@@ -174,7 +175,7 @@ impl Engine {
         }
     }
 
-    /// The flows to roles that this node holds no longer because it moved have nowhere to go any more.
+    /// Closes the received flows to scoped roles that this node lost by moving.
     fn close_flows_elsewhere(&mut self, now: Time) {
         let flows = self.receiver.flows.values();
         let elsewhere = flows.filter(|flow| {
@@ -188,7 +189,7 @@ impl Engine {
         });
         let elsewhere: Vec<FlowKey> = elsewhere.map(|flow| flow.key).collect();
         for key in &elsewhere {
-            // The inbox stays, and with it whoever reads a large payload.
+            // The inbox stays open, so the reader of a large payload has to be told that it is cut short.
             let flow = &self.receiver.flows[key];
             let open = |large: &&Incoming| large.stage == Stage::Open;
             let read = flow.large.as_ref().filter(open).and(flow.inbox());

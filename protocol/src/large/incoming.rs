@@ -1,4 +1,4 @@
-//! Large payloads that this node receives: chunk by chunk, up to what it takes, and until somebody said how it ended.
+//! Large payloads that this node receives: delivered chunk by chunk, until they end or exceed this node's limit.
 
 use std::time::Duration;
 
@@ -16,13 +16,13 @@ use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::{DataHead, FlowKey};
 
-/// How long a large payload that is over is kept in mind for other members that ask about it, unless there are too many.
+/// How long a finished large payload is remembered for other members that ask about it, unless there are too many flows.
 const LINGER: Duration = Duration::from_secs(5);
-/// No payload has more bytes than this.
+/// The maximum length of a payload, in bytes.
 const LENGTH_MAX: u64 = 1 << 62;
 
 impl Receiver {
-    /// Whether a destination set may be what it says; of a large payload, whether it fits what is known of that.
+    /// Validates the large-payload part of a destination set, also against what is already known of the payload.
     pub(crate) fn check_large(&self, set: &DestSet) -> Result<(), &'static str> {
         let Some(head) = &set.large else {
             return match set.key.flow.is_large() {
@@ -48,9 +48,9 @@ impl Receiver {
         }
     }
 
-    /// Everybody has all large payloads of this origin before this one: what is kept of them for others goes.
+    /// Releases the retained chunks of this origin's large payloads before `oldest`, which all members have.
     ///
-    /// So what is kept of small ones that follow each other is no more than may be on the way, though members seldom tell each other how far they are.
+    /// A series of short payloads thus retains no more than may be in flight, although members seldom exchange digests about them.
     pub(crate) fn let_go_before(&mut self, key: FlowKey, oldest: FlowId) {
         let first = FlowId::large(0).expect("it is the first of them");
         let [first, oldest] = [first, oldest].map(|flow| FlowKey { flow, ..key });
@@ -61,7 +61,7 @@ impl Receiver {
         }
     }
 
-    /// Whether a batch of a large payload is one that may come.
+    /// Validates a batch against the rules for large payloads.
     pub(crate) fn check_chunk(
         &self,
         from: NodeId,
@@ -82,7 +82,7 @@ impl Receiver {
         if matches!(batch.noted(), Some(Note::Large { .. })) || !batch.is_lone_message() {
             return Err("something other than a chunk in a large payload");
         }
-        // Whoever passes it on may not know what came before.
+        // Only the origin is blamed for excess bytes: a member that forwards a chunk may not know the earlier ones.
         let next = self.flows[&key].watermark() + 1;
         let chunk = match batch.noted() {
             None => batch.clone().into_chunk().len() as u64,
@@ -97,7 +97,7 @@ impl Receiver {
 }
 
 impl Engine {
-    /// A large payload was announced: it is taken, unless it is too large or nobody reads it.
+    /// Starts to receive a large payload, unless it is too large or has no local reader.
     pub(crate) fn on_large_announced(&mut self, now: Time, key: FlowKey, length: Option<u64>) {
         let Some(flow) = self.receiver.flows.get_mut(&key) else {
             return;
@@ -116,7 +116,8 @@ impl Engine {
         }
     }
 
-    /// A message has announced a large payload, of which something may have come already, or nothing may ever come.
+    /// Handles the announcement of a large payload in its parent flow.
+    /// Some of its chunks may have arrived already, or none may ever arrive.
     pub(crate) fn expect_large(
         &mut self,
         now: Time,
@@ -170,7 +171,7 @@ impl Engine {
         }
     }
 
-    /// The message that announces a large payload was given up: nobody reads what has come of it, and what comes.
+    /// Tells the inbox that a large payload's announcement was given up, so that its chunks have no reader.
     pub(crate) fn leave_unread(
         &mut self,
         now: Time,
@@ -185,7 +186,7 @@ impl Engine {
         }
     }
 
-    /// Delivers what has come of a large payload, in order.
+    /// Delivers the chunks that have arrived, in order.
     pub(crate) fn deliver_chunks(&mut self, now: Time, key: FlowKey) {
         while let Some(flow) = self.receiver.flows.get_mut(&key)
             && flow.large.as_ref().is_some_and(|l| l.stage == Stage::Open)
@@ -201,7 +202,7 @@ impl Engine {
     }
 
     fn deliver_chunk(&mut self, now: Time, key: FlowKey, last: u64, batch: Batch) {
-        // However small they are, they do not cost nothing.
+        // Even the smallest chunk has a fixed overhead.
         let cost = batch.cost_bytes();
         let chunk = batch.into_chunk();
         let Some(flow) = self.receiver.flows.get_mut(&key) else {
@@ -249,7 +250,7 @@ impl Engine {
         self.deliver(inbox, delivery);
     }
 
-    /// The origin says how it ended.
+    /// Handles the origin's `End` note.
     fn on_end(&mut self, key: FlowKey, complete: bool) {
         let large = self
             .receiver
@@ -264,7 +265,7 @@ impl Engine {
         self.end_incoming(key, end);
     }
 
-    /// Tells the reader how it ended.
+    /// Tells the reader how the payload ended.
     pub(crate) fn end_incoming(&mut self, key: FlowKey, end: LargeEnd) {
         let Some(flow) = self.receiver.flows.get_mut(&key) else {
             return;
@@ -287,15 +288,15 @@ impl Engine {
         }
     }
 
-    /// It is more than this node takes: the reader hears of it, and so does the origin.
+    /// Refuses a payload that exceeds this node's limit, and tells both the reader and the origin.
     fn refuse_large(&mut self, key: FlowKey) {
         self.end_incoming(key, LargeEnd::TooLarge);
         self.report(key, true);
     }
 
-    /// Tells the origin when this member needs nothing more.
+    /// Tells the origin if this member needs nothing more of the payload.
     ///
-    /// It goes in the session, which loses nothing, so that the flow may be forgotten here.
+    /// The `Finished` frame travels in the session, which is reliable, so this node may then forget the flow.
     pub(crate) fn report_finished(&mut self, key: FlowKey) {
         let Some(flow) = self.receiver.flows.get(&key) else {
             return;
@@ -306,7 +307,8 @@ impl Engine {
         }
     }
 
-    /// It is said again as long as there is no session with the life that it is said to: of that, others may have told this node first.
+    /// Sends `Finished` to the origin.
+    /// Without a session with the origin's incarnation, the report is retried later: this node may have learned of that incarnation from other members first.
     fn report(&mut self, key: FlowKey, refused: bool) {
         let Some(flow) = self.receiver.flows.get(&key) else {
             return;
@@ -327,7 +329,7 @@ impl Engine {
         }
     }
 
-    /// Tells the origins of large payloads what they could not be told when it was so.
+    /// Retries the `Finished` reports that could not be sent earlier.
     pub(crate) fn report_unreported(&mut self) {
         let over = |flow: &FlowIn| {
             let large = flow.large.as_ref().filter(|large| !large.reported)?;
@@ -343,7 +345,7 @@ impl Engine {
         }
     }
 
-    /// This node goes on in another life: what its readers have not got of the large payloads for the former one will not come.
+    /// Cuts all open large payloads short, because the incarnation of this node to which they were addressed has ended.
     pub(crate) fn cut_all_short(&mut self) {
         let open = |flow: &&FlowIn| flow.large.as_ref().is_some_and(|l| l.stage == Stage::Open);
         let open: Vec<FlowKey> = self
@@ -358,7 +360,7 @@ impl Engine {
         }
     }
 
-    /// Ends the large payloads whose origin is dead and of which nothing more can come.
+    /// Ends the large payloads whose origin is dead and of which no more chunks can arrive.
     pub(crate) fn cut_short_orphans(&mut self, now: Time) {
         let gap_after = self.limits.gap_after;
         let orphaned = |flow: &FlowIn| {
@@ -378,7 +380,7 @@ impl Engine {
         }
     }
 
-    /// A large payload of a life that has been over for long is forgotten: whoever has not heard of it until now never will.
+    /// Gives up a large payload whose origin's incarnation ended long ago; if its announcement has not been delivered, it never will be.
     pub(crate) fn forget_orphan(&mut self, key: FlowKey) {
         self.cut_short(key);
         let flow = &self.receiver.flows[&key];
@@ -389,7 +391,7 @@ impl Engine {
         }
     }
 
-    /// Nobody will hear how this one went on.
+    /// Tells the reader that the rest of the payload will never arrive.
     pub(crate) fn cut_short(&mut self, key: FlowKey) {
         let end = match planted!(LargeCutIsComplete) {
             true => LargeEnd::Complete,
@@ -400,7 +402,7 @@ impl Engine {
         }
     }
 
-    /// Forgets the large payloads that are over and that nobody has asked about for a while.
+    /// Forgets the large payloads that are over and that no member has asked about for a while.
     pub(crate) fn forget_finished(&mut self, now: Time) {
         let linger = match self.receiver.flows.len() > FLOWS_IN_MAX / 2 {
             true => Duration::ZERO,
@@ -408,7 +410,7 @@ impl Engine {
         };
         let mut finished = Vec::new();
         for flow in self.receiver.flows.values_mut() {
-            // Its origin would wait for ever, if this node heard of that only after it had forgotten the payload.
+            // Keep an unreported payload: the origin would wait forever if this node forgot it before there was a session to report in.
             let at_rest = flow.is_at_rest() && !is_unreported(flow);
             let Some(large) = &mut flow.large else {
                 continue;
@@ -436,7 +438,7 @@ impl Engine {
     }
 }
 
-/// Whether this member needs nothing more of a large payload, and could not tell its origin so yet.
+/// Whether this member needs nothing more of a large payload and has not yet been able to tell the origin.
 fn is_unreported(flow: &FlowIn) -> bool {
     let large = flow.large.as_ref().filter(|large| !large.reported);
     large.is_some_and(|large| match large.stage {

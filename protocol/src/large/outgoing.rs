@@ -1,4 +1,4 @@
-//! Large payloads that this node sends: announced in their place in a flow, and then a flow of their own.
+//! Large payloads that this node sends: each is announced at its position in a parent flow, and its chunks form a flow of their own.
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
@@ -14,11 +14,11 @@ use crate::repair::spread;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::{Batch, Note};
 
-/// The most large payloads of one flow that are on their way at once.
+/// The maximum number of large payloads of one flow that are in flight at once.
 pub const LARGE_OPEN_MAX: usize = 16;
 
 impl Sender {
-    /// A large payload that takes more chunks.
+    /// The state of a large payload that still accepts chunks.
     fn outgoing(&mut self, id: FlowId) -> Result<&mut Outgoing, ChunkError> {
         let flow = self.flows.get_mut(&id);
         let outgoing = flow.and_then(|flow| flow.large.as_mut());
@@ -27,13 +27,13 @@ impl Sender {
             .ok_or(ChunkError::Over)
     }
 
-    /// The large payloads that are on their way, in the order in which they began.
+    /// The large payloads in flight, oldest first.
     pub(crate) fn larges(&self) -> impl Iterator<Item = FlowId> + '_ {
         let first = FlowId::LARGE_FIRST;
         self.flows.range(first..).map(|(&id, _)| id)
     }
 
-    /// Those that a flow announced.
+    /// The large payloads in flight that `parent` announced.
     fn larges_of(&self, parent: FlowId) -> impl Iterator<Item = FlowId> + '_ {
         let of = move |id: &FlowId| {
             let large = self.flows[id].large.as_ref();
@@ -42,12 +42,12 @@ impl Sender {
         self.larges().filter(of)
     }
 
-    /// Whether so many of them are on their way that no other one may begin.
+    /// Whether `parent` has so many large payloads in flight that no other may begin.
     pub(crate) fn is_full_of_larges(&self, parent: FlowId) -> bool {
         self.larges_of(parent).count() >= LARGE_OPEN_MAX
     }
 
-    /// Those of them of which all was sent.
+    /// The large payloads of `parent` that are fully sent and still in flight.
     pub(crate) fn ended_larges_of(&self, parent: FlowId) -> Vec<FlowId> {
         let ended = |id: &FlowId| {
             let large = self.flows[id].large.as_ref();
@@ -58,7 +58,7 @@ impl Sender {
 }
 
 impl Engine {
-    /// Announces a large payload in a flow, and begins its own.
+    /// Announces a large payload in the flow `parent`, and opens the payload's own flow.
     pub(crate) fn begin_large(
         &mut self,
         now: Time,
@@ -78,7 +78,7 @@ impl Engine {
             return Err(MulticastError::Full);
         }
         flow.reopen_to_larges();
-        // What is announced waits until it is safe; the chunks of it need not wait again.
+        // The announcement waits until it is k-safe, so the chunks need not wait too.
         let mode = spread::mode_of_large(flow.mode);
         let (role, slow) = (flow.role.clone(), flow.slow());
         let id = FlowId::large(self.sender.last_large + 1).ok_or(MulticastError::Exhausted)?;
@@ -86,7 +86,7 @@ impl Engine {
         let accepted = self.send_batch(now, parent, announcement)?;
         self.sender.last_large += 1;
         let mut holders = self.holders_of(&role);
-        // Whoever is left out of the flow that announces it does not hear of it.
+        // Members evicted from the parent flow do not get the announcement.
         holders.retain(|holder| !self.sender.flows[&parent].is_evicted(holder));
         let mut flow = FlowOut::new(id, role, mode, (self.me.id, self.me.epoch));
         if !planted!(LargeNeverEvicts) {
@@ -151,7 +151,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Says how a large payload ended.
+    /// Ends a large payload by sending its `End` note.
     pub(crate) fn finish_large(
         &mut self,
         now: Time,
@@ -167,7 +167,7 @@ impl Engine {
         }
         outgoing.ended = true;
         self.spread(now, id, Batch::note(Note::End { complete }));
-        // What this node has taken of its own is not taken again.
+        // The `End` note has no ticket, so acknowledge it here if the local program has already taken every chunk.
         let taken = self.sender.flows[&id].acknowledged_by(self.me.id);
         self.on_own_taken(id, taken);
         if planted!(LargeOverEarly) {
@@ -177,19 +177,19 @@ impl Engine {
         Ok(())
     }
 
-    /// Takes over who holds a role for the large payloads on their way to it: who came later is not meant.
+    /// Updates the destination sets of the large payloads of `parent`; holders that joined later are not added.
     pub(crate) fn refresh_larges_of(&mut self, parent: FlowId) {
         for id in self.sender.larges_of(parent).collect::<Vec<_>>() {
             self.refresh_flow(id);
         }
     }
 
-    /// Whether a payload of this length is more than this node takes.
+    /// Whether a payload of this length exceeds this node's limit.
     pub(crate) fn is_too_large(&self, bytes: u64) -> bool {
         bytes > self.limits.large_bytes_max && !planted!(LargeUnlimited)
     }
 
-    /// What becomes of a large payload at this node's own inbox.
+    /// Tells the local inbox, at most once, how a large payload of this node ended.
     pub(crate) fn end_own(&mut self, id: FlowId, epoch: Epoch, end: LargeEnd) {
         let Some(flow) = self.sender.flows.get_mut(&id) else {
             return;
@@ -214,7 +214,7 @@ impl Engine {
         }
     }
 
-    /// This node holds the role itself, and the payload is larger than it takes.
+    /// Refuses a payload of this node that exceeds its own limit, if this node is a member.
     fn refuse_own(&mut self, id: FlowId) {
         let own = (self.me.id, self.me.epoch);
         let registration = self
@@ -228,7 +228,7 @@ impl Engine {
         }
     }
 
-    /// A member takes nothing more of a large payload, because it is too large.
+    /// Removes a member that refused a large payload as too large.
     fn on_refused(
         &mut self,
         (node, epoch): (NodeId, Epoch),
@@ -244,7 +244,7 @@ impl Engine {
         }
     }
 
-    /// A member needs nothing more of a large payload.
+    /// Handles a `Finished` frame: a member needs nothing more of a large payload.
     pub(crate) fn on_finished(
         &mut self,
         from: Origin,
@@ -267,7 +267,7 @@ impl Engine {
         }
     }
 
-    /// Ends the flow of a large payload of which nobody needs anything more.
+    /// Settles a large payload's flow, and ends it if no member needs anything more.
     pub(crate) fn settle_large(&mut self, id: FlowId) {
         let Some(flow) = self.sender.flows.get_mut(&id) else {
             return;
@@ -290,13 +290,13 @@ impl Engine {
         }
     }
 
-    /// This node goes on in another life than the one to which the large payload belongs.
+    /// Abandons a large payload that belongs to an earlier incarnation of this node.
     pub(crate) fn abandon_large(&mut self, id: FlowId, former: Epoch) {
         self.end_own(id, former, LargeEnd::CutShort);
         self.end_large_flow(id);
     }
 
-    /// The first own large payload of which something is still to come, or which somebody does not know to be over.
+    /// This node's oldest large payload that is still in flight, or that an evicted member does not know to be over.
     fn oldest_large(&mut self) -> Option<FlowId> {
         let peers = &self.links;
         let untold = self.sender.untold.oldest(|notice| {
@@ -304,7 +304,7 @@ impl Engine {
                 .get(notice.node)
                 .and_then(|peer| peer.session.as_ref());
             let session = session.filter(|session| session.peer_epoch == notice.incarnation);
-            // A life that is over is told nothing any more.
+            // An incarnation that has ended needs no notice.
             session.is_none_or(|s| s.stream(StreamName::Bulk).is_settled_upto(notice.number))
         });
         self.sender.larges().next().into_iter().chain(untold).min()

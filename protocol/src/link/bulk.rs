@@ -1,9 +1,15 @@
-//! How much of the bulk stream is on the way over one link.
+//! The congestion window of the bulk stream on one link.
 //!
-//! What is on the way waits somewhere: in the sockets of both ends, in the network's queues, for the peer's processor; and what is small, though it goes first at each end, waits behind it there.
-//! So the bulk stream has a window of its own that yields before others notice, in the manner of LEDBAT (RFC 6817): as long as acknowledgements come about as soon as the soonest did, it grows, and as soon as they come later, it shrinks.
-//! Over a long way, whose own delays differ by more than a small message waits behind a chunk, only two late acknowledgements in a row say that something waits, and by how much they are late says how much that is.
-//! While nothing small has gone or come for a while there is nobody to yield to, and it may be a few chunks: each end of the link works on one while the next is on the way.
+//! Bulk bytes in flight queue up in the sockets of both ends, in the network, and for the peer's processor.
+//! Small messages have priority at each end, but wait behind bulk bytes in those queues.
+//! So the bulk stream has its own delay-based window, which yields before other traffic is delayed, in the manner of LEDBAT (RFC 6817).
+//! The window grows while round-trip times stay near the minimum, and shrinks as soon as they rise.
+//!
+//! On a long path, jitter exceeds the time that a small message waits behind a chunk.
+//! There, only two late acknowledgements in a row indicate a queue, and their delay indicates its size.
+//!
+//! When there has been no small traffic for a while, there is nothing to yield to.
+//! The window may then hold a few chunks, so that each end of the link processes one while the next is in flight.
 
 use std::time::Duration;
 
@@ -13,39 +19,40 @@ use rolecast_membership::Time;
 #[derive(Debug)]
 pub(crate) struct BulkWindow {
     bytes: usize,
-    /// A frame that is on the way, by its number, and since when.
+    /// The frame whose round trip is being timed: its number, and when it was sent.
     probe: Option<(u64, Time)>,
-    /// No acknowledgement has been late so far, so that nobody knows yet what the way carries.
+    /// Slow start: no acknowledgement has been late so far, so the path's capacity is unknown.
     unknown: bool,
-    /// The shortest time that an acknowledgement took, and since when that counts.
+    /// The minimum round-trip time, and when it was measured.
     shortest: Option<(Duration, Time)>,
-    /// What the last one took, if it was late and the one before it was not, over a long way.
+    /// On a long path, the last round-trip time, if it was late and the one before was not.
     late: Option<Duration>,
 }
 
-/// A chunk of the usual size: what is small waits behind one at most at each end, for every link.
+/// One chunk of the usual size, so that a small message waits behind at most one chunk at each end of a link.
 const WINDOW_BYTES_MIN: usize = 64 << 10;
-/// So much may wait in the sockets of a short way while nothing small goes over any link: the first small message after a while waits behind it.
-/// Twice as much carries no more.
+/// How much may queue in the sockets of a short path while no link carries small traffic. The first small message after a pause waits behind it.
+/// Twice this window gives no more throughput.
 const WINDOW_BYTES_ALONE: usize = 512 << 10;
-/// So much may be on a short way in any case while nothing small goes over any link: each end takes up several chunks when it has its turn on a busy machine, and the wait is short.
+/// The minimum window on a short path while no link carries small traffic.
+/// On a busy machine each end processes several chunks whenever it is scheduled, and the queueing delay is short.
 const WINDOW_BYTES_MIN_ALONE: usize = 256 << 10;
-/// What the other end's QUIC takes in advance.
+/// The peer's QUIC receive window.
 const WINDOW_BYTES_MAX: usize = 8 << 20;
-/// By which part of itself the window grows for each acknowledgement that is soon enough.
+/// The window grows by 1/`STEP` of its size for each timely acknowledgement.
 const STEP: usize = 16;
-/// The same over a long way, where acknowledgements are few.
+/// As [`STEP`], on a long path, where acknowledgements are few.
 const STEP_LONG: usize = 4;
-/// Over a long way, the part of the soonest by which acknowledgements may come later.
+/// On a long path, an acknowledgement may exceed the minimum round-trip time by 1/`DELAY_PART` of it.
 const DELAY_PART: u32 = 4;
-/// By how much later than the soonest an acknowledgement may come at most: what a small message may have to wait.
-/// Over a short way it is as much as the soonest took, so that nothing takes more than twice as long as it would alone.
+/// The target queueing delay: by how much a round trip may exceed the minimum, and so how long a small message may have to wait.
+/// On a short path the target is the minimum round-trip time, so that nothing takes more than twice as long as on an empty path.
 const DELAY_MAX: Duration = Duration::from_millis(3);
-/// As [`DELAY_MAX`], while nothing small waits: what the processes of a busy machine make each other wait says nothing about the way.
+/// As [`DELAY_MAX`], without small traffic. Scheduling delays on a busy machine say nothing about the path.
 const DELAY_MAX_ALONE: Duration = Duration::from_millis(10);
-/// What is large is alone when nothing small went or came for so long: whoever sends something small every so often finds the way free.
+/// Bulk traffic counts as alone after this time without small traffic. A program that sends small messages now and then thus finds the path free.
 const ALONE_AFTER: Duration = Duration::from_secs(1);
-/// After so long the soonest is looked for anew, since ways change.
+/// The minimum round-trip time expires after this time, because paths change.
 const SHORTEST_FOR: Duration = Duration::from_secs(10);
 
 impl Default for BulkWindow {
@@ -60,34 +67,34 @@ impl Default for BulkWindow {
     }
 }
 
-/// When something small, which bulk is not to hold up, last went over any link.
+/// When any link last carried small traffic, which bulk traffic must not delay.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Small(Option<Time>);
 
 impl Small {
-    /// Something small goes or has come.
+    /// Records that small traffic was sent or received.
     pub(crate) fn on_small(&mut self, now: Time) {
         self.0 = Some(now);
     }
 
-    /// Whether nothing small is to be expected.
+    /// Whether small traffic has paused for so long that none is expected.
     fn is_over(self, now: Time) -> bool {
         self.0.is_none_or(|at| now.since(at) >= ALONE_AFTER)
     }
 }
 
 impl BulkWindow {
-    /// How much may be on the way.
+    /// How many bytes may be in flight.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// A frame goes out.
+    /// Records a sent frame, and times it unless another frame is being timed.
     pub(crate) fn on_sent(&mut self, now: Time, number: u64) {
         self.probe.get_or_insert((number, now));
     }
 
-    /// The peer has so many frames.
+    /// Adjusts the window when the peer has acknowledged `received` frames.
     pub(crate) fn on_acknowledged(&mut self, now: Time, received: u64, small: Small) {
         let Some((_, sent_at)) = self.probe.take_if(|(number, _)| *number <= received) else {
             return;
@@ -123,10 +130,11 @@ impl BulkWindow {
         };
     }
 
-    /// An acknowledgement has come over a long way, where it may come so much later than the soonest.
+    /// Adjusts the window on a long path, where a round trip may exceed the minimum by `delay`.
     fn follow_long(&mut self, took: Duration, shortest: Duration, delay: Duration) {
         let in_time = shortest + delay;
-        // What the way carries is found in few steps, as TCP finds it (RFC 5681, 3.1), and as there the last of them would fill its queues (RFC 9406).
+        // Slow start finds the path's capacity in few steps, as in TCP (RFC 5681, 3.1).
+        // It ends early, because its last step would fill the path's queues (RFC 9406).
         self.unknown &= took <= shortest + delay / 2;
         if took <= in_time {
             let step = match self.unknown {
@@ -151,12 +159,12 @@ impl BulkWindow {
 mod tests {
     use super::*;
 
-    /// A window, and a round in which a frame goes out and is acknowledged after so many microseconds, beside something small.
+    /// A window, and a function that sends one frame and acknowledges it after the given microseconds, while there is small traffic.
     fn rounds() -> (BulkWindow, impl FnMut(&mut BulkWindow, u64)) {
         rounds_beside(|now| Small(Some(now)))
     }
 
-    /// The same, with what is known of the small at a time.
+    /// As `rounds`, with `small` giving the state of small traffic at each time.
     fn rounds_beside(
         small: impl Fn(Time) -> Small,
     ) -> (BulkWindow, impl FnMut(&mut BulkWindow, u64)) {

@@ -1,10 +1,10 @@
-//! What carries frames to a peer: a link, a way over others, or a link at rest.
+//! The path that carries frames to a peer: a direct link, a route over other nodes, or an idle-closed link.
 //!
-//! When a peer was heard last, and how often it may speak, or is made to.
+//! This module also tracks when a peer was last heard, and rate-limits its hellos and the probes that are sent to it.
 //!
-//! Peers that are gone, of which only this is kept: which of their lives is over, so that none of these is heard again.
-//!
-//! There may be many more of them than members, since whoever sends one message comes and goes, and every step that looks at all peers would pay for them.
+//! Of a departed peer only a tombstone is kept. It says which incarnations have ended, so that their frames are ignored.
+//! Tombstones are kept apart from the peers because they can far outnumber the members: a node may join, send one message and leave.
+//! Every scan over all peers would otherwise pay for them.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -20,17 +20,17 @@ use crate::link::route::Route;
 use crate::link::stream::{Stream, StreamName};
 use crate::link::{Links, Peer};
 
-/// A link that is up, or a way over others in its place.
+/// A link that is up, or a route or idle-closed link in its place.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) path: Path,
-    /// The peer's life, once it has said hello.
+    /// The peer's incarnation, once its hello has arrived.
     pub(crate) hello: Option<Epoch>,
-    /// What it carries of the session, once there was something.
+    /// The link's send state for the session, allocated on first use.
     pub(crate) load: Option<Box<Load>>,
 }
 
-/// How a link carries a session.
+/// A link's send state for a session.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
     /// In the order of [`StreamName::ALL`].
@@ -41,24 +41,24 @@ pub(crate) struct Load {
 /// How frames get to a peer.
 #[derive(Debug)]
 pub(crate) enum Path {
-    /// Over a link of this node and the peer.
+    /// Over a link between this node and the peer.
     Direct(LinkId),
-    /// Over other members.
+    /// Over a route through other members.
     Over(Box<Route>),
-    /// Over no link until there is something to send.
+    /// The link is closed until there is something to send.
     IdleClosed(Rest),
 }
 
-/// How a link carries one stream of a session.
+/// A link's send state for one stream of a session.
 #[derive(Debug, Default)]
 pub(crate) struct LinkStream {
-    /// The lives whose session flows out of this link.
+    /// The session that was last resumed on this link, as (own epoch, peer's epoch).
     pub(crate) sending: Option<(Epoch, Epoch)>,
-    /// What was handed to the transport and not taken on by it.
+    /// Bytes that were handed to the transport and that it has not accepted yet.
     pub(crate) waiting: Waiting,
 }
 
-/// Bytes of a stream that may be on their way over others: enough for what is not in a hurry, and little for those who keep it meanwhile.
+/// Bytes of a stream that may be in flight over a route: enough for moderate throughput, and little for the relaying nodes to buffer.
 const ROUTE_WINDOW_BYTES: usize = 256 << 10;
 
 impl Link {
@@ -80,18 +80,18 @@ impl Link {
         streams.map_or([0; 2], |streams| streams.map(|stream| stream.waiting.own()))
     }
 
-    /// Whether the transport has taken on everything.
+    /// Whether the transport has accepted all bytes that were handed to it.
     pub(crate) fn is_empty(&self) -> bool {
         let streams = self.load.iter().flat_map(|load| &load.streams);
         streams.into_iter().all(|stream| stream.waiting.is_empty())
     }
 
-    /// How it carries a stream.
+    /// The link's send state for a stream.
     pub(crate) fn stream_mut(&mut self, name: StreamName) -> &mut LinkStream {
         &mut self.load().streams[name as usize]
     }
 
-    /// How many bytes of a stream may go to it before more is acknowledged.
+    /// How many more bytes of a stream may be sent before the peer acknowledges some.
     pub(crate) fn room(&mut self, name: StreamName, stream: &Stream) -> usize {
         let window = match (name, &self.path) {
             (StreamName::Data, Path::Direct(_)) => return usize::MAX,
@@ -103,7 +103,8 @@ impl Link {
         window.saturating_sub(stream.on_the_way_bytes())
     }
 
-    /// Sends a frame of a stream over the link `first`, which is this one or the first one of the way; gives how many bytes others relay.
+    /// Sends a frame of a stream over `first`, which is this link or the first link of the route.
+    /// Returns the number of bytes sent over the route, or 0 for a direct link.
     pub(crate) fn hand_over(
         &mut self,
         (incarnation, first): (Epoch, LinkId),
@@ -128,37 +129,38 @@ impl Link {
             Path::Over(route) => {
                 route.hand_over((incarnation, first), name.stream_kind(), (head, body), out)
             }
-            // There is no first link.
+            // An idle-closed link has no `first` link, so this is not reached.
             Path::IdleClosed(_) => 0,
         }
     }
 }
 
-/// What came from a peer, whatever it said.
+/// When a peer was last heard, and the state of its rate limits.
 #[derive(Debug, Default)]
 pub(crate) struct Hearing {
-    /// When something that is no message came over its link last.
+    /// When traffic outside the session last arrived from the peer.
     at: Time,
-    /// How often it has said hello since then, for at most a second.
+    /// The start of the current one-second interval, and the number of hellos received in it.
     greeted: (Time, u32),
-    /// When it was last asked for something only because it was silent.
+    /// When the peer was last probed because it was silent.
     roused_at: Option<Time>,
 }
 
-/// A peer says hello once over each link and way, and again when it goes on in another life; each is answered with all that is to be known of it.
+/// The most hellos that a peer may send in a second.
+/// A peer sends one on each link and route, and another when it starts an incarnation. Each makes this node resend its state for that peer.
 const HELLOS_MAX: u32 = 100;
-/// However many flows miss something, a silent peer is asked once in this time: any answer will do.
+/// A silent peer is probed at most once in this time, however many flows miss messages: any answer will do.
 const ROUSED: Duration = Duration::from_secs(1);
 
 impl Peer {
-    /// When something came from it last, over its link or in its session.
+    /// When anything last arrived from the peer, outside the session or in its data stream.
     pub(crate) fn heard_at(&self) -> Time {
         let session = self.session.as_ref();
         let messages = session.and_then(|session| session.stream(StreamName::Data).received_at());
         messages.map_or(self.hearing.at, |at| at.max(self.hearing.at))
     }
 
-    /// Whether it may say hello: not so often that answering takes all the time there is.
+    /// Counts a hello and returns whether the peer is within its rate limit, which keeps hellos from taking all of this node's time.
     pub(crate) fn may_greet(&mut self, now: Time) -> bool {
         let (since, count) = &mut self.hearing.greeted;
         if *since + Duration::from_secs(1) <= now {
@@ -170,7 +172,7 @@ impl Peer {
 }
 
 impl Links {
-    /// Something that is no message came over the link to a peer.
+    /// Records that traffic outside the session arrived from a peer.
     pub(crate) fn on_heard(&mut self, node: NodeId) {
         self.on_used(node);
         let now = self.now;
@@ -179,7 +181,7 @@ impl Links {
         }
     }
 
-    /// Whether a silent peer may be asked for something so that it speaks; notes that it is.
+    /// Returns whether a silent peer may be probed, and if so records the probe.
     pub(crate) fn rouse(&mut self, node: NodeId) -> bool {
         let now = self.now;
         let Some(peer) = self.get_mut(node) else {
@@ -194,19 +196,20 @@ impl Links {
     }
 }
 
-/// What is kept of one.
+/// The tombstone of a departed peer.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gone {
     dead_epoch: Epoch,
-    /// The life in which it was a member last, and since when.
+    /// The last incarnation in which the peer was a member, and since when.
     present: Option<(Epoch, Time)>,
-    /// Since when it is gone.
+    /// When the tombstone was created.
     since: Time,
 }
 
-/// So many of them are remembered, and now and then an eighth more.
+/// How many tombstones are kept. They are pruned when there are an eighth more.
 const REMEMBERED_MAX: usize = 65_536;
-/// So many of them may be alive again when this node goes on in another life; who is not among them is heard again when it is known as a member.
+/// How many tombstones become peers again when this node starts another incarnation, since those peers may be alive.
+/// Any other departed peer is accepted again once it is known as a member.
 const RECALLED_MAX: usize = 4_096;
 
 impl From<Gone> for Box<Peer> {
@@ -220,14 +223,14 @@ impl From<Gone> for Box<Peer> {
 }
 
 impl Links {
-    /// A peer with what was known of it.
+    /// The entry for a peer. A missing entry is created, from the peer's tombstone if there is one.
     pub(crate) fn make(&mut self, node: NodeId) -> &mut Peer {
         let Links { by_node, gone, .. } = self;
         let before = || gone.remove(&node).map_or_else(Box::default, Box::from);
         by_node.entry(node).or_insert_with(before)
     }
 
-    /// The latest life of a peer that is over.
+    /// The latest incarnation of a peer that has ended.
     pub(crate) fn dead_epoch(&self, node: NodeId) -> Option<Epoch> {
         match self.get(node) {
             Some(peer) => peer.dead_epoch,
@@ -235,14 +238,14 @@ impl Links {
         }
     }
 
-    /// Whether this life of a peer is known to be over.
+    /// Whether this incarnation of a peer is known to have ended.
     pub(crate) fn is_over(&self, node: NodeId, epoch: Epoch) -> bool {
         let session = self.get(node).and_then(|peer| peer.session.as_ref());
         let later = session.map(|session| session.peer_epoch);
         self.dead_epoch(node) >= Some(epoch) || later > Some(epoch)
     }
 
-    /// Whether the peer has been a member in a later life than this one for so long.
+    /// Whether the peer has been a member in an incarnation after `epoch` for at least `time`.
     pub(crate) fn has_outlived(&self, node: NodeId, epoch: Epoch, time: Duration) -> bool {
         let present = match self.get(node) {
             Some(peer) => peer.present,
@@ -251,7 +254,7 @@ impl Links {
         present.is_some_and(|(present, since)| epoch < present && since + time <= self.now)
     }
 
-    /// This node goes on in another life, in which those that were taken for dead may be alive.
+    /// Turns tombstones into peers again: this node starts another incarnation, in which peers that it had declared down may be alive.
     pub(crate) fn recall(&mut self) {
         let gone = std::mem::take(&mut self.gone).into_iter();
         let recalled = gone.take(RECALLED_MAX);
@@ -259,7 +262,8 @@ impl Links {
             .extend(recalled.map(|(node, gone)| (node, gone.into())));
     }
 
-    /// Forgets peers of which nothing is left to know, but for which of their lives is over; what happened for less time than `lately` still matters.
+    /// Removes unused peers, and leaves a tombstone for each one with an ended incarnation.
+    /// Such a peer stays while it has ended an incarnation or become reachable within `lately`.
     pub(crate) fn forget(&mut self, lately: Duration) {
         let (now, gone) = (self.now, &mut self.gone);
         let matters = |at: Option<Time>| at.is_some_and(|at| now < at + lately);
@@ -304,7 +308,7 @@ mod tests {
         let mut peers = Links::new(1);
         let node = |number: usize| {
             let mut id = [0; 32];
-            // The later it goes, the lower is its id.
+            // Peers that depart later have lower ids.
             id[..8].copy_from_slice(&(u64::MAX - number as u64).to_be_bytes());
             NodeId::from_bytes(id)
         };

@@ -1,6 +1,6 @@
-//! Whom to dial, and when: sooner after a link that lived, later after each failure.
+//! Which peers to dial, and when: soon after losing a long-lived link, and with exponential backoff after failures.
 //!
-//! What one stream of a link has been given and the transport has not taken on.
+//! This module also counts the bytes of a link's stream that the transport has not accepted yet.
 
 use std::cmp::Reverse;
 use std::collections::VecDeque;
@@ -18,13 +18,13 @@ use crate::link::Links;
 /// The state of dialling one peer.
 #[derive(Debug, Default)]
 pub(crate) struct Dial {
-    /// Where it is dialled, if it is wanted.
+    /// The address to dial, if a link to the peer is wanted.
     pub(crate) addr: Option<SocketAddr>,
     /// When to dial.
     pub(crate) at: Option<Time>,
     /// How many dials in a row failed.
     pub(crate) failures: u32,
-    /// When it was last dialled without being wanted.
+    /// When `dial_once` last dialled the peer.
     pub(crate) once_at: Option<Time>,
 }
 
@@ -32,15 +32,16 @@ pub(crate) struct Dial {
 const DIAL_BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The longest wait between dials.
 const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// How often a peer that is not wanted is dialled at most.
+/// The minimum time between one-off dials of a peer.
 const DIAL_ONCE_PERIOD: Duration = Duration::from_secs(1);
-/// A link that lived so long is worth dialling again at once.
+/// Losing a link that stayed up this long resets the backoff.
 const LIVED: Duration = Duration::from_secs(5);
-/// How long a dial may take before it counts as failed; the transport gives up earlier, unless somebody answers very slowly, and dials nobody twice at once.
+/// How long a dial may take before it counts as failed.
+/// The transport gives up earlier unless the peer answers very slowly, and it never dials a peer twice at once.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Links {
-    /// A link to this peer is wanted, at this address, at the latest at `at`.
+    /// Keeps a link to this peer at `addr` from here on, and dials no later than `at` if there is none.
     pub(crate) fn want(&mut self, node: NodeId, addr: SocketAddr, at: Time) {
         let peer = self.make(node);
         if peer.dial.addr != Some(addr) {
@@ -56,7 +57,7 @@ impl Links {
         }
     }
 
-    /// No link to this peer is wanted any more.
+    /// Stops dialling this peer, and drops the datagrams that are queued for it.
     pub(crate) fn unwant(&mut self, node: NodeId) {
         if let Some(peer) = self.by_node.get_mut(&node) {
             peer.dial.addr = None;
@@ -65,7 +66,7 @@ impl Links {
         }
     }
 
-    /// Dials a peer that is not wanted for good, though not at every turn.
+    /// Dials a peer to which no permanent link is wanted, at most once in `DIAL_ONCE_PERIOD`.
     pub(crate) fn dial_once(
         &mut self,
         now: Time,
@@ -84,7 +85,7 @@ impl Links {
         }
     }
 
-    /// Dials at this address failed; gives the peers whose links were to be woken.
+    /// Schedules the next dial for the peers at an address where a dial failed. Returns those whose idle-closed links were being reopened.
     pub(crate) fn dial_failed(
         &mut self,
         now: Time,
@@ -104,7 +105,7 @@ impl Links {
         awaited
     }
 
-    /// Dials whatever is due.
+    /// Starts the dials that are due.
     pub(crate) fn dial_due(&mut self, now: Time, out: &mut VecDeque<Output>) {
         while let Some(&Reverse((at, node))) = self.dials.peek()
             && at <= now
@@ -131,7 +132,7 @@ impl Links {
         self.dials.peek().map(|&Reverse((at, _))| at)
     }
 
-    /// A link was lost: the peer is dialled again, sooner if the link had lived for a while.
+    /// Schedules a dial after a link was lost, sooner if the link had stayed up for a while.
     pub(crate) fn redial(&mut self, node: NodeId, now: Time, rng: &mut ChaCha8Rng) {
         if let Some(peer) = self.by_node.get_mut(&node)
             && peer.dial.addr.is_some()
@@ -148,7 +149,7 @@ impl Links {
 }
 
 impl Dial {
-    /// How long to wait after one more failure.
+    /// Counts a failure and returns how long to wait before the next dial.
     pub(crate) fn backoff(&mut self) -> Duration {
         let wait = DIAL_BACKOFF_MIN * 2u32.saturating_pow(self.failures.min(10));
         self.failures += 1;
@@ -156,37 +157,38 @@ impl Dial {
     }
 }
 
-/// The bytes that wait, this node's own and those that it passes on for others, which have bounds of their own.
+/// The bytes of a link's stream that the transport has not accepted yet.
+/// This node's own bytes and relayed bytes are counted apart, because each kind has its own limit.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
     own: usize,
     for_others: usize,
-    /// In the order in which they go: for others or not, and how many.
+    /// Runs of bytes in sending order: whether they are relayed, and how many they are.
     runs: VecDeque<(bool, usize)>,
 }
 
 impl Waiting {
-    /// This node's own bytes, over the link itself or over ways that begin with it.
+    /// This node's own bytes, for the link's peer or for routes that start with the link.
     pub(crate) fn own(&self) -> usize {
         self.own
     }
 
-    /// Whether the transport has taken on everything.
+    /// Whether the transport has accepted everything.
     pub(crate) fn is_empty(&self) -> bool {
         self.runs.is_empty()
     }
 
-    /// Bytes that are passed on for others.
+    /// Bytes that this node relays for other nodes.
     pub(crate) fn for_others(&self) -> usize {
         self.for_others
     }
 
-    /// Bytes of this node's own were handed over.
+    /// Counts own bytes that were handed to the transport.
     pub(crate) fn add_own(&mut self, bytes: usize) {
         self.add(false, bytes);
     }
 
-    /// Bytes of others were handed over.
+    /// Counts relayed bytes that were handed to the transport.
     pub(crate) fn add_for_others(&mut self, bytes: usize) {
         self.add(true, bytes);
     }
@@ -199,7 +201,7 @@ impl Waiting {
         }
     }
 
-    /// The transport has taken on so many bytes.
+    /// Removes the oldest `bytes` bytes, which the transport has accepted.
     pub(crate) fn take(&mut self, mut bytes: usize) {
         while bytes > 0
             && let Some((for_others, run)) = self.runs.front_mut()

@@ -1,4 +1,4 @@
-//! Links: hello, frames in both directions, and what is done when they come and go.
+//! Links coming up and going down, the hello exchange, and sending and dispatching frames.
 
 use std::net::SocketAddr;
 
@@ -51,7 +51,7 @@ impl Engine {
         self.links.redial(node, now, &mut self.rng);
     }
 
-    /// What depended on a link goes on without it.
+    /// Releases the acknowledgements that waited for a lost link or route, and tells the membership layer.
     pub(crate) fn on_link_lost(&mut self, now: Time, node: NodeId) {
         self.release_relays(now, node);
         self.group
@@ -59,7 +59,7 @@ impl Engine {
             .handle(now, MembershipInput::PeerDisconnected(node));
     }
 
-    /// Says who this node is and what it has, over every link.
+    /// Sends a hello over every link.
     pub(crate) fn say_hello_everywhere(&mut self) {
         let peers = self.links.iter();
         let links = peers.filter_map(|(node, peer)| Some((peer.direct()?, node)));
@@ -68,7 +68,7 @@ impl Engine {
         }
     }
 
-    /// Says who this node is over whatever carries what is sent to a peer.
+    /// Sends a hello over the link or route to a peer.
     pub(crate) fn say_hello(&mut self, node: NodeId) {
         let hello = self.hello_for(node);
         self.send_control(node, &Control::Hello(hello));
@@ -100,7 +100,7 @@ impl Engine {
         self.send_written(node, || encode_control(control));
     }
 
-    /// Sends a control frame, which is written if there is a way for it.
+    /// Sends a control frame. `frame` encodes it, and is called only if there is an open link or a route.
     fn send_written(&mut self, node: NodeId, frame: impl FnOnce() -> Bytes) {
         match self.links.use_path(node) {
             Some(&Path::Direct(link)) => self.send_written_over(link, frame()),
@@ -110,7 +110,7 @@ impl Engine {
                 self.links
                     .send_over_route(incarnation, node, frame, &mut self.out);
             }
-            // What it says, the hello and what follows it say too.
+            // The frame is dropped: the hello on the reopened link, and the frames that follow it, carry the same information.
             Some(Path::IdleClosed(_)) => self.links.wake(node, false),
             None => {}
         }
@@ -129,7 +129,7 @@ impl Engine {
         });
     }
 
-    /// Sends a control frame to a peer if it is linked; says whether it is.
+    /// Sends a control frame to a peer if it is linked, and returns whether it is.
     pub(crate) fn send_control_to(&mut self, node: NodeId, control: &Control<'_>) -> bool {
         let linked = self.links.is_linked(node);
         if linked {
@@ -138,7 +138,7 @@ impl Engine {
         linked
     }
 
-    /// Sends a control frame that goes to several peers to one of them, if it is linked.
+    /// Sends an encoded control frame to a peer if it is linked. A frame for several peers is thus encoded only once.
     pub(crate) fn send_written_to(&mut self, node: NodeId, frame: &Bytes) {
         if self.links.is_linked(node) {
             self.send_written(node, || frame.clone());
@@ -237,7 +237,8 @@ impl Engine {
         if let Some((epoch, _)) = hello.known
             && epoch > self.me.epoch
         {
-            // The peer is in session with a later life of this node's key, which another process lives: it would refuse whatever this one says.
+            // The peer has a session with a later incarnation of this node, so another process runs with this node's key.
+            // The peer would refuse everything from this process.
             let by = Identity { epoch, ..self.me };
             self.event(Event::Membership(Box::new(MembershipEvent::Superseded(by))));
             return Ok(());
@@ -251,7 +252,7 @@ impl Engine {
             .as_ref()
             .is_some_and(|session| session.peer_epoch > hello.epoch)
         {
-            // The peer went on in a later life, and what it sent as data since overtook what it said before.
+            // This hello is stale: data frames of a later incarnation of the peer have overtaken it.
             return Ok(());
         }
         peer.on_hello(carrier, hello.epoch);
@@ -267,7 +268,7 @@ impl Engine {
         Ok(())
     }
 
-    /// A peer has said hello: goes on with what there is between the two nodes.
+    /// Resumes the session, membership traffic, acknowledgements and digests with a peer after its hello.
     fn meet(&mut self, now: Time, node: NodeId, hello: &Hello) {
         let ended = self.links.enter_incarnation(node, hello.epoch);
         self.on_incarnation_ended(now, node, hello.epoch, ended);

@@ -1,12 +1,10 @@
-//! Links that nobody uses rest, and come back when they are needed.
+//! Idle links are closed while a node has too many links, and reopened when they are needed.
 //!
-//! A link at rest stands in the place of a link, like a way over others does, so that to everything above it the peer is linked as before.
-//! It ends in one of two ways: a link comes up, or it was wanted and did not come up, and then it is a dead one.
+//! An idle-closed link takes the place of the link, as a route does, so the layers above still see the peer as linked.
+//! That state ends when a link comes up, or when a link is needed and does not come up; in the latter case the link counts as dead.
 //!
-//! Links that nobody uses rest while there are too many of them.
-//!
-//! The end that has too many asks, and the other one closes: so both know that the link is not broken.
-//! [`crate::peers`] has the states that a link goes through.
+//! The node that has too many links asks, and its peer closes the link. Thus both know that the link did not fail.
+//! `Path` has the states of a link.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -23,40 +21,40 @@ use crate::link::session::Session;
 use crate::link::{Links, Peer};
 use crate::wire::Control;
 
-/// How often the time for which a link has to be idle may double, if messages keep waking it.
+/// How often the required idle time may double when messages keep reopening a link.
 const DOUBLED_MAX: u32 = 4;
-/// Messages that wake a link so soon after it came to rest show that this was too soon.
+/// If messages reopen a link within this time after it was closed, it was closed too early.
 const SOON: Duration = Duration::from_secs(30);
-/// How long an answer to that question may take; only then is it asked again.
+/// How long this node waits for the peer to close a link on request, before it asks again.
 const ANSWER: Duration = Duration::from_secs(5);
-/// A link that is woken and does not come up within this is dead.
+/// A link that is being reopened counts as dead if it does not come up within this time.
 const WAKING: Duration = Duration::from_secs(1);
 
-/// A link that is closed until it is needed.
+/// The state of an idle-closed link.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Rest {
     since: Time,
-    /// Since when it is needed.
+    /// Since when the link is being reopened.
     waking: Option<Time>,
 }
 
-/// How a link is used, as far as that decides when it rests.
+/// The activity on a link, which decides when the link is closed as idle.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Use {
-    /// When something that is no message went over it last, or was found to have done so.
+    /// When the link last carried traffic outside the session, or session traffic was last noticed.
     at: Time,
-    /// How much had gone over its session then.
+    /// The session's frame count when it was last sampled.
     frames: u64,
-    /// How often the time for which it has to be idle has doubled.
+    /// How often the required idle time has doubled.
     doubled: u32,
-    /// Whether the link that came up last had rested.
+    /// Whether the latest link replaced an idle-closed one.
     pub(crate) woken: bool,
-    /// When the other end was asked whether it may rest.
+    /// When this node asked the peer to close the link as idle.
     pub(crate) asked_at: Option<Time>,
 }
 
 impl Use {
-    /// Takes note of what went over the session since this was asked last.
+    /// Samples the session's frame count; a change since the last sample counts as activity.
     fn look(&mut self, now: Time, session: Option<&Session>) {
         let frames = session.map_or(0, Session::frames);
         if frames != self.frames {
@@ -77,31 +75,31 @@ impl Peer {
         }
     }
 
-    /// Whether its link rests, or is being woken.
+    /// Whether the peer's link is idle-closed. A link that is being reopened counts.
     pub(crate) fn is_idle_closed(&self) -> bool {
         self.rest().is_some()
     }
 
-    /// Whether its link rests, or came back from that and has not carried its hello.
+    /// Whether the peer's link is idle-closed, or has been reopened and the peer's hello has not arrived.
     pub(crate) fn is_coming_back(&self) -> bool {
         let greeted = |link: &Link| link.hello.is_some();
         self.is_idle_closed()
             || self.usage.woken && self.link.as_ref().is_some_and(|link| !greeted(link))
     }
 
-    /// Whether its link rests and nobody needs it.
+    /// Whether the peer's link is idle-closed and is not being reopened.
     pub(crate) fn is_asleep(&self) -> bool {
         self.rest().is_some_and(|rest| rest.waking.is_none())
     }
 
-    /// Whether the end of its link is no surprise: it may rest, for all that this end had to say.
+    /// Whether this node recently asked the peer to close the link as idle, and so expects the link to go down.
     pub(crate) fn awaits_idle_close(&self, now: Time) -> bool {
         let lately = |at: Time| now < at + ANSWER;
-        // Whoever is no member any more is not dialled, so that nothing would wake it.
+        // A peer that has ceased to be a member is not dialled, so its link could never be reopened.
         self.dial.addr.is_some() && self.usage.asked_at.is_some_and(lately)
     }
 
-    /// The life in which it is linked over a link of its own, if nothing waits there.
+    /// The peer's incarnation, if the peer has a direct link on which nothing is queued or unacknowledged.
     fn idle_incarnation(&self) -> Option<Epoch> {
         let link = self.link.as_ref().filter(|_| self.waiting.is_empty())?;
         let direct = matches!(link.path, Path::Direct(_));
@@ -126,12 +124,12 @@ impl Link {
 }
 
 impl Links {
-    /// How many links there are beyond so many.
+    /// By how many links this node exceeds `links_max`.
     pub(crate) fn surplus(&self, links_max: usize) -> usize {
         self.by_link.len().saturating_sub(links_max)
     }
 
-    /// Something that is no message goes over the link to a peer.
+    /// Records traffic outside the session on the link to a peer.
     pub(crate) fn on_used(&mut self, node: NodeId) {
         let now = self.now;
         if let Some(peer) = self.get_mut(node) {
@@ -139,7 +137,7 @@ impl Links {
         }
     }
 
-    /// How frames get to a peer, for something that is no message and goes there now.
+    /// The path to a peer, for traffic outside the session. Records activity on a direct link.
     pub(crate) fn use_path(&mut self, node: NodeId) -> Option<&Path> {
         let now = self.now;
         let peer = self.get_mut(node)?;
@@ -150,7 +148,7 @@ impl Links {
         Some(path)
     }
 
-    /// The peers whose links have been idle for long enough, those first that have been so for longest.
+    /// The peers whose links have been idle for long enough, longest idle first.
     pub(crate) fn idle(&mut self, now: Time, long_enough: Duration) -> Vec<NodeId> {
         let mut idle = Vec::new();
         for node in self.by_link.values() {
@@ -170,12 +168,12 @@ impl Links {
         idle.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// The life of a peer to which nothing is under way over its link, and which nobody waits for.
+    /// The incarnation of a peer, if it has a direct link on which nothing is queued or unacknowledged.
     pub(crate) fn idle_incarnation(&self, node: NodeId) -> Option<Epoch> {
         self.get(node)?.idle_incarnation()
     }
 
-    /// Whether nothing has gone over the link to a peer for so long.
+    /// Whether the link to a peer has carried nothing for `long_enough`.
     pub(crate) fn is_quiet(&mut self, now: Time, node: NodeId, long_enough: Duration) -> bool {
         self.get_mut(node).is_some_and(|peer| {
             peer.usage.look(now, peer.session.as_ref());
@@ -183,21 +181,21 @@ impl Links {
         })
     }
 
-    /// The peer is asked whether its link may rest.
+    /// Records that this node has asked the peer to close their link as idle.
     pub(crate) fn on_asked_to_close(&mut self, now: Time, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
             peer.usage.asked_at = Some(now);
         }
     }
 
-    /// The link to a peer is about to end for another reason than that nobody uses it.
+    /// Records that the link to a peer is closed for a protocol violation, so that this is not mistaken for an idle close.
     pub(crate) fn on_misused(&mut self, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
             peer.usage.asked_at = None;
         }
     }
 
-    /// The link to a peer is closed until it is needed; gives it.
+    /// Marks the link to a peer as idle-closed, and returns its id.
     pub(crate) fn rest(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
         let peer = self.by_node.get_mut(&node)?;
         let link = peer.link.as_mut()?;
@@ -219,7 +217,7 @@ impl Links {
         Some(id)
     }
 
-    /// The link to a peer is needed, for messages or for something else: it is dialled if it rests.
+    /// Dials a peer if its link is idle-closed. `for_messages` says whether session frames need the link.
     pub(crate) fn wake(&mut self, node: NodeId, for_messages: bool) {
         let now = self.now;
         let Some(peer) = self.by_node.get_mut(&node) else {
@@ -247,7 +245,8 @@ impl Links {
         self.waking.insert(node);
     }
 
-    /// A link at rest is none any more; gives since when it was needed, if it was, and nothing if there was none.
+    /// Ends the idle-closed state and leaves the peer without a link.
+    /// Returns `None` if the link was not idle-closed, and otherwise the time since which it was being reopened, if it was.
     pub(crate) fn end_idle(&mut self, node: NodeId) -> Option<Option<Time>> {
         let peer = self.by_node.get_mut(&node)?;
         let waking = peer.rest()?.waking;
@@ -260,12 +259,12 @@ impl Links {
         Some(waking)
     }
 
-    /// The peers whose links rest, or are being woken.
+    /// The peers whose links are idle-closed, including those that are being reopened.
     pub(crate) fn idle_closed(&self) -> Vec<NodeId> {
         self.asleep.union(&self.waking).copied().collect()
     }
 
-    /// The peers whose links were woken and did not come up in time.
+    /// The peers whose links are being reopened and did not come up in time.
     pub(crate) fn overslept(&self, now: Time) -> Vec<NodeId> {
         let waking = self.waking.iter().copied();
         let late = |&node: &NodeId| {
@@ -278,7 +277,7 @@ impl Links {
 }
 
 impl Engine {
-    /// Asks whether links may rest, as long as there are too many.
+    /// Asks peers to close idle links while this node has too many links.
     pub(crate) fn close_idle_links(&mut self, now: Time) {
         let surplus = self.links.surplus(self.limits.links_max);
         if surplus == 0 {
@@ -298,7 +297,7 @@ impl Engine {
         }
     }
 
-    /// A peer has no use for its link at this moment: it is closed if this node has none either.
+    /// Handles a peer's request to close an idle link. This node closes the link if it has no use for it either.
     pub(crate) fn on_asked_to_close(
         &mut self,
         now: Time,
@@ -319,23 +318,23 @@ impl Engine {
         }
     }
 
-    /// The link to a peer rests from here on.
+    /// Handles a link that has become idle-closed.
     pub(crate) fn on_idle_closed(&mut self, now: Time, node: NodeId) {
         self.group
             .membership
             .handle(now, MembershipInput::LinkIdleClosed(node));
         self.lose_routes_over(now, node);
-        // It may have been needed since this node asked.
+        // Frames may have been queued since this node asked to close the link.
         self.links.pump(self.me.epoch, node, &mut self.out);
     }
 
-    /// A link that rests is none any more: it was needed and did not come up, or its peer is not what it was.
+    /// Treats an idle-closed link as lost, because reopening it failed or the peer's incarnation has ended.
     pub(crate) fn end_idle(&mut self, now: Time, node: NodeId) {
         let Some(waking) = self.links.end_idle(node) else {
             return;
         };
         self.on_link_lost(now, node);
-        // Whoever is needed is being dialled.
+        // A peer whose link was being reopened is already being dialled.
         let member = self
             .group
             .membership
@@ -346,14 +345,14 @@ impl Engine {
         }
     }
 
-    /// No link rests any more: this node goes on in another life.
+    /// Treats all idle-closed links as lost, because this node starts another incarnation.
     pub(crate) fn end_all_idle(&mut self, now: Time) {
         for node in self.links.idle_closed() {
             self.end_idle(now, node);
         }
     }
 
-    /// The life of a peer in which this node has no use for the link to it: nothing is under way, nothing is undelivered, and nothing goes on from there.
+    /// The incarnation of a peer, if this node has no use for the link to it: nothing is in flight, no acknowledgement is due, and no route starts with the link.
     fn incarnation_without_use(&self, node: NodeId) -> Option<Epoch> {
         let incarnation = self.links.idle_incarnation(node)?;
         let member = self.group.membership.member(node)?;

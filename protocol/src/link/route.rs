@@ -1,12 +1,12 @@
-//! A way to a peer over other members, in the place of a link.
+//! A route to a peer over other members, in place of a link.
 //!
-//! It carries the same frames, in the same order within each stream, but what is on it may get lost without a word, at any node and link that it goes over.
-//! So frames are counted: the other end says if it misses one, and signs of life show it that what came last is missing too.
-//! A way that lost something is not mended; another one is opened, with a greater number, and begins with a hello like every link.
+//! A route carries the same frames as a link, in the same order within each stream, but any node or link on it may lose frames silently.
+//! So frames are numbered, and the destination reports a gap. Keep-alives are numbered too, which reveals the loss of the last frames.
+//! A route that lost a frame is not repaired. The source opens another one with a greater number, which starts with a hello like every link.
 //!
-//! Each end has a way of its own, over which nothing comes back.
+//! Routes are one-way: each end opens its own.
 //!
-//! Which peers are reached over others, and by which way.
+//! This module also tracks which peers are reached over which route.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
@@ -21,27 +21,27 @@ use crate::link::stream::StreamName;
 use crate::link::{Incoming, Links, Peer, Trial};
 use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
 
-/// Whoever is not heard for so long is not heard over this way.
+/// A route counts as dead when the peer has been silent for this long.
 pub(crate) const SILENCE: Duration = Duration::from_secs(4);
-/// Frames of more bytes are announced.
+/// A frame of more bytes is announced by a keep-alive.
 ///
-/// Each node between hands on whole frames, so that for as long as one takes, signs of life wait behind it.
+/// Nodes relay whole frames, so keep-alives wait behind a long frame for as long as it takes.
 const LONG_BYTES: usize = 64 << 10;
-/// In one second a way carries at least so many bytes of a long frame, or is taken for dead.
+/// A route has to carry at least this many bytes of a long frame per second, or it counts as dead.
 const SLOWEST_BYTES: u32 = 64 << 10;
 
-/// A way to a peer, as its source has it.
+/// An outbound route: the source's state of a route to a peer.
 #[derive(Debug)]
 pub(crate) struct Route {
-    /// All nodes of the way, this one first and the peer last.
+    /// All nodes of the route, this node first and the peer last.
     pub(crate) hops: Vec<NodeId>,
     pub(crate) number: u64,
-    /// The peer's way over which this node heard it when it opened this one.
+    /// The number of the peer's route over which this node heard the peer when it opened this route, or 0.
     pub(crate) answers: u64,
     pub(crate) opened_at: Time,
-    /// When a sign of life is due.
+    /// When the next keep-alive is due.
     pub(crate) sign_at: Time,
-    /// How many frames of each stream went over it.
+    /// How many frames of each stream were sent over the route.
     sent: [u64; 3],
 }
 
@@ -57,18 +57,19 @@ impl Route {
         }
     }
 
-    /// The node that passes on what goes this way first.
+    /// The first relaying node.
     pub(crate) fn relay(&self) -> NodeId {
         self.hops[1]
     }
 
-    /// The node that comes after this one.
+    /// The node that follows `node` on the route.
     pub(crate) fn after(&self, node: NodeId) -> Option<NodeId> {
         let place = self.hops.iter().position(|other| *other == node)?;
         self.hops.get(place + 1).copied()
     }
 
-    /// Sends the next frame of a stream over the first link, and before it, if it is long, that it comes; gives how many bytes others relay.
+    /// Sends the next frame of a stream over the first link, after a keep-alive that announces it if it is long.
+    /// Returns the number of bytes sent.
     pub(crate) fn hand_over(
         &mut self,
         (incarnation, first): (Epoch, LinkId),
@@ -121,7 +122,7 @@ impl Route {
     }
 }
 
-/// Something relayed that is ready to go.
+/// An encoded `Relay` frame that is ready to be sent.
 #[derive(Debug)]
 pub(crate) struct Envelope {
     stream: StreamKind,
@@ -130,7 +131,7 @@ pub(crate) struct Envelope {
 }
 
 impl Envelope {
-    /// What goes out from the first node of a route.
+    /// An envelope as the source of a route sends it.
     pub(crate) fn new(
         hops: Vec<NodeId>,
         incarnation: Epoch,
@@ -156,7 +157,7 @@ impl Envelope {
         Envelope { stream, head, body }
     }
 
-    /// What goes on from a node between.
+    /// An envelope as a relaying node sends it to the next hop.
     pub(crate) fn onward(head: RelayHead, body: Bytes) -> Self {
         let head = RelayHead {
             at: head.at + 1,
@@ -169,17 +170,17 @@ impl Envelope {
         }
     }
 
-    /// The stream on which it goes.
+    /// The stream on which the envelope is sent.
     pub(crate) fn stream(&self) -> StreamKind {
         self.stream
     }
 
-    /// Bytes that it takes on a link.
+    /// The envelope's size on a link.
     pub(crate) fn len_bytes(&self) -> usize {
         self.head.len() + self.body.len()
     }
 
-    /// What the driver has to do with it.
+    /// The output that sends the envelope over `link`.
     pub(crate) fn over(self, link: LinkId) -> Output {
         Output::Frame {
             link,
@@ -190,36 +191,36 @@ impl Envelope {
     }
 }
 
-/// A peer's way to this node, as it is heard.
+/// An inbound route: the destination's state of a peer's route to this node.
 #[derive(Debug)]
 pub(crate) struct HeardRoute {
     pub(crate) incarnation: Epoch,
     pub(crate) number: u64,
-    /// The way back.
+    /// The route's nodes in reverse, from this node to the peer.
     pub(crate) back: Vec<NodeId>,
-    /// When something came over it last.
+    /// When the last frame arrived over the route.
     at: Time,
-    /// A long frame of this stream is to come by this time.
+    /// The stream and deadline of a long frame that was announced.
     awaited: Option<(RouteStream, Time)>,
-    /// How many frames of each stream came; nothing counts any more once one is missing.
+    /// How many frames of each stream have arrived. `None` once the route has lost a frame or was closed; further frames are then ignored.
     next: Option<[u64; 3]>,
 }
 
-/// What became of a frame that came over a peer's way.
+/// The classification of a frame that arrived over a peer's route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Heard {
-    /// It is the next one.
+    /// The next frame in order.
     Next,
-    /// It is the first one of a way.
+    /// The first frame of a route.
     First,
-    /// Others that came before it got lost; this is said once of each way.
+    /// Earlier frames were lost. This is returned once for each route.
     Missing,
-    /// It means nothing any more.
+    /// The frame belongs to a replaced or closed route, and is ignored.
     Stale,
 }
 
 impl HeardRoute {
-    /// Takes in that a frame came; `heard` is the way that was heard last.
+    /// Classifies and counts an arriving frame. `heard` is the peer's latest inbound route.
     pub(crate) fn hear(
         heard: &mut Option<Box<HeardRoute>>,
         now: Time,
@@ -251,7 +252,7 @@ impl HeardRoute {
         }
     }
 
-    /// A peer says in this life that it does not come over ways up to this number any more.
+    /// Records that this incarnation of the peer has given up its routes up to `number`.
     pub(crate) fn end(
         heard: &mut Option<Box<HeardRoute>>,
         now: Time,
@@ -298,58 +299,59 @@ impl HeardRoute {
         Heard::Next
     }
 
-    /// Whether something came over it a moment ago, or is known to take longer; nothing counts that was before `since`.
+    /// Whether the route is alive: a frame arrived recently, or an announced long frame is not overdue.
+    /// Silence before `since` does not count.
     pub(crate) fn is_heard(&self, now: Time, since: Time) -> bool {
         let long = self.awaited.is_some_and(|(_, until)| now < until);
         self.is_whole() && (long || now.since(self.at.max(since)) < SILENCE)
     }
 
-    /// Nothing that comes over it counts any more.
+    /// Ignores all further frames of the route.
     pub(crate) fn close(&mut self) {
         self.next = None;
     }
 
-    /// Whether what comes over it counts.
+    /// Whether frames of the route are still accepted.
     pub(crate) fn is_whole(&self) -> bool {
         self.next.is_some()
     }
 }
 
-/// What carries frames to this node: a link, or a peer's way in one of its lives.
+/// What carries frames to this node: a link, or a peer's route, identified by the peer's incarnation and the route's number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Carrier {
     Link(LinkId),
     Route(Epoch, u64),
 }
 
-/// A link that came up while its peer is reached over others has to hold for so long before it is relied on.
+/// How long a link on trial has to stay up before it replaces the route to its peer.
 pub(crate) const HOLD: Duration = Duration::from_secs(1);
-/// For so long a member has to be without a link before the others are told, and is to have had one before they are told that too.
+/// How long a member has to be without a link before this node reports it as unreachable, and how long a link has to stay up before the report is withdrawn.
 const UNLINKED: Duration = Duration::from_secs(1);
-/// The longest time for which a link has to hold that was lost again and again, before the others are told that it is back.
+/// The longest time that a flapping link has to stay up before the report is withdrawn.
 const UNLINKED_MAX: Duration = Duration::from_secs(16);
-/// A link that has held for so long is as good as one that was never lost.
+/// A link that stayed up this long resets the count of losses.
 const LASTED: Duration = Duration::from_secs(60);
-/// How often there is a sign of life on a way.
+/// The interval between keep-alives on a route.
 const SIGN_EVERY: Duration = Duration::from_secs(1);
-/// The wait before a way is opened after another one failed; it doubles with every further one.
+/// The base of the backoff before another route is opened; the backoff doubles with every failed route.
 const REOPEN_MIN: Duration = Duration::from_millis(100);
-/// The longest such wait.
+/// The longest backoff before another route is opened.
 const REOPEN_MAX: Duration = Duration::from_secs(5);
 
-/// Why something was not passed on.
+/// Why a frame was not relayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unpassed {
     /// There is no link to the next node.
     NoLink,
-    /// There is none at this moment, and there will be one in the next.
+    /// The link to the next node is idle-closed, and is being reopened.
     IdleClosed,
-    /// As much as may be for others waits for the link already.
+    /// The link's queue for relayed frames is full.
     NoRoom,
 }
 
 impl Peer {
-    /// The link to it, whether what is sent goes over it or not.
+    /// The direct link to the peer, in use or on trial.
     pub(crate) fn direct(&self) -> Option<LinkId> {
         match &self.link {
             Some(Link {
@@ -360,7 +362,7 @@ impl Peer {
         }
     }
 
-    /// The way by which it is reached over others, if it is.
+    /// The route over which the peer is reached, if there is one.
     pub(crate) fn route(&self) -> Option<&Route> {
         match &self.link {
             Some(Link {
@@ -385,35 +387,36 @@ impl Peer {
         self.route().is_some()
     }
 
-    /// When its link came up, if what is sent goes over that.
+    /// When the peer's link came up, if the link is in use.
     pub(crate) fn direct_since(&self) -> Option<Time> {
         let direct = matches!(&self.link, Some(link) if matches!(link.path, Path::Direct(_)));
         self.linked_at.filter(|_| direct)
     }
 
-    /// Whether the next way waits if this one is given up.
+    /// Whether earlier routes have failed, so that giving up this one delays the next.
     pub(crate) fn has_failed_routes(&self) -> bool {
         self.failed_routes > 0
     }
 
-    /// Whether another way may be opened at this moment.
+    /// Whether the backoff has passed, so that another route may be opened.
     pub(crate) fn may_open_route(&self, now: Time) -> bool {
         self.next_route_at <= now
     }
 
-    /// Whether there has been no link to it for a while.
+    /// Whether the peer has been without a link for long enough to be reported as unreachable.
     fn is_unlinked(&self, now: Time) -> bool {
         self.unlinked_since.is_some_and(|at| at + UNLINKED <= now)
     }
 
-    /// Whether a link to it has held for a while, or rests because it did; for longer each time that it was lost soon.
+    /// Whether the peer's link has stayed up for a while, or is idle-closed.
+    /// The required time doubles each time that a link is lost soon after it came up.
     fn is_steady(&self, now: Time) -> bool {
         let hold = UNLINKED * 2u32.saturating_pow(self.losses.saturating_sub(1));
         let hold = hold.min(UNLINKED_MAX);
         self.is_idle_closed() || self.direct_since().is_some_and(|at| at + hold <= now)
     }
 
-    /// Its link is lost.
+    /// Counts the loss of the peer's link.
     pub(crate) fn count_loss(&mut self, now: Time) {
         let lasted = self.linked_at.is_some_and(|at| at + LASTED <= now);
         self.losses = match lasted {
@@ -422,12 +425,12 @@ impl Peer {
         };
     }
 
-    /// Whether a link was tried and there has been none for so long.
+    /// Whether a link to the peer was tried, and there has been none for at least `wait`.
     pub(crate) fn lacks_link_since(&self, now: Time, wait: Duration) -> bool {
         self.link.is_none() && self.unlinked_since.is_some_and(|at| at + wait <= now)
     }
 
-    /// The way back over which it was heard a moment ago, and the number of its own.
+    /// The number of the peer's inbound route and the route back, if the inbound route is alive.
     pub(crate) fn heard_lately(&self, now: Time) -> Option<(u64, &[NodeId])> {
         let heard = self.heard.as_ref()?;
         let over = self.dead_epoch >= Some(heard.incarnation);
@@ -435,13 +438,13 @@ impl Peer {
         lately.then_some((heard.number, &heard.back))
     }
 
-    /// The life in which it was heard over its way a moment ago.
+    /// The incarnation of the peer's inbound route, if that route is alive.
     fn heard_incarnation(&self, now: Time) -> Option<Epoch> {
         self.heard_lately(now)?;
         self.heard.as_ref().map(|heard| heard.incarnation)
     }
 
-    /// Its hello came over this.
+    /// Records the peer's hello on the link or route that corresponds to `carrier`.
     pub(crate) fn on_hello(&mut self, carrier: Carrier, epoch: Epoch) {
         match carrier {
             Carrier::Link(id) => {
@@ -463,17 +466,18 @@ impl Peer {
         }
     }
 
-    /// A stream comes over this from here on, with so many repeated frames first.
+    /// Records that a stream arrives over `carrier` from here on, starting with `repeated` duplicate frames.
+    /// With `None`, the stream's frames on this carrier are ignored.
     pub(crate) fn resume(&mut self, stream: StreamName, carrier: Carrier, repeated: Option<u64>) {
         let incoming = &mut self.incoming[stream as usize];
         match repeated {
             Some(repeated) => *incoming = Some(Box::new(Incoming { carrier, repeated })),
-            // It says nothing of what comes over another one.
+            // A `Resume` that does not fit the session does not affect other carriers.
             None => _ = incoming.take_if(|incoming| incoming.carrier == carrier),
         }
     }
 
-    /// How many repeated frames are still to come in a stream; nothing if this carries nothing that counts.
+    /// How many duplicate frames are still to come in a stream; `None` if `carrier` does not carry the stream's current generation.
     pub(crate) fn receiving(&mut self, stream: StreamName, carrier: Carrier) -> Option<&mut u64> {
         let incoming = self.incoming[stream as usize].as_mut();
         let incoming = incoming.filter(|incoming| incoming.carrier == carrier)?;
@@ -482,14 +486,14 @@ impl Peer {
 }
 
 impl Links {
-    /// Something waits for a link to a peer; says whether there is none, and nobody had missed it before.
+    /// Records that traffic waits for a link to a peer. Returns whether the peer has no link and this was not recorded before.
     pub(crate) fn miss_link(&mut self, now: Time, node: NodeId) -> bool {
         let peer = self.get_mut(node).filter(|peer| peer.link.is_none());
         let since = peer.map(|peer| &mut peer.unlinked_since);
         since.is_some_and(|since| since.replace(since.unwrap_or(now)).is_none())
     }
 
-    /// The link over which this node and a peer speak, if there is one that has carried a hello and is relied on.
+    /// The direct link to a peer, if it is in use and the peer's hello has arrived over it.
     pub(crate) fn direct(&self, node: NodeId) -> Option<LinkId> {
         match self.get(node)?.link.as_ref()? {
             Link {
@@ -501,7 +505,7 @@ impl Links {
         }
     }
 
-    /// The link that comes first on the way to a peer, and, if others relay after that, the bytes of each stream that wait for it.
+    /// The first link on the path to a peer. For a route, also this node's own bytes that are queued in each stream of that link.
     pub(crate) fn first_link(&self, node: NodeId) -> Option<(LinkId, [usize; 2])> {
         match &self.get(node)?.link.as_ref()?.path {
             Path::Direct(id) => Some((*id, [0; 2])),
@@ -514,7 +518,7 @@ impl Links {
         }
     }
 
-    /// What a way has taken into its first link waits there with what else is sent over that.
+    /// Adds bytes that were sent over a route to this node's own queued bytes on the route's first link.
     pub(crate) fn count_relayed(&mut self, first: LinkId, bytes: [usize; 2]) {
         let relay = self.node_of(first).filter(|_| bytes != [0; 2]);
         if let Some(link) = relay.and_then(|node| self.get_mut(node)?.link.as_mut()) {
@@ -524,10 +528,11 @@ impl Links {
         }
     }
 
-    /// Sends an envelope that comes from elsewhere, or says what became of one, over the link to a neighbour.
+    /// Sends an envelope over the link to a neighbour, within the limit for relayed bytes.
+    /// The envelope is another node's frame, a failure report or a datagram.
     ///
     /// # Errors
-    /// Why it is not sent.
+    /// The reason why the envelope was not sent.
     pub(crate) fn forward(
         &mut self,
         next: NodeId,
@@ -552,7 +557,7 @@ impl Links {
         Ok(())
     }
 
-    /// Sends a frame over the way to a peer.
+    /// Sends a frame over the route to a peer.
     pub(crate) fn send_over_route(
         &mut self,
         incarnation: Epoch,
@@ -567,7 +572,7 @@ impl Links {
         };
         let envelope = route.wrap(incarnation, stream_kind, (frame, Bytes::new()));
         let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
-        // What finds no link or no room is missed by the other end, which says so.
+        // Without a link or room the frame is dropped. The destination notices the gap and reports it.
         if let Some((first, waiting)) = first
             && waiting[stream as usize] < room
         {
@@ -578,7 +583,7 @@ impl Links {
         }
     }
 
-    /// Reaches a peer over others from here on.
+    /// Opens a route to a peer, which is reached over it from here on.
     pub(crate) fn open_route(&mut self, now: Time, node: NodeId, hops: Vec<NodeId>) {
         self.last_route += 1;
         let number = self.last_route;
@@ -586,7 +591,7 @@ impl Links {
         let answers = peer.heard_lately(now).map_or(0, |(number, _)| number);
         let route = Route::new(hops, (number, answers), now);
         let mut link = Link::new(Path::Over(route.into()));
-        // Over a way that goes on, it does not say hello again.
+        // The peer does not repeat its hello on an inbound route that is still alive.
         link.hello = peer.heard_incarnation(now);
         peer.met_at = Some(now);
         peer.link = Some(link);
@@ -594,20 +599,21 @@ impl Links {
         self.count_detours();
     }
 
-    /// The next way to a peer does not wait because others have failed.
+    /// Clears the backoff, so that the next route to a peer may be opened at once.
     pub(crate) fn open_route_at_once(&mut self, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
             peer.next_route_at = Time::ZERO;
         }
     }
 
-    /// The last way that was opened and does not lead to this peer: what is sent to it goes elsewhere, or over a later one.
+    /// The number up to which this node has given up its routes to a peer.
+    /// Traffic to the peer goes over a link or over a later route.
     pub(crate) fn routes_over(&self, node: NodeId) -> u64 {
         let route = self.get(node).and_then(Peer::route);
         route.map_or(self.last_route, |route| route.number - 1)
     }
 
-    /// The way to a peer is given up; says whether there was one.
+    /// Closes the route to a peer, and returns whether there was one. A `failed` route counts towards the backoff.
     pub(crate) fn close_route(&mut self, now: Time, node: NodeId, failed: bool) -> bool {
         let Some(peer) = self.by_node.get_mut(&node) else {
             return false;
@@ -631,7 +637,8 @@ impl Links {
         true
     }
 
-    /// Puts a link on trial over which a peer that has come another way may not be heard, until it says hello over it; gives it.
+    /// Puts the direct link to a peer on trial, and returns it.
+    /// The peer has opened a route, so the link may be dead. It is not used until the peer says hello over it.
     pub(crate) fn distrust(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
         let peer = self.by_node.get_mut(&node)?;
         let Some(Link {
@@ -652,7 +659,7 @@ impl Links {
         Some(id)
     }
 
-    /// Relies on the link that is on trial, if there is one that has carried a hello; gives it.
+    /// Starts to use the link on trial, if the peer's hello has arrived over it, and returns it.
     pub(crate) fn promote(&mut self, node: NodeId) -> Option<LinkId> {
         let peer = self.by_node.get_mut(&node)?;
         let trial = peer.trial.take_if(|trial| trial.hello.is_some())?;
@@ -679,12 +686,12 @@ impl Links {
         self.detours = self.iter().filter(detoured).count();
     }
 
-    /// Whether any peer is reached over others, or has a link that is on trial.
+    /// Whether any peer is reached over a route or has a link on trial.
     pub(crate) fn has_detours(&self) -> bool {
         self.detours > 0
     }
 
-    /// All that are reached over others, and others: nobody if nobody is.
+    /// A superset of the peers with a route or a link on trial: all peers if there is such a peer, and none otherwise.
     fn detoured(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         let any = self.has_detours().then(|| self.iter());
         any.into_iter().flatten()
@@ -699,13 +706,13 @@ impl Links {
         proven.map(|(node, _)| node).collect()
     }
 
-    /// The peers that are reached over others, and by which way.
+    /// The peers that are reached over routes, with their routes.
     pub(crate) fn routes(&self) -> impl Iterator<Item = (NodeId, &Route)> {
         self.detoured()
             .filter_map(|(node, peer)| Some((node, peer.route()?)))
     }
 
-    /// The peers on whose ways a sign of life is due, each with the streams of which something is on the way.
+    /// The peers whose routes are due for a keep-alive, each with the streams that need one: control, and those with frames in flight.
     pub(crate) fn due_signs(&mut self, now: Time) -> Vec<(NodeId, Vec<StreamKind>)> {
         let mut due = Vec::new();
         for (&node, peer) in &mut self.by_node {
@@ -724,7 +731,8 @@ impl Links {
         due
     }
 
-    /// The members that others are told to be out of reach, of those that were and of those for whom `counts` says so.
+    /// The peers to report as unreachable.
+    /// A peer in `before` stays until its link is stable. Another peer is added if it has been without a link for a while and `counts` accepts it.
     pub(crate) fn unreachable(
         &self,
         now: Time,
@@ -774,7 +782,7 @@ mod tests {
         assert_eq!(hear(1, Data, 4, 2), Heard::Missing);
         assert_eq!(hear(1, Data, 4, 1), Heard::Stale);
         assert_eq!(hear(1, Control, 4, 1), Heard::Stale);
-        // The first frame of the next way got lost as well.
+        // The first frame of the next route was lost as well.
         assert_eq!(hear(1, Control, 5, 1), Heard::Missing);
         assert_eq!(hear(1, Control, 5, 2), Heard::Stale);
         assert_eq!(hear(1, Control, 6, 0), Heard::First);

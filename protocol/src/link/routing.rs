@@ -1,12 +1,15 @@
-//! The shortest working way to a member that cannot be reached over a link of one's own.
+//! Finding and maintaining the shortest working route to a member that this node cannot reach over a link.
 //!
-//! Every record says which members its node cannot reach, and two members count as linked unless one of them says otherwise: links come up on demand, so that there is none says nothing.
-//! A search in breadth from this node, over its own links, finds the ways with the fewest links to all members at once; which one of them is taken follows from the ends, so that it is the same every time, and others between other ends.
+//! Every record lists the members that its node cannot reach. Two members count as linked unless one of them lists the other.
+//! Links come up on demand, so the mere absence of a link means nothing.
+//! One breadth-first search from this node, starting with its own links, finds the routes with the fewest hops to all members.
+//! A hash of the two ends breaks ties, so that a pair of nodes always gets the same route and different pairs get different routes.
 //!
-//! Members that cannot be reached over a link of this node are reached over others: ways are opened and given up, what is others' is passed on, and links are taken back when they hold.
+//! This module opens and gives up routes, relays other nodes' frames, and returns to a link once it is stable.
 //!
-//! The source names the whole way ([`crate::all_hops`]), so whoever is between decides nothing, keeps nothing, and delivers nothing: it hands on or says that it cannot.
-//! To the session with the peer a way is a link like any other ([`crate::route`]): it begins with a hello, and the session resumes over it.
+//! Routing is source routing: the source names all hops.
+//! A relaying node makes no decision, keeps no state and delivers nothing. It relays the frame or reports that it cannot.
+//! To the session, a route is a link like any other: it starts with a hello, and the session resumes over it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,15 +25,15 @@ use crate::link::stream::StreamName;
 use crate::link::{Links, Peer};
 use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame};
 
-/// Links between others that did not work when they were tried.
+/// Links that failed as part of a route, each with the time until which it is avoided.
 #[derive(Debug, Default)]
 pub(crate) struct Avoided(BTreeMap<(NodeId, NodeId), Time>);
 
-/// So many of them are remembered.
+/// The most avoided links that are remembered.
 const AVOIDED_MAX: usize = 1_024;
 
 impl Avoided {
-    /// The link did not work, and is not tried again before `until`.
+    /// Avoids a failed link until `until`.
     pub(crate) fn add(&mut self, now: Time, link: (NodeId, NodeId), until: Time) {
         self.0.retain(|_, until| *until > now);
         if self.0.len() < AVOIDED_MAX {
@@ -38,12 +41,12 @@ impl Avoided {
         }
     }
 
-    /// Forgets what may be tried again.
+    /// Forgets the links that may be tried again.
     pub(crate) fn expire(&mut self, now: Time) {
         self.0.retain(|_, until| *until > now);
     }
 
-    /// Whether everything may be tried.
+    /// Whether no link is avoided.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -53,29 +56,29 @@ impl Avoided {
     }
 }
 
-/// What is known of the links of the mesh.
+/// This node's view of the mesh's topology.
 pub(crate) struct Map<'a> {
     pub(crate) me: NodeId,
     /// The members that this node has a link to.
     pub(crate) linked: BTreeSet<NodeId>,
-    /// Of every other live member, whom it says that it cannot reach.
+    /// For every other live member, the members that it reports as unreachable.
     pub(crate) members: BTreeMap<NodeId, &'a BTreeSet<NodeId>>,
 }
 
-/// The shortest ways from this node to all members that have one, from one search.
+/// The result of one search: the shortest routes from this node to all members that have one.
 pub(crate) struct Routes<'a> {
     map: &'a Map<'a>,
     avoided: &'a Avoided,
-    /// How many links away each of them is.
+    /// The distance to each of these members, in links.
     links: BTreeMap<NodeId, usize>,
-    /// Those that may pass on, by how many links they are away, from one on.
+    /// The candidates for relaying, grouped by distance, starting at one link.
     between: Vec<Vec<NodeId>>,
 }
 
 impl<'a> Map<'a> {
-    /// Looks for the shortest ways to all members.
+    /// Searches for the shortest routes to all members.
     ///
-    /// Whoever is reached is looked at no more, so that this takes as long as there are members, and links that are denied.
+    /// A member that has been reached is not examined again, so the time is linear in the number of members and of links that are reported as dead.
     pub(crate) fn search(&'a self, avoided: &'a Avoided) -> Routes<'a> {
         let mut unseen: BTreeSet<NodeId> = self.members.keys().copied().collect();
         let linked = |node: &NodeId| self.linked.contains(node) && !avoided.has(self.me, *node);
@@ -107,7 +110,7 @@ impl<'a> Map<'a> {
         }
     }
 
-    /// Whether a link between two others is worth trying.
+    /// Whether a link between two other nodes is worth trying.
     fn works(&self, avoided: &Avoided, from: NodeId, to: NodeId) -> bool {
         #[cfg(test)]
         tests::LOOKED_AT.set(tests::LOOKED_AT.get() + 1);
@@ -120,7 +123,7 @@ impl<'a> Map<'a> {
 }
 
 impl Routes<'_> {
-    /// The nodes of the shortest way over others to a member, both ends included; none if there is no way, or none that is short enough.
+    /// The nodes of the shortest route to a member, both ends included; `None` if there is no route within the hop limit.
     pub(crate) fn to(&self, to: NodeId) -> Option<Vec<NodeId>> {
         let me = self.map.me;
         let links = *self.links.get(&to)?;
@@ -129,7 +132,7 @@ impl Routes<'_> {
             let last = hops[hops.len() - 1];
             let before = nodes.iter().copied();
             let before = before.filter(|&node| self.map.works(self.avoided, node, last));
-            // Of several ways of the same length, the one over the node that weighs most for these two ends.
+            // Among routes of equal length, take the relay with the greatest weight for these two ends.
             let heaviest = before.max_by_key(|&node| (weight(me, to, node), node));
             hops.push(heaviest.expect("it was reached from there"));
         }
@@ -142,7 +145,7 @@ impl Routes<'_> {
     }
 }
 
-/// The weight of a node between two ends: as random as their keys, and the same in both directions (rendezvous hashing, as for sticky calls).
+/// The weight of a relay between two ends (rendezvous hashing, as for sticky calls). It is as random as the node ids, and the same in both directions.
 fn weight(one: NodeId, other: NodeId, between: NodeId) -> u64 {
     let word = |node: NodeId| {
         let bytes = node.as_bytes()[..8].try_into().expect("eight bytes");
@@ -158,22 +161,22 @@ fn weight(one: NodeId, other: NodeId, between: NodeId) -> u64 {
 /// An odd number without a pattern: the golden ratio in 64 bits.
 const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A link that broke may come back for so long before a way is opened, and one that a call waits for may come up.
+/// How long this node waits for a link before it opens a route, after a link broke or when a call needs one.
 const LINK_PATIENCE: Duration = Duration::from_millis(300);
 /// Two routes between the same ends cross if one comes in this soon after the other was opened.
 const CROSSING: Duration = Duration::from_secs(1);
-/// For so long a link between others that did not work is tried last: longer than the longest wait for another way.
+/// How long a failed link is used only as a last resort. This is longer than the longest backoff between routes.
 const AVOID: Duration = Duration::from_secs(10);
 
 impl Links {
-    /// The way back over which a peer was heard a moment ago, if it begins with a link of this node.
+    /// The reverse of a peer's inbound route, if that route is alive and this node has a link to the first hop back.
     fn route_back(&self, now: Time, node: NodeId) -> Option<Vec<NodeId>> {
         let (_, back) = self.get(node)?.heard_lately(now)?;
         self.direct(back[1])?;
         Some(back.to_vec())
     }
 
-    /// Tries another way next: something on this one swallows what goes over it, and nobody has noticed.
+    /// Avoids all links of the route to a peer: the route loses frames, and no node has reported where.
     fn avoid_route(&mut self, now: Time, node: NodeId) {
         let Some(route) = self.get(node).and_then(Peer::route) else {
             return;
@@ -212,7 +215,7 @@ impl Engine {
         }
     }
 
-    /// Something that is relayed came over the link to `peer`.
+    /// Handles a `Relay` frame that arrived over the link to `peer`.
     pub(crate) fn on_relay(
         &mut self,
         now: Time,
@@ -233,19 +236,19 @@ impl Engine {
         Ok(())
     }
 
-    /// What is for somebody else goes on to the next node of its way, or its source is told that it cannot.
+    /// Relays a frame to the next node of its route, or reports the failure to its source.
     fn pass_along(&mut self, head: RelayHead, next: NodeId, body: Bytes) {
         let (back, to) = (head.route_back(), head.destination());
         let route = match &head.what {
             Relayed::Datagram => Some(0),
             Relayed::Frame(frame) => Some(frame.route),
-            // Its source finds out by itself.
+            // A lost failure report is not reported: the source of the route notices the silence.
             Relayed::Failed(_) => None,
         };
         let envelope = Envelope::onward(head, body);
         let passed = self.links.forward(next, envelope, &mut self.out);
         if let (Some(route), Err(why)) = (route, passed) {
-            // A link that is busy is not to be taken for dead.
+            // A busy link must not be reported as dead.
             let beyond = (why == Unpassed::NoLink).then_some(next);
             self.report_failure(back, Failed { to, route, beyond });
         }
@@ -255,7 +258,7 @@ impl Engine {
         let next = back[1];
         let nothing = (Bytes::new(), Bytes::new());
         let envelope = Envelope::new(back, self.me.epoch, Relayed::Failed(failed), nothing);
-        // Whoever is not told finds out by what does not come.
+        // If the report is lost, the source notices the silence.
         let _ = self.links.forward(next, envelope, &mut self.out);
     }
 
@@ -264,8 +267,8 @@ impl Engine {
         let member = self.group.membership.member(source);
         let incarnation = member.map(|member| member.record.identity.epoch);
         match &head.what {
-            // Two that hold each other for down may have no link, and only this to find out.
-            // Who nobody has introduced does not come by the back door.
+            // Two nodes that have declared each other down may have no link, and only relayed datagrams to find out that both are alive.
+            // The source has to be a known incarnation, so that an unknown node cannot join over a route.
             Relayed::Datagram
                 if self
                     .group
@@ -280,7 +283,7 @@ impl Engine {
                     .membership
                     .handle(now, MembershipInput::Datagram { from, bytes });
             }
-            // Of another life than the one it is known in, a way would take the place of all that come later.
+            // Only the member's current incarnation is accepted: a route with a higher epoch would supersede all later routes of the peer.
             Relayed::Frame(frame) if incarnation == Some(head.incarnation) => {
                 self.on_route_frame(now, head, *frame, body);
             }
@@ -324,7 +327,7 @@ impl Engine {
         }
     }
 
-    /// Nothing more is heard over the way of a peer, and nothing said over the way to it.
+    /// Closes the routes to and from a peer.
     pub(crate) fn shut_route(&mut self, now: Time, node: NodeId) {
         if let Some(heard) = self.links.get_mut(node).and_then(|p| p.heard.as_mut()) {
             heard.close();
@@ -332,34 +335,34 @@ impl Engine {
         self.lose_route(now, node, true);
     }
 
-    /// A peer has opened a way to this node: it has no link, so there is a way back to it, or there is one from here on.
+    /// Handles a route that a peer has opened to this node. The peer has no link, so this node makes sure that it has a route back.
     fn answer_route(&mut self, now: Time, node: NodeId, answers: u64) {
-        // It has no link and needs one: what rested here does not rest.
+        // The peer needs a link and has none, so an idle-closed link counts as lost.
         self.end_idle(now, node);
         let Some(peer) = self.links.get(node) else {
             return;
         };
         match (peer.route(), peer.direct_since()) {
-            // It hears this one, or one before it; whoever answers says so, so that two ends do not answer each other for ever.
+            // The peer's route answers this node's route or an earlier one. Answers are marked, so that two ends do not answer each other for ever.
             (Some(_), _) if answers > 0 => return,
-            // Both were opened at the same moment, and either carries what its end sends.
-            // Where earlier ones have failed, two ends that gave theirs up would wait equally long and meet again.
+            // Both routes were opened at the same time, and each carries the frames of its source.
+            // After earlier failures, two ends that gave up their routes would back off equally long and cross again.
             (Some(route), _)
                 if peer.has_failed_routes() && now.since(route.opened_at) < CROSSING =>
             {
                 return;
             }
-            // What is on its way goes out once more, and rarely so if that happens again and again.
+            // The peer does not hear this node's route. Frames in flight are retransmitted over another one, with backoff if this keeps happening.
             (Some(_), _) => self.lose_route(now, node, true),
             (None, Some(_)) => {
-                // The link may be dead at the other end only, or have come up there a moment later: what comes over it says so.
+                // The link may be dead at the peer's end only, or may have come up there a moment later. A hello over the link settles that.
                 if let Some(link) = self.links.distrust(now, node) {
                     self.on_link_lost(now, node);
                     self.say_hello_over(link, node);
                     self.lose_routes_over(now, node);
                 }
             }
-            // Two ends that wait in turn would never meet, and the way back has just been shown to work.
+            // Skip the backoff: two ends that back off in turn would never meet, and the route back has just been shown to work.
             (None, None) => self.links.open_route_at_once(node),
         }
         self.detour(now, node, true);
@@ -369,12 +372,12 @@ impl Engine {
         let route = self.links.get(failed.to).and_then(Peer::route);
         let mine = route
             .is_some_and(|route| route.number == failed.route && route.hops.contains(&reporter));
-        // Packets of the membership layer find a way each time, as long as there is no link.
+        // Membership datagrams are routed one by one, with route number 0, while there is no link.
         let known = self.group.membership.member(failed.to).is_some();
         let known = known || self.group.membership.witnesses(failed.to).next().is_some();
         let packet = failed.route == 0 && self.links.direct(failed.to).is_none();
         let believed = mine || packet && known;
-        // Whoever has no room for more is between two links of which none is dead, and is tried last too.
+        // A relay without room names no dead link, but its next link is avoided too.
         let onward = route
             .filter(|_| mine)
             .and_then(|route| route.after(reporter));
@@ -387,9 +390,9 @@ impl Engine {
         }
     }
 
-    /// A call or an answer is on its way to a peer: if there is no link, it does not wait until a dial has failed.
+    /// Schedules the tick that opens a route, if a call or an answer is queued for a peer without a link.
     ///
-    /// That takes seconds where packets vanish, and a node that has just met the mesh has no link to most of it.
+    /// Waiting for a dial to fail takes seconds when packets are dropped, and a node that has just joined has no link to most members.
     pub(crate) fn await_link(&mut self, node: NodeId) {
         let now = self.links.now;
         if self.links.miss_link(now, node) {
@@ -401,7 +404,8 @@ impl Engine {
         }
     }
 
-    /// Reaches a peer over others, if it cannot be reached otherwise and a way is known; when it has just come over one, that is the one to answer on.
+    /// Opens a route to a peer that has neither link nor route, if one is known.
+    /// When `answering` a route of the peer, the reverse of that route is preferred.
     fn detour(&mut self, now: Time, node: NodeId, answering: bool) {
         let peer = self.links.get(node);
         let may = |peer: &&Peer| peer.link.is_none() && peer.may_open_route(now);
@@ -416,11 +420,11 @@ impl Engine {
         self.reach_over(now, node, hops);
     }
 
-    /// The same for all that have been without a link for too long, which takes one search.
+    /// Opens routes to all members that have been without a link for too long, with a single search.
     fn detour_around_dead_links(&mut self, now: Time) {
         let members = self.group.membership.members();
         let members = members.map(|member| member.record.identity.id);
-        // Whoever is suspected may only have missed a probe, and answer on the link that is dead at this end alone: a way tells it.
+        // Suspected members are included. Such a member may only have missed a probe, or answer over a link that is dead at this end only; a route tells it so.
         let lacking: Vec<NodeId> = members
             .filter(|&node| {
                 let peer = self.links.get(node);
@@ -448,9 +452,9 @@ impl Engine {
         }
     }
 
-    /// The shortest ways to nodes over others, as far as there are any.
+    /// The shortest routes to those of `nodes` that have one.
     ///
-    /// Of one that is no member, those count as linked to it who hold it for alive and do not say otherwise.
+    /// A node that is not a member counts as linked to the members that consider it alive and do not report it as unreachable.
     fn routes_to(&self, nodes: &[NodeId]) -> BTreeMap<NodeId, Vec<NodeId>> {
         let is_member = |node: NodeId| self.group.membership.member(node).is_some();
         let strangers = nodes.iter().filter(|node| !is_member(**node));
@@ -485,7 +489,7 @@ impl Engine {
             .filter_map(|&node| found(&routes, node))
             .collect();
         if all_hops.len() < nodes.len() && !self.links.avoided.is_empty() {
-            // Where nothing else is left, what did not work is tried again.
+            // Avoided links are tried again when there is no other route.
             let untried = Avoided::default();
             let routes = map.search(&untried);
             for &node in nodes {
@@ -497,7 +501,7 @@ impl Engine {
         all_hops
     }
 
-    /// A way to a peer is no more; a link that is on trial has to do.
+    /// Closes the route to a peer, and falls back to the link on trial if there is one.
     pub(crate) fn lose_route(&mut self, now: Time, node: NodeId, failed: bool) {
         if self.links.close_route(now, node, failed) {
             self.on_link_lost(now, node);
@@ -505,7 +509,7 @@ impl Engine {
         }
     }
 
-    /// The link to this neighbour is gone, and with it every way that begins with it.
+    /// Replaces every route that starts with the link to `relay`, because that link is gone.
     pub(crate) fn lose_routes_over(&mut self, now: Time, relay: NodeId) {
         let over = self
             .links
@@ -517,7 +521,7 @@ impl Engine {
         }
     }
 
-    /// The link to this neighbour has room again, for what goes on from there too.
+    /// Sends more over the routes that start with the link to `relay`, because that link has room again.
     pub(crate) fn pump_over(&mut self, relay: NodeId) {
         if !self.links.has_detours() {
             return;
@@ -531,7 +535,7 @@ impl Engine {
         }
     }
 
-    /// Every way belonged to a life of this node that is over.
+    /// Closes all routes, because they belong to an incarnation of this node that has ended.
     pub(crate) fn lose_all_routes(&mut self, now: Time) {
         let all: Vec<NodeId> = self.links.routes().map(|(node, _)| node).collect();
         for node in all {
@@ -539,17 +543,17 @@ impl Engine {
         }
     }
 
-    /// What is sent to a peer goes over the link that was on trial from here on, if there is one.
+    /// Switches the traffic to a peer to the link on trial, if there is one.
     pub(crate) fn rely_on_link(&mut self, now: Time, node: NodeId) {
         if self.links.promote(node).is_none() {
             return;
         }
-        // What went over the way may be lost.
+        // Frames that were sent over the route may be lost.
         self.say_hello(node);
         self.go_on_with(now, node);
     }
 
-    /// Goes on with a peer where a link or way begins that does not wait for its hello.
+    /// Resumes traffic to a peer over a fresh link or route, if the peer's incarnation is known and so no hello has to be awaited.
     fn go_on_with(&mut self, now: Time, node: NodeId) {
         let link = self.links.get(node).and_then(|peer| peer.link.as_ref());
         let incarnation = link.and_then(|link| link.hello);
@@ -572,7 +576,7 @@ impl Engine {
         }
     }
 
-    /// Looks after links and ways.
+    /// Periodic maintenance of links and routes.
     pub(crate) fn look_after_routes(&mut self, now: Time) {
         for node in self.links.overslept(now) {
             self.end_idle(now, node);
@@ -601,7 +605,7 @@ impl Engine {
         self.tell_links(now, &alive);
     }
 
-    /// Gives up ways to those who are no members any more or are not heard.
+    /// Closes the routes to peers that are silent or have ceased to be members.
     fn give_up_routes(&mut self, now: Time) {
         let routes: Vec<(NodeId, Time)> = self
             .links
@@ -621,10 +625,10 @@ impl Engine {
         }
     }
 
-    /// Tells the mesh whom this node cannot reach itself, as soon as that has lasted.
+    /// Publishes in this node's record which members it has been unable to reach directly for a while.
     fn tell_links(&mut self, now: Time, alive: &BTreeSet<NodeId>) {
         let before = &self.group.membership.record().unreachable;
-        // Of one that is suspected it is not known whether the link is dead or the node.
+        // Suspected members are not added: it is unknown whether the link or the node is dead.
         let mut unreachable = self
             .links
             .unreachable(now, before, |node| alive.contains(&node));
@@ -634,7 +638,7 @@ impl Engine {
         }
     }
 
-    /// The way that a packet of the membership layer takes over others.
+    /// The route for a membership datagram to a node.
     fn route_of_datagram(&self, node: NodeId) -> Option<Vec<NodeId>> {
         if let Some(route) = self.links.get(node).and_then(Peer::route) {
             return Some(route.hops.clone());
@@ -651,7 +655,7 @@ impl Engine {
         self.routes_to(&[node]).remove(&node)
     }
 
-    /// Sends a packet of the membership layer over others; says whether there is a way.
+    /// Sends a membership datagram over a route, and returns whether it was sent.
     pub(crate) fn send_datagram_over_others(&mut self, node: NodeId, bytes: &Bytes) -> bool {
         let Some(hops) = self.route_of_datagram(node) else {
             return false;
@@ -672,7 +676,7 @@ mod tests {
     use crate::wire::strategies::id;
 
     thread_local! {
-        /// How many links between others were looked at.
+        /// How many links between other nodes the search has examined.
         pub(super) static LOOKED_AT: Cell<usize> = const { Cell::new(0) };
     }
 
@@ -744,7 +748,7 @@ mod tests {
 
     #[test]
     fn a_search_looks_at_each_link_between_the_halves_of_a_mesh_once() {
-        // 500 nodes in halves of 250, of which each names those of the other half that a record has room for.
+        // 500 nodes in two halves. Each node reports the 250 of the other half as unreachable, which fits into a record.
         let node = |n: u16| {
             let mut bytes = [0; 32];
             bytes[..2].copy_from_slice(&n.to_be_bytes());
@@ -784,7 +788,7 @@ mod tests {
                 .collect();
             let expected = bridged.then_some(bridge);
             assert_eq!(over, BTreeSet::from([expected]));
-            // Each pair of the halves once for the search, and once more for each way that there is.
+            // Each pair across the halves is examined once in the search, and once more when the routes are built.
             let pairs = 250 * 250;
             let most = if bridged { 2 * pairs } else { pairs };
             assert!(LOOKED_AT.get() <= most, "{} links", LOOKED_AT.get());

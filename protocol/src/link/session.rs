@@ -1,11 +1,12 @@
-//! A perfect point-to-point channel between two lives.
+//! Sessions: a perfect point-to-point channel between two incarnations.
 //!
 //! The textbook builds its broadcasts on links that lose, duplicate and invent nothing (Cachin, Guerraoui, Rodrigues: "Introduction to Reliable and Secure Distributed Programming", 2011, module 2.3).
-//! QUIC streams are that only while a connection lives.
-//! A session makes them so across connections: data frames are numbered from 1, kept until the peer acknowledges them, and sent again from where the peer stands when a link comes back.
-//! It has two streams, each with its own numbers and its own stream, so that what is large holds up nothing that is small.
+//! QUIC streams have these properties only while their connection lasts.
+//! A session provides them across connections.
+//! Data frames are numbered from 1 and kept until the peer acknowledges them. When a link comes back, the sender retransmits from the first frame that the peer lacks.
+//! The receiver accepts each frame once and in order.
 //!
-//! The numbered frames of a session: taken in once and in order, acknowledged, and repeated over the next link.
+//! A session has two streams, each with its own frame numbers and its own QUIC stream, so that large payloads do not delay small messages.
 
 use std::collections::BTreeSet;
 
@@ -21,18 +22,18 @@ use crate::receiver::receive::{BatchNumbers, TOO_MUCH};
 use crate::wire::digest::Span;
 use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, SEQ_MAX, decode_data};
 
-/// The session with one life of a peer: both directions.
+/// The session with one incarnation of a peer, in both directions.
 ///
-/// Most peers of a large mesh never send each other anything, so that a stream is made when it is first used.
+/// Most peers of a large mesh never send each other anything, so each stream is allocated on first use.
 #[derive(Debug)]
 pub(crate) struct Session {
-    /// The peer's life.
+    /// The peer's incarnation.
     pub(crate) peer_epoch: Epoch,
     /// In the order of [`StreamName::ALL`].
     streams: [Option<Box<Stream>>; 2],
-    /// The versions of each flow's destination set that were announced in this session, and to which something may yet refer.
+    /// The destination set versions of each flow that were announced in this session, and to which batches may still refer.
     announced: BTreeSet<(FlowKey, u32)>,
-    /// How much had arrived when it was looked at last, if something was on its way then.
+    /// How many frames the peer had acknowledged at the last progress check, if any were unacknowledged then.
     looked_at: Option<u64>,
 }
 
@@ -49,24 +50,24 @@ impl Session {
         }
     }
 
-    /// One of its streams.
+    /// One of the session's streams.
     pub(crate) fn stream(&self, name: StreamName) -> &Stream {
         self.streams[name as usize].as_deref().unwrap_or(&UNUSED)
     }
 
-    /// One of its streams.
+    /// One of the session's streams, allocated on first use.
     pub(crate) fn stream_mut(&mut self, name: StreamName) -> &mut Stream {
         let stream = &mut self.streams[name as usize];
         stream.get_or_insert_with(|| Box::new(Stream::new()))
     }
 
-    /// Whether the peer may have so many frames of each stream.
+    /// Whether the peer can have received this many frames of each stream.
     pub(crate) fn may_have(&self, received: Received) -> bool {
         let mut streams = StreamName::ALL.into_iter().zip(received);
         streams.all(|(name, received)| self.stream(name).may_have(received))
     }
 
-    /// The peer has so many frames of each stream; gives those that were not known to have arrived.
+    /// Records how many frames of each stream the peer has received. Returns the cargo of the frames that this acknowledges for the first time.
     pub(crate) fn acknowledge(&mut self, received: Received) -> Vec<Cargo> {
         let streams = self.streams.iter_mut().zip(received);
         streams
@@ -75,14 +76,14 @@ impl Session {
             .collect()
     }
 
-    /// No acknowledgement shall wait any longer for what is queued; gives what did.
+    /// Stops flow acknowledgements from waiting for the queued forwarded batches. Returns the batches that were awaited.
     pub(crate) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
         let streams = self.streams.iter_mut().flatten();
         streams.flat_map(|stream| stream.release_relays()).collect()
     }
 
-    /// Drops what may be dropped of each stream that has more than `bytes_max` bytes, until it has half of that; see [`Stream::skip`].
-    /// Gives the relayed batches among that.
+    /// Shrinks each stream that exceeds `bytes_max` to half of that, as far as its frames may be dropped; see [`Stream::skip`].
+    /// Returns the forwarded batches that were dropped.
     pub(crate) fn bound(
         &mut self,
         bytes_max: usize,
@@ -95,7 +96,7 @@ impl Session {
             .flatten()
             .filter(|stream| stream.bytes() > bytes_max)
         {
-            // Half of it goes, so that this is done seldom.
+            // Shrinking to half the limit makes this rare.
             let dropped = stream.skip(bytes_max / 2, &acknowledged);
             relays.extend(dropped.relays);
             for set in dropped.sets {
@@ -112,7 +113,8 @@ impl Session {
             || planted!(DestSetAnnouncedOnce) && self.announced.range(flow).next().is_some()
     }
 
-    /// The peer is about to know this version of a destination set; nothing refers any more to one before `oldest`.
+    /// Records that this version of a destination set is announced to the peer.
+    /// Forgets the versions before `oldest`, to which nothing refers any more.
     pub(crate) fn announce(&mut self, key: FlowKey, version: u32, oldest: u32) {
         self.forget_sets(key, oldest);
         self.announced.insert((key, version));
@@ -130,24 +132,24 @@ impl Session {
         }
     }
 
-    /// Everything that was not acknowledged, with whether it was ever handed to a link.
+    /// All unacknowledged frames, each with whether it was ever handed to a link.
     pub(crate) fn into_unacknowledged(self) -> impl Iterator<Item = (Cargo, bool)> {
         let streams = self.streams.into_iter().flatten();
         streams.flat_map(|stream| stream.into_unacknowledged())
     }
 
-    /// How many frames of the peer were received; they count as acknowledged from here on.
+    /// How many frames were received from the peer. They count as acknowledged from here on.
     pub(crate) fn take_received(&mut self) -> Received {
         let streams = self.streams.each_mut();
         streams.map(|stream| stream.as_mut().map_or(0, |stream| stream.take_received()))
     }
 
-    /// How many frames of the peer were received.
+    /// How many frames were received from the peer.
     pub(crate) fn received(&self) -> Received {
         StreamName::ALL.map(|name| self.stream(name).received())
     }
 
-    /// Bytes kept for the peer, in the stream in which most are.
+    /// Bytes kept for the peer in the fuller of the two streams.
     pub(crate) fn bytes_max(&self) -> usize {
         self.used().map(Stream::bytes).max().unwrap_or(0)
     }
@@ -157,23 +159,23 @@ impl Session {
         self.used().map(Stream::bytes).sum()
     }
 
-    /// Whether the peer knows of everything that was received.
+    /// Whether this node has acknowledged every frame that it received.
     pub(crate) fn owes_nothing(&self) -> bool {
         self.used().all(|stream| stream.unacknowledged_bytes() == 0)
     }
 
-    /// How many frames it has had, in both directions.
+    /// How many frames the session has queued and received in total.
     pub(crate) fn frames(&self) -> u64 {
         let frames = |stream: &Stream| stream.last_number() + stream.received();
         self.used().map(frames).sum()
     }
 
-    /// Whether nothing has arrived since it was looked at last, when something was on its way.
+    /// Whether frames were unacknowledged at the last progress check, and the peer has acknowledged none since.
     pub(crate) fn is_stuck(&self) -> bool {
         self.looked_at == Some(self.arrived())
     }
 
-    /// Says whether it is stuck, and looks at it anew.
+    /// Checks progress: returns whether the session is stuck, and starts the next interval.
     pub(crate) fn look(&mut self) -> bool {
         let stuck = self.is_stuck();
         self.looked_at = (!self.is_settled()).then(|| self.arrived());
@@ -190,14 +192,14 @@ impl Session {
         self.used().all(Stream::is_settled)
     }
 
-    /// This node begins to stop, and waits for everything that is on its way to the peer.
+    /// Marks all frames queued so far as frames that must be acknowledged before this node stops.
     pub(crate) fn begin_stop(&mut self) {
         for stream in self.streams.iter_mut().flatten() {
             stream.begin_stop();
         }
     }
 
-    /// Whether the peer has acknowledged everything for which a node waits that stops.
+    /// Whether the peer has acknowledged all frames that a stopping node waits for.
     pub(crate) fn may_stop(&self) -> bool {
         self.used().all(Stream::may_stop)
     }
@@ -207,13 +209,14 @@ impl Session {
     }
 }
 
-/// Received bytes after which a peer is told at once.
+/// After this many received bytes, an acknowledgement is sent at once.
 const ACK_BYTES: usize = 128 << 10;
 /// As [`ACK_BYTES`], of the bulk stream.
 const BULK_ACK_BYTES: usize = 16 << 10;
 /// No frame has a number above this.
 const FRAME_NUMBER_MAX: u64 = 1 << 62;
-/// So many answers wait for a peer at most that goes on asking: far more than one node awaits, and some hundred megabytes.
+/// The most unacknowledged answers to a peer that keeps calling.
+/// This is far more than one node awaits, and takes a few hundred megabytes.
 const ANSWERS_MAX: usize = 1 << 20;
 
 impl Engine {
@@ -237,7 +240,7 @@ impl Engine {
                 self.on_resume(now, (node, stream, carrier), resumed)
             }
             DataHead::Relay(head) => {
-                // The tag that gives it away can be written in more than one way.
+                // The variant tag has several encodings, so nesting has to be checked after decoding too.
                 if matches!(carrier, Carrier::Route(..)) {
                     return Err("a relayed frame within a relayed frame");
                 }
@@ -247,7 +250,7 @@ impl Engine {
         }
     }
 
-    /// Takes in a frame that has a number in its session, if it was not there before.
+    /// Handles a numbered frame of a session, unless it is a duplicate.
     fn on_numbered(
         &mut self,
         now: Time,
@@ -286,7 +289,7 @@ impl Engine {
         received.on_received(now, count - again, frame.len());
         let enough = match stream {
             StreamName::Data => ACK_BYTES,
-            // Whoever sends it measures how long that takes.
+            // The sender derives its bulk window from the round-trip time.
             StreamName::Bulk => BULK_ACK_BYTES,
         };
         let ack_now = received.unacknowledged_bytes() >= enough;
@@ -295,7 +298,7 @@ impl Engine {
         if taken == Err(TOO_MUCH)
             && let Some(session) = self.links.session(node, origin.epoch)
         {
-            // It comes again over the next link, when there may be room.
+            // The sender retransmits the frame over the next link, when there may be room.
             session.stream_mut(stream).on_refused(count - again);
         }
         taken?;
@@ -319,7 +322,7 @@ impl Engine {
         }
         let ended = self.links.enter_incarnation(node, from);
         self.on_incarnation_ended(now, node, from, ended);
-        // What it says may come before its hello, and others may ask who said it.
+        // The peer's data frames may overtake its hello, and other members may ask whether this incarnation exists.
         self.group.membership.note_incarnation(node, from);
         let own = self.me.epoch;
         let repeated = match self.links.session(node, from) {
@@ -327,7 +330,7 @@ impl Engine {
                 let stream = session.stream_mut(stream);
                 match stream.resume_received(first, generation) {
                     Some(repeated) => Some(repeated),
-                    // Another link or way has carried a later generation already.
+                    // Another link or route has already carried a later generation.
                     None => return Ok(()),
                 }
             }
@@ -410,7 +413,7 @@ impl Engine {
         Ok(())
     }
 
-    /// What a member of a flow says of it in its session, or its origin to that member.
+    /// Handles a flow's control message, from a member to the origin or to other members, or from the origin to a member.
     fn on_flow_word(
         &mut self,
         now: Time,
@@ -442,7 +445,7 @@ impl Engine {
                 let first = first.min(last);
                 self.on_given_up(now, from.node, key, Span { first, last });
             }
-            // The others are handled before.
+            // `on_head` handles all other frames.
             _ => {}
         }
         Ok(())
@@ -450,7 +453,7 @@ impl Engine {
 
     /// Whether a linked peer leaves far more answers unacknowledged than there is room for.
     ///
-    /// What this node itself asks does not count: calls that others did not get may move to a peer that has done nothing wrong.
+    /// This node's own calls do not count: calls that other holders did not get may be retried at a peer that has done nothing wrong.
     pub(crate) fn owes_acknowledgements(&self, node: NodeId) -> bool {
         let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
         session.is_some_and(|session| {
@@ -466,7 +469,7 @@ impl Engine {
         acks: Acks,
     ) -> Result<(), &'static str> {
         if self.links.incarnation_of_link(node) == Some(acks.from) {
-            // Since a life of one of the two ended, nothing may have been sent that needed a session.
+            // Sessions are created on demand, and none may have been needed since an incarnation of either node ended.
             self.links.session(node, acks.from);
         }
         if acks.to == self.me.epoch
@@ -476,7 +479,7 @@ impl Engine {
                 .and_then(|peer| peer.session.as_mut())
             && session.peer_epoch == acks.from
         {
-            // Of flows it may have been told more than was sent by somebody else, and say so in good faith.
+            // Only frame counts are checked. A peer may in good faith acknowledge more of a flow than was sent, if a third member gave it that number.
             if !session.may_have(acks.received) {
                 return Err("an acknowledgement of more than was sent");
             }
@@ -492,7 +495,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Sends a peer what it is to know of what was received.
+    /// Sends a peer the session and flow acknowledgements that are due to it.
     pub(crate) fn send_acks_to(&mut self, node: NodeId) {
         let flows = self.take_flow_acks(node);
         self.receiver.acks.told(node);
@@ -501,7 +504,7 @@ impl Engine {
 
     pub(crate) fn send_acks(&mut self, node: NodeId, flows: Vec<FlowAck>) {
         let epoch = self.links.incarnation_of_link(node);
-        // It ended with the life of the peer before, and nothing has needed another one since.
+        // The session may have to be created: the last one ended with the peer's previous incarnation, and none was needed since.
         let session = epoch.and_then(|epoch| self.links.session(node, epoch));
         let Some(session) = session else { return };
         let (to, received) = (session.peer_epoch, session.take_received());
@@ -514,7 +517,7 @@ impl Engine {
         self.send_control_to(node, &Control::Acks(acks));
     }
 
-    /// Frames have arrived at a peer.
+    /// Handles the cargo of frames that a peer has acknowledged.
     pub(crate) fn on_cargo_arrived(&mut self, now: Time, to: (NodeId, Epoch), arrived: Vec<Cargo>) {
         let mut own: Vec<(FlowId, u64)> = Vec::new();
         for cargo in arrived {
@@ -524,7 +527,7 @@ impl Engine {
                     upto,
                     awaited: true,
                 } => self.on_relayed(now, key, upto),
-                // In order, so that of a run the last one says it all.
+                // Frames are acknowledged in order, so the last of consecutive batches of a flow covers the others.
                 Cargo::Own { flow, upto, .. } => match own.last_mut() {
                     Some(last) if last.0 == flow => last.1 = upto,
                     _ => own.push((flow, upto)),
@@ -535,7 +538,7 @@ impl Engine {
         self.on_own_arrived(now, to, &own);
     }
 
-    /// Appends a frame to a session and sends what can be sent; gives its number.
+    /// Appends a frame to a session's data stream and sends as much as possible. Returns the frame's number.
     pub(crate) fn push(
         &mut self,
         to: (NodeId, Epoch),
@@ -562,12 +565,12 @@ impl Engine {
     }
 }
 
-/// The last message of a batch, if there can be such a batch.
+/// The number of a batch's last message. It saturates, because the batch is not validated yet.
 fn last_of(first: u64, count: u32) -> u64 {
     first.saturating_add(count.into()).saturating_sub(1)
 }
 
-/// The stream in which a frame belongs, if that is not either.
+/// The stream on which a frame belongs; `None` if it is valid on both.
 fn stream_of(head: &DataHead) -> Option<StreamName> {
     match head {
         DataHead::Resume { .. }

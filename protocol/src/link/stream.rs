@@ -1,4 +1,4 @@
-//! One numbered stream of a session: frames in order, kept until the peer has them.
+//! One stream of a session: numbered frames in order, kept until the peer acknowledges them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -9,12 +9,12 @@ use crate::api::{CallId, FlowId, StreamKind};
 use crate::canary::planted;
 use crate::wire::{DataHead, FlowKey, WireAnswer, encode_head};
 
-/// Which stream of a session: each has its own numbers, and a stream of its own on every link.
+/// The streams of a session. Each has its own frame numbers, and its own transport stream on every link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StreamName {
-    /// Messages, calls, and all that is small.
+    /// Messages, calls, and all other small frames.
     Data,
-    /// The parts of large payloads, which hold nothing else up.
+    /// The chunks of large payloads, kept apart so that they delay nothing else.
     Bulk,
 }
 
@@ -30,7 +30,7 @@ impl StreamName {
         }
     }
 
-    /// The stream that carries it.
+    /// The transport stream that carries this session stream.
     pub(crate) fn stream_kind(self) -> StreamKind {
         match self {
             StreamName::Data => StreamKind::Data,
@@ -38,7 +38,7 @@ impl StreamName {
         }
     }
 
-    /// The stream that a stream carries, if it carries one.
+    /// The session stream that a transport stream carries; `None` for the control stream.
     pub(crate) fn of(stream_kind: StreamKind) -> Option<Self> {
         StreamName::ALL
             .into_iter()
@@ -49,12 +49,12 @@ impl StreamName {
 /// How many frames were received in each stream, in the order of [`StreamName::ALL`].
 pub(crate) type Received = [u64; 2];
 
-/// One stream: both directions.
+/// One stream of a session, in both directions.
 #[derive(Debug)]
 pub(crate) struct Stream {
     /// Frames that the peer has not acknowledged, in order.
     queue: VecDeque<Queued>,
-    /// How many frames at the queue's front were handed to the present link.
+    /// How many frames at the front of the queue were handed to the current link.
     handed_now: usize,
     /// The number of the next frame to be appended.
     next: u64,
@@ -62,39 +62,40 @@ pub(crate) struct Stream {
     handed: u64,
     /// Bytes in the queue.
     bytes: usize,
-    /// How many frames there carry nothing that has to be known when they arrive: most are answers.
+    /// How many queued frames have `Cargo::Plain`; most of them are answers.
     plain: usize,
-    /// Bytes of those.
+    /// Bytes of those frames.
     plain_bytes: usize,
-    /// How many frames of the peer were received.
+    /// How many frames were received from the peer.
     received: u64,
-    /// When the latest of them was.
+    /// When the last frame was received.
     received_at: Option<Time>,
     /// Bytes received since the last acknowledgement.
     unacknowledged_bytes: usize,
-    /// Whether the peer turned out to have frames that were still to go again, so that the present link has to say anew where it is.
+    /// Whether the peer acknowledged frames that were still to be retransmitted. The current link then needs another `Resume`.
     jumped: bool,
-    /// The number of the last frame for which a node that stops waits: what it passes on for others after it began to stop is not among them.
+    /// The number of the last frame that has to be acknowledged before this node stops.
+    /// Frames that it forwards for other nodes after it began to stop do not count.
     stops_after: u64,
-    /// How often it was taken up by a link or another way.
+    /// The outbound generation: how often the stream was resumed on a link or route.
     generation: u64,
-    /// The peer's latest generation that was heard.
+    /// The latest generation that was received from the peer.
     heard_generation: u64,
 }
 
-/// A frame with its place in its stream.
+/// A queued frame with its position in the stream.
 #[derive(Debug)]
 struct Queued {
-    /// Its number; of a run of skipped frames, the first one's.
+    /// The frame's number; for a run of skipped frames, the first number of the run.
     number: u64,
-    /// How many numbers it stands for: more than one only for a run of skipped frames.
+    /// How many frame numbers the entry covers: more than one only for a run of skipped frames.
     count: u64,
     frame: OutFrame,
-    /// Of a run of skipped frames, how far each flow is concerned.
+    /// For a run of skipped frames, the last affected message of each flow.
     skipped: BTreeMap<FlowKey, u64>,
 }
 
-/// One frame on its way to the peer.
+/// An outbound frame.
 #[derive(Clone, Debug)]
 pub(crate) struct OutFrame {
     pub(crate) head: Bytes,
@@ -102,35 +103,35 @@ pub(crate) struct OutFrame {
     pub(crate) cargo: Cargo,
 }
 
-/// What has to be known of a frame when it is acknowledged or dropped.
+/// What a frame carries, as far as the engine has to act when the frame is acknowledged or dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Cargo {
-    /// Nothing.
+    /// A frame that needs no action.
     Plain,
     /// A batch of this node's own flow.
     Own {
         flow: FlowId,
         upto: u64,
-        /// Whether it announces a large payload, whose chunks come in the other stream and would wait for it.
+        /// Whether the batch announces a large payload. Its chunks travel in the bulk stream and wait for this batch at the receiver.
         announces: bool,
     },
-    /// A relayed batch.
+    /// A forwarded batch of another node's flow.
     Relay {
         key: FlowKey,
         upto: u64,
-        /// Whether the flow's acknowledgement waits for it.
+        /// Whether this node's acknowledgement of the flow waits until the peer has this batch.
         awaited: bool,
     },
-    /// A destination set of another node's flow, to which relayed batches refer.
+    /// A destination set of another node's flow, to which forwarded batches refer.
     Set { key: FlowKey, version: u32 },
     /// A call of this node.
     Call(CallId),
-    /// Relayed batches that were dropped for want of room.
+    /// A `Skipped` frame, which replaces batches that were dropped for lack of room.
     Skipped,
 }
 
 impl Cargo {
-    /// Whether it is only passed on, and another node sent it.
+    /// Whether this node only forwards the frame for another origin.
     fn is_for_others(&self) -> bool {
         match self {
             Cargo::Relay { .. } | Cargo::Set { .. } | Cargo::Skipped => true,
@@ -140,7 +141,7 @@ impl Cargo {
 }
 
 impl OutFrame {
-    /// Bytes it takes on a link.
+    /// The frame's size on a link.
     pub(crate) fn len_bytes(&self) -> usize {
         self.head.len() + self.body.len()
     }
@@ -166,7 +167,7 @@ impl Stream {
         }
     }
 
-    /// Appends a frame and gives its number.
+    /// Appends a frame and returns its number.
     pub(crate) fn push(&mut self, frame: OutFrame) -> u64 {
         let number = self.next;
         self.next += 1;
@@ -205,7 +206,7 @@ impl Stream {
         self.next - 1
     }
 
-    /// The number of the last frame that the peer is known to have, with all before it.
+    /// The number up to which the peer has acknowledged all frames.
     pub(crate) fn arrived(&self) -> u64 {
         let first = self.queue.front().map(|queued| queued.number);
         first.unwrap_or(self.next) - 1
@@ -216,7 +217,7 @@ impl Stream {
         self.queue.is_empty() || self.arrived() >= number
     }
 
-    /// The next frame for the present link, if there is one.
+    /// Takes the next frame to hand to the current link, if there is one.
     pub(crate) fn next_frame(&mut self) -> Option<&OutFrame> {
         let queued = self.queue.get(self.handed_now)?;
         self.handed_now += 1;
@@ -224,7 +225,7 @@ impl Stream {
         Some(&queued.frame)
     }
 
-    /// Bytes that the present link was handed and that the peer has not acknowledged.
+    /// Bytes in flight: handed to the current link and not acknowledged.
     pub(crate) fn on_the_way_bytes(&self) -> usize {
         let handed = self.queue.iter().take(self.handed_now);
         handed.map(|queued| queued.frame.len_bytes()).sum()
@@ -235,8 +236,8 @@ impl Stream {
         self.queue.get(self.handed_now).map(|queued| queued.number)
     }
 
-    /// Starts over on another link: everything that is not acknowledged goes again.
-    /// Gives the number of the first frame that will, and that of this generation.
+    /// Starts the next generation, in which all unacknowledged frames are retransmitted.
+    /// Returns the number of its first frame, and the generation.
     pub(crate) fn rewind(&mut self) -> (u64, u64) {
         self.generation += 1;
         self.jumped = false;
@@ -252,7 +253,7 @@ impl Stream {
         self.queue.front().map_or(self.next, |queued| queued.number)
     }
 
-    /// Starts on another link as if nothing, or only not the first frame, had been lost.
+    /// Planted bugs: resumes without retransmitting any frame, or without retransmitting the first one.
     #[cfg(feature = "canaries")]
     fn forget_unacknowledged(&mut self) -> u64 {
         let was_handed = |queued: &Queued| queued.number < self.handed;
@@ -267,12 +268,12 @@ impl Stream {
         first.map_or(self.next, |queued| queued.number)
     }
 
-    /// Whether a peer may have so many frames: none that was never handed to a link.
+    /// Whether the peer can have received this many frames: all of them must have been handed to a link.
     pub(crate) fn may_have(&self, received: u64) -> bool {
         received < self.handed
     }
 
-    /// The peer has this many frames; gives those that were not known to have arrived.
+    /// Records that the peer has received this many frames. Returns the cargo of the frames that this acknowledges for the first time.
     pub(crate) fn acknowledge(&mut self, received: u64) -> Vec<Cargo> {
         let received = received.saturating_add(u64::from(planted!(SessionAckOneFar)));
         let upto = received.min(self.handed - 1);
@@ -291,12 +292,12 @@ impl Stream {
         arrived
     }
 
-    /// Whether the next frame does not follow on the last one that the present link was handed.
+    /// Whether the next frame does not directly follow the last one that was handed to the current link.
     pub(crate) fn has_jumped(&self) -> bool {
         self.jumped && !planted!(JumpUntold)
     }
 
-    /// Blanks a frame that was never handed to a link; says whether that could be done.
+    /// Replaces a frame with a no-op if it was never handed to a link. Returns whether it did.
     pub(crate) fn withdraw(&mut self, number: u64) -> bool {
         if number < self.handed && !planted!(WithdrawnTooLate) {
             return false;
@@ -307,7 +308,7 @@ impl Stream {
         let Ok(place) = found else {
             return false;
         };
-        // The number stays taken: an answer to no call is ignored by its receiver.
+        // The frame keeps its number, and becomes an answer to call 0, which the receiver ignores.
         let head = encode_head(&DataHead::Answer {
             call: 0,
             answer: WireAnswer::Taken,
@@ -323,7 +324,7 @@ impl Stream {
         true
     }
 
-    /// No acknowledgement shall wait any longer for what is in the queue; gives what did.
+    /// Stops flow acknowledgements from waiting for the queued forwarded batches. Returns the batches that were awaited.
     pub(crate) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
         let mut released = Vec::new();
         for queued in &mut self.queue {
@@ -336,19 +337,20 @@ impl Stream {
         released
     }
 
-    /// Drops the oldest batches until the queue has at most `bytes_max` bytes, or has none left that may be dropped.
-    /// Those are relayed batches, for which a word about them goes instead, with the destination sets that go before them, and own ones that the peer has got over another way, as `acknowledged` says of each flow.
-    /// Runs of dropped frames become one.
+    /// Drops the oldest batches until the queue has at most `bytes_max` bytes, or nothing more may be dropped.
+    /// Forwarded batches may be dropped, and so may the destination sets that precede them.
+    /// Own batches may be dropped if the peer got them from another member, as `acknowledged` says for each flow.
+    /// One `Skipped` frame replaces each run of dropped frames.
     pub(crate) fn skip(
         &mut self,
         bytes_max: usize,
         acknowledged: impl Fn(FlowId) -> u64,
     ) -> Dropped {
         let mut dropped = Dropped::default();
-        // Nobody could do anything with what refers to a destination set that is gone.
+        // Batches that refer to a dropped destination set would be useless to the peer.
         let mut without_set: BTreeSet<FlowKey> = BTreeSet::new();
         let mut runs = Runs::default();
-        // What the present link was handed stays apart from what it was not.
+        // A run must not mix frames that were handed to the current link with frames that were not.
         let waiting = self.queue.split_off(self.handed_now);
         for part in [std::mem::take(&mut self.queue), waiting] {
             self.handed_now = runs.queue.len();
@@ -392,7 +394,7 @@ impl Stream {
         dropped
     }
 
-    /// Everything that was not acknowledged, with whether it was ever handed to a link.
+    /// All unacknowledged frames, each with whether it was ever handed to a link.
     pub(crate) fn into_unacknowledged(self) -> impl Iterator<Item = (Cargo, bool)> {
         let handed = self.handed;
         self.queue
@@ -400,8 +402,8 @@ impl Stream {
             .map(move |queued| (queued.frame.cargo, queued.number < handed))
     }
 
-    /// The peer goes on with frame `first`; gives how many frames come that were received before.
-    /// Nothing, if it has gone on with a later generation already.
+    /// Handles the peer's `Resume` at frame `first`, and returns how many duplicate frames will follow.
+    /// Returns `None` if the peer has already resumed with a later generation.
     pub(crate) fn resume_received(&mut self, first: u64, generation: u64) -> Option<u64> {
         if generation < self.heard_generation {
             return None;
@@ -411,30 +413,30 @@ impl Stream {
         Some(self.received + 1 - first)
     }
 
-    /// Frames of the peer were taken in.
+    /// Counts frames that were received from the peer.
     pub(crate) fn on_received(&mut self, now: Time, count: u64, bytes: usize) {
         self.received += count;
         self.received_at = Some(now);
         self.unacknowledged_bytes += bytes;
     }
 
-    /// Frames of the peer that were just counted were not taken in after all.
+    /// Undoes the count of frames that were just received and then refused.
     pub(crate) fn on_refused(&mut self, count: u64) {
         self.received -= count.min(self.received);
     }
 
-    /// When a frame of the peer was taken in last.
+    /// When the last frame was received from the peer.
     pub(crate) fn received_at(&self) -> Option<Time> {
         self.received_at
     }
 
-    /// How many frames of the peer were received; they count as acknowledged from here on.
+    /// How many frames were received from the peer. They count as acknowledged from here on.
     pub(crate) fn take_received(&mut self) -> u64 {
         self.unacknowledged_bytes = 0;
         self.received
     }
 
-    /// How many frames of the peer were received.
+    /// How many frames were received from the peer.
     pub(crate) fn received(&self) -> u64 {
         self.received
     }
@@ -449,7 +451,7 @@ impl Stream {
         self.bytes
     }
 
-    /// How many answers, and other frames of which nothing has to be known when they arrive, are kept for the peer, and how many bytes they have.
+    /// The number and the bytes of the queued frames with `Cargo::Plain`, most of which are answers.
     pub(crate) fn plain(&self) -> (usize, usize) {
         (self.plain, self.plain_bytes)
     }
@@ -459,35 +461,35 @@ impl Stream {
         self.queue.is_empty()
     }
 
-    /// This node begins to stop, and waits for everything that is on its way.
+    /// Marks all frames queued so far as frames that must be acknowledged before this node stops.
     pub(crate) fn begin_stop(&mut self) {
         self.stops_after = self.last_number();
     }
 
-    /// Whether the peer has acknowledged everything for which a node waits that stops.
+    /// Whether the peer has acknowledged all frames that a stopping node waits for.
     pub(crate) fn may_stop(&self) -> bool {
         self.is_settled_upto(self.stops_after)
     }
 }
 
-/// What a stream that was too long lost.
+/// What `Stream::skip` dropped from a stream that exceeded its limit.
 #[derive(Debug, Default)]
 pub(crate) struct Dropped {
     pub(crate) relays: Vec<OutFrame>,
-    /// The destination sets that the peer has yet to learn.
+    /// The dropped destination sets, which have to be announced to the peer again.
     pub(crate) sets: Vec<(FlowKey, u32)>,
 }
 
-/// A queue being written anew, with runs of dropped frames as one frame each.
+/// A queue that is being rebuilt, with one `Skipped` frame for each run of dropped frames.
 #[derive(Default)]
 struct Runs {
     queue: VecDeque<Queued>,
     open: Option<Run>,
-    /// Bytes of the runs' frames.
+    /// Bytes of the `Skipped` frames.
     bytes: usize,
 }
 
-/// Dropped frames that follow each other.
+/// Consecutive dropped frames.
 struct Run {
     number: u64,
     count: u64,
@@ -669,7 +671,7 @@ mod tests {
         stream.push(relay(5));
         assert_eq!(stream.skip(0, |_| 0).relays.len(), 5);
         assert!(stream.bytes() < 300, "{} bytes are kept", stream.bytes());
-        // The frame that was handed over is apart from the three that were not.
+        // The frame that was handed to the link forms a run of its own, apart from the three that were not.
         let counts: Vec<u64> = stream.queue.iter().map(|queued| queued.count).collect();
         assert_eq!(counts, [1, 3, 1, 1]);
         assert_eq!(drain(&mut stream).len(), 3);

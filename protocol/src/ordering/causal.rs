@@ -1,12 +1,16 @@
-//! Causal order within a role: what a sender had been given before it sent a message comes before that message, at every receiver of both.
+//! Causal order within a role: messages that were delivered to a sender before it sent a message precede that message at every receiver of both.
 //!
-//! A causal flow's batches say how far their sender, as a holder of the role, had been given the other causal flows to that role; in full after the destination set changed, and otherwise only what changed since the batch before.
-//! A receiver holds a batch back until it is as far: causal broadcast with a vector of what was delivered (Raynal, Schiper, Toueg, "The causal ordering abstraction and a simple way to implement it", 1991; Birman, Schiper, Stephenson, "Lightweight causal and atomic group multicast", 1991), of which FIFO order lets all but the changes be left out.
-//! Flows have numbers in that vector, which the destination set gives them, so that a change takes a few bytes.
+//! Each batch of a causal flow says how far the other causal flows to the role had been delivered to its sender, as a holder of the role.
+//! It lists all dependencies after the destination set has changed, and otherwise only those that changed since the previous batch.
+//! A receiver holds a batch back until it has delivered as much.
+//! This is causal broadcast with a vector of delivered messages (Raynal, Schiper, Toueg, "The causal ordering abstraction and a simple way to implement it", 1991; Birman, Schiper, Stephenson, "Lightweight causal and atomic group multicast", 1991); FIFO order makes it enough to send the changes.
+//! The destination set assigns each flow an index in that vector, so that a change takes a few bytes.
 //!
-//! Not everything that a sender was given is meant for the receiver too.
-//! If it has heard of a flow, its state says from which message on it is; if not, it asks whoever sent the batch for what it waits for, and the flow's origin, and goes on when one of them has nothing for it.
-//! If the origin is dead and nobody knows of the flow, what is waited for is given up with a `Gap`, whether it was meant for this node or not: nobody is left who could say.
+//! Not every message that was delivered to the sender is also addressed to the receiver.
+//! If the receiver knows the flow, its state says from which message on it is addressed.
+//! Otherwise it pulls the dependency from the batch's sender and from the flow's origin, and goes on when one of them has nothing for it.
+//! If the origin is dead and no member knows the flow, the dependency is given up with a `Gap`.
+//! That happens even if it was not addressed to this node, since no node is left that could tell.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,21 +28,21 @@ use crate::sender::FlowOut;
 use crate::wire::digest::{Pull, Span};
 use crate::wire::{Control, Dep, FlowKey, SEQ_MAX};
 
-/// Which flows wait for which.
+/// Which flows wait for which other flows.
 #[derive(Debug, Default)]
 pub(crate) struct Causality {
-    /// By the flow that is waited for.
+    /// The waiting flows, keyed by the flow that they wait for.
     waiting: BTreeMap<FlowKey, BTreeSet<FlowKey>>,
-    /// Flows of which whoever was asked has nothing for this node, with the messages that it was asked for.
+    /// For each flow, the pulled range of which a peer has answered that it is not addressed to this node.
     strangers: BTreeMap<FlowKey, Span>,
-    /// Flows that nobody knew, which were given up to these messages.
+    /// Flows that no member knew, each with the last message that was given up.
     given_up: BTreeMap<FlowKey, u64>,
     asked: BTreeMap<FlowKey, Asked>,
-    /// Flows that wait, with the last message of the batch that does: what they wait for has not got further since that was looked at.
+    /// Blocked flows, each with the last message of its blocked batch; their dependencies have not advanced since the last check.
     held_up: BTreeMap<FlowKey, u64>,
 }
 
-/// When somebody was asked last for a flow, and how often, since when it is waited for, and up to which message.
+/// The pulls for one dependency: when the last one was sent, how many were sent, since when it is awaited, and up to which message.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
     at: Option<Time>,
@@ -47,20 +51,20 @@ struct Asked {
     upto: u64,
 }
 
-/// After so long, what was asked for and did not come is asked for again.
+/// An unanswered pull for a dependency is repeated after this time.
 const ASK_AGAIN: Duration = Duration::from_millis(400);
-/// Of what a batch depends on, so many flows are asked for at a time.
+/// The maximum number of a batch's missing dependencies that are pulled at a time.
 const MISSING_MAX: usize = 64;
-/// Everything that there may be of a flow.
+/// The range of all possible messages of a flow.
 const FROM_THE_FIRST: Span = Span {
     first: 1,
     last: SEQ_MAX,
 };
-/// The most flows of which it is remembered that they have nothing for this node, or were given up.
+/// The maximum number of flows in each of `Causality::strangers` and `Causality::given_up`.
 const STRANGERS_MAX: usize = 16_384;
 
 impl Ordering {
-    /// The flows that wait for this one, which has got further.
+    /// Takes and unblocks the flows that wait for `key`, which has advanced.
     fn take_waiting(&mut self, key: FlowKey) -> BTreeSet<FlowKey> {
         let waiting = self.causality.waiting.remove(&key).unwrap_or_default();
         for key in &waiting {
@@ -69,21 +73,22 @@ impl Ordering {
         waiting
     }
 
-    /// Somebody has a flow of which nothing came here: patience begins anew.
+    /// Restarts the timeout for an unknown flow, because a peer has reported messages of it.
     pub(crate) fn hear_of_unknown(&mut self, now: Time, key: FlowKey) {
         if let Some(asked) = self.causality.asked.get_mut(&key) {
             asked.since = now;
         }
     }
 
-    /// How far a flow was given up before anything of it came.
+    /// The last message of a flow that was given up before any frame of the flow arrived.
     pub(crate) fn given_up_unknown(&self, key: FlowKey) -> u64 {
         self.causality.given_up.get(&key).copied().unwrap_or(0)
     }
 }
 
 impl Receiver {
-    /// What something depends on exists: if its origin is dead, and what it sent there may have reached nobody else who is alive, it is missed like anything else of that flow.
+    /// Records that a dependency exists, if its origin is dead.
+    /// Its messages may have reached no other live member, so they count as missing like any others of that flow.
     fn miss_dependency(&mut self, now: Time, (key, upto): (FlowKey, u64)) {
         let flow = self.flows.get_mut(&key);
         let flow = flow.filter(|flow| flow.dead_since.is_some() && flow.inbox().is_some());
@@ -94,7 +99,7 @@ impl Receiver {
 }
 
 impl Group {
-    /// Whether the life that a flow belongs to goes on, as far as this node knows.
+    /// Whether the origin's incarnation of a flow is alive, as far as this node knows.
     fn is_present(&self, key: FlowKey) -> bool {
         let member = self.membership.member(key.origin);
         member.is_some_and(|member| member.record.identity.epoch == key.epoch)
@@ -102,9 +107,10 @@ impl Group {
 }
 
 impl Engine {
-    /// Names what a batch of this flow depends on that is about to be sent; nothing if the flow is not causal.
+    /// The dependencies of the next batch of this flow; empty if the flow is not causal.
     ///
-    /// What is meant for none of the members is left out: nobody would have to wait for it, and whoever came after all that it was meant for were dead could not even learn that.
+    /// Flows that address none of the members are omitted, since no member has to wait for them.
+    /// A member that joined after all their addressees had died could not even find that out.
     pub(crate) fn depend_on_given(&mut self, id: FlowId) -> Vec<Dep> {
         if self.sender.flows[&id].mode.order != Order::Causal || planted!(DependenciesForgotten) {
             return Vec::new();
@@ -116,14 +122,14 @@ impl Engine {
         flow.depend_on(given)
     }
 
-    /// Whether any other member of this flow may be meant by that one.
+    /// Whether the flow `key` may address any other member of `flow`.
     fn concerns_members(&self, flow: &FlowOut, key: FlowKey) -> bool {
         let is_member = |node, epoch| node != self.me.id && flow.is_meant((node, epoch), SEQ_MAX);
         let other = self.receiver.flows.get(&key);
         other.is_none_or(|other| other.concerns(is_member))
     }
 
-    /// How far this node, as a holder of the flow's role, has been given the causal flows to it, its own other ones too.
+    /// How far each other causal flow to the same role has been delivered to this node, its own flows included.
     fn given_before(&self, id: FlowId) -> Vec<(FlowKey, u64)> {
         let flow = &self.sender.flows[&id];
         let inbox = self
@@ -131,7 +137,7 @@ impl Engine {
             .map(|registration| registration.inbox);
         let others = self.receiver.flows.values().filter(|other| {
             let causal = other.mode.order == Order::Causal;
-            // What is sent to the role and what is sent to it narrowed goes into one inbox.
+            // A role and its scoped roles share one inbox, so the role has to be compared too.
             causal && inbox.is_some() && other.inbox() == inbox && other.role() == Some(&flow.role)
         });
         let own = self.sender.flows.values().filter(|own| {
@@ -143,7 +149,7 @@ impl Engine {
         others.chain(own).collect()
     }
 
-    /// Lets go what waits for nothing any more, of a flow in causal order that may have got further, and of all that waited for it.
+    /// Delivers the batches whose dependencies are satisfied, in a causal flow that may have advanced and in all flows that waited for it.
     pub(crate) fn follow_causality(&mut self, now: Time, key: FlowKey) {
         let mut woken = vec![key];
         let mut got_further = true;
@@ -152,14 +158,14 @@ impl Engine {
                 self.deliver_ready(now, key);
                 got_further = true;
             }
-            // A peer may say of flows that each of them waits for the other.
+            // Wake other flows only after progress, since a peer may send flows that wait for each other.
             if std::mem::take(&mut got_further) {
                 woken.extend(self.ordering.take_waiting(key));
             }
         }
     }
 
-    /// Allows the next batch of a flow if all that it depends on was given before; says whether it is allowed and was not before.
+    /// Allows a flow's next batch if all its dependencies were delivered; returns whether this call allowed it.
     fn release(&mut self, now: Time, key: FlowKey) -> bool {
         let Some(flow) = self.receiver.flows.get(&key) else {
             return false;
@@ -174,7 +180,7 @@ impl Engine {
         let missing: Vec<(FlowKey, u64)> = missing.take(MISSING_MAX).copied().collect();
         if !missing.is_empty() && !planted!(DependenciesIgnored) {
             self.ordering.causality.held_up.insert(key, last);
-            // Many at once: each may be one of which nobody knows, which takes its time.
+            // Pull many dependencies at once, since each may be unknown to all members and take a timeout to give up.
             let mut helpers = None;
             for (dep, upto) in missing {
                 self.ordering
@@ -197,7 +203,7 @@ impl Engine {
         true
     }
 
-    /// Whether this node has been given a flow that far, or is not meant by it.
+    /// Whether a dependency is satisfied: its messages were delivered to this node, or are not addressed to it.
     fn is_given(&self, (key, upto): (FlowKey, u64)) -> bool {
         if key.origin == self.me.id {
             let present = key.epoch == self.me.epoch;
@@ -206,13 +212,14 @@ impl Engine {
         }
         let given = self.receiver.flows.get(&key).map_or(0, FlowIn::watermark);
         let strange = self.ordering.causality.strangers.get(&key);
-        // What was held before that, it is given yet.
+        // Messages that were held before the unaddressed range still have to be delivered first.
         let strange = strange.filter(|strange| strange.first <= given + 1);
         given.max(strange.map_or(0, |strange| strange.last)) >= upto
             || self.receiver.forgotten.contains(key)
     }
 
-    /// Asks a member of the flow that waits, its origin first, for what it waits for; each time another one, since one may be dead or know nothing.
+    /// Pulls a dependency from a member of the waiting flow, starting with that flow's origin.
+    /// Each retry asks another member, since one may be dead or not know the flow.
     fn ask_for(
         &mut self,
         now: Time,
@@ -233,9 +240,10 @@ impl Engine {
         asked.at = Some(now);
         let times = asked.times;
         asked.times += 1;
-        // What is held back from an inbox comes to it by itself; what is kept for others may not be meant for this node any more.
+        // Held-back batches reach an inbox without a pull.
+        // Without an inbox they are only retained for others, and may not be addressed to this node any more.
         let (first, last) = match self.receiver.flows.get(&key) {
-            // What it has behind that is not asked for: whoever sent it again would take it for a sign that somebody gets on.
+            // Batches beyond the first hole are not pulled, since the peer that resent them would take that for progress.
             Some(flow) if flow.inbox().is_some() => (flow.held() + 1, flow.missing_upto(upto)),
             Some(flow) => (flow.watermark() + 1, upto),
             None => (1, upto),
@@ -252,7 +260,7 @@ impl Engine {
         let helpers = helpers.get_or_insert_with(|| self.helpers_of(waiting));
         let turn = times.checked_rem(helpers.len());
         let helper = turn.map(|turn| helpers[turn]);
-        // Whoever sent it knows best whether it is meant for this node.
+        // The dependency's origin knows best whether it is addressed to this node.
         let origin = Some(key.origin).filter(|&origin| self.links.is_linked(origin));
         for whom in helper
             .into_iter()
@@ -262,14 +270,14 @@ impl Engine {
         }
     }
 
-    /// Somebody who was asked for these messages of a flow, and has it that far, has nothing of them for this node.
+    /// Handles a peer's answer that it has the flow that far, and that none of the pulled messages are addressed to this node.
     pub(crate) fn on_stranger(&mut self, now: Time, key: FlowKey, strange: Span) {
         if !self.ordering.causality.waiting.contains_key(&key) {
             return;
         }
         let strangers = &mut self.ordering.causality.strangers;
         let known = strangers.entry(key).or_insert(strange);
-        // Whoever asks has, or will be given, everything before.
+        // The requester has, or will be given, every message before the pulled range.
         known.first = match strange.first > known.last + 1 {
             true => strange.first,
             false => known.first.min(strange.first),
@@ -281,7 +289,7 @@ impl Engine {
         self.wake_waiting(now, key);
     }
 
-    /// Gives up what is waited for of a flow that nobody knows.
+    /// Gives up the awaited messages of a flow that no member knows.
     fn give_up_unknown(&mut self, now: Time, key: FlowKey) {
         let waiting = self
             .ordering
@@ -323,16 +331,17 @@ impl Engine {
         );
     }
 
-    /// A flow got further, or is known to have nothing for this node.
+    /// Rechecks the flows that wait for `key`, which has advanced or is known to have nothing for this node.
     pub(crate) fn wake_waiting(&mut self, now: Time, key: FlowKey) {
         for waiting in self.ordering.take_waiting(key) {
             self.follow_causality(now, waiting);
         }
     }
 
-    /// Asks again for what is waited for, and gives up waiting for what nobody knows.
+    /// Repeats the pulls for missing dependencies, and gives up those that no member knows.
     ///
-    /// As long as its origin lives, it comes in the end, or the origin says that it is not meant for this node; and a flow of which this node is a member gets on, or is forgotten, by itself.
+    /// While a dependency's origin is alive, the messages arrive eventually, or the origin answers that they are not addressed to this node.
+    /// A flow of which this node is a member advances, or is forgotten, without help from here.
     pub(crate) fn look_after_causality(&mut self, now: Time) {
         let keys: Vec<FlowKey> = self.ordering.causality.waiting.keys().copied().collect();
         for key in keys {
@@ -353,7 +362,7 @@ impl Engine {
                 self.give_up_unknown(now, key);
             }
         }
-        // Each once, however much it waits for.
+        // Recheck each flow once, however many flows it waits for.
         let waiting = std::mem::take(&mut self.ordering.causality.waiting);
         self.ordering.causality.held_up.clear();
         let waiting: BTreeSet<FlowKey> = waiting.into_values().flatten().collect();
@@ -367,10 +376,11 @@ impl Engine {
             .retain(|key, _| waiting.contains_key(key));
     }
 
-    /// Whether a flow that nobody has spoken of is waited for no longer.
+    /// Whether the wait for a flow that no peer has reported has timed out.
     ///
-    /// A live member may yet have it that is out of reach, or was until a moment ago, or to which somebody passed it on who has just died; or its origin may have come back to life with this node.
-    /// Of an origin that died before this node came, it has never heard: as long as it waits, it would have heard of one that lives.
+    /// The timeout is longer if a live member may still have the flow: one that is or just was unreachable, or that got it from a node which has just died.
+    /// It is also longer if the origin may have come back together with this node.
+    /// An origin that this node has never heard of died before this node joined, since a live one would have become known during the wait.
     fn is_out_of_patience(&self, now: Time, key: FlowKey, since: Option<Time>) -> bool {
         let gap_after = self.limits.gap_after;
         let mut members = self.group.membership.members();
@@ -386,7 +396,7 @@ impl Engine {
         since.is_none_or(|since| since + patience <= now)
     }
 
-    /// Delivers whatever waits of a flow, in its own order at least.
+    /// Delivers a flow's held-back batches in FIFO order, ignoring their dependencies.
     pub(crate) fn let_go(&mut self, now: Time, key: FlowKey) {
         if let Some(flow) = self.receiver.flows.get_mut(&key) {
             flow.allow(u64::MAX);
@@ -408,7 +418,7 @@ impl Engine {
     }
 }
 
-/// Notes that something is so up to this message of a flow.
+/// Raises a flow's entry in `known` to `upto`, and bounds the size of the map.
 fn raise(known: &mut BTreeMap<FlowKey, u64>, key: FlowKey, upto: u64) {
     let before = known.entry(key).or_default();
     *before = upto.max(*before);

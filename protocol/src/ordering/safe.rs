@@ -1,8 +1,9 @@
-//! Flows whose messages wait until enough members hold them: telling the others how far one is, and what follows from what they tell.
+//! The engine's side of k-safety: sending safety reports, and acting on those of other nodes.
 //!
-//! A member tells the origin and a few others at once when it holds more, at most once a millisecond; the origin tells all members how far the flow is safe.
-//! In a role so small that members wait to know what the others know, each also tells when it knows more to be safe.
-//! What is told and does not arrive is in the digests that everybody gives who is not through.
+//! When a member holds more messages, it reports that to the origin and a few other members immediately, but at most once a millisecond.
+//! The origin reports to all members how far the flow is safe.
+//! In a set of fewer than 2k − 1 members, each member also reports when it knows more messages to be safe.
+//! A lost report is made up for by the digests that every member sends until its messages are stable.
 
 use rolecast_membership::{Epoch, Membership, NodeId, Record, RoleName, Time};
 
@@ -20,11 +21,11 @@ use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::digest::FlowDigest;
 use crate::wire::{Control, FlowKey};
 
-/// The others as membership and links show them, and how long one is waited for of which neither has heard.
+/// Other nodes as the membership and the links show them; the limits say how long to wait for a node that neither knows.
 struct Seen<'a>(&'a Membership, &'a Links, &'a Limits);
 
 impl Seen<'_> {
-    /// What another node's life says of itself that goes on.
+    /// The record of another node's incarnation, if that is alive.
     fn record(&self, node: NodeId, epoch: Epoch) -> Option<&Record> {
         let record = &self.0.member(node)?.record;
         (record.identity.epoch == epoch).then_some(record)
@@ -41,7 +42,7 @@ impl Others for Seen<'_> {
     }
 
     fn is_awaited(&self, node: NodeId, epoch: Epoch, since: Time) -> bool {
-        // Whoever was cut off, or stood still, may get what a life sent before it hears that this is a member.
+        // A node that was partitioned or paused may get an incarnation's messages before it learns that this is a member.
         let unheard = || self.may_live(node, epoch) && self.now() < since + self.2.forget_after;
         self.is_alive(node, epoch) || unheard()
     }
@@ -52,17 +53,17 @@ impl Others for Seen<'_> {
 
     fn has_dropped(&self, role: &RoleName, member: &DestMember) -> bool {
         let record = self.record(member.node, member.epoch);
-        // A record from before it took up the role says nothing.
+        // A record that is older than the registration says nothing about it.
         let record = record.filter(|record| record.version >= member.registration.0);
         record.is_some_and(|record| record.registration(role) != Some(member.registration))
     }
 }
 
-/// However many batches of a flow have no hope, no more than so many members are looked at for them at one time.
+/// The maximum number of members examined in one pass over a flow's hopeless batches.
 const LOOKS_MAX: usize = 1 << 20;
 
 impl Engine {
-    /// Delivers what has become deliverable of a flow, and tells the others what is news.
+    /// Delivers the messages of a received flow that have become deliverable, and reports any change to the other members.
     pub(crate) fn follow_safety(&mut self, now: Time, key: FlowKey) {
         let Some(safety) = self
             .receiver
@@ -81,7 +82,7 @@ impl Engine {
         }
     }
 
-    /// Delivers to this node what has become deliverable of its own flow, and tells the members and the program what is news.
+    /// Delivers to this node the messages of its own flow that have become deliverable, and reports any change to the members and the application.
     pub(crate) fn follow_own_safety(&mut self, now: Time, id: FlowId) {
         let Some(flow) = self.sender.flows.get_mut(&id) else {
             return;
@@ -120,7 +121,7 @@ impl Engine {
         }
     }
 
-    /// Tells what is due.
+    /// Sends the safety reports that are due.
     pub(crate) fn send_due_tells(&mut self, now: Time) {
         while let Some((_, key)) = self.ordering.tells.take(now) {
             self.tell_later(now, key);
@@ -136,7 +137,7 @@ impl Engine {
         self.send_digests(&digests.collect::<Vec<_>>());
     }
 
-    /// Asks the members of an own flow how far they are, if something waits that long: what they told may have been lost with a link.
+    /// Asks the members of one of this node's flows for their reports while batches are pending, since earlier reports may have been lost with a link.
     fn ask_members(&mut self, now: Time, key: FlowKey) {
         if self.safety_of(key).is_none_or(|safety| safety.is_done()) {
             return;
@@ -151,7 +152,7 @@ impl Engine {
         }
     }
 
-    /// What is told of a flow, and to whom: nodes with the first message that is meant for each.
+    /// Builds a flow's safety report and selects its recipients, each with the first message addressed to it.
     fn tale(&mut self, now: Time, key: FlowKey) -> Option<(FlowDigest, Vec<(NodeId, u64)>)> {
         let me = self.me.id;
         let peers = &self.links;
@@ -161,7 +162,7 @@ impl Engine {
             let others = others.filter(|m| peers.is_linked(m.node));
             let mut nodes: Vec<(NodeId, u64)> = others.map(|m| (m.node, m.start)).collect();
             nodes.sort_unstable();
-            // Of two starts the earlier one counts.
+            // For a node that is in both sets, the earlier start counts.
             nodes.dedup_by_key(|(node, _)| *node);
             nodes
         };
@@ -190,7 +191,7 @@ impl Engine {
         Some((digest, targets))
     }
 
-    /// A member says how far it holds a flow of this node, and what it knows.
+    /// Handles a member's claim for a flow of this node.
     pub(crate) fn on_own_claim(&mut self, now: Time, from: (NodeId, Epoch), digest: &FlowDigest) {
         let id = digest.key.flow;
         if digest.key.epoch == self.me.epoch
@@ -203,7 +204,7 @@ impl Engine {
         }
     }
 
-    /// Frames with batches of this node's flows arrived at a peer, which holds them from there on.
+    /// Records that batches of this node's flows have arrived at a peer, which therefore holds them.
     pub(crate) fn on_own_arrived(
         &mut self,
         now: Time,
@@ -218,7 +219,7 @@ impl Engine {
         }
     }
 
-    /// Looks after what waits to be safe: somebody may be alive no longer.
+    /// Periodically rechecks the batches that wait to become safe, since members may have died, and gives up the hopeless ones.
     pub(crate) fn look_after_safety(&mut self, now: Time) {
         let waits = |flow: &&FlowIn| flow.safety.is_some() && flow.held() > flow.watermark();
         let keys: Vec<FlowKey> = self
@@ -271,7 +272,7 @@ impl Engine {
         )
     }
 
-    /// Gives up the batch that would be delivered next but is not safe; says whether there was one.
+    /// Gives up the next batch of a received flow, which is held back; returns whether there was one.
     pub(crate) fn give_up_held(&mut self, now: Time, key: FlowKey, ends: Option<u64>) -> bool {
         let flow = self.receiver.flows.get_mut(&key);
         let Some((missed, noted)) = flow.and_then(|flow| flow.give_up_held(ends)) else {
@@ -320,7 +321,7 @@ impl Engine {
         for large in larges {
             self.deliver(inbox, Delivery::Unannounced { origin, large });
         }
-        // What was delivered before may not be taken yet.
+        // The application may not have taken the earlier messages yet.
         self.on_own_taken(id, 0);
     }
 }

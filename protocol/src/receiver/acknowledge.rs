@@ -1,6 +1,6 @@
-//! What the origin may be told that this member needs no more: taken by the program, and passed on.
+//! Acknowledgements: a member acknowledges a message once the application has taken it and it has been forwarded.
 //!
-//! How far the members of a flow are, told to its origin together with what else is due.
+//! Acknowledgements are cumulative, and are delayed so that all that are due to one peer share a frame.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,17 +19,17 @@ use crate::sender::Holder;
 use crate::wire::{FlowAck, FlowKey};
 
 impl FlowIn {
-    /// Nothing from this message on is acknowledged: it was not taken.
+    /// Prevents the acknowledgement of message `first` and all later ones, because they were not taken.
     pub(crate) fn refuse_from(&mut self, first: u64) {
         self.ack_limit = self.ack_limit.min(first - 1);
     }
 
-    /// The application has been handed these messages and will say when it has taken them.
+    /// Records that these messages were delivered to the application, which reports when it has taken them.
     pub(crate) fn await_taking(&mut self, first: u64, last: u64, bytes: usize) {
         self.untaken.push(first, last, bytes);
     }
 
-    /// The application has taken messages up to here.
+    /// Records that the application has taken messages up to `upto`.
     pub(crate) fn on_taken(&mut self, upto: u64, bytes: usize) {
         match self.delivers_early() {
             true => self.untaken.take_one(upto, bytes),
@@ -38,7 +38,7 @@ impl FlowIn {
         self.unacked_bytes += bytes;
     }
 
-    /// Messages go to this inbox from here on, or to none.
+    /// Sets the inbox that gets the flow's messages; `None` detaches the flow.
     pub(crate) fn bind(&mut self, role: &RoleName, inbox: Option<InboxId>) {
         if inbox.is_none() {
             self.close_inbox();
@@ -46,26 +46,26 @@ impl FlowIn {
         }
         self.inbox = inbox;
         self.role.get_or_insert_with(|| role.clone());
-        // What was refused stays refused, whatever the origin says before it hears of that.
+        // A refused large payload stays refused, whatever the origin sends before it learns of the refusal.
         let is_open = |large: &Incoming| large.stage == Stage::Open;
         if self.large.as_ref().is_none_or(is_open) {
             self.ack_limit = u64::MAX;
         }
     }
 
-    /// Nobody will take what the application was handed.
+    /// Detaches the flow from its inbox; messages that were delivered but not taken are never acknowledged.
     pub(crate) fn close_inbox(&mut self) {
         self.ack_limit = self.ack_limit.min(self.taken());
         self.inbox = None;
         self.untaken.clear();
     }
 
-    /// The role that it is sent to, if this node has held it.
+    /// The role that the flow is sent to, if this node has held it.
     pub(crate) fn role(&self) -> Option<&RoleName> {
         self.role.as_ref()
     }
 
-    /// Where messages go.
+    /// The inbox that gets the flow's messages.
     pub(crate) fn inbox(&self) -> Option<InboxId> {
         self.inbox
     }
@@ -79,7 +79,7 @@ impl FlowIn {
             true => self.untaken.least(),
             false => self.untaken.first(),
         };
-        // Of a flow without order, more may have been delivered than is complete.
+        // In an unordered flow, messages beyond a hole may have been delivered.
         let furthest = self.early.last_upto(u64::MAX);
         let complete = match furthest.filter(|_| planted!(AckOverHole)) {
             Some((_, early)) if self.delivers_early() => early.last,
@@ -88,7 +88,7 @@ impl FlowIn {
         first.map_or(complete, |first| complete.min(first - 1))
     }
 
-    /// A first receipt was passed on to so many peers, whose acknowledgement is awaited.
+    /// Records that a batch was forwarded, and that the acknowledgements of `peers` peers are awaited.
     pub(crate) fn await_relays(&mut self, first: u64, last: u64, peers: u32) {
         if peers > 0 {
             self.relays.insert(
@@ -101,7 +101,7 @@ impl FlowIn {
         }
     }
 
-    /// One peer has acknowledged, or will not acknowledge, the batch that ends here.
+    /// Records that one peer has acknowledged, or will never acknowledge, the batch that ends at `upto`.
     pub(crate) fn on_relayed(&mut self, upto: u64) {
         if let Some(relay) = self.relays.get_mut(&upto) {
             relay.waiting = relay.waiting.saturating_sub(1);
@@ -111,7 +111,8 @@ impl FlowIn {
         }
     }
 
-    /// How far the origin may be told that this member needs nothing more: what the application has taken and what every linked peer has been passed.
+    /// The last message that may be acknowledged to the origin.
+    /// Up to it, the application has taken every message, and every linked peer has received what was forwarded to it.
     pub(crate) fn acknowledgeable(&self) -> u64 {
         let taken = self.taken().min(self.ack_limit);
         let relayed = self
@@ -121,7 +122,7 @@ impl FlowIn {
         taken.min(relayed).max(self.acked)
     }
 
-    /// Notes what the origin is about to be told; gives it if it is news.
+    /// Returns the acknowledgement for the origin if it differs from the last one, and marks it as sent.
     pub(crate) fn take_acknowledgement(&mut self) -> Option<FlowAck> {
         let (upto, held) = (self.acknowledgeable(), self.held_for_good());
         let (taken, held_more) = (upto > self.acked, held > self.told_held);
@@ -135,19 +136,19 @@ impl FlowIn {
         (taken || held_more || is_last && !has_said_final).then(|| self.acknowledgement())
     }
 
-    /// Whether nobody takes anything of it here, and all was passed on that was taken.
+    /// Whether the final acknowledgement is due: the flow has no inbox, and no forwarded batch is outstanding.
     fn takes_no_more(&self) -> bool {
         self.inbox.is_none() && self.relays.is_empty()
     }
 
-    /// Nobody has to keep anything up to here for this member, if others do until all have it.
+    /// The message up to which no node has to retain batches for this member; 0 where that is not reported.
     fn held_for_good(&self) -> u64 {
-        // Whoever waits until enough members have something needs to hear from those that keep it.
+        // In a k-safe flow, members that wait for k holders need to hear from those that retain the batch.
         let counts = spread::keeps(self.mode) && self.mode.k_safe <= 1 && self.inbox.is_some();
         if counts { self.watermark } else { 0 }
     }
 
-    /// What the origin was last told.
+    /// The acknowledgement that was last sent to the origin.
     pub(crate) fn acknowledgement(&self) -> FlowAck {
         FlowAck {
             flow: self.key.flow,
@@ -161,40 +162,40 @@ impl FlowIn {
     }
 }
 
-/// How long an acknowledgement waits for company.
+/// How long an acknowledgement is delayed so that it can be combined with others.
 const DELAY: Duration = Duration::from_millis(5);
-/// How long it waits while its sender goes on, which is what QUIC lets its own wait (RFC 9000, section 18.2).
+/// The longest delay while the sender keeps sending; equal to QUIC's default `max_ack_delay` (RFC 9000, section 18.2).
 const DELAY_MAX: Duration = Duration::from_millis(25);
 
-/// Who is to be told what was received, and when.
+/// The peers to which an acknowledgement is due, and when.
 #[derive(Debug, Default)]
 pub(crate) struct DueAcks {
-    /// Of which flows their origins are to hear how far this node is.
+    /// The flows whose progress has yet to be reported to their origins.
     flows: BTreeSet<FlowKey>,
     peers: BTreeMap<NodeId, Waiting>,
-    /// The same, by when they are due.
+    /// The entries of `peers`, ordered by due time.
     order: Due<NodeId>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Waiting {
     due: Time,
-    /// It cannot be put off further than this.
+    /// The acknowledgement cannot be postponed beyond this time.
     latest: Time,
 }
 
 impl DueAcks {
-    /// When something is due.
+    /// When the next acknowledgement is due.
     pub(crate) fn at(&self) -> Option<Time> {
         self.order.at()
     }
 
-    /// Whether there is something to tell a peer.
+    /// Whether an acknowledgement to this peer is pending.
     pub(crate) fn owes(&self, node: NodeId) -> bool {
         self.peers.contains_key(&node)
     }
 
-    /// There is something to tell a peer.
+    /// Schedules an acknowledgement to a peer within `DELAY`.
     pub(crate) fn tell_soon(&mut self, now: Time, node: NodeId) {
         let due = now + DELAY;
         let waiting = self.peers.get(&node);
@@ -204,18 +205,18 @@ impl DueAcks {
         }
     }
 
-    /// A peer sends on and on: it does not wait to be told of what went before.
+    /// Postpones the acknowledgement to a peer that keeps sending, and thus is not waiting for it.
     pub(crate) fn put_off(&mut self, now: Time, node: NodeId) {
         if let Some(&Waiting { due, latest }) = self.peers.get(&node) {
             let later = latest.min(now + DELAY);
-            // Of a crowd of messages each puts it off by next to nothing.
+            // Avoids rescheduling by a tiny amount for each message of a burst.
             if due + DELAY / 5 <= later {
                 self.set(node, Waiting { due: later, latest });
             }
         }
     }
 
-    /// What there is to tell a peer is not put off any more.
+    /// Prevents any further postponement of the acknowledgement to a peer.
     pub(crate) fn hold_to(&mut self, node: NodeId) {
         if let Some(waiting) = self.peers.get_mut(&node) {
             waiting.latest = waiting.due;
@@ -228,7 +229,7 @@ impl DueAcks {
         self.order.add(waiting.due, node);
     }
 
-    /// A peer is told everything now.
+    /// Clears the pending acknowledgement to a peer, because it is being sent.
     pub(crate) fn told(&mut self, node: NodeId) {
         if let Some(waiting) = self.peers.remove(&node) {
             self.order.change(node, (Some(waiting.due), None));
@@ -254,7 +255,7 @@ impl Receiver {
 }
 
 impl Engine {
-    /// As [`Engine::ack_later`], for what only spares the origin memory.
+    /// Like `Receiver::ack_later`, but waits for the next tick; for acknowledgements that only free memory at the origin.
     pub(crate) fn ack_at_leisure(&mut self, key: FlowKey) {
         self.receiver.acks.flows.insert(key);
         if !self.receiver.acks.owes(key.origin) {
@@ -263,14 +264,14 @@ impl Engine {
         }
     }
 
-    /// Sends every acknowledgement that is undelivered.
+    /// Sends all pending acknowledgements.
     pub(crate) fn send_all_acks(&mut self) {
         while let Some((&node, _)) = self.receiver.acks.peers.first_key_value() {
             self.send_acks_to(node);
         }
     }
 
-    /// Sends the acknowledgements that are due, and along with them those that soon would be.
+    /// Sends the acknowledgements that are due, together with those that will be due soon.
     pub(crate) fn send_due_acks(&mut self, now: Time) {
         if self.receiver.acks.at().is_none_or(|at| now < at) {
             return;
@@ -280,7 +281,7 @@ impl Engine {
         }
     }
 
-    /// Something goes to a peer: what it is to be told soon goes with it, which spares both ends a packet.
+    /// Piggybacks an acknowledgement that is due soon on a frame to the same peer, which saves both ends a packet.
     pub(crate) fn acknowledge_along(&mut self, node: NodeId) {
         let soon = self.links.now + DELAY / 2;
         let waiting = self.receiver.acks.peers.get(&node);
@@ -289,7 +290,7 @@ impl Engine {
         }
     }
 
-    /// What an origin is to know, of the flows for which something is due.
+    /// Takes the pending flow acknowledgements for an origin.
     pub(crate) fn take_flow_acks(&mut self, origin: NodeId) -> Vec<FlowAck> {
         let linked = self.links.incarnation_of_link(origin);
         let linked = linked.filter(|&epoch| self.links.session(origin, epoch).is_some());
@@ -311,7 +312,7 @@ impl Engine {
         acks
     }
 
-    /// Tells a peer again, over a link that has just come up, what came of its frames and how far its flows are.
+    /// Repeats the acknowledgements of a peer's frames and flows over a link that has just come up.
     pub(crate) fn repeat_acks(&mut self, origin: NodeId, epoch: Epoch) {
         let first = FlowKey {
             origin,
@@ -339,17 +340,17 @@ impl Engine {
             .links
             .get(origin)
             .and_then(|peer| peer.session.as_ref());
-        // Frames that overtook the hello could not be acknowledged when they came.
+        // Frames that overtook the hello could not be acknowledged when they arrived.
         if !acks.is_empty() || session.is_some_and(|session| session.received() != [0, 0]) {
             self.send_acks(origin, acks);
         }
     }
 
-    /// A member of this node's flows says how far it is.
+    /// Handles a member's acknowledgements of this node's flows.
     pub(crate) fn on_flow_acks(&mut self, now: Time, node: NodeId, epoch: Epoch, acks: &[FlowAck]) {
         let mut seen = BTreeSet::new();
         for ack in acks {
-            // Nobody says the same twice.
+            // A correct peer names each flow and registration only once.
             if acks.len() > FEW && !seen.insert((ack.flow, ack.registration)) {
                 continue;
             }

@@ -1,8 +1,7 @@
-//! From what arrives to what is delivered: in order, held back until it may be, or given up.
+//! From arrival to delivery: a batch is delivered in order, held back until it may be delivered, or given up.
 //!
-//! What came of a flow before its turn, or is held back.
-//!
-//! What the application was handed and has not taken.
+//! `Early` buffers the batches that arrived out of order or are held back.
+//! `Untaken` tracks the batches that were delivered and that the application has not taken yet.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -16,13 +15,14 @@ use crate::wire::digest::Span;
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
 
 impl FlowIn {
-    /// Whether nothing of `first..=last` is wanted any more.
+    /// Whether the batch `first..=last` was already received or given up.
     pub(crate) fn is_duplicate(&self, first: u64, last: u64) -> bool {
         let seen = self.held() + u64::from(planted!(DuplicateTooFar));
         last <= seen || self.early.contains(first)
     }
 
-    /// What a batch with this destination set depends on; `None` if the set is not known, an error if it names no such flows.
+    /// Resolves a batch's dependencies to flow keys, using this version of the destination set.
+    /// Returns `None` if the set is unknown, and an error if a dependency is invalid.
     pub(crate) fn resolve(
         &self,
         version: u32,
@@ -46,7 +46,7 @@ impl FlowIn {
             .ok_or("a batch that depends on no flow that there is")
     }
 
-    /// Takes in a batch that is no duplicate.
+    /// Buffers a batch, unless it is a duplicate or there is no room for it.
     pub(crate) fn arrive(
         &mut self,
         now: Time,
@@ -61,7 +61,7 @@ impl FlowIn {
         }
         self.know_upto(now, last);
         self.dest_sets.on_batch(version, last);
-        // Whoever sends takes one more batch as long as its window is not full, and so does this end.
+        // The sender accepts one more batch as long as its window is not full, and so does the receiver.
         let in_turn = first <= self.held() + 1;
         if !in_turn && self.early.is_full(room_bytes) {
             return Arrival::NoRoom;
@@ -82,7 +82,7 @@ impl FlowIn {
         Arrival::First
     }
 
-    /// Takes what follows what is held as held too, as far as its destination set is known.
+    /// In a k-safe flow, marks as held the buffered batches that directly follow the held ones, as far as their destination sets are known.
     pub(crate) fn hold(&mut self, now: Time) {
         let Some(safety) = &mut self.safety else {
             return;
@@ -101,7 +101,7 @@ impl FlowIn {
         self.know_upto(now, held);
     }
 
-    /// The next run that can be delivered.
+    /// Takes the next run of messages that can be delivered.
     pub(crate) fn pop_ready(&mut self, now: Time) -> Option<Ready> {
         let safety = self.safety.as_ref();
         let deliverable = safety.map_or(u64::MAX, |safety| safety.deliverable());
@@ -119,7 +119,7 @@ impl FlowIn {
                 None => self.missing_since = None,
             }
             self.know_upto(now, last);
-            // What was delivered before it was in turn is only counted.
+            // A batch that was delivered out of order only advances the watermark.
             if let Some(batch) = batch {
                 return Some(Ready {
                     first,
@@ -132,26 +132,26 @@ impl FlowIn {
         self.pop_early()
     }
 
-    /// Takes out the batch that follows what was delivered, if it ends at `deliverable` or before.
+    /// Removes the batch that follows the watermark, if it ends at or before `deliverable`.
     pub(crate) fn pop_in_turn(&mut self, deliverable: u64) -> Option<(u64, EarlyBatch)> {
         let next = self.watermark + 1;
         let in_turn = |first, last| first <= next && last <= deliverable;
         self.early.pop_first_if(in_turn)
     }
 
-    /// In causal order, the last message of the batch that is to be delivered next and is not allowed yet, and what it depends on.
+    /// In causal order, the last message and the dependencies of the next batch, if that batch is still held back.
     pub(crate) fn next_held(&self) -> Option<(u64, &[(FlowKey, u64)])> {
         let (first, early) = self.early.first()?;
         let next = first <= self.watermark + 1 && early.last > self.allowed;
         next.then_some((early.last, &early.deps))
     }
 
-    /// In causal order, everything up to here may be delivered as far as it depends on other flows.
+    /// In causal order, records that the dependencies of all messages up to `upto` are satisfied.
     pub(crate) fn allow(&mut self, upto: u64) {
         self.allowed = self.allowed.max(upto);
     }
 
-    /// What came too early of a flow without order.
+    /// In an unordered flow, takes the batch that has just arrived out of order.
     pub(crate) fn pop_early(&mut self) -> Option<Ready> {
         let first = self.fresh.take()?;
         let (last, batch) = self.early.take_batch(first)?;
@@ -166,18 +166,19 @@ impl FlowIn {
         })
     }
 
-    /// Whether what comes too early is delivered at once; what waits to be safe waits in turn.
+    /// Whether batches that arrive out of order are delivered at once.
+    /// A k-safe flow delivers in order even if it is unordered.
     pub(crate) fn delivers_early(&self) -> bool {
         self.mode.order == Order::Unordered && self.safety.is_none()
     }
 
-    /// Messages up to here exist, and are known to be meant for this node; if some are missing, the wait for them starts.
+    /// Records that messages up to `upto` exist and are addressed to this node; starts the wait for any that are missing.
     pub(crate) fn know_upto(&mut self, now: Time, upto: u64) {
         self.addressed_upto = self.addressed_upto.max(upto);
         self.note_upto(now, upto);
     }
 
-    /// Messages up to here exist; says whether that is news.
+    /// Records that messages up to `upto` exist; returns whether that raises `known_upto`.
     pub(crate) fn note_upto(&mut self, now: Time, upto: u64) -> bool {
         let news = upto > self.known_upto;
         self.known_upto = self.known_upto.max(upto);
@@ -187,18 +188,18 @@ impl FlowIn {
         news
     }
 
-    /// Somebody speaks of this flow yet: if its origin's life is over, patience begins anew.
+    /// Restarts the timeouts of a dead origin's flow, because a peer is still active in that flow.
     pub(crate) fn hear_of(&mut self, now: Time) {
         self.dead_since = self.dead_since.map(|since| since.max(now));
     }
 
-    /// Nothing up to this message is wanted here, which nobody has to be told of.
+    /// Skips the messages up to `upto` without reporting them; they are not wanted here.
     pub(crate) fn pass_over(&mut self, upto: u64) {
         self.watermark = self.watermark.max(upto);
     }
 
-    /// Gives up what is missing before the next batch that is there, as far as `upto_max`; says what that was.
-    /// What is held back before it has to be delivered or given up first.
+    /// Gives up the missing messages before the next buffered batch, at most up to `upto_max`, and returns their range.
+    /// Batches that are held back before the hole have to be delivered or given up first.
     pub(crate) fn give_up(&mut self, now: Time, upto_max: u64) -> Option<(u64, u64)> {
         if self.held() > self.watermark {
             return None;
@@ -212,7 +213,7 @@ impl FlowIn {
         if upto < first {
             return None;
         }
-        // What all others have given up would be given up again and again in the same moment.
+        // The planted bug spares ranges that other members gave up: those would be given up in an endless loop.
         if !planted!(GapNotKept) || self.is_given_up_by_others() {
             self.watermark = upto;
         }
@@ -226,7 +227,8 @@ impl FlowIn {
         Some((first, upto))
     }
 
-    /// Gives up the batch that is held back and would be the next, if it ends here or anywhere; says which messages that were, and what they noted.
+    /// Gives up the next held-back batch, provided that it ends at `ends` if that is given.
+    /// Returns the batch's range and its note, if it has one.
     pub(crate) fn give_up_held(&mut self, ends: Option<u64>) -> Option<((u64, u64), Option<Note>)> {
         let safety = self.safety.as_mut()?;
         let (first, &EarlyBatch { last, .. }) = self.early.first()?;
@@ -242,31 +244,32 @@ impl FlowIn {
     }
 }
 
-/// One batch that waits.
+/// A buffered batch.
 #[derive(Debug)]
 pub(crate) struct EarlyBatch {
     pub(crate) last: u64,
-    /// Of its destination set.
+    /// The version of its destination set.
     pub(crate) version: u32,
-    /// Unless it was delivered.
+    /// `None` once the batch has been delivered.
     pub(crate) batch: Option<Batch>,
-    /// How far other flows have to be delivered before.
+    /// The messages of other flows that have to be delivered first.
     pub(crate) deps: Vec<(FlowKey, u64)>,
 }
 
-/// The batches that wait, by their first message; of an unordered flow also those that were delivered before their turn.
+/// The reorder buffer: waiting batches, keyed by their first message.
+/// In an unordered flow it also has the ranges that were delivered ahead of the watermark.
 #[derive(Debug, Default)]
 pub(crate) struct Early {
     batches: BTreeMap<u64, EarlyBatch>,
-    /// What those take that were not delivered.
+    /// The size of the batches that have not been delivered.
     bytes: usize,
 }
 
-/// Batches that came too early are remembered up to this number, delivered or not.
+/// The maximum number of out-of-order batches that are tracked, delivered or not.
 const EARLY_MAX: usize = 16_384;
 
 impl EarlyBatch {
-    /// Bytes that it keeps as long as it waits.
+    /// The bytes that the batch occupies while it waits.
     fn cost_bytes(&self) -> usize {
         let deps = size_of_val(&self.deps[..]);
         let batch = self.batch.as_ref();
@@ -282,14 +285,14 @@ impl Early {
         }
     }
 
-    /// Takes out the first batch.
+    /// Removes the first batch.
     pub(crate) fn pop_first(&mut self) -> Option<(u64, EarlyBatch)> {
         let (first, early) = self.batches.pop_first()?;
         self.bytes -= early.cost_bytes();
         Some((first, early))
     }
 
-    /// Takes out the first batch if its first and last message are these.
+    /// Removes the first batch if `is_it` accepts its first and last message.
     pub(crate) fn pop_first_if(
         &mut self,
         is_it: impl FnOnce(u64, u64) -> bool,
@@ -301,7 +304,7 @@ impl Early {
         self.pop_first()
     }
 
-    /// Takes out a batch, whose place stays known as long as nothing else is said.
+    /// Takes a batch for delivery, but keeps its range until the entry is removed.
     pub(crate) fn take_batch(&mut self, first: u64) -> Option<(u64, Batch)> {
         let early = self.batches.get_mut(&first)?;
         self.bytes -= early.cost_bytes();
@@ -309,13 +312,13 @@ impl Early {
         Some((early.last, early.batch.take()?))
     }
 
-    /// Forgets a batch and its place.
+    /// Removes a batch together with its range.
     pub(crate) fn remove(&mut self, first: u64) {
         let early = self.batches.remove(&first);
         self.bytes -= early.map_or(0, |early| early.cost_bytes());
     }
 
-    /// Lets go of the latest of those above `held` that were not delivered, until no more than this is kept.
+    /// Drops the highest-numbered undelivered batches above `held` until at most `bytes_max` remain.
     pub(crate) fn shrink_to(&mut self, held: u64, bytes_max: usize) {
         while self.bytes > bytes_max {
             let waits = |(_, early): &(&u64, &EarlyBatch)| early.batch.is_some();
@@ -340,13 +343,13 @@ impl Early {
         first.map(|(&first, early)| (first, early))
     }
 
-    /// The first batch that begins at this message or later.
+    /// The first message of the first batch that starts at or after `message`.
     pub(crate) fn first_from(&self, message: u64) -> Option<u64> {
         let mut from = self.batches.range(message..);
         from.next().map(|(&first, _)| first)
     }
 
-    /// The first runs of batches behind this message, each from its first message to its last.
+    /// The first `runs_max` contiguous ranges of batches after `message`.
     pub(crate) fn runs_after(&self, message: u64, runs_max: usize) -> Vec<Span> {
         let mut runs: Vec<Span> = Vec::new();
         for (&first, &EarlyBatch { last, .. }) in self.batches.range(message + 1..) {
@@ -363,13 +366,13 @@ impl Early {
         runs
     }
 
-    /// The last batch that begins at this message or before.
+    /// The last batch that starts at or before `message`.
     pub(crate) fn last_upto(&self, message: u64) -> Option<(u64, &EarlyBatch)> {
         let upto = self.batches.range(..=message).next_back();
         upto.map(|(&first, early)| (first, early))
     }
 
-    /// Whether there is no room for more than what is in turn.
+    /// Whether there is no room for another out-of-order batch.
     pub(crate) fn is_full(&self, bytes_max: usize) -> bool {
         self.bytes >= bytes_max || self.batches.len() >= EARLY_MAX
     }
@@ -379,10 +382,10 @@ impl Early {
     }
 }
 
-/// The batches of one flow, in the order in which they were handed over.
+/// The batches of one flow that the application has not taken, in delivery order.
 #[derive(Debug, Default)]
 pub(crate) struct Untaken {
-    /// The first and the last message of each.
+    /// The first and the last message of each batch.
     batches: VecDeque<(u64, u64)>,
     bytes: usize,
 }
@@ -393,7 +396,7 @@ impl Untaken {
         self.bytes += bytes;
     }
 
-    /// The application has taken everything up to here.
+    /// Removes all batches up to message `upto`, which the application has taken.
     pub(crate) fn take_upto(&mut self, upto: u64, bytes: usize) {
         while self.batches.front().is_some_and(|&(_, last)| last <= upto) {
             self.batches.pop_front();
@@ -401,7 +404,7 @@ impl Untaken {
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
-    /// The application has taken the batch that ends here, whatever came before it.
+    /// Removes only the batch that ends at `last`, which the application has taken.
     pub(crate) fn take_one(&mut self, last: u64, bytes: usize) {
         let taken = self.batches.iter().position(|batch| batch.1 == last);
         taken.and_then(|index| self.batches.remove(index));
@@ -416,12 +419,12 @@ impl Untaken {
         self.batches.is_empty()
     }
 
-    /// The first message of the batch that was handed over first.
+    /// The first message of the batch that was delivered first.
     pub(crate) fn first(&self) -> Option<u64> {
         self.batches.front().map(|&(first, _)| first)
     }
 
-    /// The first message of all of them.
+    /// The lowest message in any of the batches.
     pub(crate) fn least(&self) -> Option<u64> {
         self.batches.iter().map(|&(first, _)| first).min()
     }

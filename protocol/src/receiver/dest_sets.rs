@@ -1,9 +1,11 @@
-//! The versions of a flow's destination set: those that batches may still refer to, and those that name somebody for whom nothing more is meant.
+//! The versions of a flow's destination set that a receiver keeps.
 //!
-//! To whom the messages of a flow went that came here, also if its newest destination set does not name them.
+//! These are the versions to which batches may still refer, and former versions that name a node which later versions omit.
+//! The former ones tell to which nodes the received messages were addressed, even if the newest version does not name them.
 //!
-//! An origin goes on without members that it takes for dead, and others keep nothing for members that they take for dead.
-//! If the origin dies before it hears that such a member lives, nobody knows what it undelivered to that one but the members that got the messages too; so these remember to whom they went.
+//! An origin goes on without members that it has declared down, and other members retain nothing for them.
+//! If the origin dies before it learns that such a member is alive, only the members that received the same messages know what was undelivered to it.
+//! So these members remember the addressees.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -21,7 +23,7 @@ pub(crate) struct KnownDestSet {
 }
 
 impl KnownDestSet {
-    /// Bytes that it takes, as a frame and taken apart.
+    /// The memory that the set occupies, encoded and decoded together.
     pub(crate) fn len_bytes(&self) -> usize {
         self.encoded.len() + self.set.members.len() * std::mem::size_of::<DestMember>()
     }
@@ -31,26 +33,26 @@ impl KnownDestSet {
 #[derive(Debug, Default)]
 pub(crate) struct DestSets {
     by_version: BTreeMap<u32, KnownDestSet>,
-    /// The last message that came with each of them, if any did.
+    /// For each version, the last message received with it, if any.
     last_of: BTreeMap<u32, u64>,
     former: FormerSets,
     bytes: usize,
-    /// The latest version that was passed on together with a batch.
+    /// The latest version that was forwarded together with a batch.
     passed_on: u32,
 }
 
-/// Destination sets kept for each flow, of which batches that are still missing may refer to all but the newest.
+/// The maximum number of destination sets kept for one flow; older ones are kept because missing batches may refer to them.
 const DEST_SETS_MAX: usize = 1_024;
-/// Bytes of the destination sets of one flow, beside the newest.
+/// The maximum size of one flow's destination sets; the newest is kept even if it is larger.
 const DEST_SETS_BYTES_MAX: usize = 16 << 20;
 
 impl DestSets {
-    /// Keeps one; the oldest make room.
+    /// Stores a destination set, dropping the oldest ones if a limit is exceeded.
     pub(crate) fn insert(&mut self, set: DestSet, encoded: Bytes) {
         let version = set.version;
         let known = self.by_version.get(&version);
         if known.is_some_and(|known| known.encoded == encoded) {
-            // Whatever refers to it goes on sharing it.
+            // Keep the stored copy, so that existing references go on sharing it.
             return;
         }
         let set = set.into();
@@ -66,7 +68,7 @@ impl DestSets {
         }
     }
 
-    /// A batch came that refers to this version, and ends with this message.
+    /// Records that a batch of this version has arrived that ends with message `last`.
     pub(crate) fn on_batch(&mut self, version: u32, last: u64) {
         if self.by_version.contains_key(&version) {
             let known = self.last_of.entry(version).or_default();
@@ -74,7 +76,7 @@ impl DestSets {
         }
     }
 
-    /// No batch that is still to come refers to a version before this one.
+    /// Drops the versions before `version`, to which no future batch refers.
     pub(crate) fn forget_before(&mut self, version: u32) {
         while let Some((&first, _)) = self.by_version.first_key_value()
             && first < version
@@ -87,7 +89,7 @@ impl DestSets {
         }
     }
 
-    /// Forgets the oldest until no more than this is kept.
+    /// Drops the oldest sets until at most `bytes_max` remain.
     pub(crate) fn shrink_to(&mut self, bytes_max: usize) {
         while self.bytes() > bytes_max && self.former.drop_oldest() {}
         while self.bytes > bytes_max {
@@ -95,7 +97,7 @@ impl DestSets {
         }
     }
 
-    /// Forgets the oldest; gives it with the last message that came with it.
+    /// Removes the oldest set and returns it with the last message received with it.
     fn forget_oldest(&mut self) -> Option<(KnownDestSet, u64)> {
         let (version, known) = self.by_version.pop_first()?;
         self.bytes -= known.len_bytes();
@@ -103,7 +105,7 @@ impl DestSets {
         Some((known, last.unwrap_or(0)))
     }
 
-    /// To whom the messages went that came.
+    /// The nodes to which the received messages were addressed.
     pub(crate) fn addressees(&self) -> Vec<Addressee> {
         let Some(newest) = self.newest() else {
             return Vec::new();
@@ -114,7 +116,8 @@ impl DestSets {
         addressees(&newest.set, present.chain(self.former.latest_first()))
     }
 
-    /// Whether this version goes with a batch that is about to be passed on: with the first one that refers to it.
+    /// Whether this version has to accompany a batch that is about to be forwarded.
+    /// True for the first batch that refers to the version.
     pub(crate) fn pass_on(&mut self, version: u32) -> bool {
         let goes = version > self.passed_on;
         self.passed_on = self.passed_on.max(version);
@@ -133,7 +136,7 @@ impl DestSets {
         self.by_version.last_key_value().map(|(_, set)| set)
     }
 
-    /// All that are kept, the newest first.
+    /// All current versions, newest first.
     pub(crate) fn all(&self) -> impl Iterator<Item = &KnownDestSet> {
         self.by_version.values().rev()
     }
@@ -143,33 +146,33 @@ impl DestSets {
     }
 }
 
-/// A life of a node for which messages were meant that came here.
+/// An incarnation of a node to which some of the messages received here were addressed.
 #[derive(Clone, Debug)]
 pub(crate) struct Addressee {
     pub(crate) incarnation: (NodeId, Epoch),
-    /// The last one of them.
+    /// The last of those messages.
     pub(crate) upto: u64,
-    /// The destination set to which that went.
+    /// The destination set of that message.
     pub(crate) known: KnownDestSet,
     /// Whether the newest destination set names the node too.
     pub(crate) is_present: bool,
 }
 
-/// Destination sets to which nothing more goes and that name somebody whom the next one does not, each with the last message that went to it.
+/// Superseded destination sets that name a node which their successor omits, each with the last message sent to it.
 #[derive(Debug, Default)]
 pub(crate) struct FormerSets {
-    /// The latest last.
+    /// Oldest first.
     sets: VecDeque<(KnownDestSet, u64)>,
     bytes: usize,
 }
 
-/// So many of them are kept of one flow, at most.
+/// The maximum number of former sets kept for one flow.
 const SETS_MAX: usize = 64;
-/// Bytes of them that are kept of one flow, at most.
+/// The maximum size of the former sets kept for one flow.
 const BYTES_MAX: usize = 4 << 20;
 
 impl FormerSets {
-    /// Nothing more goes to this set; the one after it may leave somebody out.
+    /// Keeps a superseded set if messages were received with it and `next` omits one of its nodes.
     pub(crate) fn supersede(&mut self, known: KnownDestSet, last: u64, next: &DestSet) {
         if last == 0 || incarnations_in(&known.set).all(|((node, _), _)| names(next, node)) {
             return;
@@ -184,7 +187,7 @@ impl FormerSets {
         }
     }
 
-    /// Drops those that name nobody whom no later one names.
+    /// Drops the sets whose nodes are all named by later sets.
     fn drop_repeated(&mut self, newest: &DestSet) {
         let mut later: BTreeSet<NodeId> =
             incarnations_in(newest).map(|((node, _), _)| node).collect();
@@ -200,7 +203,7 @@ impl FormerSets {
         self.sets = kept;
     }
 
-    /// Drops the oldest one; says whether there was one.
+    /// Drops the oldest set; returns whether there was one.
     pub(crate) fn drop_oldest(&mut self) -> bool {
         let oldest = self.sets.pop_front();
         if let Some((known, _)) = &oldest {
@@ -213,13 +216,13 @@ impl FormerSets {
         self.bytes
     }
 
-    /// The sets, the latest first.
+    /// The sets, latest first.
     pub(crate) fn latest_first(&self) -> impl Iterator<Item = (&KnownDestSet, u64)> {
         self.sets.iter().rev().map(|(known, last)| (known, *last))
     }
 }
 
-/// Whom these sets name, the latest of which comes first, each with the last message that went to it.
+/// The nodes that `sets` name, each with the last message addressed to it; `sets` must be ordered latest first.
 pub(crate) fn addressees<'a>(
     newest: &DestSet,
     sets: impl Iterator<Item = (&'a KnownDestSet, u64)>,
@@ -242,7 +245,7 @@ pub(crate) fn addressees<'a>(
     all
 }
 
-/// Whom a set names, with the first and the last message that is meant for each.
+/// The incarnations that a set names, each with the first and the last message addressed to it.
 fn incarnations_in(set: &DestSet) -> impl Iterator<Item = ((NodeId, Epoch), (u64, u64))> + '_ {
     let members = set.members.iter();
     let members = members.map(|m| ((m.node, m.epoch), (m.start, u64::MAX)));
@@ -350,7 +353,7 @@ mod addressees_tests {
         let sets = [
             (known(1, &[1, 2, 3], 1), 5),
             (known(2, &[1, 2], 1), 7),
-            // Nothing went to these.
+            // No message was sent to these two sets.
             (known(3, &[1, 2, 4], 1), 0),
             (known(4, &[1], 1), 0),
         ];
@@ -371,7 +374,7 @@ mod addressees_tests {
         former.supersede(one.clone(), 3, &two.set);
         former.supersede(two.clone(), 0, &one.set);
         assert_eq!(former.latest_first().count(), 0);
-        // One member comes and goes; another one went before.
+        // Node 2 leaves again and again; node 3 left once, earlier.
         former.supersede(known(3, &[1, 3], 1), 4, &one.set);
         for last in 5..5 + SETS_MAX as u64 {
             former.supersede(two.clone(), last, &one.set);

@@ -1,8 +1,9 @@
-//! What is remembered of lives that are over for good: nothing of them is taken any more, and how far their flows had come.
+//! What a receiver remembers of origins whose incarnations have ended for good.
 //!
-//! Members that may be unaware of messages for them, because the origin is dead, and they were taken for dead.
+//! `Forgotten` identifies those incarnations, so that their frames are rejected, and keeps the last watermark of each flow.
 //!
-//! Whoever got those messages tells them, as soon as it hears that they live.
+//! `Unaware` tracks members that may not know of messages addressed to them, because they were declared down and the origin is dead.
+//! A member that received those messages notifies them as soon as it learns that they are alive.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -14,37 +15,37 @@ use crate::receiver::dest_sets::Addressee;
 use crate::repair::spread::ROUND_MAX;
 use crate::wire::FlowKey;
 
-/// Lives of origins whose flows were forgotten.
+/// The incarnations of origins whose flows were forgotten.
 #[derive(Debug, Default)]
 pub(crate) struct Forgotten {
-    /// Members that others are to tell what was meant for them.
+    /// Members that have yet to be told which messages were addressed to them.
     pub(crate) unaware: Unaware,
-    /// Registrations of this node for which a forgotten flow was meant, as another member says that is about to say how far it went.
+    /// This node's registrations that a forgotten flow addressed, according to a member that is about to report the flow's last message.
     meant: BTreeMap<FlowKey, Meant>,
     by_node: BTreeMap<NodeId, Origin>,
-    /// Nodes in the order in which something of them was forgotten first.
+    /// The nodes in `by_node`, in order of insertion.
     order: VecDeque<NodeId>,
 }
 
-/// A registration of a role for which messages of a forgotten flow were meant.
+/// A registration of a role to which messages of a forgotten flow were addressed.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Meant {
     pub(crate) inbox: InboxId,
     pub(crate) registration: Registration,
-    /// The first message that was meant for it.
+    /// The first message addressed to the registration.
     pub(crate) start: u64,
 }
 
 #[derive(Debug, Default)]
 struct Origin {
-    /// Lives before this one are over.
+    /// Incarnations before this epoch have ended.
     over_before: Epoch,
-    /// The latest life of each flow, its last message that was delivered, refused, or given up, and the registration of the role for which it was.
+    /// For each flow: its latest epoch, its watermark in that epoch, and the registration to which the watermark belongs.
     watermarks: BTreeMap<FlowId, (Epoch, u64, Registration)>,
 }
 
 impl Forgotten {
-    /// Forgets a flow, but for how far it had come.
+    /// Marks a flow as forgotten, keeping only its watermark.
     pub(crate) fn insert(&mut self, key: FlowKey, watermark: u64, registration: Registration) {
         let origin = self.origin_mut(key.origin);
         origin.end(key.epoch);
@@ -55,12 +56,12 @@ impl Forgotten {
         }
     }
 
-    /// Forgets whatever there was of a life.
+    /// Marks an incarnation, and all earlier ones, as ended.
     pub(crate) fn insert_incarnation(&mut self, node: NodeId, epoch: Epoch) {
         self.origin_mut(node).end(epoch);
     }
 
-    /// This life of a node goes on: it was only out of reach, for longer than it was remembered.
+    /// Marks an incarnation as alive again: it was only unreachable for longer than its flows were kept.
     pub(crate) fn outlive(&mut self, node: NodeId, epoch: Epoch) {
         if let Some(origin) = self.by_node.get_mut(&node) {
             origin.over_before = origin.over_before.min(epoch);
@@ -79,14 +80,14 @@ impl Forgotten {
         self.by_node.entry(node).or_default()
     }
 
-    /// Whether the flow belongs to a life that is over for good.
+    /// Whether the flow belongs to an incarnation that has ended for good.
     pub(crate) fn contains(&self, key: FlowKey) -> bool {
         self.by_node
             .get(&key.origin)
             .is_some_and(|origin| key.epoch < origin.over_before)
     }
 
-    /// Another member names a registration for which a forgotten flow was meant.
+    /// Records a registration that a forgotten flow addressed, according to another member.
     pub(crate) fn on_meant(&mut self, key: FlowKey, meant: Meant) {
         self.meant.insert(key, meant);
         if self.meant.len() > MEANT_MAX {
@@ -94,15 +95,16 @@ impl Forgotten {
         }
     }
 
-    /// Another member says that messages up to `upto` of a forgotten flow exist: gives the registration for which they were meant, and the first of which it was never told.
+    /// Handles another member's report that messages up to `upto` of a forgotten flow exist.
+    /// Returns the registration that they addressed, and the first message that was neither delivered nor reported to it.
     pub(crate) fn take_missed(&mut self, key: FlowKey, upto: u64) -> Option<(Meant, u64)> {
         let meant = self.meant.remove(&key)?;
         let origin = self.by_node.get(&key.origin)?;
         let told = match origin.watermarks.get(&key.flow) {
             Some(&(epoch, watermark, _)) if epoch == key.epoch => watermark,
-            // Nothing of it ever came here.
+            // No message of this flow ever arrived here.
             None if origin.watermarks.len() < FLOWS_MAX => 0,
-            // How far it had come is not known any more.
+            // The flow's watermark is not known any more.
             _ => return None,
         };
         let first = meant.start.max(told + 1);
@@ -113,7 +115,7 @@ impl Forgotten {
         Some((meant, first))
     }
 
-    /// How far this flow had come in the lives that were forgotten, of those from `born` on.
+    /// The watermark of a forgotten flow, if it belongs to epoch `born` or a later one; otherwise 0.
     pub(crate) fn watermark(&self, node: NodeId, flow: FlowId, born: Epoch) -> u64 {
         let origin = self.by_node.get(&node);
         match origin.and_then(|origin| origin.watermarks.get(&flow)) {
@@ -122,7 +124,7 @@ impl Forgotten {
         }
     }
 
-    /// How far this registration was given the flow, or told what of it is lost, before that was forgotten.
+    /// The last message of a forgotten flow that was delivered to this registration or reported to it as lost.
     pub(crate) fn told(&self, key: FlowKey, registration: Registration) -> u64 {
         let origin = self.by_node.get(&key.origin);
         match origin.and_then(|origin| origin.watermarks.get(&key.flow)) {
@@ -131,7 +133,7 @@ impl Forgotten {
         }
     }
 
-    /// Whether this registration was given anything of the flow in those lives.
+    /// Whether this registration was given any of the flow in a forgotten incarnation from `born` on.
     pub(crate) fn was_told(
         &self,
         latest: FlowKey,
@@ -153,14 +155,14 @@ impl Origin {
     }
 }
 
-/// The most nodes of which something is remembered.
+/// The maximum number of origins that are remembered.
 const ORIGINS_MAX: usize = 16_384;
-/// So many forgotten flows are remembered of which another member is about to say how far they went.
+/// The maximum number of entries in `Forgotten::meant`.
 const MEANT_MAX: usize = 1_024;
-/// The most flows of one node that are remembered.
+/// The maximum number of flows that are remembered for one origin.
 const FLOWS_MAX: usize = 4_096;
 
-/// To whom messages went of flows whose origin is dead.
+/// The addressees that may not know of messages from dead origins.
 #[derive(Debug, Default)]
 pub(crate) struct Unaware {
     by_flow: BTreeMap<FlowKey, OfFlow>,
@@ -169,23 +171,23 @@ pub(crate) struct Unaware {
 #[derive(Debug)]
 struct OfFlow {
     since: Time,
-    /// The other members that were there when it was noted, and got the messages too.
+    /// The members that were alive when the entry was created, and that received the messages too.
     witnesses: Vec<NodeId>,
     members: BTreeMap<(NodeId, Epoch), Told>,
 }
 
-/// What a member may be unaware of, and whether it was told in this life of this node.
+/// The messages that a member may not know of, and whether this node has notified it in its current incarnation.
 #[derive(Debug)]
 struct Told {
     addressee: Addressee,
     told: bool,
 }
 
-/// So many members are remembered, of all flows together.
+/// The maximum number of members that are remembered, over all flows.
 const MEMBERS_MAX: usize = 4_096;
-/// Bytes of the destination sets that name them.
+/// The maximum size of the destination sets that name those members.
 const BYTES_MAX: usize = 16 << 20;
-/// After so long, nobody who is out of reach is expected back.
+/// After this time an unreachable member is not expected back.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 impl Unaware {
@@ -193,7 +195,7 @@ impl Unaware {
         self.by_flow.is_empty()
     }
 
-    /// These members may not know of messages of a flow whose origin is dead; those witnesses do.
+    /// Records that `addressees` may not know of messages of a dead origin's flow, while `witnesses` do.
     pub(crate) fn note(
         &mut self,
         now: Time,
@@ -220,7 +222,7 @@ impl Unaware {
         self.bound();
     }
 
-    /// Forgets those of the flows that have been dead for longest, if there are too many.
+    /// Drops the flows that were recorded first until the limits are met.
     fn bound(&mut self) {
         let mut members: usize = self.by_flow.values().map(|of| of.members.len()).sum();
         let mut bytes: usize = self.by_flow.values().map(OfFlow::bytes).sum();
@@ -237,14 +239,14 @@ impl Unaware {
         }
     }
 
-    /// This node goes on in another life: what it said in the one before may not have arrived.
+    /// Marks all members as not notified when this node starts another incarnation, since its earlier frames may not have arrived.
     pub(crate) fn tell_again(&mut self) {
         let flows = self.by_flow.values_mut();
         let members = flows.flat_map(|of| of.members.values_mut());
         members.for_each(|told| told.told = false);
     }
 
-    /// Those whom this node is to tell now; `live` says in which life a node is a member.
+    /// Takes the members that this node has to notify; `live` returns the epoch in which a node is a member.
     pub(crate) fn take_due(
         &mut self,
         now: Time,
@@ -253,7 +255,7 @@ impl Unaware {
     ) -> Vec<(FlowKey, Addressee)> {
         let mut due = Vec::new();
         self.by_flow.retain(|&key, of| {
-            // In a later life nothing of this is meant for it.
+            // None of the messages are addressed to a later incarnation of the member.
             of.members
                 .retain(|&(node, epoch), _| live(node) <= Some(epoch));
             let found = of.take_due(me, &live);
@@ -265,7 +267,7 @@ impl Unaware {
 }
 
 impl OfFlow {
-    /// Bytes of the destination sets that it keeps.
+    /// The size of the destination sets that this entry keeps.
     fn bytes(&self) -> usize {
         let mut versions: Vec<(u32, usize)> = Vec::new();
         for Told { addressee, .. } in self.members.values() {
@@ -277,7 +279,8 @@ impl OfFlow {
         versions.into_iter().map(|(_, bytes)| bytes).sum()
     }
 
-    /// The members that have come back, as far as this witness tells them: in a large role a few tell each.
+    /// Takes the members that have come back and that this witness has to notify.
+    /// In a large role, only `ROUND_MAX` witnesses notify each member.
     fn take_due(&mut self, me: NodeId, live: impl Fn(NodeId) -> Option<Epoch>) -> Vec<Addressee> {
         let witnesses = self.witnesses.iter().copied();
         let alive = witnesses.filter(|&node| node != me && live(node).is_some());
@@ -341,7 +344,7 @@ mod forgotten_tests {
         let mut forgotten = Forgotten::default();
         let key = |node: u64, epoch| {
             let mut id = [0; 32];
-            // The order of the ids is not the order of the forgetting.
+            // Makes the order of the ids differ from the order of insertion.
             id[..8].copy_from_slice(&(!node).to_be_bytes());
             FlowKey {
                 origin: NodeId::from_bytes(id),

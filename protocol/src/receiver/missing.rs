@@ -1,6 +1,6 @@
-//! What is missing of a flow, who may have it, and when it is given up.
+//! The missing messages of a flow: which they are, which members may have them, and when they are given up.
 //!
-//! A flow whose origin goes on without this node, because it was too slow.
+//! Also the receiver's side of eviction, where the origin goes on without this node because it was too slow.
 
 use std::time::Duration;
 
@@ -12,18 +12,18 @@ use crate::wire::dest_set::{DestEvicted, DestMember};
 use crate::wire::digest::{BEYOND_MAX, Span};
 
 impl FlowIn {
-    /// How long the first missing message has been missed without any progress; `None` if none is known to be missing.
+    /// How long the first missing message has been missing without any progress; `None` if none is known to be missing.
     pub(crate) fn missing_for(&self, now: Time) -> Option<Duration> {
         self.missing_since.map(|since| now.since(since))
     }
 
-    /// Whether another member said that it has something of what is missed first.
+    /// Whether another member has reported that it has part of the first missing range.
     pub(crate) fn is_told_by(&self, node: NodeId) -> bool {
         let Span { first, last } = self.first_missing();
         self.others.may_have(node, first, last)
     }
 
-    /// The first run of missing messages, as far as it is given up at once.
+    /// The first missing range, limited to the part that would be given up in one step.
     pub(crate) fn first_missing(&self) -> Span {
         Span {
             first: self.held() + 1,
@@ -31,8 +31,8 @@ impl FlowIn {
         }
     }
 
-    /// What this member has behind messages that it misses, as far as that is few runs.
-    /// Of a large payload, what follows a missing part is of no use.
+    /// The selective acknowledgement (SACK) ranges: the first `BEYOND_MAX` runs that this member has beyond its first hole.
+    /// Empty for a large payload, where chunks after a hole are of no use.
     pub(crate) fn beyond(&self) -> Vec<Span> {
         match self.large {
             Some(_) => Vec::new(),
@@ -40,7 +40,7 @@ impl FlowIn {
         }
     }
 
-    /// How far a life of another member said that it is, and knows that enough members are if they have to.
+    /// The last message that this incarnation of a member has reported to have and, in a k-safe flow, to know as safe.
     pub(crate) fn known_to_have(&self, node: NodeId, epoch: Epoch) -> u64 {
         let told = self.others.told_by(node, epoch);
         let safety = self.safety.as_ref();
@@ -48,14 +48,14 @@ impl FlowIn {
         told.min(safe)
     }
 
-    /// The last message of the first run of missing ones, of those up to `upto`.
+    /// The last message of the first missing range, capped at `upto`.
     pub(crate) fn missing_upto(&self, upto: u64) -> u64 {
         let early = self.early.first_from(self.held() + 1);
         early.map_or(upto, |first| upto.min(first - 1))
     }
 
-    /// When the missing messages are given up, if some are missing and the origin's life is over.
-    /// As long as it lives, its session brings everything in the end.
+    /// When the missing messages are given up, if some are missing and the origin's incarnation has ended or has evicted this node.
+    /// Otherwise the session with the origin delivers every message eventually.
     pub(crate) fn gives_up_at(&self, gap_after: Duration) -> Option<Time> {
         let Some(dead_since) = self.dead_since else {
             return self.evicted_gives_up_at(gap_after);
@@ -67,17 +67,18 @@ impl FlowIn {
         Some(since + gap_after)
     }
 
-    /// Since when it is waited for what is missing although the origin is dead.
+    /// Since when this node has waited for missing messages of a dead origin.
     pub(crate) fn waits_since(&self) -> Option<Time> {
         let progress = self.large.as_ref().map(|large| large.progress_at);
         let since = progress.or(self.missing_since)?;
         self.dead_since.map(|dead_since| since.max(dead_since))
     }
 
-    /// A member that knows this version of the destination set has messages up to here; says whether that is news.
+    /// Records that a member which knows this version of the destination set has messages up to `upto`.
+    /// Returns whether that raises `known_upto`.
     ///
-    /// Who is meant by them may not be known here.
-    /// Then they are fetched, but not given up: nobody could be told who else misses them.
+    /// This node may not know the destination set of those messages.
+    /// In that case it fetches them but does not give them up, because it could not tell which other members miss them.
     pub(crate) fn hear_upto(&mut self, now: Time, version: u32, upto: u64) -> bool {
         match version <= self.newest_version {
             true => self.addressed_upto = self.addressed_upto.max(upto),
@@ -86,36 +87,36 @@ impl FlowIn {
         self.note_upto(now, upto)
     }
 
-    /// Whether messages are known to exist of which it is not known to whom they go.
+    /// Whether messages are known to exist whose destination set is unknown.
     pub(crate) fn is_unaddressed(&self) -> bool {
         self.addressed_upto < self.known_upto
     }
 
-    /// Messages up to here are known to exist and to be meant for this node.
+    /// Messages up to this one are known to exist and to be addressed to this node.
     pub(crate) fn addressed_upto(&self) -> u64 {
         self.addressed_upto
     }
 
-    /// Whether a member said in the life that is meant that it has something of what is missed first.
+    /// Whether a member has reported, in the incarnation that `member` names, that it has part of the first missing range.
     pub(crate) fn is_told_by_member(&self, member: &DestMember) -> bool {
         self.others.speaks_in(member.node, member.epoch) && self.is_told_by(member.node)
     }
 
-    /// Another member has given up these messages, which it missed.
+    /// Records that another member has given up the messages `gone`.
     pub(crate) fn on_given_up(&mut self, now: Time, node: NodeId, gone: Span) {
         self.know_upto(now, gone.last);
         self.others.on_gone(node, gone);
         let before = self.given_up_by_others;
         let before = before.filter(|before| before.last > self.held());
         self.given_up_by_others = Some(match before {
-            // What is missing first is decided first.
+            // The earlier range is kept, because it is decided first.
             Some(before) if before.first < gone.first => before.joined(gone).unwrap_or(before),
             Some(before) => gone.joined(before).unwrap_or(gone),
             None => gone,
         });
     }
 
-    /// As far as what is missed may be given up: what others gave up before the rest.
+    /// The last message that may be given up in one step: a range that other members gave up goes before the rest.
     pub(crate) fn gives_up_to(&self) -> u64 {
         match self.given_up_by_others {
             Some(gone) if self.is_given_up_by_others() => gone.last,
@@ -123,7 +124,7 @@ impl FlowIn {
         }
     }
 
-    /// Whether other members gave up what is missed here first.
+    /// Whether other members gave up the first message that is missing here.
     pub(crate) fn is_given_up_by_others(&self) -> bool {
         let next = self.held() + 1;
         let gone = self.given_up_by_others;
@@ -131,20 +132,21 @@ impl FlowIn {
     }
 }
 
-/// What is known of it.
+/// The receiver's state while it is evicted from a flow.
 #[derive(Debug)]
 pub(crate) struct EvictedIn {
-    /// The last message that was meant for this node.
+    /// The last message that was addressed to this node.
     upto: u64,
     since: Time,
-    /// Whether the origin was asked to take this node back.
+    /// Whether the origin was asked to readmit this node.
     asked: bool,
-    /// Whether the origin keeps for this node what is the last of its key.
+    /// Whether this node lags: the origin keeps the last message of each key for it (`KeepLast`).
     lags: bool,
 }
 
 impl FlowIn {
-    /// Nothing above `upto` is meant for this node; if it lags, it gets later what is kept for it of the messages that are known to exist, and of what follows.
+    /// Records that no message above `upto` is addressed to this node.
+    /// If the node lags, `lags` is the last message known to exist, and the origin later sends what it kept of those and of later ones.
     pub(crate) fn on_evicted(&mut self, now: Time, upto: u64, lags: Option<u64>) {
         let further = self.evicted.as_ref().is_some_and(|e| e.upto < upto);
         if self.evicted.is_none() || lags.is_some() && further {
@@ -158,25 +160,26 @@ impl FlowIn {
         }
     }
 
-    /// Whether the origin goes on without this node, for good.
+    /// Whether the origin has evicted this node and keeps no messages for it.
     pub(crate) fn is_evicted(&self) -> bool {
         self.evicted.as_ref().is_some_and(|evicted| !evicted.lags)
     }
 
-    /// Those that the origin goes on without and that may miss something which was meant for this node too.
+    /// The evicted members that may still miss a message which was also addressed to this node.
     pub(crate) fn left_out(&self) -> impl Iterator<Item = &DestEvicted> {
         let evicted = self.newest_dest_set().map(|known| &known.set.evicted[..]);
         let evicted = evicted.unwrap_or_default().iter();
         evicted.filter(|evicted| evicted.upto >= self.start || evicted.lags.is_some())
     }
 
-    /// Whether what is missed first is kept for this node by nobody but the origin, because it lags.
+    /// Whether only the origin keeps the first missing message for this node, because this node lags.
     pub(crate) fn is_kept_by_origin(&self) -> bool {
         let lags = |evicted: &EvictedIn| evicted.lags && evicted.upto <= self.held();
         self.evicted.as_ref().is_some_and(lags)
     }
 
-    /// Of the messages up to `upto` nothing more comes; gives what of them is missing before the next batch that is there, if anything is.
+    /// Skips messages that the origin will not send, up to `upto` or to the next buffered batch.
+    /// Returns the skipped range, if it is not empty.
     pub(crate) fn leave_out(&mut self, now: Time, upto: u64) -> Option<(u64, u64)> {
         let early = self.early.first();
         let upto = early.map_or(upto, |(first, _)| upto.min(first - 1));
@@ -190,13 +193,15 @@ impl FlowIn {
         Some((first, upto))
     }
 
-    /// When missing messages are given up of a flow whose origin goes on without this node: what it had sent before has come, or was dropped on the way.
+    /// When the missing messages are given up, if this node is evicted.
+    /// By then, whatever the origin sent before the eviction has arrived or was dropped in flight.
     pub(crate) fn evicted_gives_up_at(&self, gap_after: Duration) -> Option<Time> {
         let evicted = self.evicted.as_ref().filter(|evicted| !evicted.lags)?;
         Some(self.missing_since?.max(evicted.since) + gap_after)
     }
 
-    /// If the application has taken everything that it will get, and the origin was not asked yet to take this node back, gives the last message of that; notes that it is asked.
+    /// Returns the last message addressed to this evicted node if it is time to ask for readmission, and marks the request as sent.
+    /// It is time when the application has taken every message that it will get.
     pub(crate) fn take_rejoin(&mut self) -> Option<u64> {
         let taken = self.untaken.is_empty() && self.inbox.is_some();
         let evicted = self.evicted.as_mut()?;
@@ -205,7 +210,8 @@ impl FlowIn {
         done.then_some(evicted.upto)
     }
 
-    /// The origin takes this node back from message `start` on; gives what it will not get, from the first to the last, if it had gone on without it.
+    /// Handles the origin readmitting this node from message `start` on.
+    /// Returns the first and the last message that this node will not get, if it was evicted and does not merely lag.
     pub(crate) fn on_readmitted(&mut self, start: u64) -> Option<(u64, u64)> {
         let evicted = self.evicted.as_ref()?;
         if start <= evicted.upto {
@@ -214,7 +220,7 @@ impl FlowIn {
         let (lags, upto) = (evicted.lags, evicted.upto);
         self.evicted = None;
         if lags {
-            // What it gets before that comes from the origin itself, and what it does not get is said in its place.
+            // The origin itself sends the kept messages before `start`, and a `LeftOut` in place of the others.
             return None;
         }
         let first = self.watermark + 1;

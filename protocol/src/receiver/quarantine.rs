@@ -1,14 +1,16 @@
-//! What peers pass on in the name of lives of which this node knows nothing, set aside until somebody vouches for these.
+//! Quarantine of frames that peers forward for unknown incarnations, and the limit on the flows that one peer may announce.
 //!
-//! Of each peer that says such things there is a bound of what is kept; what goes beyond is not kept, and counts as missed once the life is known.
+//! Members forward each other's messages, so a frame may name an origin that this node does not know.
+//! For a peer's own flows, the session with the peer proves that the incarnation exists.
+//! An incarnation of a third node is known if it is or was a member, has had a link to this node, or is confirmed by another member on request.
+//! Until then its frames are quarantined, so that a node whose view of the membership is behind loses nothing.
+//! A peer that forwards frames of an incarnation which no member confirms is disconnected.
 //!
-//! Whose word is heard: members pass on what others said, so that a life of which this node knows nothing has to be vouched for, and no peer may bring more flows than its share.
+//! The quarantine has a size limit for each peer.
+//! Messages beyond the limit are dropped, and count as missing once the incarnation is known.
 //!
-//! What a peer says of a flow in its own name, the session with it vouches for.
-//! For the life of a third node the mesh has to: it is a member, or was one, or was linked here, or another member that is asked knows of it.
-//! Until then what is said in its name is set aside ([`crate::quarantined`]), so that whoever is behind the news, or missed them, loses nothing; and whoever speaks of a life that nobody comes to know is cut off.
-//!
-//! Of a node's former lives nobody keeps a list. What one of them said goes round for a while after it is over, and is forgotten then; so whoever speaks of one much later is not heard.
+//! No node keeps a list of another node's earlier incarnations.
+//! Their messages circulate for a while after they end and are then forgotten, so an announcement that arrives much later is ignored.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,58 +28,59 @@ use crate::link::stream::StreamName;
 use crate::receiver::{FLOWS_IN_MAX, Receiver};
 use crate::wire::{FlowKey, SEQ_MAX, decode_data};
 
-/// What peers said in the name of unknown lives.
+/// The frames that peers have forwarded for unknown incarnations.
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
-    /// By the life that is unknown, and the life that speaks of it.
+    /// Keyed by the unknown incarnation, then by the incarnation of the forwarding peer.
     incarnations: BTreeMap<Origin, BTreeMap<Origin, Said>>,
-    /// Bytes kept of each peer that says something.
+    /// The quarantined bytes of each peer that has any.
     bytes: BTreeMap<NodeId, usize>,
     total_bytes: usize,
 }
 
-/// A frame as it came, and the stream in which it did.
+/// A frame as received, and the stream on which it arrived.
 type Frame = (StreamName, Bytes);
 
-/// What one peer said in the name of one life.
+/// The frames that one peer has forwarded for one unknown incarnation.
 #[derive(Debug)]
 pub(crate) struct Said {
     since: Time,
-    /// The flows that it announced, each with the last message of which something was not kept.
+    /// The flows that the peer announced, each with the last message that was dropped, or 0.
     flows: BTreeMap<FlowKey, u64>,
-    /// In the order in which they came.
+    /// In order of arrival.
     frames: Vec<Frame>,
-    /// When others are asked again whether there was such a life, and after how long once more.
+    /// When to ask again whether the incarnation exists; `pause` is the current retry interval.
     ask_at: Time,
     pause: Duration,
 }
 
-/// What became of a frame.
+/// The outcome of quarantining a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Quarantining {
-    /// It is the first one that this peer says of this life.
+    /// The frame is kept, and is this peer's first one for this incarnation.
     First,
-    /// It is kept with others.
+    /// The frame is kept behind earlier ones.
     Kept,
-    /// There is no room for it.
+    /// The frame is dropped for lack of room.
     NoRoom,
 }
 
-/// For so long a peer may speak of a life of which nobody knows.
+/// How long an incarnation may stay unknown before the peer that forwarded its frames is disconnected.
 ///
-/// Whoever passes something on knows the life that said it, and answers at once when it is asked; a link that broke meanwhile is back, or gone round, or its end taken for dead, within this time.
+/// A peer that forwards a frame knows the origin's incarnation, and answers at once when asked.
+/// Within this time a broken link is restored or replaced by a route, or the peer is declared down.
 pub(crate) const UNKNOWN_MAX: Duration = Duration::from_secs(30);
-/// The most unknown lives of which one peer may speak.
+/// The maximum number of unknown incarnations for which one peer may forward frames.
 const LIVES_MAX: usize = 1_024;
-/// Bytes kept of all peers together, beside the share that each has in any case.
+/// The limit on the quarantined bytes of all peers together, apart from each peer's guaranteed share.
 const BYTES_MAX: usize = 256 << 20;
-/// Bytes that are kept of a peer though others have taken all that there is.
+/// The bytes that each peer may use even when `BYTES_MAX` is exhausted.
 const SHARE_BYTES: usize = 64 << 10;
-/// What a frame costs beside its bytes.
+/// The overhead charged for each frame in addition to its length.
 const OVERHEAD_BYTES: usize = 256;
-/// The wait before others are asked a second time; it doubles.
+/// The delay before the first retry of a query about an incarnation; it doubles with each retry.
 const ASK_AGAIN: Duration = Duration::from_millis(500);
-/// However long nobody knows, others are asked so often: a link may be back at any time.
+/// The longest interval between retries, since a link may come back at any time.
 const ASK_AT_LEAST_EVERY: Duration = Duration::from_secs(4);
 
 impl Quarantine {
@@ -85,32 +88,32 @@ impl Quarantine {
         self.incarnations.is_empty()
     }
 
-    /// Bytes that are kept.
+    /// The total of quarantined bytes.
     #[cfg(test)]
     pub(crate) fn bytes(&self) -> usize {
         self.total_bytes
     }
 
-    /// Bytes that are kept of the peer of which most are.
+    /// The quarantined bytes of the peer that has the most.
     pub(crate) fn bytes_max(&self) -> usize {
         self.bytes.values().copied().max().unwrap_or(0)
     }
 
-    /// Whether this peer announced this flow, of a life that is unknown yet.
+    /// Whether this peer's announcement of this flow is quarantined.
     pub(crate) fn holds(&self, from: Origin, key: FlowKey) -> bool {
         let said = self.incarnations.get(&key.origin());
         let said = said.and_then(|said| said.get(&from));
         said.is_some_and(|said| said.flows.contains_key(&key))
     }
 
-    /// Whether anybody announced this flow, of a life that is unknown yet.
+    /// Whether any peer's announcement of this flow is quarantined.
     pub(crate) fn is_announced(&self, key: FlowKey) -> bool {
         let said = self.incarnations.get(&key.origin()).into_iter().flatten();
         said.into_iter()
             .any(|(_, said)| said.flows.contains_key(&key))
     }
 
-    /// Keeps a frame that announces a flow of an unknown life; no more than `bytes_max` are kept of one peer.
+    /// Quarantines a frame that announces a flow of an unknown incarnation; `bytes_max` is the limit for one peer.
     pub(crate) fn announce(
         &mut self,
         now: Time,
@@ -148,7 +151,8 @@ impl Quarantine {
         }
     }
 
-    /// Keeps another frame of a flow that this peer announced, with messages up to `upto`, or notes that they were not kept.
+    /// Quarantines a further frame, with messages up to `upto`, of a flow that this peer announced.
+    /// If `frame` is `None` or does not fit, records those messages as dropped.
     pub(crate) fn follow(
         &mut self,
         from: Origin,
@@ -181,7 +185,7 @@ impl Quarantine {
         self.total_bytes += cost;
     }
 
-    /// Takes out what was said in the name of those lives that are known.
+    /// Removes and returns the frames of the incarnations that have become known.
     pub(crate) fn take_known(&mut self, is_known: impl Fn(Origin) -> bool) -> Vec<(Origin, Said)> {
         let known = self
             .incarnations
@@ -197,7 +201,7 @@ impl Quarantine {
         said
     }
 
-    /// Takes out what has been said of lives that nobody knows for too long: the lives, and who speaks of them.
+    /// Drops the entries that have waited for `UNKNOWN_MAX`; returns the unknown incarnation and the forwarding peer of each.
     pub(crate) fn take_overdue(&mut self, now: Time) -> Vec<(Origin, Origin)> {
         let mut overdue = Vec::new();
         for (&incarnation, said) in &self.incarnations {
@@ -226,18 +230,18 @@ impl Quarantine {
         self.bytes.retain(|_, bytes| *bytes > 0);
     }
 
-    /// Drops everything; gives the lives that nobody needs to know any more.
+    /// Drops all frames; returns the incarnations that were awaited.
     pub(crate) fn clear(&mut self) -> Vec<Origin> {
         let quarantined = std::mem::take(self);
         quarantined.incarnations.into_keys().collect()
     }
 
-    /// Whether anybody speaks of a life that is unknown.
+    /// Whether any frame is quarantined for this incarnation.
     pub(crate) fn awaits(&self, incarnation: Origin) -> bool {
         self.incarnations.contains_key(&incarnation)
     }
 
-    /// The lives about which it is time to ask again, by who speaks of them.
+    /// The incarnations for which a retry of the query is due, grouped by the peer that forwarded their frames.
     pub(crate) fn due_questions(&mut self, now: Time) -> BTreeMap<NodeId, Vec<Origin>> {
         let mut due: BTreeMap<NodeId, Vec<Origin>> = BTreeMap::new();
         for (&incarnation, said) in &mut self.incarnations {
@@ -252,7 +256,7 @@ impl Quarantine {
 }
 
 impl Said {
-    /// The frames in the order in which they came, and the flows of which messages were not kept, each with the last of these.
+    /// The frames in order of arrival, and the flows with dropped messages, each with the last message dropped.
     pub(crate) fn into_parts(self) -> (Vec<Frame>, Vec<(FlowKey, u64)>) {
         let missed = self.flows.into_iter().filter(|&(_, upto)| upto > 0);
         (self.frames, missed.collect())
@@ -263,25 +267,25 @@ fn cost_bytes(frame: &Bytes) -> usize {
     frame.len() + OVERHEAD_BYTES
 }
 
-/// Of what a session may keep for a peer, the part that is set aside of what a peer says of unknown lives.
+/// The quarantine's limit for one peer is `session_bytes_max` divided by this.
 const QUARANTINED_PART: usize = 4;
-/// So many times as long as a flow is remembered whose origin is gone, a member has to have been in its present life before nothing is heard of those before.
+/// Announcements for a member's earlier incarnations are ignored once its current one has lasted this many times `forget_after`.
 const OUTLIVED_TIMES: u32 = 2;
-/// The most flows that one peer may bring: four together are needed to use up the room of all.
+/// The maximum number of flows that one peer may announce; it takes four peers to exhaust `FLOWS_IN_MAX`.
 pub(crate) const FLOWS_OF_ONE_MAX: usize = FLOWS_IN_MAX / 4;
 
-/// What is set aside, and what is counted, of each peer.
+/// Admission of announced flows: the quarantine, and the number of flows that each peer has announced.
 #[derive(Debug, Default)]
 pub(crate) struct Words {
     pub(crate) quarantined: Quarantine,
-    /// What membership had learned of lives when the quarantined ones were last looked up.
+    /// The membership's count of learned incarnations when the quarantine was last checked.
     learned: u64,
-    /// How many flows each peer announced; it may be too many, until they are counted again.
+    /// How many flows each peer has announced; an overestimate until the next recount.
     announced: BTreeMap<NodeId, usize>,
 }
 
 impl Group {
-    /// Whether this node knows the life of a flow that `from` announces.
+    /// Whether this node knows the origin's incarnation of a flow that `from` announces.
     fn is_vouched(&self, from: NodeId, key: FlowKey) -> bool {
         from == key.origin || self.knows_incarnation(key.origin()) || planted!(StrangersHeard)
     }
@@ -293,7 +297,7 @@ impl Group {
 }
 
 impl Receiver {
-    /// A peer dropped what it had of flows that it announced, and whose lives are unknown yet.
+    /// Records that a peer has skipped messages of flows whose announcements are quarantined.
     pub(crate) fn quarantines_skipped(&mut self, from: Origin, flows: &[(FlowKey, u64)]) {
         for &(key, upto) in flows {
             let upto = (key, upto.min(SEQ_MAX));
@@ -301,10 +305,10 @@ impl Receiver {
         }
     }
 
-    /// Whether a peer may bring one more flow.
+    /// Whether a peer may announce one more flow; if so, counts it.
     ///
     /// # Errors
-    /// It is one of its own, of which it has too many.
+    /// The peer is at its limit and the flow is one of its own.
     pub(crate) fn may_announce(
         &mut self,
         announcer: NodeId,
@@ -317,7 +321,7 @@ impl Receiver {
                 false => Ok(false),
             };
         }
-        // What an origin announces itself, others may not keep out.
+        // Flows that others announce must not crowd out one that its origin announces.
         if self.flows.len() >= FLOWS_IN_MAX && key.origin != announcer {
             return Ok(false);
         }
@@ -325,7 +329,8 @@ impl Receiver {
         Ok(true)
     }
 
-    /// Counts anew how many flows each peer announced; large payloads that are over, which their origins cannot help being many, do not count.
+    /// Recounts the flows that each peer has announced.
+    /// Large payloads that have ended do not count, since their origins cannot limit their number.
     pub(crate) fn count_announced(&mut self) {
         let over = |stage| stage != Stage::Open;
         let lasting = self.flows.values().filter(|flow| {
@@ -344,7 +349,8 @@ impl Engine {
         self.limits.session_bytes_max / QUARANTINED_PART
     }
 
-    /// Sets the announcement of a flow aside whose life is unknown, and drops that of one that has long been over; says whether it is either.
+    /// Quarantines a flow's announcement if its incarnation is unknown, and drops it if the incarnation ended long ago.
+    /// Returns `true` in both cases.
     pub(crate) fn quarantines_set(
         &mut self,
         now: Time,
@@ -376,7 +382,7 @@ impl Engine {
         true
     }
 
-    /// Sets aside what follows such an announcement, with messages up to `upto`; says whether it does.
+    /// Quarantines a frame with messages up to `upto` if it follows a quarantined announcement; returns whether it does.
     pub(crate) fn quarantines(
         &mut self,
         (from, stream): (Origin, StreamName),
@@ -396,7 +402,7 @@ impl Engine {
         quarantines
     }
 
-    /// Takes up what was said in the name of lives that are known meanwhile, if membership has learned of any.
+    /// Processes the quarantined frames of incarnations that have become known, if the membership has learned of any.
     pub(crate) fn take_up_vouched(&mut self, now: Time) {
         let learned = self.group.membership.incarnations_learned();
         let before = std::mem::replace(&mut self.receiver.words.learned, learned);
@@ -422,7 +428,7 @@ impl Engine {
         }
     }
 
-    /// Asks again about lives that are unknown, and cuts off whoever has spoken of one for too long.
+    /// Retries the queries about unknown incarnations, and disconnects peers whose frames have been quarantined for too long.
     pub(crate) fn look_after_unknown(&mut self, now: Time) {
         if self.receiver.words.quarantined.is_empty() {
             return;
@@ -434,7 +440,7 @@ impl Engine {
                     .membership
                     .stop_asking(incarnation.node, incarnation.epoch);
             }
-            // Whoever is out of reach, or in another life, could not be asked.
+            // A peer that is unreachable, or in another incarnation, had no chance to answer.
             if self.links.incarnation_of_link(from.node) == Some(from.epoch) {
                 self.cut_off(now, from.node, "words of an incarnation that nobody knows");
             }
@@ -453,7 +459,7 @@ impl Engine {
         }
     }
 
-    /// This node goes on in another life, for which nothing of this was meant.
+    /// Empties the quarantine when this node starts another incarnation, to which none of the frames are addressed.
     pub(crate) fn forget_unknown(&mut self) {
         for incarnation in self.receiver.words.quarantined.clear() {
             self.group
@@ -462,7 +468,7 @@ impl Engine {
         }
     }
 
-    /// Closes the link to a peer, or the way over which it came, because of what it said.
+    /// Closes the link or the route to a peer because of a protocol violation.
     pub(crate) fn cut_off(&mut self, now: Time, node: NodeId, what: &'static str) {
         self.event(Event::Violation { peer: node, what });
         match self.links.direct(node) {
@@ -567,7 +573,7 @@ mod tests {
             quarantined.follow(from, (key(9, 1), upto), Some(frame()), ROOM);
         }
         quarantined.follow(from, (key(9, 1), 12), None, ROOM);
-        // Nothing was announced that this would follow.
+        // This flow was never announced.
         quarantined.follow(from, (key(9, 2), 5), Some(frame()), ROOM);
         assert!(quarantined.holds(from, key(9, 1)) && !quarantined.holds(from, key(9, 2)));
         assert!(

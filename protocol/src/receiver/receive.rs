@@ -1,4 +1,4 @@
-//! Flows that this node receives: who is meant, what is new, and what the program has taken.
+//! The receive path: handles destination sets and batches, drops duplicates, delivers, and tracks what the application has taken.
 
 use std::collections::BTreeSet;
 
@@ -16,20 +16,22 @@ use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
 
-/// Of a window, the part after which an acknowledgement is sent at once.
+/// An acknowledgement is sent at once when the application has taken one part in this many of the window.
 const WINDOW_PARTS: usize = 8;
-/// What the application is handed of a flow and has not taken, with what is held back, in windows with the batch that may go beyond.
-/// One is what a member that minds the window may send; a member that was not seen to hold the role for a moment is sent as much again.
+/// The limit on a flow's untaken and held-back bytes, in units of one window plus the batch that may exceed it.
+/// An origin that respects the window needs one unit.
+/// It may send as much again if it briefly did not see this member as a holder of the role.
 const UNTAKEN_WINDOWS: usize = 4;
 
-/// What is wrong with an origin that sends more than it may; or it was told of a smaller window too late, and has done nothing wrong.
+/// The reason for closing the link to an origin that exceeds the window.
+/// The origin is not always at fault: it may have learned of a smaller window too late.
 pub(crate) const TOO_MUCH: &str = "more than the window of a flow";
 
 /// The head of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct BatchNumbers {
     pub(crate) key: FlowKey,
-    /// Of the destination set.
+    /// The version of the destination set.
     pub(crate) version: u32,
     pub(crate) first: u64,
     pub(crate) count: u32,
@@ -37,14 +39,14 @@ pub(crate) struct BatchNumbers {
 }
 
 impl Receiver {
-    /// Whether a flow belongs to a life that is over for good, and nothing of it is awaited.
+    /// Whether a flow belongs to an incarnation that has ended for good, and this node has no state for it.
     ///
-    /// What a later life of its origin owes of it may still come, or be given up.
+    /// Such a flow can have state if a later incarnation of the origin names undelivered ranges of it, which may still arrive or be given up.
     pub(crate) fn is_forgotten(&self, key: FlowKey) -> bool {
         self.forgotten.contains(key) && !self.flows.contains_key(&key)
     }
 
-    /// Whether the origin sent messages in a former life that were not meant for this node, after those that were: it took this node for dead.
+    /// Whether an earlier incarnation of the origin went on sending without this node, because it had declared this node down.
     fn is_passed_over(&self, set: &DestSet, own: &DestMember) -> bool {
         let had = self.had_of_former_incarnations(set.born, set.key);
         let undelivered = own
@@ -54,23 +56,23 @@ impl Receiver {
         had.max(undelivered) + 1 < own.start + own.replayed
     }
 
-    /// Whether a flow went into this inbox in a former life of its origin.
+    /// Whether this inbox received the flow from an earlier incarnation of the origin.
     fn goes_on(&self, set: &DestSet, inbox: Option<InboxId>) -> bool {
         let mut former = self.in_incarnations(set.born, set.key);
         inbox.is_some() && former.any(|f| f.key != set.key && f.inbox() == inbox)
     }
 
-    /// Whether a registration of the role was given anything of a flow in these lives of its origin, as far as that is remembered.
+    /// Whether a registration is known to have been given any of the flow, in the origin's incarnations from `born` to `latest`.
     fn was_told_in(&self, registration: Registration, born: Epoch, latest: FlowKey) -> bool {
         let mut known = self.in_incarnations(born, latest);
         known.any(|flow| flow.registration() == registration && flow.watermark() > 0)
             || self.forgotten.was_told(latest, born, registration)
     }
 
-    /// A flow in these lives of its origin.
+    /// The states of one flow in the origin's incarnations from `born` to `latest`.
     fn in_incarnations(&self, born: Epoch, latest: FlowKey) -> impl Iterator<Item = &FlowIn> + '_ {
         let mut next = Some(born);
-        // From life to life: each may have many flows.
+        // Jumps from one incarnation to the next, since each may have many flows.
         std::iter::from_fn(move || {
             let first = FlowKey {
                 epoch: next?,
@@ -85,7 +87,7 @@ impl Receiver {
         .flatten()
     }
 
-    /// How far a flow had come here in these lives of its origin.
+    /// The highest watermark of one flow in the origin's incarnations from `born` to `latest`.
     fn had_of_former_incarnations(&self, born: Epoch, latest: FlowKey) -> u64 {
         if born > latest.epoch {
             return 0;
@@ -99,7 +101,7 @@ impl Receiver {
 }
 
 impl BatchNumbers {
-    /// The last message, if all numbers are possible.
+    /// Validates the numbers and returns that of the last message.
     fn check(&self) -> Result<u64, &'static str> {
         let last = self
             .first
@@ -113,15 +115,15 @@ impl BatchNumbers {
     }
 }
 
-/// What this node had of a flow before a destination set of it came.
+/// What this node knew of a flow before a destination set arrived.
 struct Before {
-    /// Whether there is a state for it.
+    /// Whether this node had state for the flow.
     known: bool,
-    /// Whether its inbox was given something of it, also in a former life of its origin.
+    /// Whether the inbox was already receiving the flow, possibly from an earlier incarnation of the origin.
     goes_on: bool,
-    /// Whether the present registration of the role was told anything of it.
+    /// Whether the current registration of the role was given any of the flow.
     told: bool,
-    /// Whether its origin sent messages in a former life that were not meant for this node, after those that were.
+    /// Whether an earlier incarnation of the origin went on sending without this node.
     passed_over: bool,
 }
 
@@ -225,7 +227,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether a destination set is of a flow that this node has forgotten, or of a large payload that is over.
+    /// Whether a destination set belongs to a flow that this node has forgotten, or to a large payload that has ended.
     fn is_over_here(&mut self, from: NodeId, set: &DestSet) -> bool {
         let key = set.key;
         if self.receiver.is_forgotten(key) && !self.is_news(set) {
@@ -235,7 +237,7 @@ impl Engine {
         if let Some(large) = &set.large {
             self.receiver.finished.raise(key, large.oldest);
             self.receiver.let_go_before(key, large.oldest);
-            // What is remembered of those that are over may take in one that is not.
+            // `finished` may also cover a payload that has not ended, so a flow that has state goes on.
             if self.receiver.finished.contains(key) && !self.receiver.flows.contains_key(&key) {
                 return true;
             }
@@ -243,7 +245,7 @@ impl Engine {
         false
     }
 
-    /// Tells an inbox where a flow begins for it, if a destination set says so.
+    /// Tells an inbox at which message a flow starts for it, if the destination set makes it start or resume.
     fn report_beginning(
         &mut self,
         now: Time,
@@ -270,7 +272,7 @@ impl Engine {
             flow.know_upto(now, replayed_upto);
         }
         if before.goes_on && !before.known && member.replayed > 0 {
-            // An inbox that goes on from a former life of the origin did not ask for what that sent meanwhile.
+            // An inbox that continues from an earlier incarnation of the origin did not ask for a replay of what was sent meanwhile.
             flow.pass_over(replayed_upto);
             self.receiver.ack_later(now, key);
         }
@@ -287,7 +289,8 @@ impl Engine {
         }
     }
 
-    /// What an origin's former life sent and this member did not acknowledge: it is here, comes yet over a relay, or is lost.
+    /// Handles an undelivered range: messages that an earlier incarnation of the origin sent and this member did not acknowledge.
+    /// Each of them has already arrived, will be forwarded by another member, or is lost.
     fn miss_former_incarnation(
         &mut self,
         now: Time,
@@ -304,7 +307,7 @@ impl Engine {
             return Ok(());
         }
         self.flow_in(announcer, earlier, mode, member, first)?;
-        // What was sent before that it is not undelivered: if it had been left out, it was taken back then.
+        // Messages before the range are not undelivered: if this node had been evicted, it was readmitted at the start of the range.
         self.on_readmitted(now, earlier, undelivered.first);
         if let Some(flow) = self.receiver.flows.get_mut(&earlier) {
             flow.pass_to(member, first);
@@ -316,7 +319,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether a set means the present registration of the role from a later message on than was ever heard of: its origin was taken for dead, and others know that it is back.
+    /// Whether a destination set addresses the current registration from a message beyond the forgotten flow's watermark.
+    /// In that case this node had declared the origin down, and other nodes know that it is back.
     fn is_news(&self, set: &DestSet) -> bool {
         let FlowKey { origin, flow, .. } = set.key;
         let heard = self.receiver.forgotten.watermark(origin, flow, set.born);
@@ -324,8 +328,8 @@ impl Engine {
         later && !flow.is_large() && self.inbox_for(set).is_some()
     }
 
-    /// Tells an inbox from which message on it gets a flow, if that is not the first one.
-    /// Gives as well how many messages from there on were sent before the inbox began.
+    /// Tells an inbox at which message a flow starts for it, unless that is message 1 and nothing is replayed.
+    /// `replayed` is the number of messages from `start` on that were sent before the inbox existed.
     pub(crate) fn report_start(
         &mut self,
         inbox: InboxId,
@@ -347,7 +351,7 @@ impl Engine {
         }
     }
 
-    /// Makes sure that there is a state for a flow, if whoever announces it may bring one more.
+    /// Creates the state for a flow if there is none and `announcer` may announce another flow.
     fn flow_in(
         &mut self,
         announcer: NodeId,
@@ -359,7 +363,8 @@ impl Engine {
         if self.receiver.flows.contains_key(&key) || !self.receiver.may_announce(announcer, key)? {
             return Ok(());
         }
-        // The origin may have been out of reach for so long that its flow was forgotten: what this registration had or was told is lost stays so.
+        // The flow may have been forgotten while its origin was unreachable.
+        // Messages that this registration received, or that were reported to it as lost, must not be delivered again.
         let told = self.receiver.forgotten.told(key, member.registration);
         let start = start.max(self.ordering.given_up_unknown(key).max(told) + 1);
         let mut flow = FlowIn::new(key, mode, member, start);
@@ -368,7 +373,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Where messages to this destination set go, if it means the present registration of the role in this node's present life.
+    /// The inbox for messages to this destination set, if the set names this node's current incarnation and registration.
     pub(crate) fn inbox_for(&self, set: &DestSet) -> Option<InboxId> {
         let member = meant_for(set, self.me.id)?;
         let registration = self.own_role(&set.role)?;
@@ -407,12 +412,12 @@ impl Engine {
             return Ok(());
         }
         if flow.dest_set(version).is_none() && spread::origin_keeps(flow.mode) {
-            // Whoever is meant by it may not be this registration of the role.
+            // Without the destination set, it is unknown whether the batch is addressed to this registration.
             self.ask_for_set(now, from, key, last);
             return Ok(());
         }
         if flow.untaken_bytes() + flow.early_bytes() >= untaken_bytes_max {
-            // Who passes on what the origin sent too much of has done nothing wrong.
+            // A peer that only forwards the origin's excess is not at fault.
             return match from == key.origin {
                 true => Err(TOO_MUCH),
                 false => Ok(()),
@@ -438,7 +443,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Takes in a batch that is no duplicate, unless it is of no use or there is no room for it; says whether it did.
+    /// Buffers a batch that is not a duplicate; returns `false` if the batch is of no use or there is no room for it.
     fn receive_first(
         &mut self,
         now: Time,
@@ -472,7 +477,7 @@ impl Engine {
         Ok(arrival == Arrival::First)
     }
 
-    /// From here on nothing more of a flow is handed to an application that does not take it.
+    /// The number of untaken bytes of a flow at which no more batches are accepted.
     fn untaken_bytes_max(&self) -> usize {
         UNTAKEN_WINDOWS * (self.limits.flow_window_bytes + self.limits.batch_bytes_max())
     }
@@ -568,7 +573,7 @@ impl Engine {
         }
     }
 
-    /// Answers the questions in a batch that no inbox takes.
+    /// Refuses the requests in a batch that has no inbox to go to.
     fn refuse_questions(&mut self, origin: Origin, batch: Batch) {
         for call in batch.questions() {
             self.refuse(origin, call, Refusal::NotHolder);
@@ -589,8 +594,8 @@ impl Engine {
         }
     }
 
-    /// The flows into this inbox have nowhere to go any more.
-    /// Their origins hear at once how far they came, before they hear that the role was dropped and count this member as lost.
+    /// Detaches all flows from an inbox that is closed.
+    /// Their origins get an acknowledgement at once, before they learn that the role was dropped and count this member as lost.
     pub(crate) fn close_flows_into(&mut self, now: Time, inbox: InboxId) {
         let flows = self.receiver.flows.values();
         let into = flows.filter(|flow| flow.inbox() == Some(inbox));
@@ -598,7 +603,7 @@ impl Engine {
         self.close_flows(now, into);
     }
 
-    /// These flows have nowhere to go any more.
+    /// Detaches these flows from their inboxes and sends their origins an acknowledgement at once.
     pub(crate) fn close_flows(&mut self, now: Time, closed: Vec<FlowKey>) {
         if planted!(DroppedRoleDelivered) {
             return;
@@ -624,7 +629,7 @@ impl Engine {
     }
 }
 
-/// The entry of a node that something of a flow is or was meant for, whether it is left out or not.
+/// A node's entry in a destination set, whether it is a member or was evicted.
 fn meant_for(set: &DestSet, node: NodeId) -> Option<DestMember> {
     let evicted = set.evicted(node).map(|evicted| DestMember {
         node,

@@ -1,15 +1,18 @@
-//! Spreading by reference: members say what they have, fetch what they miss, and keep what somebody may miss.
+//! Sending digests: members report which messages they have, pull those that they miss, and retain those that others may miss.
 //!
-//! The origin sends every payload to every member, and nobody passes it on unasked.
-//! The origin says how far everybody has it (`closing.rs`); a member that has not heard so a few milliseconds after something new tells others how far it has the flow, and then less and less often, until everybody has it.
-//! As long as more comes, which the origin sends to everybody, it does so only now and then: what counts is the word that follows the last message, should that have been the last one of a sender that died.
-//! What a member had already at its digest before, whether that was given or not, is not merely on its way: whoever misses that, and got nothing of the flow meanwhile, pulls it.
-//! So no failure detector is in the loop: that the origin died is found out by nobody before its last messages are spread.
+//! The origin sends every payload to every member, and no member forwards it unless asked.
+//! The origin also announces the stability watermark.
+//! A member that has not seen the watermark pass a batch within some milliseconds sends digests to other members, at growing intervals, until all have the batch.
+//! While batches keep arriving it does so only occasionally, because the origin sends those to all members.
+//! The digest that matters is the one after the last message, in case the origin died while sending it.
 //!
-//! What an origin says and answers about its own flows, as far as it does not come by itself.
+//! A message that a member already had at its previous round, whether or not a digest was sent then, is not merely in flight.
+//! A member that misses such a message, and has received nothing of the flow meanwhile, pulls it.
+//! So no failure detector is involved: a dead origin's last messages spread before any node detects its death.
 //!
-//! As a rule the origin sends everything to every member, over sessions that lose nothing, and has only the stability to tell.
-//! If the flow spreads so that the origin sends to some members only, it keeps what it sent until all have acknowledged it, tells those who have not how far it is, and answers those who ask.
+//! The origin's side is here too.
+//! Usually the origin sends every batch to every member over reliable sessions, and only has to announce the stability watermark.
+//! If it sends to some members only, it retains its batches until all have acknowledged them, sends digests to those that have not, and answers their pulls.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,49 +33,50 @@ use crate::wire::dest_set::{DestEvicted, DestMember};
 use crate::wire::digest::{FlowDigest, Pull, Why};
 use crate::wire::{Control, FlowKey, SEQ_MAX, encode_control};
 
-/// What is kept of a flow at most, in windows with the batch that may go beyond: one is what its origin may send above the stability, with as much again for the heads of many small batches.
+/// The limit on a flow's retained bytes, in units of one window plus the batch that may exceed it.
+/// The origin may send one unit above the stability watermark; the second one is for the heads of many small batches.
 const RETAINED_WINDOWS: usize = 2;
-/// Of so many members that were left out of a flow one round tells them how far it is, at most.
+/// The maximum number of evicted members that get a digest in one round.
 const EVICTED_TOLD_MAX: usize = 8;
-/// After so long, a flow of which nothing is known is asked for again.
+/// A pull for an unknown flow is repeated after this time.
 const ASK_PATIENCE: Duration = Duration::from_millis(100);
-/// How long nothing large may come from the origin of a large payload before this is fetched from another member.
+/// How long the origin's bulk stream has to be silent before chunks are pulled from another member.
 pub(crate) const LARGE_PATIENCE: Duration = Duration::from_millis(500);
-/// As long as more comes, so many others are told at one time how far a flow is here.
+/// The number of members that get a digest in one round while batches keep arriving.
 const ROUND_WHILE_COMING: usize = 1;
-/// How long it is remembered that a large payload was heard of, if nothing of it comes.
+/// How long an unknown large payload that a digest mentioned is remembered.
 const FORWARDED_MAX: Duration = Duration::from_secs(10);
-/// Flows of which nothing is known that are asked for at one time.
+/// The maximum number of unknown flows with an outstanding pull.
 const ASKED_MAX: usize = 1_024;
-/// In a frame that speaks of no more flows than this it does not matter if one comes twice.
+/// A frame with at most this many flows is not checked for duplicate entries.
 pub(crate) const FEW: usize = 64;
-/// One frame has digests that say no more than this, which is some hundred kilobytes.
+/// The maximum total weight of the digests in one frame, which amounts to a few hundred kilobytes.
 pub(crate) const WEIGHT_MAX: usize = 4_096;
 
-/// The flows of which digests are due.
+/// The timer queue for digests, and the rate limits for pulls of unknown flows.
 #[derive(Debug, Default)]
 pub(crate) struct DueDigests {
-    /// When to look at which flow; an entry counts as long as the flow says the same.
+    /// When to check each flow; an entry is valid only while it matches the deadline in the flow's `Rounds`.
     due: Due<FlowKey>,
-    /// Flows of which nothing was known, with when they were asked for.
+    /// Unknown flows, with the time at which they were pulled.
     asked: BTreeMap<FlowKey, Time>,
-    /// Large payloads of which nothing was known, with when they were heard of first.
+    /// Unknown large payloads, with the time at which a digest first mentioned them.
     heard: BTreeMap<FlowKey, Time>,
 }
 
 impl DueDigests {
-    /// When something is due.
+    /// When the next digest may be due.
     pub(crate) fn at(&self) -> Option<Time> {
         self.due.at()
     }
 
-    /// Forgets what was asked for too long ago.
+    /// Drops the expired entries for unknown flows.
     pub(crate) fn expire(&mut self, now: Time) {
         self.asked.retain(|_, at| now < *at + ASK_PATIENCE);
         self.heard.retain(|_, at| now < *at + FORWARDED_MAX);
     }
 
-    /// Whether what is heard of a flow should have come by itself by this time.
+    /// Whether an unknown flow that a digest mentions should have arrived from its origin by this time.
     pub(crate) fn is_due(&mut self, now: Time, key: FlowKey) -> bool {
         if !key.flow.is_large() || self.heard.len() >= ASKED_MAX && !self.heard.contains_key(&key) {
             return true;
@@ -80,7 +84,7 @@ impl DueDigests {
         now >= *self.heard.entry(key).or_insert(now) + LARGE_PATIENCE
     }
 
-    /// Whether a flow of which nothing is known may be asked for; notes that it is.
+    /// Whether an unknown flow may be pulled; if so, marks it as pulled.
     pub(crate) fn may_ask(&mut self, now: Time, key: FlowKey) -> bool {
         let may = self.asked.len() < ASKED_MAX && !self.asked.contains_key(&key);
         if may {
@@ -90,7 +94,7 @@ impl DueDigests {
     }
 }
 
-/// Digests to one peer, cut so that each part fits into a frame.
+/// Splits the digests for one peer into parts that each fit into a frame.
 fn in_frames(digests: &[(NodeId, FlowDigest)]) -> impl Iterator<Item = &[(NodeId, FlowDigest)]> {
     let mut weight = 0;
     digests.chunk_by(move |(_, digest), (_, next)| {
@@ -104,7 +108,7 @@ fn in_frames(digests: &[(NodeId, FlowDigest)]) -> impl Iterator<Item = &[(NodeId
 }
 
 impl Engine {
-    /// Keeps a batch that was received first.
+    /// Retains a batch that was received for the first time.
     pub(crate) fn retain(&mut self, now: Time, key: FlowKey, batch: RetainedBatch) {
         if planted!(NotRetained) {
             return;
@@ -113,7 +117,7 @@ impl Engine {
         let bytes_max = RETAINED_WINDOWS * window;
         if let Some(flow) = self.receiver.flows.get_mut(&key) {
             flow.retained.keep(now, batch, bytes_max);
-            // Whoever sends a message that stands alone, or is to be safe, waits for the word that it came.
+            // The sender of an isolated or k-safe message is waiting for its acknowledgement.
             match flow.retained.rounds.is_streaming(now) && flow.mode.k_safe <= 1 {
                 true => self.receiver.acks.put_off(now, key.origin),
                 false => self.receiver.acks.hold_to(key.origin),
@@ -122,7 +126,7 @@ impl Engine {
         }
     }
 
-    /// When the others are told how far this node has a flow.
+    /// The anti-entropy timer of a flow, whether this node sends or receives it.
     fn rounds_mut(&mut self, key: FlowKey) -> Option<&mut Rounds> {
         if key.origin != self.me.id {
             let flow = self.receiver.flows.get_mut(&key);
@@ -133,14 +137,14 @@ impl Engine {
         own.map(|flow| &mut flow.retained.rounds)
     }
 
-    /// Takes over when the next digest of a flow may be due.
+    /// Updates the timer queue with the time of a flow's next round.
     pub(crate) fn digest_later(&mut self, key: FlowKey) {
         if let Some(change) = self.rounds_mut(key).and_then(Rounds::look_later) {
             self.repair.digests.due.change(key, change);
         }
     }
 
-    /// A link came up: whoever is there may miss something, or know that nobody does.
+    /// Schedules digests after a link to `node` came up: the peer may miss messages, or know that they are stable.
     pub(crate) fn digest_to(&mut self, now: Time, node: NodeId) {
         let concerned = |flow: &FlowIn| {
             let known = flow.newest_dest_set();
@@ -156,7 +160,7 @@ impl Engine {
         self.own_digests_to(now, node);
     }
 
-    /// Gives the digests that are due, one frame to each peer.
+    /// Sends the digests that are due, one frame to each peer.
     pub(crate) fn send_due_digests(&mut self, now: Time) {
         let mut digests = Vec::new();
         while let Some((at, key)) = self.repair.digests.due.take(now) {
@@ -176,9 +180,9 @@ impl Engine {
         self.send_digests(&digests);
     }
 
-    /// Sends digests, of which those to one peer follow each other, in one frame to each.
+    /// Sends digests, one frame to each peer; `digests` must be grouped by peer.
     ///
-    /// Most are the same for all, and are written once.
+    /// Most frames are the same for all peers, and are encoded once.
     pub(crate) fn send_digests(&mut self, digests: &[(NodeId, FlowDigest)]) {
         let mut written: Option<(&[(NodeId, FlowDigest)], Bytes)> = None;
         let to_one = digests.chunk_by(|a, b| a.0 == b.0);
@@ -194,11 +198,11 @@ impl Engine {
         }
     }
 
-    /// One round of digests of a flow.
+    /// Runs one round for a received flow, and appends its digests to `digests`.
     fn put_digests_of(&mut self, now: Time, key: FlowKey, digests: &mut Vec<(NodeId, FlowDigest)>) {
         let evicted = self.evicted_to_tell(key);
         let origin = self.links.is_linked(key.origin).then_some(key.origin);
-        // Nobody asks for what is coming, but for whom it comes is not known here.
+        // Members do not pull what is still arriving from the origin, but this node cannot tell for which members that holds.
         let is_coming = self.is_coming(now, key);
         let flow = self.receiver.flows.get_mut(&key).expect("it is due");
         let more_comes = is_coming || flow.retained.rounds.is_streaming(now);
@@ -206,7 +210,7 @@ impl Engine {
         let upto = flow.held();
         let mut beyond = flow.beyond();
         let reach = beyond.last().map_or(upto, |span| span.last);
-        // Whoever waits to know who holds it says so.
+        // A member that waits to learn which members hold a message sends its digest anyway.
         let waits = flow.safety.as_ref().is_some_and(|s| s.needs_words());
         if !waits && flow.retained.has_no_offer() {
             flow.retained.rounds.begin(now, (upto, reach));
@@ -231,7 +235,7 @@ impl Engine {
         let flow = self.receiver.flows.get_mut(&key).expect("it is due");
         let targets = targets.into_iter().map(|(node, _, start)| (node, start));
         let mut targets: Vec<(NodeId, u64)> = targets.collect();
-        // As long as batches come, they say how far everybody is; after them only the origin can.
+        // While batches arrive they carry the stability watermark; afterwards the origin has to be asked for it.
         let asks = flow.retained.rounds.is_stuck() || !flow.is_wanted();
         targets.extend(origin.filter(|_| asks).map(|o| (o, 1)));
         let (aged, aged_reach) = flow.retained.rounds.begin(now, (upto, reach));
@@ -251,12 +255,12 @@ impl Engine {
         };
         let targets = targets.into_iter();
         digests.extend(targets.map(|(node, start)| (node, digest.clone().since(start))));
-        // Whoever is left out may miss yet what was sent before.
+        // An evicted member may still miss messages that were sent before its eviction.
         let evicted = evicted.into_iter();
         digests.extend(evicted.map(|evicted| (evicted.node, digest_for(&evicted, &digest))));
     }
 
-    /// Those without which the origin of a flow goes on, and that are told of it in one round.
+    /// Selects the evicted members that get a digest in this round.
     fn evicted_to_tell(&mut self, key: FlowKey) -> Vec<DestEvicted> {
         let evicted = self.receiver.flows.get(&key).map(FlowIn::left_out);
         let evicted = evicted.into_iter().flatten();
@@ -264,16 +268,16 @@ impl Engine {
             .filter(|evicted| self.links.is_linked(evicted.node) && evicted.node != self.me.id);
         let mut evicted: Vec<DestEvicted> = evicted.copied().collect();
         if evicted.len() > EVICTED_TOLD_MAX {
-            // Each has its turn some time.
+            // A random choice reaches each of them eventually.
             evicted.shuffle(&mut self.rng);
             evicted.truncate(EVICTED_TOLD_MAX);
         }
         evicted
     }
 
-    /// Tells those of a dead origin's flow who have long been behind, and perhaps cannot ask, to whom the newest messages go.
+    /// Sends the newest destination set of a dead origin's flow to members that have been behind for long and may be unable to pull.
     ///
-    /// As long as the origin lives it tells them itself.
+    /// A live origin sends them the set itself.
     fn say_who_is_meant(&mut self, key: FlowKey, targets: &[(NodeId, Epoch, u64)]) {
         let flow = &self.receiver.flows[&key];
         let known = flow.newest_dest_set();
@@ -305,7 +309,7 @@ impl Engine {
         members.filter(move |member| member.node != self.me.id && member.node != key.origin)
     }
 
-    /// Whether a life of another node is known to be over.
+    /// Whether an incarnation of another node is known to have ended.
     pub(crate) fn is_over(&self, node: NodeId, epoch: Epoch) -> bool {
         is_over(
             (self.links.dead_epoch(node), &self.group.membership),
@@ -314,16 +318,17 @@ impl Engine {
         )
     }
 
-    /// Raises a flow's stability to what every member said that it has.
+    /// Raises a flow's stability watermarks to what every member has reported.
     ///
-    /// Whoever is dead needs nothing; but that is this node's opinion, which others must not be told as if it were known.
+    /// Members that are down need no messages.
+    /// That they are down is only this node's view, so it affects the local watermark but not the agreed one, which others are told.
     fn raise_stability(&mut self, key: FlowKey) {
         let Some(flow) = self.receiver.flows.get(&key) else {
             return;
         };
         let one_high = u64::from(planted!(WatermarkOneHigh));
         let behind_holes = flow.kept_behind_holes();
-        // Of more holes than members tell each other of, only the origin knows what is behind all of them.
+        // If there are more holes than a digest has SACK ranges, only the origin knows whether members have the messages beyond all of them.
         let told = behind_holes.as_ref().and_then(|behind| behind.last());
         let upto = told.map_or(flow.awaits_nothing_upto(), |span| span.last);
         let mut stability = self.stability_here(flow, upto);
@@ -343,7 +348,7 @@ impl Engine {
             if told < stability && counts && !self.is_over(member.node, member.epoch) {
                 stability = told;
             }
-            // What is agreed is never above what is not.
+            // `agreed` never exceeds `stability`, so neither watermark can rise.
             if stability + one_high <= flow.retained.agreed() {
                 return;
             }
@@ -356,13 +361,13 @@ impl Engine {
         }
     }
 
-    /// How much of a stability that somebody gives counts here.
-    /// Whoever is left out needs what was sent before that, though its origin does not wait for it.
+    /// Caps a stability watermark at what this node may release.
+    /// An evicted member still needs the messages sent before its eviction, although the origin does not wait for it.
     fn stability_here(&self, flow: &FlowIn, stability: u64) -> u64 {
         let mut stability = stability.min(flow.awaits_nothing_upto());
-        // Of a large payload it needs nothing more.
+        // A member that was evicted from a large payload needs no more of it.
         let evicted = flow.left_out().filter(|_| flow.large.is_none());
-        // An origin that does not take its own messages has them.
+        // An origin that evicted itself as a slow receiver still has its own messages.
         for evicted in evicted.filter(|evicted| evicted.node != flow.key.origin) {
             let told = flow.known_to_have(evicted.node, evicted.epoch);
             let told = told.max(evicted.start - 1).max(flow.retained.stability());
@@ -374,12 +379,12 @@ impl Engine {
         stability
     }
 
-    /// Everybody who is meant has a flow up to here, as somebody says who knows this version of the destination set.
+    /// Handles a stability watermark from a peer that knows this version of the destination set.
     pub(crate) fn on_stability(&mut self, key: FlowKey, version: u32, stability: u64) {
         let flow = self.receiver.flows.get(&key);
-        // Most of what is said is known.
+        // Most reports repeat the known watermark.
         let flow = flow.filter(|flow| !flow.retained.has_agreed(stability));
-        // In a later version, others may be left out.
+        // A later version of the set may evict members that this node does not know to be evicted.
         let Some(flow) = flow.filter(|flow| version <= flow.newest_version()) else {
             return;
         };
@@ -391,17 +396,17 @@ impl Engine {
     }
 }
 
-/// What a member is told that is left out of a flow.
+/// Restricts a digest to the messages that concern an evicted member.
 fn digest_for(evicted: &DestEvicted, digest: &FlowDigest) -> FlowDigest {
     let digest = digest.clone().since(evicted.start);
     let upto = digest.upto;
     let digest = digest.upto(evicted.upto);
-    // What comes later it may know of, though it cannot have it from here.
+    // A lagging member may learn that later messages exist, although it cannot pull them from this node.
     let upto = evicted.lags.map_or(digest.upto, |_| upto);
     FlowDigest { upto, ..digest }
 }
 
-/// Whether a life of another node is known to be over, from what is known of links and members.
+/// Whether an incarnation of another node is known to have ended, according to the links and the membership.
 pub(crate) fn is_over(
     (ended, membership): (Option<Epoch>, &Membership),
     node: NodeId,
@@ -419,7 +424,7 @@ impl Sender {
 }
 
 impl Engine {
-    /// One round of digests of a flow of this node, to some of those who have not acknowledged everything.
+    /// Runs one round for a flow of this node: appends digests for some of the members that have not acknowledged every message.
     pub(crate) fn put_own_digests_of(
         &mut self,
         now: Time,
@@ -454,7 +459,7 @@ impl Engine {
         digests.extend(targets.map(|(node, start)| (node, digest.clone().since(start))));
     }
 
-    /// A link came up: whoever is there may miss something that was not sent to it.
+    /// Schedules digests of this node's flows after a link to `node` came up: the peer may miss batches that were not sent to it.
     pub(crate) fn own_digests_to(&mut self, now: Time, node: NodeId) {
         let keeping = self.sender.flows.values_mut();
         let keeping = keeping.filter(|flow| !flow.retained.is_empty());
@@ -468,9 +473,9 @@ impl Engine {
         }
     }
 
-    /// Tells a member, or a former one, that keeps what everybody has to whom messages go by now, which no batch has told it.
+    /// Sends the current destination set to a member, or former member, that retains stable batches and knows only an older set.
     ///
-    /// Without that it cannot know whether those have it who were left out meanwhile, or who died before it came.
+    /// Without the set it cannot tell whether the batches are still needed by members that were evicted meanwhile, or that died before it joined.
     pub(crate) fn say_who_is_meant_now(&mut self, to: (NodeId, Epoch), digest: &FlowDigest) {
         let key = digest.key;
         let room = self.may_answer_pull(to.0, key);
@@ -485,9 +490,10 @@ impl Engine {
         self.announce(to, key, version, &announcement);
     }
 
-    /// Tells a member that asked for what is not meant for it from which message on one is.
+    /// Sends the current destination set, and thus its start, to a member that pulled messages which are not addressed to it.
     ///
-    /// It dropped the role and took it up again, and what followed went to others: it would ask for the same for ever.
+    /// The member dropped the role and registered it again, and the messages in between went to others.
+    /// Without the set it would repeat the pull forever.
     fn say_from_where(&mut self, to: (NodeId, Epoch), key: FlowKey) {
         let flow = self.sender.flows.get_mut(&key.flow);
         if let Some(flow) = flow.filter(|flow| flow.registration_of(to.0).is_some()) {
@@ -496,18 +502,18 @@ impl Engine {
         }
     }
 
-    /// What a member is to know that keeps messages which no batch is following.
+    /// The origin's answer to the digest of a member that retains messages, when no later batch brings it the stability watermark.
     pub(crate) fn answer_as_origin(&self, digest: &FlowDigest) -> Option<FlowDigest> {
         let present = digest.key.epoch == self.me.epoch;
         let Some(flow) = self.sender.flows.get(&digest.key.flow) else {
             let over =
                 digest.key.flow.is_large() && digest.key.flow.0 <= self.sender.last_large_flow();
-            // Of a large payload that is over, everybody has everything.
+            // All members have all of a large payload that has ended.
             let all = || FlowDigest::of_stability(digest.key, 0, SEQ_MAX);
             return (present && over && digest.aged > 0).then(all);
         };
         let claim = flow.safety.as_ref().map(|own| own.safety.claim());
-        // Whoever gives a digest of what is to be safe may wait for what this node knows.
+        // A member that sends a digest of a k-safe flow may be waiting for this node's claim.
         let waits = claim.is_some() && digest.aged > 0;
         let more = digest.stability < flow.stability() || waits;
         let heard = || {
@@ -522,7 +528,8 @@ impl Engine {
         })
     }
 
-    /// A peer asks for what this node sent: that comes anyway, unless it is kept for those to whom it was not sent.
+    /// Answers a pull for a flow of this node.
+    /// Batches are sent only if the origin retains them; otherwise the session delivers them anyway.
     pub(crate) fn answer_own_pull(&mut self, now: Time, to: (NodeId, Epoch), pull: &Pull) {
         if pull.key.epoch < self.me.epoch {
             self.say_gone(to.0, *pull, Why::NotKept);
@@ -535,7 +542,7 @@ impl Engine {
             return;
         };
         let is_meant = flow.is_meant(to, pull.last);
-        // Whoever asks may be further than is known of its link.
+        // The requester may be in a later incarnation than its link shows.
         let later = |(node, epoch)| node == to.0 && epoch > to.1;
         let in_later_incarnation = flow.members().any(later);
         let keeps = spread::origin_keeps(flow.mode);
@@ -545,7 +552,7 @@ impl Engine {
             if !may_answer || planted!(PullUnanswered) {
                 return;
             }
-            // Whoever dropped the role since may yet be one of those who are to hold it.
+            // A member that has dropped the role since may still be needed as one of the k holders.
             let held = flow.next() - 1;
             let kept = flow.retained.take_wanted(now, to, pull, held);
             let Some(kept) = kept else { return };
@@ -602,7 +609,7 @@ mod tests {
         assert_eq!(frames.concat(), digests);
         for frame in frames {
             let digests = frame.iter().map(|(_, digest)| digest.clone()).collect();
-            // What a transport takes of a control frame.
+            // The transport's size limit for a control frame.
             assert!(encode_control(&Control::Digest(digests)).len() < 1 << 20);
         }
     }

@@ -1,6 +1,7 @@
-//! What another member says to have of a flow, compared with what is here: who misses something gets it, or fetches it.
+//! Receiving digests, and sending and answering pulls.
 //!
-//! Fetching: whoever misses something of a flow asks a member that has it, and that one sends it, or says that it is gone.
+//! A member compares a peer's digest with its own state and pulls the messages that it misses.
+//! The peer answers with the batches, or with `Gone` if it has none of them.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -21,21 +22,21 @@ use crate::wire::digest::{FlowDigest, Gone, Pull, Span, Why};
 use crate::wire::{Control, FlowKey, SEQ_MAX};
 
 impl Links {
-    /// The life in which a peer speaks over its present link.
+    /// The epoch that a peer named in the hello on its current link.
     pub(crate) fn incarnation_of_link(&self, node: NodeId) -> Option<Epoch> {
         self.get(node)?.link.as_ref()?.hello
     }
 }
 
 impl Engine {
-    /// A peer says how far it has flows.
+    /// Handles a peer's digests.
     pub(crate) fn on_digest(
         &mut self,
         now: Time,
         node: NodeId,
         digests: &[FlowDigest],
     ) -> Result<(), &'static str> {
-        // Of what is said in a life that is over, others may have given up what they held.
+        // Ignore an incarnation that has ended: other members may already have given up the messages that it claims to hold.
         let epoch = self.links.incarnation_of_link(node);
         let Some(epoch) = epoch.filter(|&epoch| !self.is_over(node, epoch)) else {
             return Ok(());
@@ -48,7 +49,7 @@ impl Engine {
             if digest.is_impossible() {
                 return Err("a digest of impossible messages");
             }
-            // Nobody says the same twice.
+            // A correct peer names each flow only once.
             if digests.len() > FEW && !seen.insert(digest.key) {
                 continue;
             }
@@ -65,7 +66,7 @@ impl Engine {
                 self.follow_safety(now, digest.key);
             }
             weight += answer.as_ref().map_or(0, FlowDigest::weight);
-            // What is not answered now is asked again.
+            // The peer repeats a digest that gets no answer here.
             answers.extend(answer.filter(|_| weight <= WEIGHT_MAX));
         }
         if !answers.is_empty() {
@@ -74,13 +75,13 @@ impl Engine {
         Ok(())
     }
 
-    /// Whether a member says that it has messages which this life of this node did not send.
+    /// Whether a digest names messages that this incarnation of this node has not sent.
     pub(crate) fn is_beyond_what_was_sent(&self, digest: &FlowDigest) -> bool {
         let flow = digest.key.flow;
         let said = digest.reach().max(digest.stability);
         let sent = match self.sender.flows.get(&flow) {
             Some(flow) => flow.next() - 1,
-            // Of a large payload that is over, nothing is known any more.
+            // The length of a large payload that has ended is not known any more.
             None if flow.is_large() && flow.0 <= self.sender.last_large_flow() => u64::MAX,
             None => 0,
         };
@@ -88,7 +89,7 @@ impl Engine {
         present && said > sent
     }
 
-    /// Learns how far another one has a flow, and asks it for what is missing here; gives what that one is to know.
+    /// Records a peer's digest of a received flow and pulls the messages that are missing here; returns the answer, if one is needed.
     pub(crate) fn compare_digest(
         &mut self,
         now: Time,
@@ -106,7 +107,7 @@ impl Engine {
             return None;
         }
         if from_origin && !spread::origin_keeps(flow.mode) {
-            // It asks because it waits for what this member knows.
+            // The origin sends this digest because it is waiting for this member's claim.
             return Some(flow.answer());
         }
         self.fetch_offered(now, node, digest);
@@ -124,7 +125,7 @@ impl Engine {
         self.answer_digest(node, digest)
     }
 
-    /// Notes what another member says of itself; nothing, if it is of no use here.
+    /// Records the progress in a member's digest; returns `None` if the digest is of no use here.
     fn learn_digest(
         &mut self,
         now: Time,
@@ -132,13 +133,13 @@ impl Engine {
         digest: &FlowDigest,
     ) -> Option<()> {
         let flow = self.receiver.flows.get_mut(&digest.key)?;
-        // Whoever says how far it is keeps something, as nobody does as long as everything is passed on.
+        // A member that sends digests retains batches; in a flow that is forwarded eagerly, that happens only after a fallback.
         flow.fall_back();
-        // Of what is undelivered from a former life of the origin, nothing is known yet but the numbers.
+        // A flow known only from the undelivered ranges of an earlier incarnation has no destination set yet, and its digests count.
         if flow.newest_dest_set().is_some() && !flow.keeps() {
             return None;
         }
-        // It may be a member of a later destination set than this node knows.
+        // The sender may be a member of a later destination set than this node knows.
         flow.others.on_digest(node, epoch, digest);
         if let (Some(safety), Some(claim)) = (&mut flow.safety, digest.claim) {
             safety.on_said(now, (node, epoch), digest.upto, claim);
@@ -150,13 +151,13 @@ impl Engine {
         Some(())
     }
 
-    /// Asks another member for what it offers and is missing here, unless it comes by itself.
+    /// Pulls the missing messages that a member's digest offers, unless they are still arriving from the origin.
     fn fetch_offered(&mut self, now: Time, node: NodeId, digest: &FlowDigest) {
         let is_coming = self.is_coming(now, digest.key);
         let Some(flow) = self.receiver.flows.get_mut(&digest.key) else {
             return;
         };
-        // What nobody has but the origin is no loss to anybody if that dies, as long as no member has heard of it.
+        // Messages that only the origin has are not recorded as existing: if it dies before any member hears of them, they are no gap.
         let from_origin = node == digest.key.origin;
         if !from_origin && flow.hear_upto(now, digest.version, digest.reach()) {
             flow.hear_of(now);
@@ -166,28 +167,29 @@ impl Engine {
         let last = flow.missing_upto(digest.aged.max(aged_reach));
         let mut missed = flow.missing_for(now).unwrap_or_default();
         if flow.retained.rounds.is_quiet(now) {
-            // What is offered was there at the digest before too, and nothing has come since.
+            // The peer had the offered messages at its previous round too, and no batch has arrived since.
             missed = missed.max(ROUND_DELAY);
         }
         let due = from_origin || missed >= patience(digest.key) && !is_coming;
-        // Whoever said that it has nothing of it is not asked again, so that another one is.
+        // A member that has answered `Gone` is not asked again, so that another one is.
         let may_have = flow.others.may_have(node, first, last) && flow.is_wanted();
         if first <= last && due && may_have && flow.others.begin_pull(now, first) {
             self.pull(node, digest.key, first, last);
         }
     }
 
-    /// What another member is to know of a flow of which it has said how far it is.
+    /// The answer to a member's digest, if it needs one.
     fn answer_digest(&self, node: NodeId, digest: &FlowDigest) -> Option<FlowDigest> {
         let flow = self.receiver.flows.get(&digest.key)?;
         if node == digest.key.origin {
             return flow.safety.is_some().then(|| flow.answer());
         }
         let stability = flow.retained.agreed();
-        // Whoever keeps nothing gives no digests of its own, and is waited for; answers are answered only by who knows more.
+        // A member that retains nothing sends no digests of its own, so the peer would wait for it in vain.
+        // A digest that is itself an answer is answered only with a higher stability watermark.
         let upto = flow.held();
         let waited_for = flow.retained.is_empty() && digest.stability < upto;
-        // Its answer says to whom the messages go of which this node knows no more than that.
+        // This answer prompts the peer to send the destination set of messages that this node knows only by number.
         let waits = flow.dead_since.is_some() && flow.is_unaddressed();
         if digest.stability >= stability && (!digest.asks() || !waited_for && !waits) {
             return None;
@@ -196,10 +198,10 @@ impl Engine {
         let start = known.and_then(|known| Some(known.set.member(node)?.start));
         let mut answer = flow.answer();
         if digest.heard.is_empty() {
-            // Only whoever passes on what it heard does not hear what it needs.
+            // Only a peer that forwards claims itself is missing claims that it needs.
             answer.heard.clear();
         }
-        // Who was no member for a while, or is none any more, keeps what it got before until everybody has that.
+        // A node that was no member for a while, or is none any more, retains its earlier batches until they are stable.
         let answer = match start {
             Some(start) if start <= answer.upto => answer,
             _ => answer.upto(digest.reach()),
@@ -207,7 +209,8 @@ impl Engine {
         Some(answer)
     }
 
-    /// Tells one that lags, and perhaps has not heard so from the origin, which messages exist that nobody else has for it.
+    /// Sends a lagging member the newest destination set, which it may not have got from the origin.
+    /// The set says which messages exist that no other member keeps for it.
     pub(crate) fn say_that_it_lags(&mut self, to: (NodeId, Epoch), digest: &FlowDigest) {
         let flow = self.receiver.flows.get(&digest.key);
         let known = flow.and_then(|flow| flow.newest_dest_set());
@@ -221,12 +224,12 @@ impl Engine {
         }
     }
 
-    /// Asks for a flow of which this node has not heard, because its origin did not get so far.
+    /// Pulls a flow that this node has never heard of, because its origin did not get as far as sending it here.
     pub(crate) fn pull_unknown(&mut self, now: Time, node: NodeId, digest: &FlowDigest) {
         let key = digest.key;
         self.ordering.hear_of_unknown(now, key);
         let over = self.receiver.is_forgotten(key) || self.receiver.finished.contains(key);
-        // What was announced comes up when its life is known.
+        // A quarantined flow is processed as soon as its incarnation is known.
         let quarantined = self.receiver.words.quarantined.is_announced(key);
         if digest.aged == 0 || over || quarantined || !self.repair.digests.is_due(now, key) {
             return;
@@ -239,11 +242,11 @@ impl Engine {
         }
     }
 
-    /// Whether what is missing of a flow comes from its origin, though other things may have to come before it.
+    /// Whether a flow's missing messages are still arriving from its origin, possibly behind other frames.
     ///
-    /// An origin sends to each member over streams that lose nothing.
-    /// So as long as something comes over the stream, the rest does, however late: the origin sends to one member after the other, and either end may wait for a processor.
-    /// A member that fetched it from another one would make busy machines busier, which makes everything later.
+    /// An origin sends to each member over reliable streams.
+    /// As long as frames arrive on the stream, the rest follows, however late: the origin sends to one member after another, and either end may be waiting for a CPU.
+    /// Pulling from another member would add load to busy machines and delay everything further.
     pub(crate) fn is_coming(&self, now: Time, key: FlowKey) -> bool {
         let flow = self.receiver.flows.get(&key);
         let comes_by_itself = flow.is_some_and(|flow| !spread::origin_keeps(flow.mode));
@@ -263,7 +266,7 @@ impl Engine {
         lately && self.links.is_linked(key.origin)
     }
 
-    /// Another one may have everything that this member has, so that it may lose interest in telling.
+    /// Backs off this member's digests with some probability, if the peer has every message that this member has.
     pub(crate) fn weigh_interest(&mut self, now: Time, digest: &FlowDigest) {
         let Some(flow) = self.receiver.flows.get_mut(&digest.key) else {
             return;
@@ -278,7 +281,7 @@ impl Engine {
     }
 }
 
-/// How long something may be missing before it is fetched from another member, if nothing comes from the origin.
+/// How long a message may be missing before it is pulled from another member, while the origin is silent.
 fn patience(key: FlowKey) -> Duration {
     match key.flow.is_large() {
         true => LARGE_PATIENCE,
@@ -287,7 +290,7 @@ fn patience(key: FlowKey) -> Duration {
 }
 
 impl Engine {
-    /// Asks whoever passed a batch on for the destination set to which it refers, and for the batch again with whatever is missing before it.
+    /// Asks the peer that forwarded a batch for the batch's destination set, for the batch again, and for all missing messages before it.
     pub(crate) fn ask_for_set(&mut self, now: Time, node: NodeId, key: FlowKey, last: u64) {
         let own = key.origin == self.me.id;
         let over = self.receiver.is_forgotten(key) || self.receiver.finished.contains(key);
@@ -329,7 +332,7 @@ impl Engine {
         self.send_control_to(node, &Control::Pull(pull));
     }
 
-    /// A peer asks for what it misses.
+    /// Handles a peer's pull.
     pub(crate) fn on_pull(
         &mut self,
         now: Time,
@@ -343,7 +346,7 @@ impl Engine {
             return Ok(());
         };
         if pull.lacks_set {
-            // It was announced once, and found no room.
+            // The set may have been announced before, but the peer had no room for it.
             self.links.forget_sets_at((node, epoch), pull.key);
         }
         if pull.key.origin == self.me.id {
@@ -356,7 +359,7 @@ impl Engine {
             return Ok(());
         };
         let known = flow.newest_dest_set();
-        // Whoever waits for what it is not meant by has to hear that.
+        // In causal order, a peer that waits for messages which are not addressed to it has to be told so.
         let causal = flow.mode.order == Order::Causal;
         let meant = known.is_some_and(|known| {
             known.set.member(node).is_some() || known.set.evicted(node).is_some()
@@ -365,7 +368,7 @@ impl Engine {
             self.say_gone(node, *pull, Why::NotKept);
             return Ok(());
         }
-        // To know that, it has to have been meant itself by all that is asked for, and to have got it.
+        // This node can tell that only if all requested messages were addressed to itself, and it has received them.
         let held = flow.held();
         let claim = flow.claim().filter(|_| pull.last <= held);
         let knows_all = claim.is_some_and(|claim| claim.from <= pull.first);
@@ -382,7 +385,7 @@ impl Engine {
         else {
             return Ok(());
         };
-        // Those who ask each other for what nobody has keep nobody waiting.
+        // Members that pull messages from each other which none of them has must not prolong the wait.
         if !wanted.is_empty() {
             flow.hear_of(now);
         }
@@ -401,13 +404,13 @@ impl Engine {
         Ok(())
     }
 
-    /// Tells a peer that this node has nothing of what it asks for, so that it asks somebody else.
+    /// Tells a peer that this node has none of the requested messages, so that the peer asks another member.
     pub(crate) fn say_gone(&mut self, node: NodeId, pull: Pull, why: Why) {
         self.send_control_to(node, &Control::Gone(Gone { pull, why }));
     }
 
-    /// Whether there is room on the way to a peer for the answer to a pull.
-    /// However often it asks: no more is put on its way than others may have on theirs.
+    /// Whether the session with a peer has room for the answer to a pull.
+    /// However often the peer pulls, no more is queued for it than may be queued for any other peer.
     pub(crate) fn may_answer_pull(&self, node: NodeId, key: FlowKey) -> bool {
         let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
         let (bytes_max, stream) = (
@@ -417,14 +420,14 @@ impl Engine {
         session.is_none_or(|session| session.stream(stream).bytes() < bytes_max)
     }
 
-    /// A peer that was asked for messages has none of them.
+    /// Handles a peer's answer that it has none of the requested messages.
     pub(crate) fn on_gone(&mut self, now: Time, node: NodeId, gone: &Gone) {
         let pull = &gone.pull;
         if let Some(flow) = self.receiver.flows.get_mut(&pull.key) {
             let (first, last) = (pull.first, pull.last);
             flow.others.on_gone(node, Span { first, last });
         }
-        // Of a member that went and came back, others may not know that it was one before; only the origin does.
+        // If a member left and came back, only the origin is sure to know that it was a member before.
         let flow = self.receiver.flows.get(&pull.key);
         let member = flow.is_some_and(|flow| flow.inbox().is_some());
         let nothing_meant = match gone.why {

@@ -1,4 +1,4 @@
-//! What is missing of flows whose origin is dead: waiting for it, giving it up, and forgetting the flow in the end.
+//! Missing messages of flows whose origin is dead: waiting for them, giving them up, and finally forgetting the flow.
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Time};
@@ -19,22 +19,22 @@ use crate::wire::{DataHead, FlowKey};
 /// Why messages are given up.
 #[derive(Clone, Copy, Debug)]
 enum Why {
-    /// Nobody who is alive has them, as far as this node could find out.
+    /// No live member has them, as far as this node could find out.
     NobodyHasIt,
-    /// Somebody may have them, and there is no time left to wait.
+    /// Some node may have them, but there is no time left to wait.
     OutOfTime,
 }
 
-/// A destination set, and those members of it whom something concerns, with the last message that is meant for each.
+/// A destination set and its affected members, each with the last message addressed to it.
 type Concerned<'a> = (&'a KnownDestSet, Vec<(&'a DestMember, u64)>);
 
 impl Group {
-    /// Whether the life that is meant goes on.
+    /// Whether the incarnation that `member` names is alive.
     fn is_alive(&self, member: &DestMember) -> bool {
         self.live_epoch(member.node) == Some(member.epoch)
     }
 
-    /// The life in which another node is a member.
+    /// The epoch in which another node is a member.
     fn live_epoch(&self, node: NodeId) -> Option<Epoch> {
         let known = self.membership.member(node)?;
         Some(known.record.identity.epoch)
@@ -42,18 +42,18 @@ impl Group {
 }
 
 impl Engine {
-    /// Whether there is no time left to wait for what is missing of a dead origin's flow.
+    /// Whether there is no time left to wait for the missing messages of a dead origin's flow.
     fn is_out_of_time(&self, now: Time, flow: &FlowIn) -> bool {
         let since = flow.dead_since;
         since.is_none_or(|since| since + self.limits.forget_after <= now + 2 * TICK)
     }
 
-    /// Whether a live node may yet pass on what is missing of a dead origin's flow, and there is time to wait for it.
+    /// Whether a live node may still forward the missing messages of a dead origin's flow, and there is time to wait for it.
     pub(crate) fn may_come_yet(&self, now: Time, flow: &FlowIn) -> bool {
         !self.is_out_of_time(now, flow) && self.may_come(now, flow)
     }
 
-    /// Whether a live node may yet pass on what is missing of a dead origin's flow.
+    /// Whether a live node may still forward the missing messages of a dead origin's flow.
     fn may_come(&self, now: Time, flow: &FlowIn) -> bool {
         if planted!(GivenUpTooSoon) {
             return false;
@@ -62,13 +62,14 @@ impl Engine {
             return false;
         }
         if flow.is_given_up_by_others() {
-            // They asked whoever they could, and who comes back from the dead with it comes too late for them.
+            // The members that gave up have asked every node that they could reach.
+            // A node that was declared down and returns with the messages is too late for them.
             let concerned = self.concerned_by(flow);
             let mut members = concerned.into_iter().flat_map(|(_, members)| members);
             return members
                 .any(|(member, _)| self.group.is_alive(member) && flow.is_told_by_member(member));
         }
-        // The origin's next life has nothing of this one.
+        // The origin's next incarnation has no messages of this one.
         let origin = flow.key.origin;
         let keeps = flow.keeps();
         let mut alive = self
@@ -77,21 +78,22 @@ impl Engine {
             .members()
             .map(|alive| alive.record.identity);
         let is_awaited = alive.any(|Identity { id, .. }| {
-            // Who was meant by the last messages is not always known here, so that it may be anybody.
-            // Over others it may be in reach and say what it has too late, and so it may over a link that is broken in one direction.
+            // The destination set of the last messages is not always known here, so any node may have them.
+            // A node that is reachable only over a route, or over a link that is broken in one direction, may report its messages too late.
             let rests = self.links.get(id).is_some_and(Peer::is_coming_back);
             let out_of_reach = self.links.direct(id).is_none() && !rests;
-            // Whoever says that it has them is waited for: over a link that is up, what one asks for may still take long.
+            // Wait for a node that has reported the messages: the answer to a pull may take long even over a working link.
             let unheard = || keeps && self.is_unheard(flow, id);
             id != origin && (out_of_reach || unheard() || flow.is_told_by(id))
         });
-        // Whoever has just come, alive again or for the first time, has not had the time to say what it has; and whoever was lost may have passed it on just before, to somebody who has not had that time.
+        // A node that has just joined or come back has had no time to report its messages.
+        // A node that was just lost may have forwarded them to a member that has had no time either.
         let since = |at: Time| now < at + self.limits.gap_after;
         is_awaited || self.links.changed_at(origin).is_some_and(since)
     }
 
-    /// The other members whom missing messages of a flow concern, and the destination set that says so.
-    /// If the origin went on in another life, that is the one in which it says what it owes: of what it sent last, nothing else may have come.
+    /// The other members to which a flow's missing messages are addressed, and the destination set that names them.
+    /// If the origin went on in a later incarnation, this is the set with its undelivered ranges, which may be the only trace here of its last messages.
     fn concerned_by<'a>(&'a self, flow: &'a FlowIn) -> Option<Concerned<'a>> {
         let (key, upto) = (flow.key, flow.addressed_upto());
         let sets = self.receiver.flows.range(key..);
@@ -114,7 +116,7 @@ impl Engine {
         Some((known, concerned.collect()))
     }
 
-    /// Gives up what has been missing for too long.
+    /// Gives up the messages that have been missing for too long, in all flows.
     pub(crate) fn give_up_missing(&mut self, now: Time) {
         let missing = self.receiver.flows.values();
         let missing = missing.filter(|flow| flow.missing_for(now).is_some());
@@ -124,11 +126,11 @@ impl Engine {
         }
     }
 
-    /// Gives up what has been missing of a flow for too long; says whether there was something.
+    /// Gives up a flow's first missing range if it has been missing for too long; returns whether it did.
     fn give_up_if_due(&mut self, now: Time, key: FlowKey) -> bool {
         let gap_after = self.limits.gap_after;
         let due = |flow: &&FlowIn| flow.gives_up_at(gap_after).is_some_and(|at| at <= now);
-        // Of a large payload, what follows a missing part is of no use.
+        // In a large payload, the chunks after a hole are of no use.
         let flow = self
             .receiver
             .flows
@@ -142,7 +144,7 @@ impl Engine {
             self.ask_whoever_has_it(now, key);
             return false;
         }
-        // What the origin goes on without sending to this member is nothing that nobody has.
+        // If the origin evicted this member, other nodes may well have the messages that it did not get.
         let left_out = flow.dead_since.is_none() || flow.is_kept_by_origin();
         let why = match may_come || left_out {
             true => Why::OutOfTime,
@@ -151,9 +153,9 @@ impl Engine {
         self.give_up_first(now, key, why)
     }
 
-    /// Asks a member for what is missing of a flow if that said that it has it, and otherwise those of whom nothing has come since it is waited for.
+    /// Pulls a flow's first missing range from a member that has reported it, or else from the peers that have been silent during the wait.
     ///
-    /// Whoever keeps nothing of it any more gives no digests, and would be waited for in vain.
+    /// A member that retains nothing of the flow sends no digests, so waiting for it would be in vain.
     pub(crate) fn ask_whoever_has_it(&mut self, now: Time, key: FlowKey) {
         let flow = self.receiver.flows.get_mut(&key);
         let Some(flow) = flow.filter(|flow| flow.keeps()) else {
@@ -177,23 +179,23 @@ impl Engine {
         let unheard: Vec<NodeId> = others.filter(|&id| self.is_unheard(flow, id)).collect();
         for node in unheard {
             if self.links.rouse(node) {
-                // It may know of more than this node does.
+                // The peer may know of more messages than this node does.
                 self.pull(node, key, missing.first, missing.last.max(missing.first));
             }
         }
     }
 
-    /// Whether a live node with a link has said nothing since it could have said what it has of a dead origin's flow.
+    /// Whether a live node with a direct link has been silent since the time at which it could have reported its part of a dead origin's flow.
     pub(crate) fn is_unheard(&self, flow: &FlowIn, node: NodeId) -> bool {
         let Some((peer, since)) = self.links.get(node).zip(flow.waits_since()) else {
             return false;
         };
         let linked = peer.direct().is_some() && !peer.is_coming_back();
-        // Whoever has spoken once is heard from then on, or some of many would always have been silent for a while.
+        // One sign of life in the second half of the wait is enough; among many peers, some would always have been silent recently.
         linked && peer.heard_at() < since + self.limits.gap_after / 2
     }
 
-    /// Gives up the first run of missing messages of a flow and delivers what waited behind it; says whether there was one.
+    /// Gives up a flow's first missing range and delivers the batches that waited behind it; returns whether there was such a range.
     fn give_up_first(&mut self, now: Time, key: FlowKey, why: Why) -> bool {
         let Some(flow) = self.receiver.flows.get_mut(&key) else {
             return false;
@@ -214,9 +216,9 @@ impl Engine {
         missed.is_some()
     }
 
-    /// Tells members that did not say that they are as far that messages up to here exist, which will never come.
+    /// Tells members that have reported less that messages up to `upto` exist and will never arrive.
     ///
-    /// Whoever told this node of them may have died before it told the others, and they miss nothing of which they have not heard.
+    /// The peer that told this node of the messages may have died before telling the others, and a member cannot report a gap that it does not know of.
     fn tell_of_missed(&mut self, key: FlowKey, (first, upto): (u64, u64), why: Why) {
         let Some(flow) = self.receiver.flows.get(&key) else {
             return;
@@ -251,9 +253,9 @@ impl Engine {
         }
     }
 
-    /// Tells those that lag behind flows of dead origins which messages exist that nobody else has for them.
+    /// Tells the lagging members of dead origins' flows which messages exist, since no other node keeps those for them.
     ///
-    /// The origin says so itself, unless it dies at that moment; and they miss nothing of which they have not heard.
+    /// The origin normally does so, but may have died first, and a member cannot report a gap that it does not know of.
     pub(crate) fn tell_those_that_lag(&mut self) {
         self.note_unaware(self.links.now);
         self.tell_the_unaware(self.links.now);
@@ -276,7 +278,7 @@ impl Engine {
                 .partition_point(|member| member.node < self.me.id);
             let lagging = set.evicted.iter().filter(|evicted| evicted.lags.is_some());
             for (place, lagging) in lagging.enumerate() {
-                // A few members tell each of them.
+                // Only `ROUND_MAX` members notify each lagging member.
                 let first = place * ROUND_MAX % set.members.len().max(1);
                 let tells = (own + set.members.len() - first) % set.members.len().max(1);
                 let incarnation = (lagging.node, lagging.epoch);
@@ -289,9 +291,9 @@ impl Engine {
         }
     }
 
-    /// Tells those that were taken for dead, and are members, which messages of a dead origin were meant for them.
+    /// Tells members that were declared down and are back which messages of a dead origin were addressed to them.
     ///
-    /// The origin would have said so when it heard that they live, and nobody keeps anything for them.
+    /// The origin would have told them on learning that they are alive, and no member retains messages for them.
     pub(crate) fn tell_the_unaware(&mut self, now: Time) {
         if self.receiver.forgotten.unaware.is_empty() {
             return;
@@ -311,7 +313,7 @@ impl Engine {
         }
     }
 
-    /// Notes to whom messages of dead origins went that may not know of them.
+    /// Records the addressees that may not know of messages from dead origins.
     fn note_unaware(&mut self, now: Time) {
         let membership = &self.group.membership;
         let incarnations = |(node, epoch)| {
@@ -326,7 +328,8 @@ impl Engine {
             addressees.retain(|one| {
                 let (node, epoch) = one.incarnation;
                 let other = node != self.me.id && node != flow.key.origin;
-                // Whoever was there all the time was passed them, or is told in digests; what this node did in a former life may not have arrived.
+                // A node that was a member throughout was forwarded the messages, or learns of them from digests.
+                // That does not hold if this node's incarnation has changed, since its earlier frames may not have arrived.
                 let there = one.is_present && incarnations(one.incarnation) && same_incarnation;
                 other && !there && flow.others.told_by(node, epoch) < one.upto
             });
@@ -339,7 +342,8 @@ impl Engine {
         }
     }
 
-    /// A destination set of a forgotten flow came: if it means a present registration, another member may be about to say that this one missed something.
+    /// Handles a destination set of a forgotten flow.
+    /// If the set addresses a current registration, another member may be about to report messages that this node missed.
     pub(crate) fn note_forgotten(&mut self, from: NodeId, set: &DestSet) {
         let own = set.member(self.me.id);
         let inbox = self.inbox_for(set);
@@ -354,7 +358,8 @@ impl Engine {
         }
     }
 
-    /// Messages up to here of a flow exist that was forgotten here: what of them was meant for a present registration and never told to it is lost.
+    /// Handles a report that messages up to `upto` of a forgotten flow exist.
+    /// Those that were addressed to a current registration, and neither delivered nor reported to it, are reported as lost.
     pub(crate) fn miss_forgotten(&mut self, key: FlowKey, upto: u64) {
         let missed = self.receiver.forgotten.take_missed(key, upto);
         let missed = missed.filter(|(meant, _)| self.group.inboxes.contains_key(&meant.inbox));
@@ -364,8 +369,9 @@ impl Engine {
         }
     }
 
-    /// Another member has given up messages that nobody has who is alive: this node does so too, so that none of them is delivered here that is a gap there.
-    /// Unless a member said that it has them: then the other one has asked too early.
+    /// Handles another member giving up messages that no live member has.
+    /// This node gives them up too, so that it delivers no message that is a gap at the other member.
+    /// It keeps waiting if some member has reported that it has them, because the other member then asked too early.
     pub(crate) fn on_given_up(&mut self, now: Time, node: NodeId, key: FlowKey, gone: Span) {
         let Some(flow) = self.receiver.flows.get_mut(&key) else {
             return;
@@ -374,7 +380,7 @@ impl Engine {
         while self.give_up_if_due(now, key) {}
     }
 
-    /// Tells a flow's inbox which messages will never come.
+    /// Tells a flow's inbox which messages will never arrive.
     pub(crate) fn report_missed(&mut self, key: FlowKey, missed: Option<(u64, u64)>) {
         let inbox = self.receiver.flows.get(&key).and_then(FlowIn::inbox);
         if let (Some((first, last)), Some(inbox)) = (missed, inbox) {
@@ -387,7 +393,7 @@ impl Engine {
         }
     }
 
-    /// Forgets the flows of lives that have been over for long.
+    /// Forgets the flows of incarnations that ended at least `forget_after` ago.
     pub(crate) fn forget_dead_flows(&mut self, now: Time) {
         let mut forgotten = Vec::new();
         for flow in self.receiver.flows.values_mut() {
@@ -430,7 +436,7 @@ impl Engine {
     }
 }
 
-/// Messages up to here exist.
+/// A `Skipped` frame which says that messages up to `upto` exist.
 fn skipped(key: FlowKey, upto: u64) -> DataHead {
     DataHead::Skipped {
         count: 1,

@@ -1,12 +1,11 @@
-//! How far the other members of a flow are, as far as they said, and what is asked of them.
+//! The progress that the other members of a flow have reported, and the round-robin selection of the members that get a digest.
 //!
-//! What a member said counts for the life in which it did, and only ever grows: words that come late change nothing.
-//! Whoever has nothing of what it was asked for is not asked for that again before it says more, so that the next one is.
+//! A member's report counts for the incarnation that made it and only ever grows, so reports that arrive late change nothing.
+//! A member that had none of the messages in a pull is not asked for them again until it reports more, so that another member is asked instead.
 //!
-//! Whose turn it is to be told something, when everybody is not told at once.
-//!
-//! Every member goes round the others, a few at a time, and begins elsewhere than the others do.
-//! So what one tells the others, and each of them tells the next, has reached everybody after log n steps to the base of how many are told at a time: the graph of Imase and Itoh, "Design to Minimize Diameter on Building-Block Network" (1981).
+//! When not all members get a digest at once, each member cycles through the others, a few at a time, from a starting point of its own.
+//! With d members selected at a time, information reaches all n members in log n steps to base d.
+//! This is the graph of Imase and Itoh, "Design to Minimize Diameter on Building-Block Network" (1981).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,47 +14,47 @@ use rolecast_membership::{Epoch, NodeId, Time};
 
 use crate::wire::digest::{FlowDigest, Span};
 
-/// What the other members of one flow said.
+/// The progress that the other members of one flow have reported.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     members: BTreeMap<NodeId, Told>,
-    /// What was asked for last: everything after this message, at this time.
+    /// The message at which the last pull began, and when it was sent.
     pulled: Option<(u64, Time)>,
 }
 
-/// What another member said.
+/// The progress that one member has reported.
 #[derive(Clone, Debug, Default)]
 struct Told {
-    /// In which of its lives.
+    /// The member's incarnation that made the report.
     epoch: Epoch,
-    /// It is this far.
+    /// The member has every message up to this one.
     upto: u64,
-    /// What it has behind messages that it misses.
+    /// The member's selective acknowledgement (SACK) ranges: what it has beyond its first hole.
     beyond: Vec<Span>,
-    /// It has nothing of these.
+    /// The member has none of these messages.
     gone: Option<Span>,
-    /// The newest destination set that it knows.
+    /// The newest version of the destination set that the member knows.
     version: u32,
 }
 
-/// After so long, what was asked for and did not come is asked for again.
+/// An unanswered pull is repeated after this time.
 const PULL_PATIENCE: Duration = Duration::from_millis(100);
 
 impl Progress {
-    /// Another member is this far.
+    /// Records that a member has every message up to `upto`.
     #[cfg(test)]
     pub(crate) fn on_told(&mut self, node: NodeId, epoch: Epoch, upto: u64) {
         self.told_in(node, epoch, upto);
     }
 
-    /// Another member, in the life that said last how far it is, has this behind messages that it misses.
+    /// Records a member's SACK ranges.
     #[cfg(test)]
     pub(crate) fn on_beyond(&mut self, node: NodeId, epoch: Epoch, beyond: &[Span]) {
         let told = self.told_in(node, epoch, 0);
         told.beyond = beyond.to_vec();
     }
 
-    /// What a member said in the life in which it did so last, once it is this far in this one.
+    /// Records that this incarnation of a member has every message up to `upto`; returns the entry of the member's latest incarnation.
     fn told_in(&mut self, node: NodeId, epoch: Epoch, upto: u64) -> &mut Told {
         let told = self.members.entry(node).or_default();
         if told.epoch < epoch {
@@ -70,24 +69,24 @@ impl Progress {
         told
     }
 
-    /// Another member says how far it is, what it has behind messages that it misses, and which destination set it knows.
+    /// Records a member's digest: its progress, its SACK ranges, and its version of the destination set.
     pub(crate) fn on_digest(&mut self, node: NodeId, epoch: Epoch, digest: &FlowDigest) {
         let before = self.members.get(&node).map_or(0, |told| told.upto);
         let told = self.told_in(node, epoch, digest.upto);
         told.version = told.version.max(digest.version);
         let mut more = told.upto > before;
-        // An answer says nothing of that.
+        // A digest that is only an answer carries no SACK ranges.
         if digest.asks() && told.epoch == epoch && told.beyond != digest.beyond {
             told.beyond.clone_from(&digest.beyond);
             more = true;
         }
-        // What it had not got when it was asked, it may have now.
+        // The member may have received the messages that it lacked when it was asked.
         if more && told.gone.is_some_and(|gone| gone.last > before) {
             told.gone = None;
         }
     }
 
-    /// Another member has nothing of these messages: somebody else may be asked at once.
+    /// Records that a member has none of these messages; another member may be asked at once.
     pub(crate) fn on_gone(&mut self, node: NodeId, gone: Span) {
         if let Some(told) = self.members.get_mut(&node) {
             let joined = told.gone.and_then(|before| before.joined(gone));
@@ -96,20 +95,20 @@ impl Progress {
         self.pulled = None;
     }
 
-    /// Whether a life of another member said that it knows this destination set, or a newer one.
+    /// Whether this incarnation of a member has reported that it knows this version of the destination set, or a later one.
     pub(crate) fn knows_set(&self, node: NodeId, epoch: Epoch, version: u32) -> bool {
         let told = self.members.get(&node);
         told.is_some_and(|told| told.epoch == epoch && told.version >= version)
     }
 
-    /// How far a life of another member is, as far as it said.
+    /// The message up to which this incarnation of a member has reported to have the flow.
     pub(crate) fn told_by(&self, node: NodeId, epoch: Epoch) -> u64 {
         let told = self.members.get(&node);
         told.filter(|told| told.epoch == epoch)
             .map_or(0, |told| told.upto)
     }
 
-    /// Whether a life of another member said that it has these messages behind others that it misses, or up to them.
+    /// Whether this incarnation of a member has reported all of `span`, cumulatively or in a SACK range.
     pub(crate) fn has_beyond(&self, node: NodeId, epoch: Epoch, span: &Span) -> bool {
         let told = self.members.get(&node).filter(|told| told.epoch == epoch);
         told.is_some_and(|told| {
@@ -117,14 +116,14 @@ impl Progress {
         })
     }
 
-    /// Whether it is this life of another member that said last how far it is.
+    /// Whether the member's latest report came from this incarnation.
     pub(crate) fn speaks_in(&self, node: NodeId, epoch: Epoch) -> bool {
         self.members
             .get(&node)
             .is_some_and(|told| told.epoch == epoch)
     }
 
-    /// Whether another member may have something of `first..=last`, as far as it said.
+    /// Whether a member may have part of `first..=last`, according to its reports.
     pub(crate) fn may_have(&self, node: NodeId, first: u64, last: u64) -> bool {
         let asked = Span { first, last };
         self.members.get(&node).is_some_and(|told| {
@@ -138,18 +137,18 @@ impl Progress {
         })
     }
 
-    /// Who may have something of these messages.
+    /// The members that may have part of `span`.
     pub(crate) fn tellers(&self, span: Span) -> impl Iterator<Item = NodeId> + '_ {
         let others = self.members.keys().copied();
         others.filter(move |node| self.may_have(*node, span.first, span.last))
     }
 
-    /// Keeps only what these members said.
+    /// Drops the reports of nodes that are not members.
     pub(crate) fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.members.retain(|&node, _| is_member(node));
     }
 
-    /// Whether what follows `after` may be asked for; notes that it is.
+    /// Whether a pull that begins at `after` may be sent; if so, marks it as sent.
     pub(crate) fn begin_pull(&mut self, now: Time, after: u64) -> bool {
         let waits = self
             .pulled
@@ -161,22 +160,22 @@ impl Progress {
     }
 }
 
-/// Where a member is on its way round the others.
+/// A member's position in its cycle through the other members.
 #[derive(Debug, Default)]
 pub(crate) struct RoundRobin {
-    /// Whoever is next, once it has begun.
+    /// The index of the next member; `None` before the first selection.
     next: Option<usize>,
 }
 
 impl RoundRobin {
-    /// The next `count` of `members` in turn.
+    /// Selects the next `count` of `members`.
     ///
-    /// Whoever stands at place `own` among them begins with the `count` members from place `own * count` on.
+    /// The member at index `own` starts with the `count` members from index `own * count` on.
     pub(crate) fn take<T: Copy>(&mut self, own: usize, members: &[T], count: usize) -> Vec<T> {
         self.take_reachable(|| own, members.len(), count, |place| Some(members[place]))
     }
 
-    /// The same, of `len` members of which only some are within reach; no more of them are looked at than have to be.
+    /// Like `take`, for `len` members of which only some are reachable; examines no more of them than necessary.
     pub(crate) fn take_reachable<T>(
         &mut self,
         own: impl FnOnce() -> usize,

@@ -1,4 +1,4 @@
-//! Passing on what was received first, and bounding what is kept for those to whom it goes.
+//! Forwarding batches on first receipt, and bounding the forwarded batches that a session queues.
 
 use std::cell::Cell;
 
@@ -20,14 +20,14 @@ use crate::repair::spread::{self, Audience};
 use crate::wire::encode_head;
 use crate::wire::{DataHead, FlowKey, SEQ_MAX, decode_data};
 
-/// So many members of which this node knows nothing are passed on to, of all that a destination set names.
+/// A batch is forwarded to at most this many members of its destination set that this node does not know.
 const STRANGERS_MAX: usize = 256;
 
 impl Receiver {
-    /// Whether the destination set goes with a batch to those to whom it is passed on, if they do not know it.
+    /// Whether the destination set accompanies a forwarded batch to recipients that do not know the set.
     ///
-    /// Whoever passes on to all tells everybody once.
-    /// Whoever passes on to a few tells those who get the first batch with this version, and whoever else asks.
+    /// A node that forwards to all members sends each of them the set once.
+    /// A node that forwards to a few sends it with the first batch of that version, and other members have to pull it.
     fn passes_on_set(&mut self, key: FlowKey, version: u32, audience: Audience) -> bool {
         let flow = self.flows.get_mut(&key);
         let first = flow.is_some_and(|flow| flow.pass_on_set(version));
@@ -36,7 +36,7 @@ impl Receiver {
 }
 
 impl Links {
-    /// Whether what is passed on to a peer may be expected to arrive soon.
+    /// Whether frames forwarded to a peer can be expected to arrive soon.
     fn gets_on(&self, node: NodeId) -> bool {
         let peer = self.get(node).filter(|peer| peer.is_linked());
         peer.is_some_and(|peer| !peer.session.as_ref().is_some_and(Session::is_stuck))
@@ -44,7 +44,7 @@ impl Links {
 }
 
 impl Engine {
-    /// Does for the others what the flow's dissemination wants done with a batch that was received first.
+    /// Retains a batch that was received for the first time, forwards it, or both, as the flow's dissemination requires.
     pub(crate) fn pass_on(
         &mut self,
         now: Time,
@@ -92,7 +92,7 @@ impl Engine {
         }
     }
 
-    /// Passes a batch on.
+    /// Forwards a batch to `audience`.
     fn relay(
         &mut self,
         now: Time,
@@ -105,7 +105,7 @@ impl Engine {
         let awaits = spread::of(known.set.mode).awaits_relays();
         let with_set = self.receiver.passes_on_set(key, version, audience);
         let have_it = [self.me.id, from, key.origin];
-        // The origin may know members of which this node has yet to hear; but it may name as many as it likes.
+        // The origin may know members that this node does not know yet; their number is capped because the origin could name any number.
         let strangers = Cell::new(0);
         let exists = |node| {
             let known = self.links.is_linked(node) || self.group.membership.member(node).is_some();
@@ -114,13 +114,13 @@ impl Engine {
         };
         let targets = audience.choose(
             &known.set,
-            // What this node asked for of the past was meant for the others then or not at all.
+            // A batch that was replayed to this node was addressed to the other members at the time, or not at all.
             |m| m.start <= last && !have_it.contains(&m.node) && exists(m.node),
             |member| self.links.is_linked(member.node),
             &mut self.rng,
         );
-        // The origin may know before this node that a member is in a later life.
-        // What follows from that may make room in sessions, where nothing of this batch must be yet.
+        // The origin may learn before this node that a member has started a later incarnation.
+        // Ending the earlier one may trim sessions, so it has to happen before this batch is queued in any of them.
         for member in &targets {
             let ended = self.links.enter_incarnation(member.node, member.epoch);
             self.on_incarnation_ended(now, member.node, member.epoch, ended);
@@ -158,7 +158,7 @@ impl Engine {
         }
     }
 
-    /// Passes on a batch as if it came from a node that there never was.
+    /// Forwards a batch in the name of a node that never existed.
     #[cfg(feature = "canaries")]
     fn pass_on_invention(&mut self, known: &KnownDestSet, numbers: &BatchNumbers, body: &Bytes) {
         if known.set.large.is_some() {
@@ -192,7 +192,7 @@ impl Engine {
         }
     }
 
-    /// A relayed batch arrived at a peer, or will not.
+    /// Records that a forwarded batch has arrived at a peer, or never will.
     pub(crate) fn on_relayed(&mut self, now: Time, key: FlowKey, upto: u64) {
         if let Some(flow) = self.receiver.flows.get_mut(&key) {
             flow.on_relayed(upto);
@@ -201,7 +201,7 @@ impl Engine {
         }
     }
 
-    /// No acknowledgement waits any longer for what was passed on to a peer.
+    /// Stops holding back acknowledgements for the batches forwarded to a peer.
     pub(crate) fn release_relays(&mut self, now: Time, node: NodeId) {
         let peer = self.links.get_mut(node);
         let session = peer.and_then(|peer| peer.session.as_mut());
@@ -213,7 +213,8 @@ impl Engine {
         }
     }
 
-    /// The same for peers that do not get on: long before a dead link is given up, all members would seem slow to the origin because one is out of reach.
+    /// Calls `release_relays` for peers whose sessions make no progress.
+    /// Otherwise one unreachable member would make all members look slow to the origin, long before the dead link is detected.
     pub(crate) fn release_stuck_relays(&mut self, now: Time) {
         let linked: Vec<NodeId> = self.links.linked().map(|(node, _)| node).collect();
         for node in linked {
@@ -225,7 +226,8 @@ impl Engine {
         }
     }
 
-    /// Messages of these flows up to here exist, which a peer does not pass on; somebody else may have them.
+    /// Handles a `Skipped` frame: these messages exist, but the peer does not forward them.
+    /// Another member may have them.
     pub(crate) fn on_skipped(&mut self, now: Time, flows: &[(FlowKey, u64)]) {
         for &(key, upto) in flows {
             let upto = upto.min(SEQ_MAX);
@@ -239,7 +241,7 @@ impl Engine {
         }
     }
 
-    /// Drops batches of a session that keeps more than `bytes_max` and may be dropped.
+    /// Drops the batches that may be dropped from a session that queues more than `bytes_max`.
     pub(crate) fn bound_session(&mut self, node: NodeId, bytes_max: usize) {
         let session = self
             .links
@@ -250,7 +252,7 @@ impl Engine {
         };
         let flows = &self.sender.flows;
         let acknowledged = |flow| {
-            // Of a large payload that is over, nobody needs anything.
+            // No member needs any part of a large payload that has ended.
             let unknown = if FlowId::is_large(flow) { u64::MAX } else { 0 };
             flows
                 .get(&flow)
@@ -268,7 +270,8 @@ impl Engine {
         }
     }
 
-    /// Keeps a batch that this node did not pass on for want of room, and that nobody would keep otherwise, for whoever misses it.
+    /// Retains a batch that this node could not forward for lack of room, so that members which miss it can pull it.
+    /// Applies to flows in which no member would retain it otherwise.
     fn keep_dropped(&mut self, key: FlowKey, last: u64, (head, body): (Bytes, Bytes)) {
         let flow = self.receiver.flows.get_mut(&key);
         let Some(flow) = flow.filter(|flow| !spread::keeps(flow.mode)) else {

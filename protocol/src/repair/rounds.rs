@@ -1,64 +1,66 @@
-//! When a node says next how far it has a flow of which it keeps something.
+//! The anti-entropy timer: when a node sends its next digest of a flow of which it retains batches.
 //!
-//! Rounds of anti-entropy: two soon after something new, so that the second one says what is not merely on its way, and then ever more seldom.
-//! As long as a stream of batches goes on they are put off, though not for long.
-//! *Invariant: as long as something is kept, a round is due some time.*
+//! Two rounds follow soon after a change, so that the second one can offer messages that are old enough not to be merely in flight.
+//! After that the interval backs off exponentially.
+//! A continuous stream of batches postpones the rounds, but only for a limited time.
+//! *Invariant: as long as a batch is retained, a round is scheduled.*
 
 use std::time::Duration;
 
 use rolecast_membership::Time;
 
-/// The rounds of one flow.
+/// The anti-entropy timer of one flow.
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
     pace: Pace,
-    /// When the next one is due.
+    /// When the next round is due.
     due_at: Option<Time>,
-    /// When the last one was, or news came after a silence.
+    /// When the last round took place, or when a batch restarted the stopped timer.
     last_at: Time,
-    /// How many there were since something was last news.
+    /// The number of rounds since the last change.
     since_news: u32,
-    /// How many there were since the last batch came, whatever else was news.
+    /// The number of rounds since the last batch, regardless of other changes.
     since_batch: u32,
-    /// How far this node was at the last one, and the last message that it had then.
+    /// At the last round: the message up to which this node had the flow, and the highest message that it had.
     told: (u64, u64),
-    /// When the last batch came.
+    /// When the last batch arrived.
     batch_at: Option<Time>,
-    /// Whether another batch had come shortly before that one.
+    /// Whether the last batch closely followed the one before it.
     streams: bool,
-    /// When it is looked next whether one is due, as far as that is noted.
+    /// The deadline for which this flow is entered in the engine's timer queue, if any.
     look_at: Option<Time>,
 }
 
-/// How soon the others are told of something new.
+/// How soon a digest follows a change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// As soon as it is not merely on its way.
+    /// As soon as the messages cannot be merely in flight.
     #[default]
     Fast,
-    /// The same, once nothing more has come for a moment.
-    /// For what the origin sends to every member itself: it also says when all of them have it.
+    /// Once no batch has arrived for a moment.
+    /// For flows in which the origin itself sends to every member, and also announces when all of them have a message.
     Calm,
-    /// After a while, of what no member asks for before that.
+    /// After a longer delay; for large payloads, whose chunks no member pulls sooner.
     Slow,
 }
 
-/// How long a round waits for company.
+/// The delay of a round at the fast pace, which lets several changes share one digest.
 pub(crate) const ROUND_DELAY: Duration = Duration::from_millis(5);
-/// How long a round waits at a calm pace: longer than the origin takes to say that all have a message ([`CLOSE_AFTER`]), as long as the members are near.
-/// After the second round, whoever misses something of a dead origin fetches it: less than 100 ms after the last message.
+/// The delay of a round at the calm pace.
+/// It exceeds the time that the origin takes to announce stability ([`CLOSE_AFTER`]), provided that the members are close to each other.
+/// A member pulls a dead origin's messages after the second round, less than 100 ms after the last message.
 pub(crate) const CALM_DELAY: Duration = Duration::from_millis(40);
-/// How long after its last batch an origin says that all members have it.
+/// How long after its last batch an origin announces that all members have it.
 pub(crate) const CLOSE_AFTER: Duration = Duration::from_millis(20);
-/// The longest time for which a stream of batches puts a round off.
+/// The longest time for which a stream of batches postpones a round.
 const DELAY_IN_STREAM: Duration = Duration::from_millis(100);
-/// How long a round waits at a slow pace: whoever misses something does not ask for it before twice that time has passed.
+/// The delay of a round at the slow pace; a member waits twice this time before it pulls missing chunks.
 const DELAY_SLOW: Duration = Duration::from_millis(250);
-/// The longest time between two rounds.
+/// The longest interval between two rounds.
 const PERIOD_MAX: Duration = Duration::from_millis(500);
-/// Rounds after something new without growing distance: the second one says what is not merely on its way.
+/// The number of rounds after a change before the backoff begins; the second one offers the messages that are not merely in flight.
 const AT_ONCE: u32 = 2;
-/// After so many rounds without anything new, the time between two is the longest.
+/// After this many rounds without a change, the interval has reached `PERIOD_MAX`.
 const SLOW: u32 = 9;
 
 impl Rounds {
@@ -69,7 +71,7 @@ impl Rounds {
         }
     }
 
-    /// After so long without another batch, the last one may have been the last of all.
+    /// The base delay of a round; after this long without another batch, the last one may have been the final one.
     fn delay(&self) -> Duration {
         match self.pace {
             Pace::Fast => ROUND_DELAY,
@@ -78,7 +80,7 @@ impl Rounds {
         }
     }
 
-    /// Another batch is kept.
+    /// Records that another batch is retained.
     #[inline]
     pub(crate) fn on_batch(&mut self, now: Time) {
         self.since_batch = 0;
@@ -89,13 +91,13 @@ impl Rounds {
         }
         self.on_news(now);
         if self.pace == Pace::Calm {
-            // More may follow, but the others are not left without a word for ever.
+            // More batches may follow, but the digest is not postponed indefinitely.
             let calm = (now + CALM_DELAY).min(self.last_at + DELAY_IN_STREAM);
             self.due_at = self.due_at.map(|at| at.max(calm));
         }
     }
 
-    /// Something happened that the others should hear of soon.
+    /// Schedules a round soon, because of a change that the other members should learn of.
     #[inline]
     pub(crate) fn on_news(&mut self, now: Time) {
         self.since_news = 0;
@@ -103,19 +105,21 @@ impl Rounds {
         self.due_at = Some(self.due_at.map_or(soon, |at| at.min(soon)));
     }
 
-    /// Nothing is kept that somebody may miss.
+    /// Stops the timer, because no batch is retained.
     #[inline]
     pub(crate) fn stop(&mut self) {
         self.due_at = None;
     }
 
-    /// Whether there is nothing to tell.
+    /// Whether no round is scheduled.
     #[inline]
     pub(crate) fn is_stopped(&self) -> bool {
         self.due_at.is_none()
     }
 
-    /// Begins a round at which this node is `upto` and has no message after `reach`; gives how far it was at the one before and what it had, and sets when the next is due.
+    /// Starts a round and schedules the next one.
+    /// This node has every message up to `upto`, and none after `reach`.
+    /// Returns the same two values as of the previous round, capped at the current ones.
     pub(crate) fn begin(&mut self, now: Time, (upto, reach): (u64, u64)) -> (u64, u64) {
         let (told, reached) = std::mem::replace(&mut self.told, (upto, reach));
         let aged = (told.min(upto), reached.min(reach));
@@ -128,13 +132,14 @@ impl Rounds {
         aged
     }
 
-    /// Whether there is no point in telling the others yet: what they could fetch, which is what this node had at its last round, all of them have, who have everything up to `agreed`.
+    /// Whether a digest would be useless at this point.
+    /// A digest offers what this node had at its previous round, and all members have every message up to `agreed`.
     pub(crate) fn has_no_offer(&self, agreed: u64) -> bool {
         let (upto, reach) = self.told;
         self.pace == Pace::Calm && self.since_news == 0 && upto.max(reach) <= agreed
     }
 
-    /// The others know: the next round is one of those that come at a slow pace.
+    /// Switches to the longest interval, because the other members seem to be up to date.
     pub(crate) fn lose_interest(&mut self, now: Time) {
         if (AT_ONCE..SLOW).contains(&self.since_news) {
             self.since_news = SLOW;
@@ -142,12 +147,13 @@ impl Rounds {
         }
     }
 
-    /// Whether there were rounds for a while without another batch.
+    /// Whether more than `AT_ONCE` rounds have passed without another batch.
     pub(crate) fn is_stuck(&self) -> bool {
         self.since_batch > AT_ONCE
     }
 
-    /// Whether there were rounds for a third of a second, so that whoever did not say that it is as far may not be able to ask.
+    /// Whether rounds have gone on for a third of a second without a change.
+    /// A member that has not caught up by then may be unable to pull.
     pub(crate) fn is_stuck_for_long(&self) -> bool {
         let rounds = match self.pace {
             Pace::Fast => 8,
@@ -156,25 +162,25 @@ impl Rounds {
         self.since_news > rounds
     }
 
-    /// Whether another batch may be expected, since the last two followed each other.
+    /// Whether another batch is likely, because the last two arrived recently and in quick succession.
     pub(crate) fn is_streaming(&self, now: Time) -> bool {
         let lately = self.batch_at.is_some_and(|at| now < at + CALM_DELAY);
         lately && self.streams && self.pace == Pace::Calm
     }
 
-    /// Whether no batch has come for as long as lies between two rounds at least.
+    /// Whether no batch has arrived for at least `ROUND_DELAY`.
     pub(crate) fn is_quiet(&self, now: Time) -> bool {
         self.batch_at.is_none_or(|last| last + ROUND_DELAY <= now)
     }
 
-    /// Notes when to look whether a round is due; gives what was noted and what is, if that is not the same.
+    /// Sets the deadline for the timer queue to the next round; returns the previous and the current deadline if they differ.
     #[inline]
     pub(crate) fn look_later(&mut self) -> Option<(Option<Time>, Option<Time>)> {
         let before = std::mem::replace(&mut self.look_at, self.due_at);
         (before != self.look_at).then_some((before, self.look_at))
     }
 
-    /// Looks at the time that was noted; says whether a round is due.
+    /// Handles the expiry of the deadline `noted`; returns whether a round is due.
     pub(crate) fn look(&mut self, noted: Time) -> bool {
         let counts = self.look_at.take_if(|at| *at == noted).is_some();
         counts && self.due_at.is_some_and(|at| at <= noted)
@@ -228,7 +234,7 @@ mod tests {
         assert_eq!(told, [100, 200]);
         assert_eq!(due(&rounds), ms(220) + CALM_DELAY);
         assert!(!rounds.is_streaming(due(&rounds)));
-        // After a pause, the next one stands alone again.
+        // After a pause, the next batch does not count as part of a stream.
         rounds.on_batch(ms(9_000));
         assert!(!rounds.is_streaming(ms(9_000)));
     }

@@ -1,24 +1,24 @@
-//! Who is sent what: the one place that knows how a multicast spreads.
+//! Dissemination strategies: the only module that knows how a multicast spreads.
 //!
-//! A [`Strategy`] decides what is sent on at the six moments at which something can be: when a batch is sent first, when a member receives it first, at each round of digests, when another member says how far it is, when it asks for what it misses, and when it is found to be down.
+//! A [`Strategy`] decides what is sent at six points: origination, first receipt, a round of digests, a peer's digest, a pull, and a member going down.
 //! Everything else about a flow is the same for all strategies: numbers, windows, acknowledgements, gaps, order.
-//! Each strategy is a file of its own below this one, and one more is such a file, with a name in [`Dissemination`] and in [`Chosen`]: nothing outside of it asks which one a flow has.
+//! To add a strategy, implement the trait and add a variant to [`Dissemination`] and to [`Chosen`]; no other module asks which strategy a flow has.
 //!
-//! Spreading by reference: the origin sends to all, members say what they have and fetch what they miss (`retained.rs`, `engine/digest.rs`).
+//! **Digest.** The origin sends to all members, which exchange digests and pull what they miss (`repair.rs`, `repair/digest.rs`).
 //!
-//! The textbook's eager reliable broadcast (Cachin, Guerraoui, Rodrigues: "Introduction to Reliable and Secure Distributed Programming", 2011, algorithm 3.3), relative to the destination set instead of all processes, and without sending to those who must have the message already: its origin and whoever passed it on.
+//! **Eager.** Eager reliable broadcast (Cachin, Guerraoui, Rodrigues: "Introduction to Reliable and Secure Distributed Programming", 2011, algorithm 3.3), with the destination set in place of all processes.
+//! A batch is not forwarded to the nodes that must have it already: its origin and the peer that sent it.
 //!
-//! An epidemic: the origin sends a batch to a few members, and every member that receives it first passes it on to a few others, drawn by lot.
-//!
+//! **Gossip.** The origin sends a batch to a few random members, and every member forwards it to a few others on first receipt.
 //! This is rumour mongering backed up by anti-entropy, as in Demers et al., "Epidemic Algorithms for Replicated Database Maintenance" (1987, sections 1.4 and 1.5):
 //!
-//! - Payloads are *pushed*, *blind*, with a *counter*: whoever gets a batch first sends it `fanout` times and never again. After m transmissions for each member, e^−m of the members have nothing: with a fanout of four about two of a hundred. The same is algorithm 3.9 of Cachin, Guerraoui and Rodrigues (2011), eager probabilistic broadcast, in which the first receipt takes the place of the count of rounds.
-//! - What is left is fetched: members tell others how far they are, in rounds, and whoever misses something pulls it (their algorithm 3.10, lazy probabilistic broadcast, with digests in place of gaps in the numbers). These words are a rumour too, with *feedback* and *coin*: a member that hears that another one has all that it has itself loses interest with probability 1/[`COIN`].
-//! - Who has lost interest goes on with anti-entropy at a slow pace, which ends when everybody is known to have everything. The origin takes part, since it sent most members nothing.
+//! - Payloads are *pushed*, *blind*, with a *counter*: a member sends a batch `fanout` times on first receipt and never again. After m transmissions per member, a fraction e^−m of the members lacks the batch, which is about 2 % with a fanout of four. This is also algorithm 3.9 of Cachin, Guerraoui and Rodrigues (2011), eager probabilistic broadcast, with the first receipt in place of the round counter.
+//! - The rest is pulled: members send digests in rounds, and a member that misses a batch pulls it (their algorithm 3.10, lazy probabilistic broadcast, with digests in place of gaps in the numbers). The digests are a rumour too, with *feedback* and *coin*: a member that learns that a peer has all of its messages loses interest with probability 1/[`COIN`].
+//! - A member that has lost interest continues anti-entropy at the longest interval, until all members are known to have every message. The origin takes part, since it sent nothing to most members.
 //!
-//! So how fast a member has a message is a matter of chance, and that it gets it is not.
+//! So the latency of a message is a matter of chance, but its delivery is not.
 //!
-//! Best-effort broadcast (Cachin, Guerraoui, Rodrigues, 2011, algorithm 3.1): the origin sends to all, and nobody does anything for anybody else.
+//! **Best effort.** Best-effort broadcast (Cachin, Guerraoui, Rodrigues, 2011, algorithm 3.1): the origin sends to all members, and they neither forward nor retain batches.
 
 use std::ops::Deref;
 
@@ -28,85 +28,85 @@ use rand::seq::index;
 use crate::api::mode::{Dissemination, Mode};
 use crate::wire::dest_set::{DestMember, DestSet};
 
-/// What a way of spreading decides.
+/// The decisions that a dissemination strategy makes.
 pub(crate) trait Strategy {
     /// Origination: to which members of the destination set the origin sends a batch.
     fn on_origination(&self) -> Audience {
         Audience::All
     }
 
-    /// First receipt: to which of the others a member passes on a batch that it has not seen before.
+    /// First receipt: to which other members a member forwards a batch that it has not seen before.
     fn on_first_receipt(&self) -> Audience {
         Audience::Nobody
     }
 
-    /// Round of digests: how many others a member tells how far it is, of those flows of which it keeps something.
+    /// Round of digests: to how many other members a member sends its digest of a flow of which it retains batches.
     fn on_round(&self) -> usize {
         ROUND_MAX
     }
 
-    /// Digest: what a member does that hears that another one has everything that it has itself.
+    /// Digest: how a member reacts when a peer has every message that it has itself.
     fn on_equal_digest(&self) -> Interest {
         Interest::Kept
     }
 
-    /// Pull: who keeps what others may miss, and sends it to those who ask for it.
+    /// Pull: which nodes retain batches and answer pulls for them.
     fn on_pull(&self) -> Keepers;
 
-    /// Member down: whether what was passed on to a member holds back an acknowledgement until it has arrived, or the member is out of reach.
+    /// Member down: whether a forwarded batch holds back the acknowledgement to the origin until it has arrived or its recipient is unreachable.
     fn awaits_relays(&self) -> bool {
         false
     }
 
-    /// Whether there can be a flow that spreads so.
+    /// Whether the strategy's parameters are valid.
     fn is_possible(&self) -> bool {
         true
     }
 
-    /// Whether all members that stay up get what one of them got.
+    /// Whether the strategy guarantees agreement: all members that stay up get every message that one of them got.
     fn agrees(&self) -> bool {
         true
     }
 
-    /// Whether what a message depends on is sure to come, or to be known for lost, wherever that message comes.
+    /// Whether a member that gets a message is sure to get its dependencies too, or to learn that they are lost.
     fn allows_causal(&self) -> bool {
         self.agrees()
     }
 
-    /// How the large payloads of such a flow spread, if not in the same way.
+    /// The dissemination of the flow's large payloads, if it differs from the flow's own.
     fn for_large(&self) -> Option<Dissemination> {
         None
     }
 }
 
-/// To whom something goes unasked.
+/// The members to which a batch is pushed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// To nobody.
+    /// No member.
     Nobody,
-    /// To all who are meant and cannot have it yet.
+    /// All addressed members that are not known to have the batch.
     All,
-    /// To so many of them, drawn by lot among those with a link.
+    /// This many of those members, chosen at random among the ones with a link.
     Some(usize),
 }
 
-/// Who keeps what was sent until everybody has it.
+/// The nodes that retain a batch until all members have it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keepers {
-    /// Nobody.
+    /// No node.
     Nobody,
-    /// All members: what the origin sends, it sends to all of them over sessions that lose nothing.
+    /// All members, but not the origin, which sends every batch to all of them over reliable sessions.
     Members,
-    /// All members, and the origin too, which did not send it to all of them.
+    /// All members, and also the origin, which does not send to all of them.
     MembersAndOrigin,
 }
 
-/// Whether a member goes on telling the others how far it is.
+/// Whether a member keeps sending digests at the normal rate when a peer is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Interest {
-    /// It does.
+    /// The member keeps its rate.
     Kept,
-    /// Once in so many times it loses interest.
+    /// The member backs off with a probability of one in this number.
     LostOnceIn(u32),
 }
 
@@ -118,7 +118,7 @@ pub(crate) enum Chosen {
     Gossip(Gossip),
 }
 
-/// The strategy that does what a flow's mode asks for.
+/// The strategy for a flow's mode.
 pub(crate) fn of(mode: Mode) -> Chosen {
     match mode.dissemination {
         Dissemination::Digest => Chosen::Digest(Digest),
@@ -141,25 +141,26 @@ impl Deref for Chosen {
     }
 }
 
-/// Whether a member keeps what it received for those who may miss it.
-/// What somebody may wait for is kept by all members, however it spreads.
+/// Whether members retain received batches for other members that may miss them.
+/// In a flow that holds messages back, all members retain them, whatever the strategy.
 pub(crate) fn keeps(mode: Mode) -> bool {
     mode.holds_back() || of(mode).on_pull() != Keepers::Nobody
 }
 
-/// Whether the origin keeps what it sent for those who may miss it.
+/// Whether the origin retains its batches for members that may miss them.
 pub(crate) fn origin_keeps(mode: Mode) -> bool {
     of(mode).on_pull() == Keepers::MembersAndOrigin
 }
 
-/// The mode of the large payloads that a flow announces: what is announced is ordered, and waits until it is safe, and the chunks of it need not wait again.
+/// The mode of the large payloads that a flow announces.
+/// The announcement is ordered and waits until it is safe, so the chunks need not wait again.
 pub(crate) fn mode_of_large(mode: Mode) -> Mode {
     let spread = of(mode).for_large();
     spread.unwrap_or(mode.dissemination).into()
 }
 
 impl Audience {
-    /// Those members of a destination set to whom something goes, of all that are `meant`; of those that are drawn, only ones that are within reach.
+    /// Selects the recipients among the members that `meant` accepts; a random selection takes only members with a link.
     pub(crate) fn choose<'a>(
         self,
         set: &'a DestSet,
@@ -173,7 +174,7 @@ impl Audience {
             Audience::All => return members.iter().filter(|member| meant(member)).collect(),
             Audience::Some(count) => count,
         };
-        // Most are within reach: of so many, enough are.
+        // Most members are reachable, so a sample of this size contains enough of them.
         let drawn = index::sample(rng, members.len(), members.len().min(4 * count + SMALL));
         let drawn = drawn.into_iter().map(|index| &members[index]);
         let drawn = drawn.filter(|member| meant(member) && is_linked(member));
@@ -181,12 +182,12 @@ impl Audience {
     }
 }
 
-/// The most members that are told how far one is at one time.
+/// The maximum number of members that get a digest in one round.
 pub(crate) const ROUND_MAX: usize = 8;
-/// Of a destination set with no more members than this, lots are drawn among all.
+/// In a destination set of at most this size, the random sample covers all members.
 const SMALL: usize = 32;
 
-/// See the module.
+/// The origin sends to all members, which repair losses by digests and pulls.
 pub(crate) struct Digest;
 
 impl Strategy for Digest {
@@ -195,7 +196,7 @@ impl Strategy for Digest {
     }
 }
 
-/// See the module.
+/// Every member forwards each batch to all others on first receipt.
 pub(crate) struct Eager;
 
 impl Strategy for Eager {
@@ -212,13 +213,13 @@ impl Strategy for Eager {
     }
 }
 
-/// See the module.
+/// The origin and every member push each batch to `fanout` random members; the rest pull it.
 pub(crate) struct Gossip {
     pub(crate) fanout: u8,
 }
 
-/// The k of Demers et al.: of so many words that tell a member nothing, one makes it lose interest.
-/// Each round brings as many words as go out, so that hardly anybody is interested for longer than it takes to tell what is not merely on its way.
+/// The k of Demers et al.: a member loses interest after this many uninformative digests, on average.
+/// A member receives about as many digests in a round as it sends, so few stay interested beyond the round that offers the messages which are not merely in flight.
 const COIN: u32 = 4;
 
 impl Strategy for Gossip {
@@ -242,18 +243,18 @@ impl Strategy for Gossip {
         self.fanout > 0
     }
 
-    /// A message may come to members that will never hear of another one that its sender had sent before and died.
+    /// A member may get a message and never hear of an earlier one that its sender sent before it died.
     fn allows_causal(&self) -> bool {
         false
     }
 
-    /// Their chunks are large, and would travel `fanout` times to each member.
+    /// Chunks are large, and would travel `fanout` times to each member.
     fn for_large(&self) -> Option<Dissemination> {
         Some(Dissemination::Digest)
     }
 }
 
-/// See the module.
+/// The origin sends to all members, and there is no repair.
 pub(crate) struct BestEffort;
 
 impl Strategy for BestEffort {

@@ -1,4 +1,4 @@
-//! The destination set of what is sent, and what a batch depends on in causal order.
+//! The destination set of an outgoing flow, and the dependencies of its batches in causal order.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::wire::dest_set::{DestMember, DestSet, LargeHead, SOURCES_MAX};
 use crate::wire::{DataHead, Dep, FlowKey, encode_head};
 
 impl FlowOut {
-    /// The present destination set's announcement, and its version.
+    /// The version and the encoded `DestSet` frame of the current destination set.
     pub(crate) fn announcement(&mut self, key: FlowKey) -> (u32, Bytes) {
         if self.announcement.is_none() {
             let head = DataHead::DestSet(self.describe(key));
@@ -22,7 +22,7 @@ impl FlowOut {
         (self.version, encoded.expect("it was just made"))
     }
 
-    /// Keeps a batch that was just numbered, for those to whom it is not sent.
+    /// Retains a batch that was just numbered, for the members that do not get it directly.
     pub(crate) fn keep(
         &mut self,
         now: Time,
@@ -39,11 +39,11 @@ impl FlowOut {
             head,
             body,
         };
-        // The window bounds what is kept here.
+        // The window already bounds what the origin retains.
         self.retained.keep(now, batch, usize::MAX);
     }
 
-    /// The present destination set.
+    /// The current destination set.
     pub(crate) fn dest_set(&mut self, key: FlowKey) -> Arc<DestSet> {
         if self.set.is_none() {
             self.set = Some(self.describe(key).into());
@@ -83,13 +83,14 @@ impl FlowOut {
         numbered.into_iter().map(|(_, key)| key).collect()
     }
 
-    /// Whether the present members were told before that what is sent to them comes after so much of a flow.
+    /// Whether an earlier batch to the current destination set named a dependency on flow `key` up to at least `upto`.
     pub(crate) fn has_named(&self, key: FlowKey, upto: u64) -> bool {
         let told = self.sources.get(&key);
         self.has_told_members() && told.is_some_and(|&(_, told)| told >= upto)
     }
 
-    /// Names what a batch depends on that is about to be sent: of what its sender was given, everything if the destination set is not the one of the batch before, and else what changed.
+    /// Computes the dependencies of the next batch from `given`, which says how far each flow has been delivered to this node.
+    /// The first batch of a destination set's version names all dependencies; later batches name only those that changed.
     pub(crate) fn depend_on(&mut self, given: Vec<(FlowKey, u64)>) -> Vec<Dep> {
         let news = given.iter().any(|(key, _)| !self.sources.contains_key(key));
         if news {

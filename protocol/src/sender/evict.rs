@@ -1,15 +1,17 @@
-//! Going on without members that are too slow, and taking them back.
+//! Evicting slow members and readmitting them.
 //!
-//! The origin of a flow that is to evict whoever keeps its window shut leaves it out of the destination set, and tells it so in the set itself: it is named there with the last message that was meant for it.
-//! Such a member delivers what it has.
-//! When its program has taken all of it, it asks to be taken back, and the destination set that names it again says from which message on; what was sent in between it tells its inbox as `Lagged`.
+//! With `Evict`, the origin removes a member that keeps the window full from the members of the destination set.
+//! The set itself notifies the member: it lists the member as evicted, with the last message addressed to it.
+//! The evicted member delivers the messages that it has.
+//! When its program has taken all of them, it asks to rejoin, and the next destination set names its start.
+//! The member reports the messages in between to its inbox as `Lagged`.
 //!
-//! Going on at once when a member is slow, and keeping the last message of each key for it.
-//!
-//! A member that keeps the window shut is left out of the destination set as one that is evicted, which says that it *lags*.
-//! Of what follows, the origin keeps the last message of each key, once for all members that lag.
-//! When such a member has taken what it had, it says so, and is sent what is kept: in order and with the numbers that the messages have, a window of it at a time, and before each run of them a word about what is left out.
-//! Nobody else needs to know of that, so that keys stay with the origin.
+//! With `KeepLast`, the origin evicts such a member at once, and the destination set marks it as *lagging*.
+//! Of the later messages, the origin keeps the last one of each key, in one copy for all lagging members.
+//! When a lagging member has taken what it had, it asks to rejoin and is sent the kept messages.
+//! They come in order, with their original sequence numbers, and at most a window at a time.
+//! A `LeftOut` frame before each run names the superseded messages.
+//! No other node takes part, so keys never leave the origin.
 
 use std::time::Duration;
 
@@ -26,13 +28,13 @@ use crate::sender::kept::Run;
 use crate::sender::{Holder, Sender};
 use crate::wire::{DataHead, FlowKey, SEQ_MAX, encode_head};
 
-/// A node that looks after its flows so much later than it should has stood still itself, and does not know what the others did meanwhile.
+/// If an eviction deadline is handled this much too late, this node itself was stalled and does not know what its members did meanwhile.
 const LATE: Duration = Duration::from_millis(250);
-/// How long others have then to be heard.
+/// How long members have to acknowledge after this node was stalled.
 const GRACE: Duration = Duration::from_secs(1);
 
 impl Sender {
-    /// A flow has no room for what is to be sent.
+    /// Starts the eviction timer of a flow that has no room for a batch.
     pub(crate) fn note_shut(&mut self, now: Time, id: FlowId) {
         let flow = self.flows.get_mut(&id);
         if let Some(at) = flow.and_then(|flow| flow.shut(now)) {
@@ -40,7 +42,7 @@ impl Sender {
         }
     }
 
-    /// Too many large payloads of a flow are on their way: takes note of that.
+    /// Starts the eviction timer of a flow that has too many large payloads in flight.
     pub(crate) fn note_shut_to_larges(&mut self, now: Time, id: FlowId) {
         let flow = self.flows.get_mut(&id);
         if let Some(at) = flow.and_then(|flow| flow.shut_to_larges(now)) {
@@ -50,7 +52,7 @@ impl Sender {
 }
 
 impl Receiver {
-    /// What an inbox is told of messages that will never come.
+    /// The delivery that reports messages that will never arrive: `Lagged` if this node is evicted, and a gap otherwise.
     pub(crate) fn loss(&self, key: FlowKey, (first, last): (u64, u64)) -> Delivery {
         let (origin, flow) = (key.origin(), key.flow);
         let (first, last) = (Seq(first), Seq(last));
@@ -74,7 +76,7 @@ impl Receiver {
 }
 
 impl Engine {
-    /// Evicts those that have kept windows shut for too long.
+    /// Evicts the members that have kept a window full for too long.
     pub(crate) fn evict_slow(&mut self, now: Time) {
         while let Some((at, id)) = self.sender.evictions.take(now) {
             let Some(flow) = self.sender.flows.get_mut(&id) else {
@@ -102,12 +104,12 @@ impl Engine {
         }
     }
 
-    /// Evicts those that have kept a flow's window shut for too long.
+    /// Evicts the members that keep this flow's window full.
     fn evict_blockers(&mut self, now: Time, id: FlowId) {
         for node in self.blockers(id) {
             self.evict(id, node);
         }
-        // Nor does it wait for the final acknowledgement of whoever has gone.
+        // Stop waiting for the final acknowledgements of former members too.
         self.end_leaving_of(id, None);
         self.settle_flow(id);
         if self.sender.flows.get(&id).is_some_and(|flow| flow.refused) {
@@ -115,13 +117,13 @@ impl Engine {
         }
     }
 
-    /// For too long no large payload has come to its end: goes on without those that have not taken the oldest one of which all was sent.
+    /// Evicts the members that have not taken the oldest fully sent large payload, because no payload has finished for too long.
     ///
-    /// They are evicted from the flow that announces large payloads too, so that they get no more of these to keep until they have taken what they have.
+    /// They are also evicted from the parent flow, so that they get no further payloads to buffer until they have taken what they have.
     fn evict_for_larges(&mut self, now: Time, id: FlowId) {
         let ended = self.sender.ended_larges_of(id);
         let Some(oldest) = ended.first() else {
-            // Those that send them have not come to their ends.
+            // No payload is fully sent, so the delay is not the members' fault.
             self.sender.note_shut_to_larges(now, id);
             return;
         };
@@ -142,7 +144,7 @@ impl Engine {
         self.settle_flow(id);
     }
 
-    /// The members without which a flow would have room.
+    /// The members that keep a flow from having room, in its window or in their sessions.
     pub(crate) fn blockers(&mut self, id: FlowId) -> Vec<NodeId> {
         let window = self.window_of(id);
         let Some(flow) = self.sender.flows.get(&id) else {
@@ -190,7 +192,7 @@ impl Engine {
         if node == self.me.id {
             return;
         }
-        // This node lets go of it when nobody is waited for, and may be the only one that has it.
+        // This node may have the only copy of these batches, and releases it once it waits for no member.
         for batch in kept {
             self.send_retained((node, epoch), key, batch);
         }
@@ -199,7 +201,7 @@ impl Engine {
         }
     }
 
-    /// A member that was evicted has taken what it had, and asks to be taken back.
+    /// Handles a `Rejoin`: an evicted member has taken what it had and asks to be readmitted.
     pub(crate) fn on_rejoin(
         &mut self,
         from: Origin,
@@ -216,7 +218,7 @@ impl Engine {
             return;
         }
         if id.is_large() {
-            // What it misses in the middle cannot be made good.
+            // A large payload cannot continue after a hole.
             return;
         }
         if flow.readmit(member, registration).is_none() {
@@ -234,7 +236,7 @@ impl Engine {
         self.announce(member, key, version, &announcement);
     }
 
-    /// This node has taken what it had sent to itself before it was evicted from its own flow.
+    /// Readmits this node to its own flow, after its program has taken the messages from before the eviction.
     pub(crate) fn readmit_own(&mut self, id: FlowId) {
         let (node, epoch) = (self.me.id, self.me.epoch);
         let Some(flow) = self.sender.flows.get_mut(&id) else {
@@ -265,7 +267,7 @@ impl Engine {
         }
     }
 
-    /// The origin of a large payload goes on without this node, whose program took it too slowly: that is its end.
+    /// Ends an incoming large payload whose origin evicted this node because its program read too slowly.
     pub(crate) fn on_evicted_from_large(&mut self, key: FlowKey) {
         if planted!(LargeLagUntold) {
             return;
@@ -273,7 +275,7 @@ impl Engine {
         self.end_incoming(key, LargeEnd::Lagged);
     }
 
-    /// The origin of a flow goes on without this node.
+    /// Handles this node's eviction from an incoming flow.
     pub(crate) fn on_evicted(&mut self, now: Time, key: FlowKey, (upto, lags): (u64, Option<u64>)) {
         if let Some(flow) = self.receiver.flows.get_mut(&key) {
             flow.on_evicted(now, upto, lags);
@@ -281,7 +283,7 @@ impl Engine {
         }
     }
 
-    /// Asks to be taken back, if the application has taken all that there is.
+    /// Asks the origin for readmission, if the program has taken all messages that this node has.
     pub(crate) fn rejoin_if_done(&mut self, key: FlowKey) {
         let Some(flow) = self.receiver.flows.get_mut(&key) else {
             return;
@@ -298,13 +300,13 @@ impl Engine {
             upto,
         };
         let to = (key.origin, key.epoch);
-        // Another member may have told of the eviction before this node heard that the origin is in this life.
+        // Another member may have reported the eviction before this node learned of this incarnation of the origin.
         let ended = self.links.enter_incarnation(to.0, to.1);
         self.on_incarnation_ended(self.links.now, to.0, to.1, ended);
         self.push(to, &head, bytes::Bytes::new(), Cargo::Plain);
     }
 
-    /// The origin of a flow takes this node back from message `start` on, if it had gone on without it.
+    /// Handles this node's readmission from message `start` on; does nothing if it was not evicted.
     pub(crate) fn on_readmitted(&mut self, now: Time, key: FlowKey, start: u64) {
         let Some(flow) = self.receiver.flows.get_mut(&key) else {
             return;
@@ -319,7 +321,7 @@ impl Engine {
         self.follow_causality(now, key);
     }
 
-    /// Tells an inbox what it will not get because it was too slow, and where it goes on.
+    /// Tells an inbox which messages it missed while it was evicted, and where the flow continues.
     fn report_lag(&mut self, inbox: InboxId, key: FlowKey, (first, last): (u64, u64)) {
         if first > last || planted!(LaggedUnreported) {
             return;
@@ -337,7 +339,7 @@ impl Engine {
 }
 
 impl Engine {
-    /// Goes on without those because of whom a flow has no room, if it keeps the last of each key for them; says whether there is room then.
+    /// In a `KeepLast` flow, lets the members that block it lag; returns whether the flow has room afterwards.
     pub(crate) fn leave_behind(&mut self, id: FlowId) -> bool {
         let flow = self.sender.flows.get(&id);
         if !flow.is_some_and(|flow| flow.keeps_last()) || planted!(KeepLastWaits) {
@@ -346,14 +348,14 @@ impl Engine {
         for node in self.blockers(id) {
             self.evict(id, node);
         }
-        // Nobody waits to be told that there is room.
+        // The caller learns the result at once, so no `Writable` event is due.
         let flow = self.sender.flows.get_mut(&id).expect("it was just found");
         flow.refused = false;
         self.settle_flow(id);
         self.has_room(id)
     }
 
-    /// A member that lags has taken everything up to `upto`, and is sent what is kept for it.
+    /// Sends the next kept messages to a lagging member that has taken all messages up to `upto`.
     pub(crate) fn catch_up(
         &mut self,
         id: FlowId,
@@ -361,7 +363,7 @@ impl Engine {
         registration: Registration,
         upto: u64,
     ) {
-        // What follows at once may fill another window.
+        // Use half a window, because the messages that follow at once may fill another one.
         let window = self.window_with(node) / 2;
         let key = self.own_key(id);
         let holder = Holder {
@@ -375,7 +377,7 @@ impl Engine {
         let Some(next) = flow.catch_up(holder, upto, window) else {
             return;
         };
-        // First it hears of what there is, so that none of it can be lost in silence with this node.
+        // Announce first which messages exist, so that the member can report a gap if this node dies.
         let (version, announcement) = flow.announcement(key);
         let to = (node, epoch);
         if node != self.me.id {
@@ -405,7 +407,7 @@ impl Engine {
         }
     }
 
-    /// Tells a member, and the program, what is left out.
+    /// Tells a lagging member and the local program which messages were superseded.
     fn leave_out(
         &mut self,
         id: FlowId,
@@ -436,7 +438,7 @@ impl Engine {
         }
     }
 
-    /// Sends messages that were kept to one member.
+    /// Sends a run of kept messages to one member.
     pub(crate) fn send_kept(&mut self, id: FlowId, to: (NodeId, Epoch), version: u32, run: Run) {
         let Run { first, last, batch } = run;
         if to.0 == self.me.id {
@@ -466,7 +468,7 @@ impl Engine {
         self.links.push(self.me.epoch, to, frame, &mut self.out);
     }
 
-    /// An origin says that of the messages up to `upto` nothing more comes.
+    /// Handles a `LeftOut`: the origin will send no more messages up to `upto`.
     pub(crate) fn on_left_out(
         &mut self,
         now: Time,
@@ -504,7 +506,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Tells an inbox what it does not get because later messages have the same keys.
+    /// Tells an inbox which messages were superseded by later ones with the same keys.
     fn report_superseded(&mut self, inbox: InboxId, key: FlowKey, (first, last): (u64, u64)) {
         if planted!(SupersededUnreported) {
             return;
@@ -534,7 +536,7 @@ mod tests {
     use crate::wire::batch::Batch;
     use crate::wire::strategies::{addr, id};
 
-    /// A node that sends to a role of its own, and its inbox that nobody reads.
+    /// A node that sends to a role that it holds itself, and does not read its inbox.
     struct Alone {
         engine: Engine,
         flow: FlowId,
@@ -582,7 +584,7 @@ mod tests {
             sent.map(|accepted| accepted.members)
         }
 
-        /// What the engine says about who is too slow.
+        /// The engine's outputs that concern slow members, as text.
         fn hears(&mut self) -> Vec<String> {
             let mut said = Vec::new();
             while let Some(output) = self.engine.poll_output() {
@@ -637,7 +639,7 @@ mod tests {
         assert_eq!(alone.hears(), ["message 3"]);
     }
 
-    /// Which large payload this is.
+    /// The number of a large payload.
     fn of_large(flow: FlowId) -> u32 {
         flow.0 - FlowId::LARGE_FIRST.0
     }
@@ -667,7 +669,7 @@ mod tests {
         let (_, accepted) = begin(&mut alone, at(1_510)).expect("there is a place");
         assert_eq!(accepted.members, 0, "it is left out");
 
-        // When it has taken what was announced, it is meant again.
+        // The node is readmitted when it has taken the announcements.
         for ticket in std::mem::take(&mut alone.tickets) {
             alone.engine.handle(at(1_520), Input::Consumed { ticket });
         }

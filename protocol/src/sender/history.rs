@@ -1,10 +1,9 @@
-//! The last messages of a flow, kept for members that come later and ask for them.
+//! Replay: a flow's most recent messages, kept for members that join later and ask for them.
 //!
-//! What was sent before a member came, for those that ask for it.
-//!
-//! Whoever takes up a role says in its record how many messages it wants of each sender.
-//! A sender that keeps its last messages ([`Limits::replay_bytes`](crate::Limits::replay_bytes)) lets such a member begin that much earlier: the destination set names the first of them as its start, and they go into its session before whatever is sent next.
-//! So order, acknowledgements and gaps are those of all messages.
+//! A node that registers a role states in its record how many earlier messages it wants from each sender.
+//! A sender that keeps a history (`Limits::replay_bytes`) moves that member's start back by as many messages.
+//! The destination set names the first replayed message as the start, and the replayed messages enter the member's session before any later message.
+//! Order, acknowledgements and gaps therefore work as for all other messages.
 
 use std::collections::VecDeque;
 
@@ -17,20 +16,20 @@ use crate::sender::FlowOut;
 use crate::sender::kept::Run;
 use crate::wire::batch::Batch;
 
-/// What was sent last, without holes.
+/// The most recent messages of a flow, without holes.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    /// With the position of each batch's first message.
+    /// The batches, each with the sequence number of its first message.
     batches: VecDeque<(u64, Batch)>,
     bytes: usize,
-    /// Members that came since something is kept, and may ask for it.
+    /// Members that joined while the history was not empty, and may want a replay.
     pub(crate) newcomers: Vec<NodeId>,
 }
 
 impl History {
     fn remember(&mut self, first: u64, batch: &Batch, bytes_max: usize) {
         if !batch.is_replayable() {
-            // What was announced and what was asked is over for whoever comes later.
+            // Large payloads and requests cannot be replayed, and the history must have no holes.
             self.batches.clear();
             self.bytes = 0;
             return;
@@ -44,7 +43,7 @@ impl History {
         }
     }
 
-    /// The last `wanted` messages, or fewer if they take up more than `bytes_max` of a window.
+    /// The last `wanted` messages, or fewer if they would use more than `bytes_max` of a window.
     fn last(&self, wanted: u32, bytes_max: usize) -> VecDeque<Run> {
         let (mut runs, mut bytes, mut wanted) = (VecDeque::new(), 0, wanted);
         for (first, batch) in self.batches.iter().rev() {
@@ -66,31 +65,32 @@ impl History {
 }
 
 impl FlowOut {
-    /// Keeps a batch that was just numbered for members that come later.
+    /// Adds a batch that was just numbered to the history, if the flow keeps one.
     pub(crate) fn remember(&mut self, first: u64, batch: &Batch, bytes_max: usize) {
         if bytes_max > 0 && self.large.is_none() && self.mode.is_plain() {
             self.history.remember(first, batch, bytes_max);
         }
     }
 
-    /// Bytes kept for members that come later.
+    /// The size of the history, in bytes.
     pub(crate) fn history_bytes(&self) -> usize {
         self.history.bytes
     }
 
-    /// A member came.
+    /// Records that a member joined and may want a replay.
     pub(crate) fn note_newcomer(&mut self, node: NodeId) {
         if !self.history.batches.is_empty() {
             self.history.newcomers.push(node);
         }
     }
 
-    /// The members that came since this was asked last.
+    /// Takes the members that joined since the last call.
     pub(crate) fn take_newcomers(&mut self) -> Vec<NodeId> {
         std::mem::take(&mut self.history.newcomers)
     }
 
-    /// A member that was not sent anything yet asks for so many of the last messages: gives its life and those that are kept, which are meant for it from here on.
+    /// Moves the start of a member that has not been sent anything back by up to `wanted` messages.
+    /// Returns the member's epoch and the messages to replay, which count as addressed to it from here on.
     pub(crate) fn replay(
         &mut self,
         node: NodeId,
@@ -112,7 +112,7 @@ impl FlowOut {
 }
 
 impl Engine {
-    /// Sends what they ask for to members that have just come.
+    /// Replays earlier messages to the members that have just joined and ask for them.
     pub(crate) fn replay_to_newcomers(&mut self, id: FlowId) {
         let flow = self.sender.flows.get_mut(&id).expect("it is open");
         let newcomers = flow.take_newcomers();
@@ -128,12 +128,12 @@ impl Engine {
         }
     }
 
-    /// How many former messages a node wants that holds a role.
+    /// How many earlier messages a holder of `role` asks for.
     fn wanted_by(&self, node: NodeId, role: &RoleName) -> u32 {
         let base = role.base();
         let wanted = |record: &Record| {
             let held = *record.roles.get(&base)?;
-            // Whoever came to a place later has an inbox that began elsewhere, and may have been sent what was sent here.
+            // A node that moved into the scope after it registered gets no replay: its inbox began elsewhere and may already have these messages.
             let begins =
                 role.place().registration(record, held) == Some(held) || planted!(MoveReplays);
             record.replays.get(&base).copied().filter(|_| begins)
@@ -142,7 +142,7 @@ impl Engine {
     }
 
     fn replay_to(&mut self, id: FlowId, node: NodeId, wanted: u32) {
-        // What follows at once may fill another window.
+        // Use half a window, because the messages that follow at once may fill another one.
         let window = self.window_with(node) / 2;
         let key = self.own_key(id);
         let Some(flow) = self.sender.flows.get_mut(&id) else {
@@ -162,7 +162,7 @@ impl Engine {
         }
     }
 
-    /// Bytes of a flow that may be on the way to a member.
+    /// How many bytes of a flow may be in flight to a member.
     pub(crate) fn window_with(&self, node: NodeId) -> usize {
         let theirs = self.links.get(node).and_then(|peer| peer.window_bytes);
         let own = self.limits.flow_window_bytes;

@@ -1,4 +1,4 @@
-//! The last message of each key, for members of a flow that lag behind.
+//! The last message of each key, kept for the lagging members of a `KeepLast` flow.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,13 @@ use bytes::Bytes;
 use crate::canary::planted;
 use crate::wire::batch::{BATCH_BYTES_FULL, Batch, BatchBuilder, SINGLE_BYTES_MIN};
 
-/// What is kept of one flow for all members that lag: of what was sent since the first of them did, the last message of each key.
+/// The last message of each key, among those sent since the first member began to lag.
+/// All lagging members of a flow share it.
 #[derive(Debug, Default)]
 pub(crate) struct KeptLast {
-    /// By position.
+    /// The messages, by sequence number.
     messages: BTreeMap<u64, KeptMessage>,
-    /// The position of each key's message.
+    /// The sequence number of each key's message.
     by_key: BTreeMap<Bytes, u64>,
     bytes: usize,
 }
@@ -23,7 +24,7 @@ struct KeptMessage {
     payload: Bytes,
 }
 
-/// Messages of a flow that follow each other.
+/// Consecutive messages of a flow.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Run {
     pub(crate) first: u64,
@@ -31,9 +32,9 @@ pub(crate) struct Run {
     pub(crate) batch: Batch,
 }
 
-/// The most keys of one flow of which the last message is kept; beyond them, the oldest message makes way.
+/// The maximum number of keys kept for one flow; beyond it, the oldest message is dropped.
 pub(crate) const KEYS_MAX: usize = 65_536;
-/// What a kept message takes in memory beside its key and payload: two entries of a map.
+/// The memory that a kept message needs in addition to its key and payload: two map entries.
 const OVERHEAD_BYTES: usize = 192;
 
 impl KeptMessage {
@@ -43,7 +44,8 @@ impl KeptMessage {
 }
 
 impl KeptLast {
-    /// Keeps the messages of a batch in place of those with the same keys; the oldest make way when that is more than `bytes_max`.
+    /// Keeps the messages of a batch, replacing those with the same keys.
+    /// Drops the oldest messages while the total exceeds `bytes_max`.
     pub(crate) fn keep(&mut self, first: u64, batch: &Batch, bytes_max: usize) {
         let whole = batch.len_bytes();
         let keys = batch.keys();
@@ -85,7 +87,7 @@ impl KeptLast {
         }
     }
 
-    /// Nobody needs what was sent up to here.
+    /// Drops the messages up to `upto`, which no member needs.
     pub(crate) fn forget_upto(&mut self, upto: u64) {
         while self
             .messages
@@ -96,7 +98,7 @@ impl KeptLast {
         }
     }
 
-    /// What is kept of the messages after `after`, in order: so much that it takes up `bytes_max`, or a little more, of a window.
+    /// The kept messages after `after`, in order, until they use `bytes_max` of a window or slightly more.
     pub(crate) fn runs(&self, after: u64, bytes_max: usize) -> Vec<Run> {
         let (mut runs, mut bytes) = (Vec::new(), 0);
         let mut left = self.messages.range(after + 1..).peekable();
@@ -125,12 +127,12 @@ impl KeptLast {
         runs
     }
 
-    /// Whether something after `after` is kept.
+    /// Whether any message after `after` is kept.
     pub(crate) fn has_after(&self, after: u64) -> bool {
         self.messages.range(after + 1..).next().is_some()
     }
 
-    /// Bytes kept.
+    /// The size of the kept messages, in bytes.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }

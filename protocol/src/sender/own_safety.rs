@@ -1,4 +1,4 @@
-//! What this node sent and nobody may deliver before enough members hold it, this node itself neither.
+//! k-safety at the origin: no member, not even this node, delivers a message before enough members hold it.
 
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
@@ -9,19 +9,19 @@ use crate::wire::batch::{Batch, Note};
 use crate::wire::digest::{Claim, Forwarded};
 
 impl FlowOut {
-    /// How far this node has delivered to itself what it sent to itself.
+    /// The position up to which no message awaits local delivery; `u64::MAX` if none does.
     pub(crate) fn delivered_to_itself(&self) -> u64 {
         let waiting = self.safety.as_ref().and_then(|own| own.waiting.front());
         waiting.map_or(u64::MAX, |own| own.first - 1)
     }
 
-    /// How far this node has delivered to itself anything that it sent in its present life.
+    /// The last message of the current incarnation that does not await local delivery, if there is one.
     pub(crate) fn given_to_itself(&self) -> Option<u64> {
         let upto = self.delivered_to_itself().min(self.next - 1);
         (upto >= self.first).then_some(upto)
     }
 
-    /// A batch that was just numbered has to become safe before anybody delivers it, this node too.
+    /// Holds back a batch that was just numbered until it is safe; this applies to local delivery too.
     pub(crate) fn await_safety(
         &mut self,
         key: FlowKey,
@@ -43,14 +43,15 @@ impl FlowOut {
         }
     }
 
-    /// Lets go of what is kept for others and nobody needs: every member has taken it, and enough of those that it was sent to hold it.
+    /// Releases the retained batches that no member needs: every member has taken them, and they are safe.
     pub(crate) fn let_go(&mut self) {
         let waiting = self.safety.as_ref().and_then(|own| own.safety.first());
         let safe = waiting.map_or(u64::MAX, |first| first - 1);
         self.retained.rise(self.settled.min(safe));
     }
 
-    /// The next batch that this node may deliver to itself, if it still holds the role as it did.
+    /// Takes the next batch that may be delivered locally.
+    /// Skips batches addressed to a registration that this node does not hold any more.
     pub(crate) fn take_deliverable(&mut self, me: NodeId) -> Option<(u64, u64, Batch)> {
         let registration = self.any_registration_of(me);
         let own = self.safety.as_mut()?;
@@ -75,7 +76,8 @@ impl FlowOut {
         }
     }
 
-    /// This node's program has taken everything of its own up to `upto`: gives how far it waits for nothing, be it taken or given up.
+    /// Records that the local program has taken this flow's messages up to `upto`.
+    /// Returns the position up to which every message was either taken or given up.
     pub(crate) fn taken_by_itself(&mut self, me: NodeId, upto: u64) -> u64 {
         let registration = self.any_registration_of(me);
         let Some(own) = &mut self.safety else {
@@ -92,7 +94,8 @@ impl FlowOut {
         }
     }
 
-    /// Gives up what is not stable up to here; says from which message on, what of it was meant for this node, and which large payloads that announced.
+    /// Gives up the messages up to `upto` that are not stable.
+    /// Returns the first of them, the range of them that was addressed to this node, and the large payloads announced in that range.
     pub(crate) fn give_up(
         &mut self,
         upto: u64,
@@ -122,7 +125,7 @@ impl FlowOut {
         (first, missed, larges)
     }
 
-    /// Gives up what is not stable because this node's life is over; says what that is.
+    /// Gives up all unstable messages because this node's incarnation has ended; returns their range.
     pub(crate) fn abandon(&mut self) -> Option<(u64, u64)> {
         let upto = self.next - 1;
         let own = self.safety.as_mut()?;
@@ -134,9 +137,9 @@ impl FlowOut {
         (first <= upto).then_some((first, upto))
     }
 
-    /// A member said how far it holds the flow, and what it knows.
+    /// Records how far a member holds the flow, and its claim.
     pub(crate) fn on_said(&mut self, now: Time, from: (NodeId, Epoch), held: u64, claim: Claim) {
-        // Nobody can hold what was not sent.
+        // A member cannot hold messages that were not sent.
         let held = held.min(self.next - 1);
         let safe = claim.safe.min(self.next - 1);
         let known = claim.known.filter(|known| known.last < self.next);
@@ -150,14 +153,14 @@ impl FlowOut {
         }
     }
 
-    /// A member passes on what others said.
+    /// Records claims that a member forwarded on behalf of others.
     pub(crate) fn on_heard(&mut self, heard: &[Forwarded]) {
         if let Some(own) = &mut self.safety {
             own.safety.on_heard(heard);
         }
     }
 
-    /// Another member has everything up to here that was meant for it.
+    /// Records that another member has all messages up to `upto` that were addressed to it.
     pub(crate) fn on_held_by_other(&mut self, node: NodeId, upto: u64) {
         let upto = upto.min(self.next - 1);
         if self.safety.is_some() || upto <= self.arrived {
@@ -169,13 +172,13 @@ impl FlowOut {
         if member.start <= self.arrived + 1 {
             self.arrived = upto;
         } else {
-            // What was sent before it came may be on its way to others, who may die without it.
+            // Messages from before this member joined may still be in flight to other members, which may die without receiving them.
             member.arrived = member.arrived.max(upto);
             self.ahead = true;
         }
     }
 
-    /// How far the present members other than this node hold everything between them, but for what was lost with all that it was meant for.
+    /// The position up to which each message is held by some member other than this node, or was lost together with its whole destination set.
     fn arrived(&mut self) -> u64 {
         while self.ahead {
             let from = self.arrived.max(self.taken) + 1;
@@ -191,7 +194,7 @@ impl FlowOut {
         self.arrived
     }
 
-    /// A member received everything up to here over this node's own session.
+    /// Records that a member received all messages up to `upto` through its session with this node.
     pub(crate) fn on_arrived(&mut self, now: Time, (node, epoch): (NodeId, Epoch), upto: u64) {
         let member = self.members.get(&node).filter(|m| m.epoch == epoch);
         let Some(member) = member.filter(|member| member.start <= upto) else {
@@ -207,7 +210,8 @@ impl FlowOut {
         }
     }
 
-    /// How far the flow is held by enough members, and delivered whatever becomes of fewer of them and of this node, if that is news.
+    /// Returns the position up to which the flow is stable, if it advanced.
+    /// A stable message is held by enough members, and is delivered even if this node and fewer than that many members fail.
     pub(crate) fn take_stable(&mut self) -> Option<u64> {
         let stable = match &self.safety {
             Some(own) => own.safety.deliverable(),
@@ -257,7 +261,7 @@ mod tests {
     }
 
     const EPOCH: Epoch = Epoch(1);
-    /// Whoever says this holds the first message.
+    /// The claim of a member that holds the first message.
     const FIRST: Claim = Claim {
         from: 1,
         safe: 1,
@@ -276,7 +280,7 @@ mod tests {
         }
     }
 
-    /// A flow of node 9, of which two members are to hold each message.
+    /// A flow of node 9 in which two members must hold each message.
     fn flow() -> FlowOut {
         let mode = Mode {
             k_safe: 2,
@@ -322,7 +326,7 @@ mod tests {
         flow.set_holders(&[holder(1), holder(2)]);
         send(&mut flow, 1);
         flow.on_said(Time::ZERO, (node(1), EPOCH), 1, FIRST);
-        // It is not seen for a while, and misses nothing of which it has not heard.
+        // The member briefly leaves the destination set, and no message is sent meanwhile.
         flow.set_holders(&[holder(2)]);
         flow.set_holders(&[holder(1), holder(2)]);
         flow.push(1, 1);

@@ -1,4 +1,4 @@
-//! Flows that this node sends: numbering batches, handing them to the members, and telling the program what came of them.
+//! The send path: numbering batches, queueing them for the members, and reporting the outcome to the program.
 
 use std::collections::BTreeMap;
 
@@ -17,16 +17,17 @@ use crate::sender::{FlowOut, Holder, LostMember, Sender};
 use crate::wire::batch::{Batch, Note};
 use crate::wire::{DataHead, FlowKey};
 
-/// To whom a batch goes.
+/// The members to which a batch is sent directly.
 struct Targets {
     members: Vec<(NodeId, Epoch)>,
-    /// Whether whoever does not know the destination set is sent it before; with the first batch that refers to it, everybody is.
+    /// Whether the destination set is sent first to members that do not know it.
+    /// It always is with the first batch of a version.
     with_set: bool,
     cargo: Cargo,
 }
 
 impl Sender {
-    /// Whether so many nodes hold the flow's role that its messages can become safe.
+    /// Checks that the flow's role has enough holders for its messages to become k-safe.
     fn check_holders(&self, id: FlowId) -> Result<(), MulticastError> {
         let flow = self.flows.get(&id).ok_or(MulticastError::UnknownFlow)?;
         let (holders, wanted) = (flow.member_count(), usize::from(flow.mode.k_safe));
@@ -46,7 +47,7 @@ impl Engine {
         }
     }
 
-    /// Numbers a batch and puts it into the session of every member.
+    /// Checks that the flow can take a batch, then numbers it and queues it in the members' sessions.
     pub(crate) fn send_batch(
         &mut self,
         now: Time,
@@ -58,7 +59,7 @@ impl Engine {
         Ok(self.spread(now, id, batch))
     }
 
-    /// Numbers a batch of an open flow for which there is room, and puts it into the session of every member.
+    /// Numbers a batch and queues it in the members' sessions; the flow must be open and have room.
     pub(crate) fn spread(&mut self, now: Time, id: FlowId, batch: Batch) -> Accepted {
         let key = self.own_key(id);
         if !id.is_large() && batch.noted().is_none() {
@@ -130,7 +131,7 @@ impl Engine {
         }
     }
 
-    /// To whom a batch goes that was just numbered; keeps it for the others, if there are any.
+    /// Chooses the members that get a batch directly, and retains the batch for the others, if there are any.
     fn originate(
         &mut self,
         now: Time,
@@ -167,7 +168,7 @@ impl Engine {
         let members = chosen.into_iter().map(|member| (member.node, member.epoch));
         let members = members.collect();
         self.digest_later(key);
-        // That one of them has it says nothing about what was sent before.
+        // A member's receipt of this batch says nothing about earlier batches.
         let cargo = Cargo::Relay {
             key,
             upto: last,
@@ -180,7 +181,7 @@ impl Engine {
         }
     }
 
-    /// Notes that a batch has to become safe, if it has to; says whether that is so.
+    /// Holds back a batch until it is safe, if the flow is k-safe; returns whether it is held back.
     fn await_safety(
         &mut self,
         now: Time,
@@ -219,7 +220,8 @@ impl Engine {
         Err(MulticastError::Full)
     }
 
-    /// Whether a flow takes another batch; if not, it says so when it does.
+    /// Whether a flow has room for another batch.
+    /// If not, the flow emits `Event::Writable` when it has room again.
     pub(crate) fn has_room(&mut self, id: FlowId) -> bool {
         let window = self.window_of(id);
         let Some(flow) = self.sender.flows.get(&id) else {
@@ -249,7 +251,7 @@ impl Engine {
         false
     }
 
-    /// Bytes of a flow that may be on the way: the least that its members and this node allow.
+    /// How many bytes of a flow may be in flight: the smallest window among its members and this node.
     pub(crate) fn window_of(&self, id: FlowId) -> usize {
         let members = self.sender.flows.get(&id).into_iter();
         let members = members.flat_map(|flow| flow.members());
@@ -263,7 +265,7 @@ impl Engine {
         }
     }
 
-    /// The member because of which a flow has no room: the one to which most is on its way, if that is too much, and otherwise the one that has taken least.
+    /// The member that blocks a flow: the one with the fullest session if that exceeds the limit, otherwise the one with the lowest acknowledgement.
     pub(crate) fn slowest_member(&self, id: FlowId) -> Option<NodeId> {
         let flow = self.sender.flows.get(&id)?;
         let max = self.limits.session_bytes_max;
@@ -277,7 +279,7 @@ impl Engine {
         fullest.map(|(_, node)| node).or_else(|| flow.slowest())
     }
 
-    /// Whether a stream of a session has room for another batch, if need be after dropping what may be dropped.
+    /// Whether a session's stream has room for another batch, after dropping expendable frames if necessary.
     pub(crate) fn session_has_room(&mut self, node: NodeId, stream: StreamName) -> bool {
         let max = self.limits.session_bytes_max;
         self.bound_session(node, max);
@@ -285,7 +287,7 @@ impl Engine {
         session.is_none_or(|session| session.stream(stream).bytes() <= max)
     }
 
-    /// Makes sure that a peer knows a destination set before it gets something that refers to it.
+    /// Sends a destination set to a peer that does not know it, ahead of the frames that refer to it.
     pub(crate) fn announce(
         &mut self,
         to: (NodeId, Epoch),
@@ -296,7 +298,7 @@ impl Engine {
         self.announce_as(Cargo::Plain, to, (key, version), announcement);
     }
 
-    /// The same for relayed batches, with which it goes if there is no room for them.
+    /// Like `announce`, for forwarded batches: if they are dropped for lack of room, the set is dropped with them.
     pub(crate) fn announce_relayed(
         &mut self,
         to: (NodeId, Epoch),
@@ -389,7 +391,7 @@ impl Engine {
         self.deliver(inbox, delivery);
     }
 
-    /// The application has taken messages that this node sent to itself.
+    /// The program has taken messages that this node sent to itself.
     pub(crate) fn on_own_taken(&mut self, id: FlowId, upto: u64) {
         let (node, epoch) = (self.me.id, self.me.epoch);
         let Some(flow) = self.sender.flows.get_mut(&id) else {
@@ -410,7 +412,7 @@ impl Engine {
         }
     }
 
-    /// Sends a question to all members.
+    /// Sends a request to all members.
     pub(crate) fn ask_all(
         &mut self,
         now: Time,
@@ -444,7 +446,7 @@ impl Engine {
         Ok((call, accepted))
     }
 
-    /// Takes over who holds a flow's role.
+    /// Updates a flow's destination set to the current holders of its role.
     pub(crate) fn refresh_flow(&mut self, id: FlowId) {
         if planted!(DestSetStale) && self.sender.flows[&id].next() > 1 {
             return;
@@ -452,7 +454,7 @@ impl Engine {
         let mut holders = self.holders_of(&self.sender.flows[&id].role);
         let flow = self.sender.flows.get_mut(&id).expect("it was just found");
         if flow.large.is_some() {
-            // Who came after its announcement does not know of it.
+            // Holders that joined after the payload's announcement do not know of it.
             holders.retain(|holder| {
                 let meant = flow.names(holder.node, holder.epoch, holder.registration);
                 meant || flow.is_evicted(holder)
@@ -470,7 +472,7 @@ impl Engine {
         self.settle_flow(id);
     }
 
-    /// Starts every flow over in this node's present life.
+    /// Restarts every flow in this node's current incarnation.
     pub(crate) fn renew_flows(&mut self) {
         if planted!(RenewalKeepsFlows) {
             return;
@@ -498,7 +500,7 @@ impl Engine {
         }
     }
 
-    /// Tells the members that missed something in a former life of this node, without waiting for the next message.
+    /// Tells members of their undelivered ranges from earlier incarnations of this node, without waiting for the next message.
     fn announce_undelivered(&mut self, id: FlowId) {
         let key = self.own_key(id);
         let flow = self.sender.flows.get_mut(&id).expect("it is open");
@@ -507,7 +509,7 @@ impl Engine {
             return;
         }
         let (version, announcement) = flow.announcement(key);
-        // There is no session with oneself: what this node had not taken of its own is in its gap.
+        // This node has no session with itself; its `Gap::DeclaredDown` covers the messages that it had not taken.
         let own = self.me.id;
         for member in members_with_undelivered
             .into_iter()
@@ -517,7 +519,7 @@ impl Engine {
         }
     }
 
-    /// A member that gave the role up has said all that it took.
+    /// Handles the final acknowledgement of a member that dropped the role.
     pub(crate) fn on_final_ack(&mut self, id: FlowId, holder: Holder) {
         let flow = self.sender.flows.get_mut(&id);
         if let Some(lost) = flow.and_then(|flow| flow.on_final_ack(holder)) {
@@ -526,14 +528,14 @@ impl Engine {
         }
     }
 
-    /// Counts as lost what members that gave their roles up did not say to have taken.
+    /// Stops waiting for overdue final acknowledgements, and reports the unacknowledged messages as lost.
     pub(crate) fn end_leaving(&mut self, now: Time) {
         for id in self.sender.flows.keys().copied().collect::<Vec<_>>() {
             self.end_leaving_of(id, Some(now));
         }
     }
 
-    /// The same for one flow, and for all of them if no time is given.
+    /// Like `end_leaving`, for one flow; if `now` is `None`, every awaited acknowledgement counts as overdue.
     pub(crate) fn end_leaving_of(&mut self, id: FlowId, now: Option<Time>) {
         let flow = self.sender.flows.get_mut(&id);
         let lost = flow.map_or_else(Vec::new, |flow| flow.end_leaving(now));
@@ -572,7 +574,7 @@ impl Engine {
         self.wake_refused_flow(id);
     }
 
-    /// Tells the program how far a flow is held by enough members, if that is news.
+    /// Emits `Event::Stable` if the position up to which enough members hold the flow has advanced.
     pub(crate) fn tell_stable(&mut self, id: FlowId) {
         let flow = self.sender.flows.get_mut(&id).filter(|_| !id.is_large());
         if let Some(upto) = flow.and_then(FlowOut::take_stable) {
@@ -581,7 +583,7 @@ impl Engine {
         }
     }
 
-    /// Flows that refused a batch and have room again take batches.
+    /// Emits `Event::Writable` for the flows that refused a batch and have room again.
     pub(crate) fn wake_refused_flows(&mut self) {
         let refused: Vec<FlowId> = self
             .sender
@@ -599,7 +601,7 @@ impl Engine {
         if !self.sender.flows.get(&id).is_some_and(|flow| flow.refused) {
             return;
         }
-        // A large payload that has begun may go on while the node leaves.
+        // A large payload that has begun may continue while the node drains.
         if (id.is_large() || !self.lifecycle.draining) && self.has_room(id) {
             let flow = self.sender.flows.get_mut(&id).expect("it was just found");
             flow.refused = false;

@@ -1,14 +1,15 @@
-//! Members that a flow goes on without, because they kept its window shut for too long.
+//! The sender's state for members that are evicted, lagging or leaving.
 //!
-//! What was sent to them before stays theirs; what is sent while they are left out is not meant for them.
-//! They come back when they have taken what they have.
+//! An *evicted* member kept the window full for too long.
+//! Messages sent before the eviction stay addressed to it; messages sent during the eviction are not.
+//! It is readmitted when it has taken what it has.
 //!
-//! Members that lag behind a flow which keeps the last message of each key for them.
+//! A *lagging* member is evicted from a `KeepLast` flow, which keeps the last message of each key for it.
 //!
-//! Members that gave the role up and have not said yet what they took before.
-//!
-//! That a node dropped a role travels in datagrams, and over others, and what it took in a stream, so that the first is mostly here before the second.
-//! Until it has had its final acknowledgement such a member is waited for, as one that is meant, and then what it did not take is lost.
+//! A *leaving* member has dropped the role, and its final acknowledgement has not arrived.
+//! The role change spreads by gossip in datagrams, while the acknowledgement travels in a stream, so the role change usually arrives first.
+//! The sender waits for a leaving member as for any other until the final acknowledgement arrives.
+//! The messages that the member did not take then count as lost.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,44 +24,44 @@ use crate::sender::{FlowOut, Holder, LostMember, MemberOut};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::DestEvicted;
 
-/// When members are evicted, and which ones are.
+/// A flow's eviction deadlines and its evicted members.
 #[derive(Debug, Default)]
 pub(crate) struct Eviction {
     pub(crate) slow: SlowMembers,
-    /// When those that keep it shut are evicted, while it is shut.
+    /// While the window is full: when the members that block it are evicted.
     at: Option<Time>,
-    /// The same for those without which another large payload could begin, while none can.
+    /// While no further large payload can begin: when the members that cause this are evicted.
     larges_at: Option<Time>,
     pub(crate) members: BTreeMap<NodeId, EvictedOut>,
-    /// What is kept for those that get it later.
+    /// The messages kept for lagging members.
     pub(crate) kept: KeptLast,
 }
 
-/// A member that is left out.
+/// An evicted member.
 #[derive(Clone, Debug)]
 pub(crate) struct EvictedOut {
     pub(crate) member: MemberOut,
-    /// The last message that was sent to it.
+    /// The last message sent to the member.
     pub(crate) upto: u64,
-    /// If it gets later what is kept, messages up to here are known to exist.
+    /// Set if the member lags: the last message that it is told exists.
     pub(crate) lags: Option<u64>,
 }
 
-/// Whoever is to be evicted at once is evicted after this: time has to pass between one eviction and the next.
+/// The minimum delay before an eviction, even if the configured one is zero: time must pass between two evictions.
 const PATIENCE_MIN: Duration = Duration::from_millis(1);
 
 impl FlowOut {
-    /// What is done with members that keep the window shut.
+    /// Sets the policy for members that keep the window full.
     pub(crate) fn treat_slow(&mut self, slow: SlowMembers) {
         self.eviction.slow = slow;
     }
 
-    /// What its own large payloads do with them: as it does.
+    /// The policy for slow members, which the flow's large payloads inherit.
     pub(crate) fn slow(&self) -> SlowMembers {
         self.eviction.slow
     }
 
-    /// How long the window may be shut before somebody is evicted; for ever, if not given.
+    /// How long the window may stay full before members are evicted; `None` if there is no such deadline.
     pub(crate) fn patience(&self) -> Option<Duration> {
         match self.eviction.slow {
             SlowMembers::Evict { after } => Some(after.max(PATIENCE_MIN)),
@@ -68,7 +69,8 @@ impl FlowOut {
         }
     }
 
-    /// There is no room; gives when whoever is to blame is evicted, if that is news.
+    /// Starts the eviction timer because the flow has no room.
+    /// Returns the deadline, unless the timer already runs or the flow has none.
     pub(crate) fn shut(&mut self, now: Time) -> Option<Time> {
         let after = self.patience()?;
         if self.eviction.at.is_some() {
@@ -82,7 +84,8 @@ impl FlowOut {
         self.eviction.at
     }
 
-    /// Too many large payloads are on their way; gives when whoever is to blame is evicted, if that is news.
+    /// Starts the eviction timer because too many large payloads are in flight.
+    /// Returns the deadline, unless the timer already runs or the flow has none.
     pub(crate) fn shut_to_larges(&mut self, now: Time) -> Option<Time> {
         let after = self.patience()?;
         if self.eviction.larges_at.is_some() {
@@ -92,37 +95,37 @@ impl FlowOut {
         self.eviction.larges_at
     }
 
-    /// Another large payload may begin.
+    /// Stops the eviction timer for large payloads, because another one may begin.
     pub(crate) fn reopen_to_larges(&mut self) {
         self.eviction.larges_at = None;
     }
 
-    /// When whoever keeps large payloads from beginning is evicted.
+    /// When the members that block further large payloads are evicted.
     pub(crate) fn evicts_for_larges_at(&self) -> Option<Time> {
         self.eviction.larges_at
     }
 
-    /// That comes at another time.
+    /// Postpones the eviction for large payloads until `at`.
     pub(crate) fn put_eviction_for_larges_off(&mut self, at: Time) {
         self.eviction.larges_at = Some(at);
     }
 
-    /// There is room again.
+    /// Stops the eviction timer, because the flow has room again.
     pub(crate) fn reopen(&mut self) {
         self.eviction.at = None;
     }
 
-    /// When whoever keeps the window shut is evicted.
+    /// When the members that keep the window full are evicted.
     pub(crate) fn evicts_at(&self) -> Option<Time> {
         self.eviction.at
     }
 
-    /// That comes at another time.
+    /// Postpones the eviction until `at`.
     pub(crate) fn put_eviction_off(&mut self, at: Time) {
         self.eviction.at = Some(at);
     }
 
-    /// The members without which the window would be open.
+    /// The members whose missing acknowledgements keep the window full.
     pub(crate) fn blockers(&self, window_bytes: usize) -> Vec<NodeId> {
         if self.has_room(window_bytes) {
             return Vec::new();
@@ -137,19 +140,19 @@ impl FlowOut {
         blockers.map(|(&node, _)| node).collect()
     }
 
-    /// What is kept here and a member has not said to have.
+    /// The retained batches that a member has not reported as received.
     pub(crate) fn kept_for(&self, node: NodeId) -> Vec<RetainedBatch> {
         let member = self.members.get(&node);
         let has = member.map_or(self.next, |member| member.held.max(member.acked));
         self.retained.range(has + 1, self.next).cloned().collect()
     }
 
-    /// Goes on without a member; gives what it has not acknowledged.
+    /// Evicts a member; returns the range that it has not acknowledged.
     pub(crate) fn evict(&mut self, node: NodeId) -> Option<LostMember> {
         let upto = self.next - 1;
         let member = self.members.remove(&node)?;
         let after = member.acked_live();
-        // It is left out because there is something to send, which follows at once.
+        // The eviction makes room for a message that follows at once, so that message exists too.
         let lags = self.keeps_last().then_some(upto + 1);
         let evicted = EvictedOut { member, upto, lags };
         self.eviction.members.insert(node, evicted);
@@ -157,7 +160,8 @@ impl FlowOut {
         Some(LostMember { node, after, upto })
     }
 
-    /// Takes a member back that was evicted, as soon as the holders are looked at next; gives the last message that was sent to it before.
+    /// Ends a member's eviction, so that the next `set_holders` adds it again.
+    /// Returns the last message sent to it before the eviction.
     pub(crate) fn readmit(
         &mut self,
         (node, epoch): (NodeId, Epoch),
@@ -172,19 +176,19 @@ impl FlowOut {
             return None;
         }
         let EvictedOut { member, upto, .. } = self.eviction.members.remove(&node)?;
-        // What it is undelivered of former lives it is undelivered yet.
+        // The member keeps its undelivered ranges from earlier incarnations of this node.
         self.gone.insert(node, member);
         Some(upto)
     }
 
-    /// Those that are left out, and do not lag.
+    /// The evicted members that do not lag.
     pub(crate) fn left_out(&self) -> impl Iterator<Item = NodeId> + '_ {
         let out = self.eviction.members.iter();
         let out = out.filter(|(_, evicted)| evicted.lags.is_none());
         out.map(|(&node, _)| node)
     }
 
-    /// How far those are that are left out, if a planted bug has them counted.
+    /// The acknowledgements of evicted members; empty unless a planted bug counts them.
     pub(crate) fn acked_by_evicted(&self) -> impl Iterator<Item = u64> {
         let counted = planted!(EvictedStillHoldsWindow);
         let evicted = self.eviction.members.values().filter(move |_| counted);
@@ -197,19 +201,19 @@ impl FlowOut {
         Some(evicted.upto)
     }
 
-    /// The registration of the role that something up to this message was meant for, if it was evicted.
+    /// The registration of an evicted member.
     pub(crate) fn evicted_registration(&self, node: NodeId) -> Option<Registration> {
         let evicted = self.eviction.members.get(&node)?;
         Some(evicted.member.registration)
     }
 
-    /// Whether something up to this message was meant for a life of a node that was evicted.
+    /// Whether any message up to `upto` was addressed to this incarnation of an evicted member.
     pub(crate) fn was_meant(&self, (node, epoch): (NodeId, Epoch), upto: u64) -> bool {
         let evicted = self.eviction.members.get(&node);
         evicted.is_some_and(|e| e.member.epoch == epoch && e.member.start <= upto)
     }
 
-    /// Whether a registration of the role is left out.
+    /// Whether this registration is evicted.
     pub(crate) fn is_evicted(&self, holder: &Holder) -> bool {
         let evicted = self.eviction.members.get(&holder.node);
         evicted.is_some_and(|e| {
@@ -217,7 +221,8 @@ impl FlowOut {
         })
     }
 
-    /// Forgets those that do not hold the role any longer, if there are any; of those that lag, gives what they had not acknowledged.
+    /// Forgets the evicted members that are not among `holders`; returns `None` if there are none.
+    /// Otherwise returns the unacknowledged ranges of those that lagged.
     pub(crate) fn forget_evicted(&mut self, holders: &[Holder]) -> Option<Vec<LostMember>> {
         let upto = self.next - 1;
         let mut lost = Vec::new();
@@ -253,7 +258,8 @@ impl FlowOut {
         (self.eviction.members.len() < before).then_some(lost)
     }
 
-    /// In another life of this node all are members again, and what they missed is undelivered to them; gives which ones were left out.
+    /// Readmits all evicted members for another incarnation of this node, and returns them.
+    /// The caller records what they missed as undelivered ranges.
     pub(crate) fn renew_evicted(&mut self) -> Vec<NodeId> {
         self.eviction.at = None;
         self.eviction.larges_at = None;
@@ -266,7 +272,7 @@ impl FlowOut {
         nodes
     }
 
-    /// Those that are left out, as the destination set names them.
+    /// The evicted members, as the destination set lists them.
     pub(crate) fn describe_evicted(&self) -> Vec<DestEvicted> {
         let evicted = self.eviction.members.iter();
         evicted
@@ -282,31 +288,31 @@ impl FlowOut {
     }
 }
 
-/// What a member that lags is sent when it has taken what it had.
+/// The next messages for a lagging member that has taken what it had.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
-    /// The last message that it had.
+    /// The last message that the member had.
     pub(crate) after: u64,
-    /// What it gets of those that follow, in order.
+    /// The kept messages after that one, in order.
     pub(crate) runs: Vec<Run>,
-    /// Whether it has caught up with that.
+    /// Whether these runs bring the member up to date.
     pub(crate) complete: bool,
 }
 
 impl Eviction {
-    /// Those that lag.
+    /// The lagging members.
     pub(crate) fn lagging(&self) -> impl Iterator<Item = &MemberOut> {
         let lagging = self.members.values().filter(|e| e.lags.is_some());
         lagging.map(|evicted| &evicted.member)
     }
 
-    /// The same, with their nodes.
+    /// The lagging members, with their node ids.
     fn lagging_nodes(&self) -> impl Iterator<Item = (NodeId, &MemberOut)> {
         let lagging = self.members.iter().filter(|(_, e)| e.lags.is_some());
         lagging.map(|(&node, evicted)| (node, &evicted.member))
     }
 
-    /// A node, if it lags.
+    /// The state of a node, if it is a lagging member.
     pub(crate) fn lagging_mut(&mut self, node: NodeId) -> Option<&mut MemberOut> {
         let evicted = self.members.get_mut(&node)?;
         evicted.lags.map(|_| &mut evicted.member)
@@ -314,17 +320,18 @@ impl Eviction {
 }
 
 impl FlowOut {
-    /// Whether it keeps the last message of each key for those that lag.
+    /// Whether the flow keeps the last message of each key for lagging members.
     pub(crate) fn keeps_last(&self) -> bool {
         self.eviction.slow == SlowMembers::KeepLast
     }
 
-    /// How many holders a message is for, with those that lag.
+    /// The number of holders to which a message is addressed, lagging members included.
     pub(crate) fn meant_count(&self) -> usize {
         self.members.len() + self.eviction.lagging().count()
     }
 
-    /// The holders a message is for, with those that lag, in the order of their ids, each with the last message that it acknowledged.
+    /// The holders to which a message is addressed, lagging members included, sorted by id.
+    /// Each comes with the last message that it acknowledged.
     pub(crate) fn meant(&self) -> Vec<(NodeId, u64)> {
         let acked = |(&node, member): (&NodeId, &MemberOut)| (node, member.acked);
         let members = self.members.iter().map(acked);
@@ -337,27 +344,27 @@ impl FlowOut {
         meant
     }
 
-    /// Keeps a batch that was just numbered for those that lag, if there are any.
+    /// Keeps a batch that was just numbered for the lagging members, if there are any.
     pub(crate) fn keep_last(&mut self, first: u64, batch: &Batch, bytes_max: usize) {
         if self.eviction.lagging().next().is_some() {
             self.eviction.kept.keep(first, batch, bytes_max);
         }
     }
 
-    /// Bytes kept for those that lag.
+    /// The size of the messages kept for lagging members, in bytes.
     pub(crate) fn kept_bytes(&self) -> usize {
         self.eviction.kept.bytes()
     }
 
-    /// Lets go of what everybody who lags was sent.
+    /// Drops the kept messages that have been sent to every lagging member.
     pub(crate) fn forget_kept(&mut self) {
         let lagging = self.eviction.members.values().filter(|e| e.lags.is_some());
         let upto = lagging.map(|evicted| evicted.upto).min();
         self.eviction.kept.forget_upto(upto.unwrap_or(u64::MAX));
     }
 
-    /// A registration of the role that lags has taken everything up to `upto`: takes out what it is sent next, a window of it at most.
-    /// From here on that counts as sent.
+    /// Returns the next kept messages, at most a window of them, for a lagging member that has taken all messages up to `upto`.
+    /// They count as sent from here on.
     pub(crate) fn catch_up(
         &mut self,
         holder: Holder,
@@ -389,7 +396,7 @@ impl FlowOut {
         })
     }
 
-    /// A member has caught up: what is sent from here on is sent to it at once; gives the first message of that.
+    /// Readmits a lagging member that has caught up; returns the first message that it gets directly again.
     pub(crate) fn bring_back(&mut self, node: NodeId) -> Option<u64> {
         let EvictedOut { mut member, .. } = self.eviction.members.remove(&node)?;
         member.start = self.next;
@@ -401,28 +408,29 @@ impl FlowOut {
     }
 }
 
-/// A member that gave the role up.
+/// A member that dropped the role and whose final acknowledgement is awaited.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Leaving {
-    /// It has taken everything up to here.
+    /// The member has taken all messages up to here.
     acked: u64,
-    /// The last message that was sent to it.
+    /// The last message sent to the member.
     upto: u64,
     until: Time,
 }
 
-/// After so long a final acknowledgement is not waited for any more: the way that it takes is broken.
+/// How long the sender waits for a final acknowledgement before it assumes that the link or route is broken.
 const FINAL_ACK_WITHIN: Duration = Duration::from_secs(1);
 
 impl FlowOut {
-    /// Waits for the final acknowledgement of a member that has just gone, if it is alive in this life; says whether that is so.
+    /// Starts to wait for the final acknowledgement of a member that has just left the set, if its incarnation is still alive.
+    /// Returns whether the flow waits.
     pub(crate) fn await_final_ack(
         &mut self,
         now: Time,
         lost: &LostMember,
         alive: Option<Epoch>,
     ) -> bool {
-        // Whatever it says, it misses the rest of a large payload that is under way; and who keeps the last of each key waits for nobody.
+        // The member misses the rest of an unfinished large payload whatever it acknowledges, and a `KeepLast` flow never waits.
         let waits = !self.is_under_way() && !self.keeps_last();
         let gone = self.gone.get(&lost.node).filter(|_| waits);
         let Some(gone) = gone.filter(|gone| alive == Some(gone.epoch) && !gone.has_said_final)
@@ -443,7 +451,7 @@ impl FlowOut {
         true
     }
 
-    /// A registration of the role is over, and has said all that it has to say; gives what it did not take, if that was waited for.
+    /// Handles a registration's final acknowledgement; returns the range that it did not take, if the flow was waiting for it.
     pub(crate) fn on_final_ack(&mut self, holder: Holder) -> Option<LostMember> {
         if self.names(holder.node, holder.epoch, holder.registration)
             && let Some(member) = self.members.get_mut(&holder.node)
@@ -455,7 +463,8 @@ impl FlowOut {
         Some(lost)
     }
 
-    /// Waits no longer for final acknowledgement that should have come by now, or for any; gives what those members did not take.
+    /// Stops waiting for the final acknowledgements that are overdue at `now`, or for all of them if `now` is `None`.
+    /// Returns the ranges that those members did not take.
     pub(crate) fn end_leaving(&mut self, now: Option<Time>) -> Vec<LostMember> {
         let mut lost = Vec::new();
         self.leaving.retain(|holder, leaving| {
@@ -466,7 +475,7 @@ impl FlowOut {
         lost
     }
 
-    /// A registration of the role that is over has taken everything up to `upto`; says whether that is news.
+    /// Records that a leaving member has taken all messages up to `upto`; returns whether its acknowledgement advanced.
     pub(crate) fn take_leave(&mut self, holder: Holder, upto: u64) -> bool {
         let leaving = self.leaving.get_mut(&holder);
         leaving.is_some_and(|leaving| {
@@ -476,19 +485,19 @@ impl FlowOut {
         })
     }
 
-    /// How far those are that are waited for.
+    /// The acknowledgements of the leaving members that still have unacknowledged messages.
     pub(crate) fn acked_by_leaving(&self) -> impl Iterator<Item = u64> {
         let behind = self.leaving.iter();
         let behind = behind.filter_map(|(holder, leaving)| leaving.lost(holder.node));
         behind.map(|lost| lost.after)
     }
 
-    /// The last message that each member acknowledged, and each that has gone of late.
+    /// The last message acknowledged by each member, leaving members included.
     pub(crate) fn acknowledged(&self) -> BTreeMap<NodeId, u64> {
         let mut acknowledged: BTreeMap<_, _> = self.meant().into_iter().collect();
         for (&Holder { node, .. }, leaving) in &self.leaving {
             let acked = acknowledged.entry(node).or_insert(leaving.acked);
-            // It holds the role again, and has not said how far it was before.
+            // The node may have registered again while its earlier registration still has unacknowledged messages.
             if leaving.lost(node).is_some() {
                 *acked = leaving.acked.min(*acked);
             }
@@ -498,7 +507,7 @@ impl FlowOut {
 }
 
 impl Leaving {
-    /// What it did not take.
+    /// The range that the member did not take.
     fn lost(&self, node: NodeId) -> Option<LostMember> {
         let &Leaving { acked, upto, .. } = self;
         (acked < upto).then_some(LostMember {

@@ -1,10 +1,9 @@
-//! How far all members of a flow have it, and what they were told of that.
+//! The stability watermark of an outgoing flow, and how the members learn it.
 //!
-//! What an origin says when a burst of messages is over.
-//!
-//! Every batch says how far all members have the flow, so that they let go of what they keep for each other.
-//! After the last one nothing would say it, and in a large role everybody would go on telling others how far it is until it has heard of all.
-//! So the origin, which knows it first, says it once.
+//! Every batch carries the watermark, so that members can release the messages that they retain for each other.
+//! After the last batch of a burst, no batch follows to carry it.
+//! In a large role, every member would then keep sending digests until it had heard from all others.
+//! So the origin, which learns the final watermark first, sends it once to all members.
 
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
@@ -17,21 +16,21 @@ use crate::sender::FlowOut;
 use crate::wire::digest::FlowDigest;
 use crate::wire::{FlowKey, SEQ_MAX};
 
-/// What the last batch said, which says it as a rule.
+/// What the members were last told about the watermark, usually by the last batch.
 #[derive(Debug, Default)]
 pub(crate) struct Told {
-    /// When it went.
+    /// When the last batch was sent.
     at: Option<Time>,
-    /// To which destination set it went.
+    /// The version of the destination set to which the last batch was sent.
     version: u32,
-    /// Everybody has everything up to here.
+    /// The watermark that the members were last told.
     stability: u64,
-    /// Whether it is noted when the members may have to be told without a batch.
+    /// Whether the flow has a deadline in `Sender::closings`.
     is_noted: bool,
 }
 
 impl FlowOut {
-    /// A member has everything up to here; says whether that is all that was sent.
+    /// Records that a member has received all messages up to `upto`; returns whether that is everything sent.
     pub(crate) fn hold(
         &mut self,
         (node, epoch, registration): (NodeId, Epoch, Registration),
@@ -47,9 +46,9 @@ impl FlowOut {
         })
     }
 
-    /// All members have everything up to here, so that nobody has to keep it for others.
+    /// The stability watermark: all members have all messages up to here, so no member has to retain them.
     pub(crate) fn stability(&self) -> u64 {
-        // Whoever waits until enough members have something needs to hear from those that keep it.
+        // In a k-safe flow only acknowledgements count: a member that waits for safety needs digests from the members that retain the message.
         let counts = self.safety.is_none();
         let held = self.members.values().map(|m| m.held.max(m.acked));
         let held = match planted!(WatermarkOfFastest) {
@@ -60,7 +59,7 @@ impl FlowOut {
         held.map_or(self.settled, |held| held.max(self.settled))
     }
 
-    /// A batch goes to the members, and tells them how far everybody is: gives that.
+    /// Records that a batch is being sent; returns the watermark that it carries.
     pub(crate) fn tell_with_batch(&mut self, now: Time) -> u64 {
         self.told.at = Some(now);
         self.told.version = self.version;
@@ -68,34 +67,34 @@ impl FlowOut {
         self.told.stability
     }
 
-    /// Whether the last batch went to the present destination set.
+    /// Whether the last batch was sent to the current destination set.
     pub(crate) fn has_told_members(&self) -> bool {
         self.told.version == self.version
     }
 
-    /// When the members are to hear that all of them have everything, unless another batch goes to them before.
+    /// When to tell the members that all of them have all messages, unless another batch is sent first.
     pub(crate) fn closes_at(&self) -> Option<Time> {
-        // To whom the messages went is what the members have to know first.
+        // The members must know the destination set first.
         let known = self.has_told_members();
         let all = self.next - 1;
         let news = known && self.told.stability < all && self.stability() == all;
         Some(self.told.at.filter(|_| news)? + CLOSE_AFTER)
     }
 
-    /// The members are told that everybody has everything: gives how far that is.
+    /// Records that the members are being told that all of them have all messages; returns that watermark.
     pub(crate) fn close(&mut self) -> u64 {
         self.told.stability = self.next - 1;
         self.told.stability
     }
 
-    /// Notes that there is a time to look whether to close, or that it has come; says whether that is news.
+    /// Records whether the flow has a deadline in `Sender::closings`; returns whether that changed.
     pub(crate) fn note_closing(&mut self, is_noted: bool) -> bool {
         std::mem::replace(&mut self.told.is_noted, is_noted) != is_noted
     }
 }
 
 impl Engine {
-    /// Says that everybody has everything of an own flow, if that is so and no batch is to be expected that says it.
+    /// Sends the final watermark of a burst, if all members have all messages and no further batch is expected to carry it.
     pub(crate) fn close_burst(&mut self, id: FlowId) {
         let (now, me) = (self.links.now, self.me.id);
         let flow = self.sender.flows.get_mut(&id);
@@ -115,7 +114,7 @@ impl Engine {
         self.say_stability(self.own_key(id), (version, stability), &members);
     }
 
-    /// Looks after the bursts that may be over by now.
+    /// Checks the flows whose bursts may have ended by `now`.
     pub(crate) fn close_due_bursts(&mut self, now: Time) {
         while let Some((_, id)) = self.sender.closings.take(now) {
             if let Some(flow) = self.sender.flows.get_mut(&id) {
@@ -125,7 +124,7 @@ impl Engine {
         }
     }
 
-    /// Says that everybody has all of a large payload, whose flow ends.
+    /// Tells the members that all of them have the whole large payload, whose flow ends.
     pub(crate) fn close_large(&mut self, id: FlowId) {
         let flow = &self.sender.flows[&id];
         if spread::keeps(flow.mode) {
@@ -140,7 +139,7 @@ impl Engine {
         (version, stability): (u32, u64),
         members: &[NodeId],
     ) {
-        // One alone keeps nothing for others.
+        // A single member retains nothing for others.
         if members.len() < 2 {
             return;
         }

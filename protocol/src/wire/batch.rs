@@ -1,8 +1,9 @@
-//! Messages on their way together.
+//! Batches: consecutive messages of a flow that travel together.
 //!
-//! A batch is what a sender's messages are put into as they come, what goes over every link of the destination set as the same bytes, what a receiver relays as it came, and what an inbox takes apart.
-//! Inside, each message is a varint `length << 1 | is_request`, for a request a varint call number, and the payload.
-//! No call has the number 0: what bears it is a note from engine to engine, alone in its batch.
+//! The sender appends messages to a batch, and the same bytes go to every member of the destination set.
+//! A receiver forwards the batch unchanged, and an inbox splits it into messages again.
+//! Each message is a varint `length << 1 | is_request`, then a varint call number if it is a request, then the payload.
+//! No call has the number 0: it marks a note from engine to engine, which is alone in its batch.
 
 use std::sync::Arc;
 
@@ -17,23 +18,23 @@ use crate::api::{CallId, FlowId};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
     count: u32,
-    /// Whether there may be questions among the messages.
+    /// Whether any of the messages may be a request.
     asks: bool,
-    /// The prefix of a single message whose payload is kept apart, so as not to copy it; else empty.
+    /// The prefix of a single message whose payload is stored separately to avoid a copy; otherwise empty.
     head: Bytes,
     body: Bytes,
-    /// What its only message says, if that is a note.
+    /// The decoded note, if the only message is one.
     note: Option<Note>,
-    /// The messages' keys, if there are any; they stay with the sender.
+    /// The messages' keys, if there are any; they are never sent.
     keys: Option<Arc<[Bytes]>>,
 }
 
-/// What one engine tells another in the place of a message.
+/// A control message between engines that takes the position of a message in a flow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Note {
-    /// Here a large payload belongs, which is a flow of its own.
+    /// Announces a large payload at this position; its chunks form a flow of their own.
     Large { flow: FlowId, length: Option<u64> },
-    /// Here the large payload ends whose flow this is.
+    /// Ends the large payload that this flow carries.
     End { complete: bool },
 }
 
@@ -42,7 +43,7 @@ pub(crate) enum Note {
 pub struct BatchMessage {
     /// The payload.
     pub payload: Bytes,
-    /// The call to which the sender awaits a reply, if it does.
+    /// The call number, if the sender awaits a reply.
     pub call: Option<CallId>,
 }
 
@@ -52,13 +53,13 @@ pub struct BatchBuilder {
     count: u32,
     asks: bool,
     body: BytesMut,
-    /// The keys of the messages, from the first one on that has one.
+    /// The keys of the messages, up to the last one that has a key.
     keys: Vec<Bytes>,
-    /// The length of the batch before: what the next one is likely to need.
+    /// The length of the previous batch, as an estimate for the next one.
     expected: usize,
 }
 
-/// Takes a batch apart, message by message.
+/// An iterator over the messages of a batch.
 #[derive(Clone, Debug)]
 pub struct Messages {
     left: u32,
@@ -66,15 +67,16 @@ pub struct Messages {
     body: Bytes,
 }
 
-/// A payload from this size on is not copied into a batch but travels in one of its own.
+/// A payload of at least this size is not copied into a shared batch, but travels in a batch of its own.
 pub const SINGLE_BYTES_MIN: usize = 16 << 10;
-/// The call number that no call has.
+/// The call number that marks a note; no call has it.
 const NOTE: CallId = CallId(0);
-/// Two numbers of at most ten bytes each.
+/// Two varints of at most ten bytes each.
 const PREFIX_BYTES_MAX: usize = 20;
-/// What a batch takes in memory beside its messages; an empty message in a batch of its own was measured at 170 bytes in an inbox.
+/// The memory that a batch needs in addition to its messages; an empty message in a batch of its own was measured at 170 bytes in an inbox.
 pub(crate) const BATCH_OVERHEAD_BYTES: usize = 192;
-/// Each question in a batch is answered, if only to say that nobody takes it: a batch has no more than this.
+/// The maximum number of requests in a batch.
+/// The limit exists because every request is answered, if only with a refusal.
 const QUESTIONS_MAX: usize = 65_536;
 /// A batch is full when it has this many bytes.
 pub const BATCH_BYTES_FULL: usize = 64 << 10;
@@ -94,7 +96,7 @@ impl Batch {
         }
     }
 
-    /// The same with a key for its only message.
+    /// Sets the key of the batch's only message.
     #[must_use]
     pub fn keyed(self, key: Bytes) -> Self {
         debug_assert_eq!(self.count, 1, "each message has a key of its own");
@@ -102,8 +104,8 @@ impl Batch {
         Batch { keys, ..self }
     }
 
-    /// The keys of the messages, in order; the last ones may be missing, which have none.
-    /// A batch that came from a peer has none.
+    /// The keys of the messages, in order; trailing messages without a key may have no entry.
+    /// A batch that came from a peer has no keys.
     #[must_use]
     pub fn keys(&self) -> &[Bytes] {
         self.keys.as_deref().unwrap_or_default()
@@ -123,12 +125,12 @@ impl Batch {
         }
     }
 
-    /// What it says, if it is a note.
+    /// The note, if the batch is one.
     pub(crate) fn noted(&self) -> Option<&Note> {
         self.note.as_ref()
     }
 
-    /// Whether it has messages only, which ask nothing and announce nothing.
+    /// Whether the batch holds only plain messages: no request and no note.
     pub(crate) fn is_replayable(&self) -> bool {
         self.note.is_none() && !self.asks
     }
@@ -138,7 +140,7 @@ impl Batch {
         self.asks
     }
 
-    /// Whether it has one message, which asks nothing.
+    /// Whether the batch holds exactly one message, which is not a request.
     pub(crate) fn is_lone_message(&self) -> bool {
         self.count == 1 && !self.asks
     }
@@ -149,7 +151,7 @@ impl Batch {
         message.map(|message| message.payload).unwrap_or_default()
     }
 
-    /// Checks bytes that came from a peer; `None` if they are not exactly `count` messages.
+    /// Validates bytes that came from a peer; `None` if they are not exactly `count` messages.
     pub(crate) fn parse(count: u32, body: Bytes) -> Option<Self> {
         let mut rest: &[u8] = &body;
         let mut questions = 0;
@@ -176,7 +178,7 @@ impl Batch {
         })
     }
 
-    /// How many messages there are.
+    /// The number of messages.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
@@ -189,13 +191,13 @@ impl Batch {
         calls.flatten()
     }
 
-    /// How many bytes it takes on a link, without the frame's header.
+    /// The batch's size on the wire, without the frame's head.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.head.len() + self.body.len()
     }
 
-    /// How much of a window it uses up, in bytes: what it takes in memory while it waits.
+    /// How many bytes of a window the batch uses: its size in memory while it waits.
     #[must_use]
     pub fn cost_bytes(&self) -> usize {
         self.len_bytes() + BATCH_OVERHEAD_BYTES
@@ -211,7 +213,7 @@ impl Batch {
         }
     }
 
-    /// The batch without its first `count` messages, of which there are more.
+    /// The batch without its first `count` messages; it must hold more than `count`.
     pub(crate) fn without_first(self, count: u32) -> Self {
         if count == 0 {
             return self;
@@ -231,14 +233,14 @@ impl Batch {
         }
     }
 
-    /// The two parts that follow each other on a link.
+    /// The prefix and the body, which are sent one after the other.
     pub(crate) fn parts(&self) -> (&Bytes, &Bytes) {
         (&self.head, &self.body)
     }
 }
 
 impl BatchBuilder {
-    /// An empty one.
+    /// An empty builder.
     #[must_use]
     pub fn new() -> Self {
         BatchBuilder::default()
@@ -257,29 +259,29 @@ impl BatchBuilder {
         self.asks |= call.is_some();
     }
 
-    /// The same with a key, which is empty if the message has none.
+    /// Appends a message with a key; an empty key means none.
     pub fn push_keyed(&mut self, payload: &[u8], key: Bytes) {
         if !key.is_empty() {
-            // Those before it without a key have an empty one.
+            // Earlier messages without a key get an empty one.
             self.keys.resize(self.count as usize, Bytes::new());
             self.keys.push(key);
         }
         self.push(payload, None);
     }
 
-    /// How many messages there are.
+    /// The number of messages.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// How many bytes the batch would have.
+    /// The size that the batch would have, in bytes.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
         self.body.len()
     }
 
-    /// Takes out what was gathered; `None` if that is nothing.
+    /// Takes the gathered messages as a batch; `None` if there are none.
     pub fn take(&mut self) -> Option<Batch> {
         let count = std::mem::take(&mut self.count);
         let asks = std::mem::take(&mut self.asks);
@@ -329,7 +331,7 @@ impl Iterator for Messages {
 
 impl ExactSizeIterator for Messages {}
 
-/// What stands before a payload, put together on the stack so that the batch grows once for all of it.
+/// The varints before a payload, assembled on the stack so that they are appended to the batch in one step.
 struct Prefix {
     bytes: [u8; PREFIX_BYTES_MAX],
     len: usize,
@@ -367,7 +369,7 @@ impl Prefix {
     }
 }
 
-/// A note, if these bytes are one and nothing more.
+/// Decodes a note; `None` if it is malformed or followed by other bytes.
 fn take_note(bytes: &[u8]) -> Option<Note> {
     match postcard::take_from_bytes(bytes) {
         Ok((note, [])) => Some(note),

@@ -1,4 +1,4 @@
-//! To whom the messages of a flow go.
+//! Destination sets: the members to which a flow's messages are addressed.
 
 use rolecast_membership::{Epoch, NodeId, Registration, RoleName};
 use serde::{Deserialize, Serialize};
@@ -8,21 +8,21 @@ use crate::api::mode::Mode;
 use crate::wire::digest::Why;
 use crate::wire::{FlowKey, SEQ_MAX, few};
 
-/// The destination set of a flow: one version of it.
+/// One version of a flow's destination set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DestSet {
     pub(crate) key: FlowKey,
-    /// Rises with every change.
+    /// Increases with every change.
     pub(crate) version: u32,
     pub(crate) role: RoleName,
     pub(crate) mode: Mode,
-    /// The life of the origin in which the flow's numbers begin; they go on in later lives of the same process.
+    /// The origin's incarnation in which the flow's sequence numbers began; they continue in later incarnations of the same process.
     pub(crate) born: Epoch,
     /// Sorted by node.
     pub(crate) members: Vec<DestMember>,
-    /// Holders that were too slow, without which the flow goes on, sorted by node.
+    /// The holders that were evicted because they were too slow, sorted by node.
     pub(crate) evicted: Vec<DestEvicted>,
-    /// If it is the flow of a large payload, what is said of that.
+    /// Describes the large payload, if the flow carries one.
     pub(crate) large: Option<LargeHead>,
     /// In causal order, the flows that batches may depend on.
     #[serde(deserialize_with = "few::<SOURCES_MAX, _, _>")]
@@ -35,32 +35,32 @@ pub(crate) struct DestMember {
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
     pub(crate) registration: Registration,
-    /// The first message that is meant for it in this life of the origin.
+    /// The first message addressed to the member in this incarnation of the origin.
     pub(crate) start: u64,
-    /// How many messages from there on were sent before it was a member.
+    /// How many messages from `start` on were sent before the member joined.
     pub(crate) replayed: u64,
-    /// What the origin's former lives sent to it and it has not acknowledged, in the order of these lives.
+    /// The ranges that earlier incarnations of the origin sent to the member and that it has not acknowledged, oldest first.
     pub(crate) undelivered: Vec<Undelivered>,
 }
 
-/// A holder that is left out because it was too slow.
+/// A holder that was evicted because it was too slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct DestEvicted {
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
     pub(crate) registration: Registration,
-    /// The first message that was meant for it in this life of the origin.
+    /// The first message addressed to the holder in this incarnation of the origin.
     pub(crate) start: u64,
-    /// The last message that was meant for it.
+    /// The last message addressed to the holder.
     pub(crate) upto: u64,
-    /// If the origin keeps what follows for it, as far as it is the last of its key, messages up to here exist.
+    /// Set if the holder lags, so that the origin keeps the last message of each key for it: messages up to here exist.
     pub(crate) lags: Option<u64>,
 }
 
-/// Messages of one life of an origin that a member has not acknowledged.
+/// An undelivered range: messages of one incarnation of an origin that a member has not acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Undelivered {
-    /// The life in which they were sent.
+    /// The origin's incarnation in which they were sent.
     pub(crate) epoch: Epoch,
     pub(crate) first: u64,
     pub(crate) last: u64,
@@ -69,14 +69,14 @@ pub(crate) struct Undelivered {
 /// What is known of a large payload from the start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LargeHead {
-    /// Its length in bytes, if the origin knows it.
+    /// The length in bytes, if the origin knows it.
     pub(crate) length: Option<u64>,
-    /// The large payloads of this life of the origin below this number were over when this one began.
+    /// The large payloads of this incarnation of the origin with lower numbers were over when this one began.
     pub(crate) oldest: FlowId,
 }
 
 impl DestSet {
-    /// The entry of a node.
+    /// The entry of a member.
     pub(crate) fn member(&self, node: NodeId) -> Option<&DestMember> {
         let index = self
             .members
@@ -85,17 +85,17 @@ impl DestSet {
         Some(&self.members[index])
     }
 
-    /// The entry of a node that is left out.
+    /// The entry of an evicted node.
     pub(crate) fn evicted(&self, node: NodeId) -> Option<&DestEvicted> {
         let mut evicted = self.evicted.iter();
         evicted.find(|evicted| evicted.node == node)
     }
 
-    /// Why a life of a node is not sent messages `first..=last`, as far as this set says, by somebody who had them all.
+    /// Why a node that had all of `first..=last` does not send them to this incarnation of a peer, according to this set.
     pub(crate) fn why_not(&self, (node, epoch): (NodeId, Epoch), (first, last): (u64, u64)) -> Why {
         let member = self.member(node);
         if member.is_some_and(|member| member.epoch > epoch) {
-            // Whoever asks is further than is known here.
+            // The set names a later incarnation of the peer than the one given, so it says nothing about that one.
             return Why::NotKept;
         }
         let member = member.filter(|member| member.epoch == epoch);
@@ -108,7 +108,7 @@ impl DestSet {
         }
     }
 
-    /// Whether those that are left out are in order, without doubles, no members, not too many, and meant by something that can be.
+    /// Whether the evicted entries are sorted, unique, disjoint from the members, within the limit, and have valid sequence numbers.
     fn are_evicted_well_formed(&self) -> bool {
         let possible = |evicted: &DestEvicted| {
             let (start, upto) = (evicted.start, evicted.upto);
@@ -122,7 +122,7 @@ impl DestSet {
             && (self.large.is_none() || self.evicted.iter().all(|e| e.lags.is_none()))
     }
 
-    /// Whether the mode is one that flows have, members are in order, without doubles, not too many, and no sequence is impossible.
+    /// Whether the mode is valid, the members are sorted, unique and within the limit, and all sequence numbers are valid.
     pub(crate) fn is_well_formed(&self) -> bool {
         self.mode.is_possible()
             && self.are_evicted_well_formed()
@@ -147,11 +147,12 @@ impl DestSet {
     }
 }
 
-/// So many flows a flow in causal order names as those that it depends on, at most.
+/// The maximum number of flows on which a causally ordered flow can depend.
 pub(crate) const SOURCES_MAX: usize = 1_024;
 
-/// The most members of a destination set: twice as many as a mesh may have.
+/// The maximum number of members of a destination set: twice as many as a mesh may have.
 const DEST_MEMBERS_MAX: usize = 16_384;
 
-/// The most former lives of an origin of which a member is told what it missed; of earlier ones nobody keeps anything.
+/// The maximum number of undelivered ranges for one member, one for each earlier incarnation of the origin.
+/// No node keeps messages of incarnations before those.
 pub(crate) const UNDELIVERED_MAX: usize = 16;

@@ -1,4 +1,4 @@
-//! How far members have a flow: what they say of it, and how they fetch what they miss.
+//! The frames of repair: digests of a member's progress in a flow, and pulls for missing messages.
 
 use std::cmp::Ordering;
 
@@ -7,89 +7,90 @@ use serde::{Deserialize, Serialize};
 
 use crate::wire::{FlowKey, SEQ_MAX};
 
-/// How far a member has a flow.
+/// A member's progress in a flow.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FlowDigest {
     pub(crate) key: FlowKey,
-    /// The newest destination set that it knows: to whom the messages go of which it speaks.
+    /// The newest version of the destination set that the member knows, which says to whom these messages are addressed.
     pub(crate) version: u32,
-    /// It has every message up to here.
+    /// The member has every message up to here.
     pub(crate) upto: u64,
-    /// It had every message up to here when it gave the digest before: whoever misses one of these should ask for it.
+    /// The member had every message up to here at its previous digest; a peer that misses one of these should pull it.
     pub(crate) aged: u64,
-    /// What it has behind messages that it misses, and had when it gave the digest before, as far as that is few runs.
-    /// It will deliver these whether what is before them comes or is lost, so that whoever misses them should ask for them too.
+    /// Selective acknowledgement (SACK) ranges: a few runs after a hole, which the member also had at its previous digest.
+    /// It will deliver them whether the hole is filled or given up, so a peer that misses them should pull them too.
     pub(crate) beyond: Vec<Span>,
-    /// Everybody who is meant has every message up to here.
+    /// The stability watermark: every member of the destination set has every message up to here.
     pub(crate) stability: u64,
-    /// If the flow waits for several members to hold a message, what the sender claims to know of that.
+    /// In a k-safe flow, the member's claim about which messages are safe.
     pub(crate) claim: Option<Claim>,
-    /// What others said of the same, for those who cannot hear them; left out as long as all goes well.
+    /// The claims of other members, forwarded for peers that cannot hear them directly; empty as long as the flow makes progress.
     pub(crate) heard: Vec<Forwarded>,
 }
 
-/// What a member says of the messages from `from` up to how far it has the flow: what is before was given up, or never meant for it.
+/// A member's claim about the messages from `from` up to the last one that it has.
+/// Earlier messages were given up, or were never addressed to it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Claim {
     pub(crate) from: u64,
-    /// Of those up to here it knows that enough members hold them.
+    /// The member knows that enough members hold the messages up to here.
     pub(crate) safe: u64,
-    /// Of these it knew so before it gave something up that followed, or its registration of the role ended; of several such runs, the last one.
+    /// The most recent run that the member knew to be safe before it gave up a later message or its registration ended.
     pub(crate) known: Option<Span>,
 }
 
-/// What a member said of a flow, in the words of another one.
+/// A member's claim, forwarded by another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Forwarded {
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
-    /// How far it holds the flow.
+    /// How far the member holds the flow.
     pub(crate) held: u64,
     pub(crate) claim: Claim,
 }
 
-/// Messages that follow each other, from the first to the last.
+/// An inclusive range of consecutive messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Span {
     pub(crate) first: u64,
     pub(crate) last: u64,
 }
 
-/// A member misses messages `first..=last` of a flow.
+/// A request for messages `first..=last` of a flow, which a member misses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Pull {
     pub(crate) key: FlowKey,
     pub(crate) first: u64,
     pub(crate) last: u64,
-    /// Whether it lacks the destination set to which they refer, which has to come again with them.
+    /// Whether the member lacks the destination set of these messages, which must then be sent with them.
     pub(crate) lacks_set: bool,
 }
 
-/// The sender has nothing of what it was asked for.
+/// The answer to a pull for which the sender has none of the messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gone {
     pub(crate) pull: Pull,
     pub(crate) why: Why,
 }
 
-/// Why somebody has nothing of what it was asked for.
+/// Why a node has none of the messages that a peer pulled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Why {
-    /// It does not keep it any more, or never had it.
+    /// The node has released the messages, or never had them.
     NotKept,
-    /// It had all of it, and knows no set of destinations with whoever asked.
+    /// The node had all of the messages, and knows no destination set that contains the peer.
     NotMeant,
-    /// It had all of it, and whoever asked was left out of it.
+    /// The node had all of the messages, and the peer was evicted before they were sent.
     LeftOut,
 }
 
 impl FlowDigest {
-    /// How much it says: itself, and what it passes on of others.
+    /// The number of entries: the digest itself and its forwarded claims.
     pub(crate) fn weight(&self) -> usize {
         1 + self.heard.len()
     }
 
-    /// Says nothing but that everybody has a flow up to here.
+    /// A digest that carries only the stability watermark.
     pub(crate) fn of_stability(key: FlowKey, version: u32, stability: u64) -> Self {
         FlowDigest {
             key,
@@ -103,7 +104,7 @@ impl FlowDigest {
         }
     }
 
-    /// Whether it speaks of messages that cannot be.
+    /// Whether the digest has invalid sequence numbers or too many entries.
     pub(crate) fn is_impossible(&self) -> bool {
         let heard = |heard: &Forwarded| heard.held > SEQ_MAX || heard.claim.is_impossible();
         let mut before = self.upto;
@@ -121,17 +122,18 @@ impl FlowDigest {
             || self.heard.iter().any(heard)
     }
 
-    /// Whether whoever says this keeps something, and may wait for what others know; answers, and what is said of something new at once, say nothing of that.
+    /// Whether the digest asks for an answer: its sender retains messages and may be waiting for what others know.
+    /// Answers never do, nor do digests that report an arrival at once.
     pub(crate) fn asks(&self) -> bool {
         self.aged > 0 || !self.beyond.is_empty()
     }
 
-    /// The last message that it has.
+    /// The last message that the member has.
     pub(crate) fn reach(&self) -> u64 {
         self.beyond.last().map_or(self.upto, |span| span.last)
     }
 
-    /// What a member is told for which nothing after this message is meant.
+    /// Trims the digest for a member to which no message after `last` is addressed.
     pub(crate) fn upto(mut self, last: u64) -> Self {
         self.beyond.retain(|span| span.last <= last);
         FlowDigest {
@@ -141,7 +143,7 @@ impl FlowDigest {
         }
     }
 
-    /// What a member for which messages from `start` on are meant is told: nothing, if there is none for it.
+    /// Trims the digest for a member whose first message is `start`; positions before `start` become 0.
     pub(crate) fn since(mut self, start: u64) -> Self {
         self.beyond.retain(|span| span.last >= start);
         let due = |upto: u64| if upto < start { 0 } else { upto };
@@ -159,22 +161,22 @@ impl Claim {
         self.safe > SEQ_MAX || self.from > SEQ_MAX + 1 || self.known.is_some_and(known)
     }
 
-    /// Whether the member has all of these and knows that enough others have them.
+    /// Whether the member has all of these messages and knows that enough others have them.
     pub(crate) fn knows(&self, batch: Span) -> bool {
         let present = self.from <= batch.first && batch.last <= self.safe;
         present || self.known.is_some_and(|known| known.covers(batch))
     }
 
-    /// Whether the member has given all of these up, or they were not meant for it.
+    /// Whether the member has given all of these messages up, or they were not addressed to it.
     pub(crate) fn is_without(&self, batch: Span) -> bool {
         self.from > batch.last && !self.knows(batch)
     }
 
-    /// The same member says more, or says something again.
+    /// Merges a further or repeated claim of the same member.
     pub(crate) fn learn(&mut self, other: Claim) {
         self.known = match other.from.cmp(&self.from) {
             Ordering::Less => self.known,
-            // That it began there may have been found out without its word.
+            // `from` may have been inferred without a claim from the member, in which case `known` is still missing.
             Ordering::Equal => self.known.or(other.known),
             Ordering::Greater => other.known,
         };
@@ -184,27 +186,27 @@ impl Claim {
 }
 
 impl Span {
-    /// The messages of both, if none is missing in between.
+    /// The union of both spans, if they overlap or are adjacent.
     pub(crate) fn joined(self, other: Span) -> Option<Span> {
         let (first, last) = (self.first.min(other.first), self.last.max(other.last));
         let gap = self.first.max(other.first) > self.last.min(other.last).saturating_add(1);
         (!gap).then_some(Span { first, last })
     }
 
-    /// The messages that are in both, if there are any.
+    /// The intersection of both spans, if it is not empty.
     pub(crate) fn common(self, other: Span) -> Option<Span> {
         let (first, last) = (self.first.max(other.first), self.last.min(other.last));
         (first <= last).then_some(Span { first, last })
     }
 
-    /// Whether all messages of the other one are in this one.
+    /// Whether this span contains all of `other`.
     pub(crate) fn covers(self, other: Span) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 }
 
-/// One digest of a flow names so many runs of messages that follow a hole, at most.
+/// The maximum number of SACK ranges in one flow's digest.
 pub(crate) const BEYOND_MAX: usize = 8;
 
-/// Of so many members one digest of a flow passes on what they said, at most.
+/// The maximum number of forwarded claims in one flow's digest.
 pub(crate) const FORWARDED_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! What a frame says, for people.
+//! Inspects frames for traces, diagrams and the simulator's checks.
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
@@ -10,7 +10,7 @@ use crate::wire::{
     decode_control, decode_data,
 };
 
-/// What a frame says, in the words of the code; for traces and diagrams, never to be parsed.
+/// Describes a frame in its `Debug` form, for traces and diagrams; the text is not for parsing.
 #[must_use]
 pub fn explain(stream_kind: StreamKind, frame: &Bytes) -> String {
     let said = match stream_kind {
@@ -28,16 +28,16 @@ pub fn explain(stream_kind: StreamKind, frame: &Bytes) -> String {
     said.unwrap_or_else(|| format!("{} bytes that nobody understands", frame.len()))
 }
 
-/// Whether a frame, whose bytes are `head` followed by `body`, carries something of a session, and not only what a mesh says that is at rest.
+/// Whether a frame, whose bytes are `head` followed by `body`, carries session traffic rather than the background traffic of an idle mesh.
 ///
-/// Whoever looks at a whole run can tell by that whether it has come to its end.
+/// An observer of a whole run can use this to detect that the run has become quiescent.
 #[must_use]
 pub fn carries_messages(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> bool {
     if stream_kind == StreamKind::Control {
-        // Whoever asks for messages again and again, and gets none, is not at rest.
+        // A node that keeps pulling messages without getting any is not idle.
         return matches!(control_tag(head), Some(PULL_TAG | GONE_TAG));
     }
-    // Nothing else is taken apart: this is asked of every frame.
+    // Only relayed frames are decoded, because this is called for every frame.
     if data_tag(head) != Some(RELAY_TAG) {
         return true;
     }
@@ -52,7 +52,7 @@ pub fn carries_messages(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> 
     }
 }
 
-/// How many bytes of payload are in a frame, whose bytes are `head` followed by `body`: what a session carries for applications, whether over a link or as a part of what goes over other members.
+/// The number of payload bytes for programs in a frame whose bytes are `head` followed by `body`, whether it is direct or relayed.
 #[must_use]
 pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usize {
     if stream_kind == StreamKind::Control {
@@ -65,7 +65,7 @@ pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usi
         return body.len();
     };
     match relay.what {
-        // Whoever passes it on has all of it in the body; its source has not.
+        // At a relaying node the whole inner frame is in `body`; at the source, its head is part of `head`.
         Relayed::Frame(frame) => {
             let whole = [inner, body.clone()].concat().into();
             match frame.stream_kind.stream_kind() {
@@ -79,9 +79,9 @@ pub fn payload_bytes(stream_kind: StreamKind, head: &Bytes, body: &Bytes) -> usi
     }
 }
 
-/// Which messages of a flow a frame brings to this node, from its peer or over other members: whose they are, of which flow, the first and the last.
+/// The messages that a frame brings to node `me`, directly or over a route: their origin, their flow, and the first and last of them.
 ///
-/// Whoever looks at a whole run can tell by that who may hold what.
+/// An observer of a whole run can use this to track which nodes may hold which messages.
 #[must_use]
 pub fn messages_for(
     me: NodeId,
@@ -105,7 +105,7 @@ pub fn messages_for(
         }
         (DataHead::Relay(relay), inner) if relay.hops.last() == Some(&me) => match relay.what {
             Relayed::Frame(frame) => match decode_data(&inner)? {
-                // One that is passed on in another one is refused.
+                // A relayed frame inside a relayed frame is refused.
                 (DataHead::Relay(_), _) => None,
                 _ => messages_for(me, frame.stream_kind.stream_kind(), &inner),
             },

@@ -1,6 +1,7 @@
-//! The envelope of what goes to a member over other members.
+//! The envelope of frames and datagrams that reach a member over a route.
 //!
-//! It travels on the data or the bulk stream of every link on its way, outside the numbers of the session that has the stream, and names the whole way, so that nobody between decides anything.
+//! It travels on the data or bulk stream of each link of the route, and does not count as a frame of that link's session.
+//! It names the whole route, so relaying nodes make no routing decisions.
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId};
@@ -9,61 +10,62 @@ use serde::{Deserialize, Serialize};
 use crate::api::StreamKind;
 use crate::wire::{RELAY_TAG, data_tag, few};
 
-/// The most links that one way goes over, with three nodes between: as many as the longest shortest way among five nodes has.
+/// The maximum number of links in a route, with three relaying nodes: enough for any shortest path among five nodes.
 pub(crate) const HOPS_MAX: usize = 4;
-/// The most nodes that a way names, its ends included.
+/// The maximum number of nodes in a route, both ends included.
 pub(crate) const ROUTE_MAX: usize = HOPS_MAX + 1;
 
-/// Where something comes from, where it goes, and what it is.
+/// The head of a relayed frame: its route, its position on the route, and the kind of content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RelayHead {
-    /// All nodes of the way in order, from the source to the destination.
+    /// All nodes of the route in order, from the source to the destination.
     #[serde(deserialize_with = "few::<ROUTE_MAX, _, _>")]
     pub(crate) hops: Vec<NodeId>,
-    /// The place in the route of the node to which the present link goes.
+    /// The index in `hops` of the node at the receiving end of the current link.
     pub(crate) at: u8,
-    /// The source's life.
+    /// The source's incarnation.
     pub(crate) incarnation: Epoch,
     pub(crate) what: Relayed,
 }
 
-/// What goes over other members.
+/// The kind of content that is relayed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Relayed {
-    /// What would be a datagram over a link: it is the body, and may get lost.
+    /// The body is a datagram, which may be lost.
     Datagram,
-    /// What would be a frame over a link: it is the body, or, if that is empty, a sign of life.
+    /// The body is a frame; an empty body is a keep-alive.
     Frame(RouteFrame),
-    /// The source of this, which was to pass something on or to get it, cannot.
+    /// The source of this report could not relay, or could not accept, what was sent over a route.
     Failed(Failed),
 }
 
-/// Which frame of which way this is.
+/// Identifies a frame within a route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RouteFrame {
     pub(crate) stream_kind: RouteStream,
-    /// The number of the way; the source gives each one that it opens a greater one.
+    /// The route's number; each route that the source opens has a greater one.
     pub(crate) route: u64,
-    /// The way of the destination over which the source heard it when it opened this one; 0 if it did not hear it.
+    /// The number of the destination's route over which the source heard from it when it opened this one; 0 if there was none.
     pub(crate) answers: u64,
-    /// How many frames of the stream went over the way before.
+    /// How many frames of this stream were sent over the route before this one.
     pub(crate) number: u64,
-    /// Bytes of the next frame of the stream, if that is so long that nothing may come for a while; 0 otherwise.
+    /// The size in bytes of the stream's next frame, if it is so long that nothing may arrive for a while; otherwise 0.
     pub(crate) ahead: u32,
 }
 
-/// Something did not get through.
+/// Reports that a relayed frame or datagram did not get through.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Failed {
-    /// For whom it was.
+    /// The destination of the frame or datagram.
     pub(crate) to: NodeId,
-    /// Over which way; 0 for a datagram.
+    /// The route's number; 0 for a datagram.
     pub(crate) route: u64,
-    /// The node to which there is no link to pass it on; none if the link to the next node rests or has no room, or if it is the destination itself that misses frames before it.
+    /// The next node, if there is no link to it.
+    /// `None` if that link is idle-closed or has no room, or if the destination itself misses earlier frames.
     pub(crate) beyond: Option<NodeId>,
 }
 
-/// Of which stream a frame would be over a link.
+/// The stream on which a relayed frame would travel over a direct link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RouteStream {
     Control,
@@ -72,7 +74,7 @@ pub(crate) enum RouteStream {
 }
 
 impl RouteStream {
-    /// The stream of a frame.
+    /// Converts from the stream of a direct link.
     pub(crate) fn of(stream_kind: StreamKind) -> Self {
         match stream_kind {
             StreamKind::Control => RouteStream::Control,
@@ -81,7 +83,7 @@ impl RouteStream {
         }
     }
 
-    /// The stream that the frame would have over a link.
+    /// The stream on which the frame would travel over a direct link.
     pub(crate) fn stream_kind(self) -> StreamKind {
         match self {
             RouteStream::Control => StreamKind::Control,
@@ -92,7 +94,8 @@ impl RouteStream {
 }
 
 impl RelayHead {
-    /// The stream that carries it on every link: never that of control, which waits for nobody else's frames.
+    /// The stream that carries the envelope on every link.
+    /// It is never the control stream, which must not wait behind the frames of other nodes.
     pub(crate) fn stream(&self) -> StreamKind {
         match &self.what {
             Relayed::Frame(frame) if frame.stream_kind == RouteStream::Bulk => StreamKind::Bulk,
@@ -100,31 +103,31 @@ impl RelayHead {
         }
     }
 
-    /// Who sent it.
+    /// The first node of the route.
     pub(crate) fn source(&self) -> NodeId {
         self.hops[0]
     }
 
-    /// For whom it is.
+    /// The last node of the route.
     pub(crate) fn destination(&self) -> NodeId {
         self.hops[self.hops.len() - 1]
     }
 
-    /// Where it goes from here; nowhere, if it is for this node.
+    /// The next hop; `None` if this node is the destination.
     pub(crate) fn next(&self) -> Option<NodeId> {
         self.hops.get(usize::from(self.at) + 1).copied()
     }
 
-    /// The same way back from here to the source.
+    /// The reverse route, from this node back to the source.
     pub(crate) fn route_back(&self) -> Vec<NodeId> {
         let here = self.hops.iter().take(usize::from(self.at) + 1);
         here.rev().copied().collect()
     }
 
-    /// Checks what came from this peer to this node.
+    /// Validates an envelope that this node received from `peer`.
     ///
     /// # Errors
-    /// What is wrong with it.
+    /// A description of the violation.
     pub(crate) fn check(
         &self,
         peer: NodeId,
@@ -167,13 +170,13 @@ impl RelayHead {
         }
     }
 
-    /// What a whole frame is that carries this.
+    /// Encodes the envelope as the head of a data frame.
     pub(crate) fn encode(self) -> Bytes {
         crate::wire::encode_head(&crate::wire::DataHead::Relay(self))
     }
 }
 
-/// The longest datagram.
+/// The maximum size of a datagram.
 const DATAGRAM_BYTES_MAX: usize = 1_200;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What the properties and attacks draw: heads and frames in which every field may have any value, mostly one that means something.
+//! Proptest strategies for property tests and hostile-peer tests: heads and frames whose fields may have any value, but mostly a plausible one.
 
 use std::net::SocketAddr;
 
@@ -21,12 +21,12 @@ pub(crate) fn id(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
 }
 
-/// Where every node is.
+/// The address of every test node.
 pub(crate) fn addr() -> SocketAddr {
     SocketAddr::from(([10, 0, 0, 1], 7400))
 }
 
-/// Numbers near the ones that mean something, and a few that cannot be.
+/// Mostly small, plausible numbers, and a few extreme ones.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0u64..6, 1 => Just(u64::MAX), 1 => Just(1 << 62), 1 => any::<u64>()]
 }
@@ -39,7 +39,7 @@ fn epoch() -> impl Strategy<Value = Epoch> {
     number().prop_map(Epoch)
 }
 
-/// Of multicasts, and of large payloads.
+/// Ids of ordinary flows and of large payloads.
 fn flow() -> impl Strategy<Value = FlowId> {
     prop_oneof![
         (0u32..3).prop_map(FlowId),
@@ -98,7 +98,7 @@ fn evicted() -> impl Strategy<Value = DestEvicted> {
     )
 }
 
-/// One mode for each flow number, or another one now and then.
+/// Any mode, mostly with a `k_safe` of one or two.
 fn mode() -> impl Strategy<Value = Mode> {
     let dissemination = proptest::sample::select(&Dissemination::ALL[..]);
     let k_safe = prop_oneof![4 => Just(1u8), 3 => Just(2), 1 => any::<u8>()];
@@ -112,7 +112,7 @@ fn mode() -> impl Strategy<Value = Mode> {
 
 pub(crate) fn dest_set() -> impl Strategy<Value = DataHead> {
     let members = proptest::collection::vec(member(), 0..5);
-    // Mostly what fits.
+    // The presence of `large` mostly matches the kind of flow.
     let head = (
         prop_oneof![9 => Just(true), 1 => Just(false)],
         proptest::option::of(number()),
@@ -148,7 +148,7 @@ fn note() -> impl Strategy<Value = Note> {
     ]
 }
 
-/// The envelope of something relayed.
+/// The envelope of a relayed frame or datagram.
 fn relay() -> impl Strategy<Value = RelayHead> {
     let stream_kind = prop_oneof![
         Just(RouteStream::Control),
@@ -169,7 +169,7 @@ fn relay() -> impl Strategy<Value = RelayHead> {
     let failed = (node(), 0u64..4, proptest::option::of(node()))
         .prop_map(|(to, route, beyond)| Relayed::Failed(Failed { to, route, beyond }));
     let what = prop_oneof![1 => Just(Relayed::Datagram), 4 => frame, 1 => failed];
-    // Some routes go over the engine that hears them, from the node that says them, and others nowhere.
+    // Some routes lead from the sending node to or through the engine under test; the others are random.
     let hops = prop_oneof![
         3 => Just(vec![id(3), id(2), id(1)]),
         3 => Just(vec![id(2), id(1), id(3)]),
@@ -184,7 +184,7 @@ fn relay() -> impl Strategy<Value = RelayHead> {
     })
 }
 
-/// The head of a frame of data.
+/// The head of a data frame.
 pub(crate) fn data_head() -> impl Strategy<Value = DataHead> {
     let answer = prop_oneof![
         Just(WireAnswer::Taken),
@@ -225,7 +225,7 @@ pub(crate) fn data_head() -> impl Strategy<Value = DataHead> {
     ]
 }
 
-/// What may follow it.
+/// The body of a data frame.
 fn body() -> impl Strategy<Value = Vec<u8>> {
     // A body of zeros is as many empty messages as it has bytes.
     prop_oneof![
@@ -264,7 +264,7 @@ fn heard() -> impl Strategy<Value = Vec<Forwarded>> {
     proptest::collection::vec(heard, 0..3)
 }
 
-/// A frame on the control stream, but for those of the membership layer.
+/// A frame on the control stream, except those of the membership layer.
 pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
     let flow_ack = || {
         (flow(), number(), number(), number()).prop_map(|(flow, registration, upto, waiting)| {
@@ -329,7 +329,7 @@ fn control_frame() -> impl Strategy<Value = Bytes> {
     ]
 }
 
-/// A frame with its stream: such as engines send, or rubbish.
+/// A frame with its stream: either of a kind that engines send, or random bytes.
 pub(crate) fn frame() -> impl Strategy<Value = (StreamKind, Bytes)> {
     prop_oneof![
         6 => (data_frame(), any::<bool>()).prop_map(|(bytes, bulk)| {
