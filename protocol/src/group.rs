@@ -18,7 +18,7 @@ use crate::link::Peer;
 use crate::link::stream::Cargo;
 use crate::receiver::FlowIn;
 use crate::receiver::acknowledge::DueAcks;
-use crate::sender::Holder;
+use crate::sender::progress::Holder;
 use crate::wire::Control;
 
 /// How long the node with the greater id leaves the dialling to the other.

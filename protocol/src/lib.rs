@@ -39,7 +39,7 @@ pub use crate::engine::Engine;
 pub use crate::engine::usage::Usage;
 pub use crate::engine::view::Incarnation;
 pub use crate::large::outgoing::LARGE_OPEN_MAX;
-pub use crate::sender::Holder;
+pub use crate::sender::progress::Holder;
 pub use crate::wire::batch::{
     BATCH_BYTES_FULL, Batch, BatchBuilder, BatchMessage, Messages, SINGLE_BYTES_MIN,
 };

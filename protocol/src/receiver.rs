@@ -64,29 +64,16 @@ pub(crate) struct FlowIn {
     inbox: Option<InboxId>,
     /// The role that the flow is sent to; known once the flow has had an inbox.
     role: Option<RoleName>,
-    /// No message above this one is acknowledged, because there is no inbox to take it.
-    /// The origin learns of that from this node's record.
-    ack_limit: u64,
     newest_version: u32,
     /// The destination sets that batches may still refer to, with their encoded announcements.
     dest_sets: DestSets,
-    /// The first message that is addressed to this node.
-    start: u64,
-    /// Every message up to this one was delivered, refused, or given up.
-    watermark: u64,
+    /// How far the flow is, in every respect.
+    marks: Marks,
     /// Batches that arrived out of order or are held back.
     /// In an unordered flow, also the ranges that were delivered ahead of the watermark.
     early: Early,
     /// In an unordered flow, the first message of the batch that has just arrived and may be delivered at once.
     fresh: Option<u64>,
-    /// In causal order, the dependencies of all messages up to this one have been delivered.
-    allowed: u64,
-    /// The highest message that is known to exist.
-    known_upto: u64,
-    /// The highest existing message whose destination set is known.
-    addressed_upto: u64,
-    /// The version of the destination set that is needed to know the destinations of the messages above `addressed_upto`.
-    addressed_in: u32,
     /// Since when the first missing message has been missing.
     missing_since: Option<Time>,
     /// The first range that other members gave up and that is missing here too.
@@ -104,24 +91,81 @@ pub(crate) struct FlowIn {
     fell_back: bool,
     /// Which members hold which messages, if delivery waits for that.
     pub(crate) safety: Option<Box<Safety>>,
-    /// The last message that was acknowledged to the origin.
-    acked: u64,
-    /// The last message reported to the origin as received, whether or not the application has taken it.
-    told_held: u64,
     /// Whether the final acknowledgement for this registration was sent.
     has_said_final: bool,
     /// Bytes taken since the last acknowledgement.
     pub(crate) unacked_bytes: usize,
     /// Since when the origin's incarnation counts as ended.
     pub(crate) dead_since: Option<Time>,
-    /// The last message reported to lagging members since the origin died.
-    pub(crate) told_lagging: u64,
     /// The values of `newest_version` and `known_upto` when the addressees were last computed.
     looked_up: Option<(u32, u64)>,
     /// Set while the origin has evicted this node.
     evicted: Option<EvictedIn>,
     /// Set if the flow's messages are the chunks of a large payload.
     pub(crate) large: Option<Incoming>,
+}
+
+/// The positions in one received flow, as message numbers.
+#[derive(Debug)]
+struct Marks {
+    /// The first message that is addressed to this node.
+    start: u64,
+    /// Every message up to this one was delivered, refused, or given up.
+    watermark: u64,
+    /// In causal order, the dependencies of all messages up to this one have been delivered.
+    allowed: u64,
+    /// The highest message that is known to exist.
+    known_upto: u64,
+    /// The highest existing message whose destination set is known.
+    addressed_upto: u64,
+    /// The version of the destination set that is needed to know the destinations of the messages above `addressed_upto`.
+    addressed_in: u32,
+    /// The last message that was acknowledged to the origin.
+    acked: u64,
+    /// The last message reported to the origin as received, whether or not the application has taken it.
+    told_held: u64,
+    /// No message above this one is acknowledged, because there is no inbox to take it.
+    /// The origin learns of that from this node's record.
+    ack_limit: u64,
+    /// The last message reported to lagging members since the origin died.
+    told_lagging: u64,
+}
+
+impl Marks {
+    /// The positions of a flow whose first message for this node is `start`.
+    fn new(start: u64, order: Order) -> Self {
+        let allowed = match order {
+            Order::Causal => start - 1,
+            _ => u64::MAX,
+        };
+        Marks {
+            start,
+            watermark: start - 1,
+            allowed,
+            known_upto: 0,
+            addressed_upto: 0,
+            addressed_in: 0,
+            acked: start - 1,
+            told_held: start - 1,
+            ack_limit: start - 1,
+            told_lagging: 0,
+        }
+    }
+
+    /// Starts over for another registration of the role, to which `replayed` earlier messages are sent again.
+    fn restart(&mut self, start: u64, replayed: u64) {
+        self.start = start;
+        self.watermark = match replayed {
+            0 => self.watermark.max(start - 1),
+            // The registration asked for messages that its predecessor may have had.
+            _ => start - 1,
+        };
+        self.known_upto = 0;
+        self.addressed_upto = 0;
+        self.acked = self.watermark;
+        self.told_held = self.watermark;
+        self.ack_limit = self.watermark;
+    }
 }
 
 #[derive(Debug)]
@@ -170,20 +214,12 @@ impl FlowIn {
             own_epoch: epoch,
             inbox: None,
             role: None,
-            ack_limit: start - 1,
             newest_version: 0,
             dest_sets: DestSets::default(),
-            start,
-            watermark: start - 1,
+            marks: Marks::new(start, mode.order),
             early: Early::default(),
             fresh: None,
-            allowed: match mode.order {
-                Order::Causal => start - 1,
-                _ => u64::MAX,
-            },
-            known_upto: 0,
-            addressed_upto: 0,
-            addressed_in: 0,
+
             missing_since: None,
             given_up_by_others: None,
             untaken: Untaken::default(),
@@ -197,12 +233,9 @@ impl FlowIn {
             }),
             fell_back: false,
             safety: waits.then(|| Safety::new(mode.k_safe, node, key.origin, start).into()),
-            acked: start - 1,
-            told_held: start - 1,
             has_said_final: false,
             unacked_bytes: 0,
             dead_since: None,
-            told_lagging: 0,
             looked_up: None,
             evicted: None,
             large: None,
@@ -223,8 +256,8 @@ impl FlowIn {
         let version = set.version;
         if version > self.newest_version {
             self.newest_version = version;
-            if version >= self.addressed_in {
-                self.addressed_upto = self.known_upto;
+            if version >= self.marks.addressed_in {
+                self.marks.addressed_upto = self.marks.known_upto;
             }
             let is_member = |node| set.member(node).is_some();
             self.others.retain(is_member);
@@ -276,29 +309,25 @@ impl FlowIn {
     fn restart(&mut self, epoch: Epoch, registration: Registration, (start, replayed): (u64, u64)) {
         self.own_epoch = epoch;
         self.registration = registration;
-        self.start = start;
-        self.watermark = match replayed {
-            0 => self.watermark.max(start - 1),
-            // The registration asks for a replay of messages that the previous one was given.
-            _ => start - 1,
-        };
+        self.marks.restart(start, replayed);
         self.early.clear();
         self.fresh = None;
         if let Some(safety) = &mut self.safety {
-            safety.restart(self.watermark + 1);
+            safety.restart(self.marks.watermark + 1);
         }
-        self.known_upto = 0;
-        self.addressed_upto = 0;
         self.missing_since = None;
         self.evicted = None;
         self.untaken.clear();
         self.relays.clear();
-        self.acked = self.watermark;
-        self.told_held = self.watermark;
         self.has_said_final = false;
         self.unacked_bytes = 0;
         self.inbox = None;
-        self.ack_limit = self.watermark;
+    }
+
+    /// Notes that lagging members are told how far this node holds the flow; returns whether that is further than before.
+    pub(crate) fn report_to_lagging(&mut self) -> bool {
+        let held = self.held();
+        std::mem::replace(&mut self.marks.told_lagging, held) < held
     }
 
     /// The destination set of this version, if it is still kept.
@@ -328,7 +357,7 @@ impl FlowIn {
 
     /// The addressees of the messages received so far; empty if nothing has changed since the last call.
     pub(crate) fn take_addressees(&mut self) -> Vec<Addressee> {
-        let present = (self.newest_version, self.known_upto);
+        let present = (self.newest_version, self.marks.known_upto);
         match self.looked_up.replace(present) == Some(present) {
             true => Vec::new(),
             false => self.dest_sets.addressees(),
@@ -384,7 +413,7 @@ impl FlowIn {
 
     /// Ends the fallback to digests once no batch is retained and none is missing.
     pub(crate) fn recover(&mut self) {
-        self.fell_back &= !self.retained.is_empty() || self.held() < self.known_upto;
+        self.fell_back &= !self.retained.is_empty() || self.held() < self.marks.known_upto;
     }
 
     /// Whether no batch is waiting to be taken, waiting for a peer's acknowledgement, or retained.
@@ -422,14 +451,14 @@ impl FlowIn {
     /// Every message up to this one was received or given up.
     pub(crate) fn held(&self) -> u64 {
         let safety = self.safety.as_ref();
-        safety.map_or(self.watermark, |safety| safety.held())
+        safety.map_or(self.marks.watermark, |safety| safety.held())
     }
 
     /// The message up to which this member waits for nothing.
     /// A member without an inbox retains batches only for other members, so the holes between them are no loss.
     pub(crate) fn awaits_nothing_upto(&self) -> u64 {
         match self.inbox() {
-            Some(_) => self.watermark,
+            Some(_) => self.marks.watermark,
             None => {
                 let behind_holes = !self.beyond().is_empty();
                 let last = self.early.last_upto(u64::MAX).filter(|_| behind_holes);
@@ -453,7 +482,7 @@ impl FlowIn {
 
     /// Every message up to this one was delivered, refused, or given up.
     pub(crate) fn watermark(&self) -> u64 {
-        self.watermark
+        self.marks.watermark
     }
 
     /// The newest version of the destination set that is known.
@@ -463,7 +492,7 @@ impl FlowIn {
 
     /// The watermark, if it has reached the first message addressed to this node.
     pub(crate) fn given(&self) -> Option<u64> {
-        (self.watermark >= self.start).then_some(self.watermark)
+        (self.marks.watermark >= self.marks.start).then_some(self.marks.watermark)
     }
 
     /// This node's registration of the role, as the origin sees it.

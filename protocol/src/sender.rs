@@ -5,12 +5,13 @@ pub(crate) mod evict;
 pub(crate) mod history;
 pub(crate) mod kept;
 pub(crate) mod own_safety;
+pub(crate) mod progress;
 pub(crate) mod send;
 pub(crate) mod slow;
 pub(crate) mod stability;
 
 use crate::engine::due::Due;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -24,11 +25,12 @@ use crate::ordering::Safety;
 use crate::repair::Retained;
 use crate::repair::progress::RoundRobin;
 use crate::sender::history::History;
-use crate::sender::slow::{Eviction, Leaving};
+use crate::sender::progress::{Holder, LostMember, Members, Progress, State};
+use crate::sender::slow::Eviction;
 use crate::sender::stability::Told;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
-use crate::wire::dest_set::{DestSet, UNDELIVERED_MAX, Undelivered};
+use crate::wire::dest_set::DestSet;
 
 /// The state of all flows that this node sends.
 #[derive(Debug, Default)]
@@ -62,12 +64,7 @@ pub(crate) struct FlowOut {
     /// The first message of the current incarnation.
     first: u64,
     version: u32,
-    members: BTreeMap<NodeId, MemberOut>,
-    /// Former members that left the destination set with unacknowledged messages.
-    /// If one returns in the same incarnation, it must be told what it missed.
-    gone: BTreeMap<NodeId, MemberOut>,
-    /// Registrations that have ended and whose final acknowledgement is awaited.
-    leaving: BTreeMap<Holder, Leaving>,
+    members: Members,
     /// The encoded `DestSet` frame of the current version, cached on first use.
     announcement: Option<Bytes>,
     /// The current destination set, cached on first use.
@@ -98,7 +95,7 @@ pub(crate) struct FlowOut {
     pub(crate) turns: RoundRobin,
     /// Whether a batch was refused for lack of room since the flow was last writable.
     pub(crate) refused: bool,
-    /// The policy for slow members, and the members that are evicted.
+    /// The policy for slow members, and its timers.
     eviction: Eviction,
     /// Recent messages, kept for replay to members that join later.
     history: History,
@@ -124,79 +121,6 @@ pub(crate) struct OwnBatch {
     batch: Batch,
 }
 
-/// A holder of a role, as a destination set names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Holder {
-    /// The node.
-    pub node: NodeId,
-    /// The node's incarnation.
-    pub epoch: Epoch,
-    /// The node's registration of the role; for a pattern, the oldest registration that matches.
-    pub registration: Registration,
-}
-
-/// The maximum number of former members whose undelivered ranges are remembered.
-const GONE_MAX: usize = 1_024;
-
-/// A member's progress, as the sender sees it.
-#[derive(Clone, Debug)]
-pub(crate) struct MemberOut {
-    epoch: Epoch,
-    registration: Registration,
-    start: u64,
-    /// The member's claims about messages before this one do not count: those messages belong to an earlier registration or another incarnation.
-    speaks_from: u64,
-    /// How many messages from `start` on were sent before the member joined.
-    replayed: u64,
-    /// The ranges that earlier incarnations of this node addressed to the member and that it has not acknowledged.
-    undelivered: Vec<Undelivered>,
-    acked: u64,
-    /// The member has received all messages up to here, whether or not its program has taken them.
-    /// Only meaningful if it is greater than `acked`.
-    held: u64,
-    /// The last message known to have reached the member, if that is another node.
-    /// Only tracked while an earlier message may not have reached any member.
-    arrived: u64,
-    /// If the member is this node: whether anything has been delivered to it.
-    begun: bool,
-    /// Whether the member has sent its final acknowledgement: it has dropped the role and takes nothing more.
-    has_said_final: bool,
-}
-
-impl MemberOut {
-    /// The member's cumulative acknowledgement, with replayed messages counted as acknowledged.
-    fn acked_live(&self) -> u64 {
-        match self.replayed {
-            0 => self.acked,
-            replayed => self.acked.max(self.start + replayed - 1),
-        }
-    }
-
-    /// Records the unacknowledged messages up to `upto` as an undelivered range of the sender's incarnation `epoch`.
-    /// Replayed messages are not included: a member that was told of them detects their loss itself.
-    fn note_undelivered(&mut self, epoch: Epoch, upto: u64) {
-        let acked = self.acked_live();
-        if acked < upto {
-            self.undelivered.push(Undelivered {
-                epoch,
-                first: acked + 1,
-                last: upto,
-            });
-        }
-        if self.undelivered.len() > UNDELIVERED_MAX {
-            self.undelivered.remove(0);
-        }
-    }
-}
-
-/// A member that was given up before it had acknowledged all messages.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct LostMember {
-    pub(crate) node: NodeId,
-    pub(crate) after: u64,
-    pub(crate) upto: u64,
-}
-
 impl FlowOut {
     pub(crate) fn new(
         id: FlowId,
@@ -218,9 +142,7 @@ impl FlowOut {
             born: epoch,
             first: 1,
             version: 0,
-            members: BTreeMap::new(),
-            gone: BTreeMap::new(),
-            leaving: BTreeMap::new(),
+            members: Members::default(),
             announcement: None,
             set: None,
             in_flight: VecDeque::new(),
@@ -245,104 +167,61 @@ impl FlowOut {
     /// Updates the destination set to `holders`.
     /// Returns the members that left the set with unacknowledged messages.
     pub(crate) fn set_holders(&mut self, holders: &[Holder]) -> Vec<LostMember> {
-        let same = |holder: &Holder, member: &MemberOut| {
-            (holder.epoch, holder.registration) == (member.epoch, member.registration)
-        };
         let forgotten = self.forget_evicted(holders);
         let holders = holders.iter().filter(|holder| !self.is_evicted(holder));
-        let holders: Vec<Holder> = holders.copied().collect();
-        let unchanged = forgotten.is_none()
-            && holders.len() == self.members.len()
-            && holders.iter().all(|h| {
-                self.members
-                    .get(&h.node)
-                    .is_some_and(|member| same(h, member))
-            });
-        if unchanged {
+        let holders: BTreeSet<Holder> = holders.copied().collect();
+        let is_same = self.members.active().map(|(holder, _)| holder).eq(&holders);
+        if forgotten.is_none() && is_same {
             return Vec::new();
         }
         self.on_set_changed();
-        let mut before = std::mem::take(&mut self.members);
+        let mut lost = forgotten.unwrap_or_default();
+        let leaves =
+            |holder: &Holder, member: &Progress| member.is_active() && !holders.contains(holder);
+        let left = self.members.remove_if(leaves);
         for holder in &holders {
-            let member = match before.get(&holder.node) {
-                Some(member) if same(holder, member) => {
-                    before.remove(&holder.node).expect("it was just found")
-                }
-                _ => self.begin_member(holder),
-            };
-            self.members.insert(holder.node, member);
+            if !self.members.get(holder).is_some_and(Progress::is_active) {
+                let member = self.begin_member(holder);
+                // A registration that is back while it was leaving sends no final acknowledgement.
+                let before = self.members.insert(*holder, member);
+                lost.extend(before.and_then(|before| before.lost_by_leaving(holder.node)));
+            }
         }
         let members = &self.members;
         self.retained
-            .retain_sent(|node| members.contains_key(&node));
+            .retain_sent(|node| members.active_of(node).is_some());
         let upto = self.next - 1;
         // A member that leaves in the middle of a large payload misses the rest, even if it has acknowledged every chunk so far.
         let begun = self.is_under_way();
-        before.retain(|_, member| member.acked < upto || begun || !member.undelivered.is_empty());
-        for member in before.values_mut() {
-            member.note_undelivered(self.epoch, upto);
+        for (holder, mut member) in left {
+            let (node, after) = (holder.node, member.acked_live());
+            if after < upto || begun {
+                lost.push(LostMember { node, after, upto });
+            }
+            if member.acked < upto || begun || !member.undelivered.is_empty() {
+                member.note_undelivered(self.epoch, upto);
+                self.members.add_former(holder, member);
+            }
         }
-        self.gone.append(&mut before.clone());
-        self.forget_gone();
-        let mut lost = forgotten.unwrap_or_default();
-        before.retain(|_, member| member.acked_live() < upto || begun);
-        lost.extend(before.into_iter().map(|(node, member)| LostMember {
-            node,
-            after: member.acked_live(),
-            upto,
-        }));
+        self.members.trim_former();
         lost
     }
 
     /// Creates the state for a holder that joins the destination set or returns to it.
-    fn begin_member(&mut self, holder: &Holder) -> MemberOut {
-        let same = |member: &MemberOut| {
-            (holder.epoch, holder.registration) == (member.epoch, member.registration)
+    fn begin_member(&mut self, holder: &Holder) -> Progress {
+        let mut member = Progress::new(self.next);
+        match self.members.take_former(holder) {
+            Some(former) => {
+                member.claims_from = former.claims_from;
+                member.undelivered = former.undelivered;
+            }
+            None => self.note_newcomer(holder.node),
+        }
+        member.start = match self.next {
+            next if planted!(StartOneEarly) => (next - 1).max(1),
+            next => next + u64::from(planted!(StartOneLate)),
         };
-        let missed = self.gone.remove(&holder.node);
-        let missed = missed.filter(same);
-        if missed.is_none() {
-            self.note_newcomer(holder.node);
-        }
-        MemberOut {
-            epoch: holder.epoch,
-            registration: holder.registration,
-            speaks_from: missed.as_ref().map_or(self.next, |m| m.speaks_from),
-            start: match self.next {
-                next if planted!(StartOneEarly) => (next - 1).max(1),
-                next => next + u64::from(planted!(StartOneLate)),
-            },
-            replayed: 0,
-            undelivered: missed.map(|member| member.undelivered).unwrap_or_default(),
-            acked: self.next - 1,
-            held: 0,
-            arrived: 0,
-            begun: false,
-            has_said_final: false,
-        }
-    }
-
-    /// Bounds `gone` by forgetting the members that left first.
-    fn forget_gone(&mut self) {
-        let too_many = self.gone.len().saturating_sub(GONE_MAX);
-        if too_many == 0 {
-            return;
-        }
-        let gone = self.gone.iter();
-        let gone = gone.map(|(&node, member)| {
-            (
-                member
-                    .undelivered
-                    .last()
-                    .map(|undelivered| undelivered.last),
-                node,
-            )
-        });
-        let mut gone: Vec<_> = gone.collect();
-        gone.sort_unstable();
-        for (_, node) in &gone[..too_many] {
-            self.gone.remove(node);
-        }
+        member
     }
 
     /// Whether this flow carries a large payload that has not ended.
@@ -360,7 +239,11 @@ impl FlowOut {
         if !self.names(node, epoch, registration) {
             return false;
         }
-        self.members.remove(&node);
+        self.members.remove(&Holder {
+            node,
+            epoch,
+            registration,
+        });
         self.on_set_changed();
         true
     }
@@ -378,8 +261,12 @@ impl FlowOut {
 
     /// Whether the destination set contains this registration.
     pub(crate) fn names(&self, node: NodeId, epoch: Epoch, registration: Registration) -> bool {
-        let member = self.members.get(&node);
-        member.is_some_and(|member| (member.epoch, member.registration) == (epoch, registration))
+        let member = self.members.get(&Holder {
+            node,
+            epoch,
+            registration,
+        });
+        member.is_some_and(Progress::is_active)
     }
 
     /// Restarts the flow in another incarnation of this node, and gives up the messages in flight.
@@ -396,24 +283,24 @@ impl FlowOut {
         self.history = History::default();
         let mut lost = self.end_leaving(None);
         let begun = self.is_under_way();
-        let mut evicted: Vec<NodeId> = self.renew_evicted();
-        if self.keeps_last() {
-            evicted.clear();
-        }
-        for (&node, member) in &mut self.members {
+        self.eviction.reset();
+        for (mut holder, mut member) in self.members.remove_if(|_, _| true) {
+            let (node, after) = (holder.node, member.acked_live());
             if node == own.0 {
-                member.epoch = own.1;
+                holder.epoch = own.1;
             }
             // The loss at an evicted member was reported when it was evicted.
-            let after = member.acked_live();
-            if (after < upto || begun) && !evicted.contains(&node) {
+            let is_reported = matches!(member.state, State::Evicted { .. });
+            if (after < upto || begun) && !is_reported {
                 lost.push(LostMember { node, after, upto });
             }
             member.note_undelivered(former, upto);
+            member.state = State::Active;
             member.start = self.next;
-            member.speaks_from = self.next;
+            member.claims_from = self.next;
             member.replayed = 0;
             member.acked = upto;
+            self.members.insert(holder, member);
         }
         lost
     }
@@ -422,7 +309,7 @@ impl FlowOut {
     pub(crate) fn push(&mut self, count: u32, bytes: usize) -> u64 {
         let first = self.next + u64::from(planted!(NumberLeftOut));
         self.next = first + u64::from(count);
-        if !self.members.is_empty() {
+        if self.members.active().next().is_some() {
             self.in_flight.push_back((self.next - 1, bytes));
             self.in_flight_bytes += bytes;
         }
@@ -432,9 +319,9 @@ impl FlowOut {
     /// The member with the lowest acknowledgement, among those that have messages in flight.
     pub(crate) fn slowest(&self) -> Option<NodeId> {
         let (last, _) = self.in_flight.back()?;
-        let behind = self.members.iter().filter(|(_, m)| m.acked < *last);
+        let behind = self.members.active().filter(|(_, m)| m.acked < *last);
         let slowest = behind.min_by_key(|(_, member)| member.acked);
-        slowest.map(|(&node, _)| node)
+        slowest.map(|(holder, _)| holder.node)
     }
 
     /// Whether the window has room.
@@ -452,25 +339,20 @@ impl FlowOut {
     ) -> bool {
         // A member cannot have taken messages that were not sent.
         let upto = (upto + u64::from(planted!(AckOneFar))).min(self.next - 1);
-        let lagging = self.eviction.lagging_mut(node);
-        match self.members.get_mut(&node).or(lagging) {
-            Some(member) if (member.epoch, member.registration) == (epoch, registration) => {
-                let news = upto > member.acked;
-                member.acked = member.acked.max(upto);
-                if upto >= member.start {
-                    member.undelivered.clear();
-                }
-                news
-            }
-            _ => {
-                let holder = Holder {
-                    node,
-                    epoch,
-                    registration,
-                };
-                self.take_leave(holder, upto)
-            }
+        let member = self.members.get_mut(&Holder {
+            node,
+            epoch,
+            registration,
+        });
+        let Some(member) = member.filter(|m| !matches!(m.state, State::Evicted { .. })) else {
+            return false;
+        };
+        let advanced = upto > member.acked;
+        member.acked = member.acked.max(upto);
+        if upto >= member.start {
+            member.undelivered.clear();
         }
+        advanced
     }
 
     /// Extends an acknowledgement of the last chunk of an ended large payload to cover its `End` note.
@@ -487,9 +369,10 @@ impl FlowOut {
     /// Returns the position that all members have reached, lagging ones included, if it advanced.
     pub(crate) fn settle(&mut self) -> Option<u64> {
         let last = self.next - 1;
-        let acked = self.members.values().map(|member| member.acked);
-        let acked = acked.chain(self.acked_by_evicted());
-        let acked = acked.chain(self.acked_by_leaving());
+        let members = self.members.iter().map(|(_, member)| member);
+        let acked = members
+            .filter(|member| member.holds_window())
+            .map(|member| member.acked);
         let stability = match planted!(SettledByFastest) {
             true => acked.max(),
             false => acked.min(),
@@ -503,7 +386,7 @@ impl FlowOut {
         }
         self.settled = self.settled.max(stability);
         self.let_go();
-        let taken = self.eviction.lagging().map(|member| member.acked);
+        let taken = self.members.lagging().map(|(_, member)| member.acked);
         let taken = taken.min().map_or(stability, |acked| acked.min(stability));
         (taken > self.taken).then(|| {
             self.taken = taken;
@@ -515,9 +398,7 @@ impl FlowOut {
     /// Returns the first message addressed to the member, and how many messages from there on are replayed.
     pub(crate) fn begin_at(&mut self, node: NodeId) -> Option<(u64, u64)> {
         // The first delivery may come after the member was evicted.
-        let left_out = self.eviction.members.get_mut(&node);
-        let left_out = left_out.map(|evicted| &mut evicted.member);
-        let member = self.members.get_mut(&node).or(left_out)?;
+        let (_, member) = self.members.of_mut(node)?;
         let begins = !std::mem::replace(&mut member.begun, true);
         begins.then_some((member.start, member.replayed))
     }
@@ -525,25 +406,25 @@ impl FlowOut {
     /// The current members, as node and epoch.
     pub(crate) fn members(&self) -> impl Iterator<Item = (NodeId, Epoch)> + '_ {
         self.members
-            .iter()
-            .map(|(&node, member)| (node, member.epoch))
+            .active()
+            .map(|(holder, _)| (holder.node, holder.epoch))
     }
 
     /// The members with unacknowledged messages, as node, epoch, and the first message addressed to the member.
     pub(crate) fn behind(&self) -> impl Iterator<Item = (NodeId, Epoch, u64)> + '_ {
         let last = self.next - 1;
-        let behind = self.members.iter().filter(move |(_, m)| m.acked < last);
-        behind.map(|(&node, member)| (node, member.epoch, member.start))
+        let behind = self.members.active().filter(move |(_, m)| m.acked < last);
+        behind.map(|(holder, member)| (holder.node, holder.epoch, member.start))
     }
 
     /// The members that must be told of undelivered ranges from an earlier incarnation of this node.
     pub(crate) fn members_with_undelivered(&self) -> Vec<(NodeId, Epoch)> {
-        let members_with_undelivered = self
+        let members = self
             .members
-            .iter()
+            .active()
             .filter(|(_, m)| !m.undelivered.is_empty());
-        members_with_undelivered
-            .map(|(&node, m)| (node, m.epoch))
+        members
+            .map(|(holder, _)| (holder.node, holder.epoch))
             .collect()
     }
 
@@ -552,10 +433,8 @@ impl FlowOut {
     /// An evicted member keeps its position: it still gets the messages in flight, and no other node may have them.
     /// The exception is a large payload, of which an evicted member needs nothing more.
     pub(crate) fn acknowledged_by(&self, node: NodeId) -> u64 {
-        let evicted = self.eviction.members.get(&node);
-        let evicted = evicted.filter(|_| !self.id.is_large());
-        let member = self.members.get(&node);
-        let member = member.or_else(|| evicted.map(|evicted| &evicted.member));
+        let member = self.members.of(node).map(|(_, member)| member);
+        let member = member.filter(|member| member.is_active() || !self.id.is_large());
         member.map_or(u64::MAX, |member| member.acked)
     }
 
@@ -571,25 +450,25 @@ impl FlowOut {
 
     /// The number of members.
     pub(crate) fn member_count(&self) -> usize {
-        self.members.len()
+        self.members.active().count()
     }
 
     /// Whether any message up to `upto` is addressed to this incarnation of a node.
     pub(crate) fn is_meant(&self, (node, epoch): (NodeId, Epoch), upto: u64) -> bool {
-        let member = self.members.get(&node);
-        member.is_some_and(|member| member.epoch == epoch && member.start <= upto)
-            || self.was_meant((node, epoch), upto)
+        let member = self.members.of(node);
+        member.is_some_and(|(holder, member)| holder.epoch == epoch && member.start <= upto)
     }
 
     /// The registration of a member.
     pub(crate) fn registration_of(&self, node: NodeId) -> Option<Registration> {
-        self.members.get(&node).map(|member| member.registration)
+        self.members
+            .active_of(node)
+            .map(|(holder, _)| holder.registration)
     }
 
     /// The registration of a member, even an evicted one: messages sent before the eviction are still addressed to it.
     pub(crate) fn any_registration_of(&self, node: NodeId) -> Option<Registration> {
-        self.registration_of(node)
-            .or_else(|| self.evicted_registration(node))
+        self.members.of(node).map(|(holder, _)| holder.registration)
     }
 
     /// Every member that does not lag has acknowledged all messages up to here.
@@ -599,14 +478,15 @@ impl FlowOut {
 
     /// Whether nothing is in flight, no member lags, and no final acknowledgement is awaited.
     pub(crate) fn is_settled(&self) -> bool {
-        self.in_flight.is_empty()
-            && self.eviction.lagging().next().is_none()
-            && self.acked_by_leaving().next().is_none()
+        let is_awaited =
+            |(_, m): (_, &Progress)| m.is_lagging() || m.is_leaving() && m.holds_window();
+        self.in_flight.is_empty() && !self.members.iter().any(is_awaited)
     }
 
     /// Whether the destination set is empty and no final acknowledgement is awaited.
     pub(crate) fn is_deserted(&self) -> bool {
-        self.members.is_empty() && self.acked_by_leaving().next().is_none()
+        let counts = |(_, m): (_, &Progress)| m.is_active() || m.is_leaving() && m.holds_window();
+        !self.members.iter().any(counts)
     }
 }
 
@@ -617,6 +497,8 @@ mod tests {
     use super::*;
     use crate::api::mode::Dissemination;
     use crate::api::mode::SlowMembers;
+    use crate::sender::progress::FORMER_MAX;
+    use crate::wire::dest_set::Undelivered;
 
     fn node(number: u8) -> NodeId {
         NodeId::from_bytes([number; 32])
@@ -628,6 +510,21 @@ mod tests {
             epoch: Epoch(1),
             registration: Registration(1),
         }
+    }
+
+    fn progress(flow: &FlowOut, node: NodeId) -> &Progress {
+        flow.members.of(node).expect("it is a member").1
+    }
+
+    #[test]
+    fn a_registration_that_returns_while_it_is_leaving_is_reported_with_what_it_missed() {
+        let mut flow = flow(&[holder(1)]);
+        flow.push(10, 100);
+        let lost = flow.set_holders(&[]);
+        assert!(flow.await_final_ack(Time::ZERO, &lost[0], Some(Epoch(1))));
+        assert_eq!(flow.settle(), None);
+        assert_eq!(flow.set_holders(&[holder(1)]), lost);
+        assert!(!flow.await_final_ack(Time::ZERO, &lost[0], Some(Epoch(1))));
     }
 
     fn flow(holders: &[Holder]) -> FlowOut {
@@ -672,15 +569,16 @@ mod tests {
                 ..holder(0)
             }
         };
-        let last = u32::try_from(GONE_MAX).expect("few");
+        let last = u32::try_from(FORMER_MAX).expect("few");
         for number in 0..=last {
             flow.set_holders(&[one(number)]);
             flow.push(1, 100);
         }
         flow.set_holders(&[]);
-        assert_eq!(flow.gone.len(), GONE_MAX);
+        let remembered = (0..=last).filter_map(|number| flow.members.former(one(number).node));
+        assert_eq!(remembered.count(), FORMER_MAX);
         flow.set_holders(&[one(0), one(last)]);
-        let undelivered = |number| flow.members[&one(number).node].undelivered.len();
+        let undelivered = |number| progress(&flow, one(number).node).undelivered.len();
         assert_eq!([undelivered(0), undelivered(last)], [0, 1]);
     }
 
@@ -728,7 +626,7 @@ mod tests {
         };
         flow.set_holders(&[later, holder(2)]);
         let undelivered = |flow: &FlowOut, number| {
-            let member = &flow.members[&node(number)];
+            let member = progress(flow, node(number));
             (member.undelivered.clone(), member.start)
         };
         let first_incarnation = Undelivered {
@@ -739,7 +637,7 @@ mod tests {
         assert_eq!(
             undelivered(&flow, 1),
             (vec![], 12),
-            "another registration is undelivered nothing"
+            "another registration has no undelivered range"
         );
         assert_eq!(undelivered(&flow, 2), (vec![first_incarnation], 12));
 
@@ -773,7 +671,7 @@ mod tests {
         assert_eq!(flow.take_newcomers(), [node(2), node(3)]);
         for number in [2, 3] {
             let (_, runs) = flow.replay(node(number), 2, 10_000).expect("they are kept");
-            assert_eq!((runs.len(), flow.members[&node(number)].start), (2, 2));
+            assert_eq!((runs.len(), progress(&flow, node(number)).start), (2, 2));
         }
         assert!(flow.set_holders(&[holder(1), holder(2)]).is_empty());
         flow.push(1, 10);
@@ -786,7 +684,7 @@ mod tests {
         flow.renew((node(9), Epoch(2)));
         flow.set_holders(&[holder(1), holder(2), holder(3)]);
         let undelivered = |number| {
-            let undelivered = flow.members[&node(number)].undelivered.iter();
+            let undelivered = progress(&flow, node(number)).undelivered.iter();
             undelivered
                 .map(|undelivered| (undelivered.first, undelivered.last))
                 .collect::<Vec<_>>()

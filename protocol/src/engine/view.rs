@@ -4,7 +4,8 @@ use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName};
 
 use crate::api::{FlowId, LinkId, Seq};
 use crate::engine::Engine;
-use crate::sender::{FlowOut, Holder};
+use crate::sender::FlowOut;
+use crate::sender::progress::Holder;
 
 /// What is known of one incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,7 +14,7 @@ use crate::canary::planted;
 use crate::engine::Engine;
 use crate::group::OwnRole;
 use crate::large::{Incoming, Stage};
-use crate::sender::Holder;
+use crate::sender::progress::Holder;
 use crate::wire::FlowKey;
 
 impl Engine {

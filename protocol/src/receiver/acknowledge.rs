@@ -15,13 +15,13 @@ use crate::large::{Incoming, Stage};
 use crate::receiver::{FlowIn, Receiver, RelayedBatch};
 use crate::repair::digest::FEW;
 use crate::repair::spread;
-use crate::sender::Holder;
+use crate::sender::progress::Holder;
 use crate::wire::{FlowAck, FlowKey};
 
 impl FlowIn {
     /// Prevents the acknowledgement of message `first` and all later ones, because they were not taken.
     pub(crate) fn refuse_from(&mut self, first: u64) {
-        self.ack_limit = self.ack_limit.min(first - 1);
+        self.marks.ack_limit = self.marks.ack_limit.min(first - 1);
     }
 
     /// Records that these messages were delivered to the application, which reports when it has taken them.
@@ -49,13 +49,13 @@ impl FlowIn {
         // A refused large payload stays refused, whatever the origin sends before it learns of the refusal.
         let is_open = |large: &Incoming| large.stage == Stage::Open;
         if self.large.as_ref().is_none_or(is_open) {
-            self.ack_limit = u64::MAX;
+            self.marks.ack_limit = u64::MAX;
         }
     }
 
     /// Detaches the flow from its inbox; messages that were delivered but not taken are never acknowledged.
     pub(crate) fn close_inbox(&mut self) {
-        self.ack_limit = self.ack_limit.min(self.taken());
+        self.marks.ack_limit = self.marks.ack_limit.min(self.taken());
         self.inbox = None;
         self.untaken.clear();
     }
@@ -73,7 +73,7 @@ impl FlowIn {
     /// The last message before the first one that the application has not taken.
     pub(crate) fn taken(&self) -> u64 {
         if planted!(AckBeforeTaken) {
-            return self.watermark;
+            return self.marks.watermark;
         }
         let first = match self.delivers_early() {
             true => self.untaken.least(),
@@ -83,7 +83,7 @@ impl FlowIn {
         let furthest = self.early.last_upto(u64::MAX);
         let complete = match furthest.filter(|_| planted!(AckOverHole)) {
             Some((_, early)) if self.delivers_early() => early.last,
-            _ => self.watermark,
+            _ => self.marks.watermark,
         };
         first.map_or(complete, |first| complete.min(first - 1))
     }
@@ -114,25 +114,25 @@ impl FlowIn {
     /// The last message that may be acknowledged to the origin.
     /// Up to it, the application has taken every message, and every linked peer has received what was forwarded to it.
     pub(crate) fn acknowledgeable(&self) -> u64 {
-        let taken = self.taken().min(self.ack_limit);
+        let taken = self.taken().min(self.marks.ack_limit);
         let relayed = self
             .relays
             .first_key_value()
             .map_or(u64::MAX, |(_, relay)| relay.first - 1);
-        taken.min(relayed).max(self.acked)
+        taken.min(relayed).max(self.marks.acked)
     }
 
     /// Returns the acknowledgement for the origin if it differs from the last one, and marks it as sent.
     pub(crate) fn take_acknowledgement(&mut self) -> Option<FlowAck> {
         let (upto, held) = (self.acknowledgeable(), self.held_for_good());
-        let (taken, held_more) = (upto > self.acked, held > self.told_held);
+        let (taken, held_more) = (upto > self.marks.acked, held > self.marks.told_held);
         let (has_said_final, is_last) = (self.has_said_final, self.takes_no_more());
         self.has_said_final = is_last;
         if taken {
-            self.acked = upto;
+            self.marks.acked = upto;
             self.unacked_bytes = 0;
         }
-        self.told_held = self.told_held.max(held);
+        self.marks.told_held = self.marks.told_held.max(held);
         (taken || held_more || is_last && !has_said_final).then(|| self.acknowledgement())
     }
 
@@ -145,7 +145,7 @@ impl FlowIn {
     fn held_for_good(&self) -> u64 {
         // In a k-safe flow, members that wait for k holders need to hear from those that retain the batch.
         let counts = spread::keeps(self.mode) && self.mode.k_safe <= 1 && self.inbox.is_some();
-        if counts { self.watermark } else { 0 }
+        if counts { self.marks.watermark } else { 0 }
     }
 
     /// The acknowledgement that was last sent to the origin.
@@ -153,10 +153,10 @@ impl FlowIn {
         FlowAck {
             flow: self.key.flow,
             registration: self.registration,
-            upto: self.acked,
+            upto: self.marks.acked,
             waiting: match self.has_said_final {
                 true => FlowAck::LAST,
-                false => self.told_held.saturating_sub(self.acked),
+                false => self.marks.told_held.saturating_sub(self.marks.acked),
             },
         }
     }

@@ -105,15 +105,15 @@ impl FlowIn {
     pub(crate) fn pop_ready(&mut self, now: Time) -> Option<Ready> {
         let safety = self.safety.as_ref();
         let deliverable = safety.map_or(u64::MAX, |safety| safety.deliverable());
-        let deliverable = deliverable.min(self.allowed);
+        let deliverable = deliverable.min(self.marks.allowed);
         while let Some((first, early)) = self.pop_in_turn(deliverable) {
             let EarlyBatch { last, batch, .. } = early;
-            if last <= self.watermark {
+            if last <= self.marks.watermark {
                 continue;
             }
-            let skip = u32::try_from(self.watermark + 1 - first).unwrap_or(u32::MAX);
-            let first = self.watermark + 1;
-            self.watermark = last - u64::from(planted!(WatermarkBehind));
+            let skip = u32::try_from(self.marks.watermark + 1 - first).unwrap_or(u32::MAX);
+            let first = self.marks.watermark + 1;
+            self.marks.watermark = last - u64::from(planted!(WatermarkBehind));
             match &mut self.safety {
                 Some(safety) => safety.done(last),
                 None => self.missing_since = None,
@@ -134,7 +134,7 @@ impl FlowIn {
 
     /// Removes the batch that follows the watermark, if it ends at or before `deliverable`.
     pub(crate) fn pop_in_turn(&mut self, deliverable: u64) -> Option<(u64, EarlyBatch)> {
-        let next = self.watermark + 1;
+        let next = self.marks.watermark + 1;
         let in_turn = |first, last| first <= next && last <= deliverable;
         self.early.pop_first_if(in_turn)
     }
@@ -142,13 +142,13 @@ impl FlowIn {
     /// In causal order, the last message and the dependencies of the next batch, if that batch is still held back.
     pub(crate) fn next_held(&self) -> Option<(u64, &[(FlowKey, u64)])> {
         let (first, early) = self.early.first()?;
-        let next = first <= self.watermark + 1 && early.last > self.allowed;
+        let next = first <= self.marks.watermark + 1 && early.last > self.marks.allowed;
         next.then_some((early.last, &early.deps))
     }
 
     /// In causal order, records that the dependencies of all messages up to `upto` are satisfied.
     pub(crate) fn allow(&mut self, upto: u64) {
-        self.allowed = self.allowed.max(upto);
+        self.marks.allowed = self.marks.allowed.max(upto);
     }
 
     /// In an unordered flow, takes the batch that has just arrived out of order.
@@ -174,15 +174,15 @@ impl FlowIn {
 
     /// Records that messages up to `upto` exist and are addressed to this node; starts the wait for any that are missing.
     pub(crate) fn know_upto(&mut self, now: Time, upto: u64) {
-        self.addressed_upto = self.addressed_upto.max(upto);
+        self.marks.addressed_upto = self.marks.addressed_upto.max(upto);
         self.note_upto(now, upto);
     }
 
     /// Records that messages up to `upto` exist; returns whether that raises `known_upto`.
     pub(crate) fn note_upto(&mut self, now: Time, upto: u64) -> bool {
-        let news = upto > self.known_upto;
-        self.known_upto = self.known_upto.max(upto);
-        if self.held() < self.known_upto {
+        let news = upto > self.marks.known_upto;
+        self.marks.known_upto = self.marks.known_upto.max(upto);
+        if self.held() < self.marks.known_upto {
             self.missing_since.get_or_insert(now);
         }
         news
@@ -195,27 +195,27 @@ impl FlowIn {
 
     /// Skips the messages up to `upto` without reporting them; they are not wanted here.
     pub(crate) fn pass_over(&mut self, upto: u64) {
-        self.watermark = self.watermark.max(upto);
+        self.marks.watermark = self.marks.watermark.max(upto);
     }
 
     /// Gives up the missing messages before the next buffered batch, at most up to `upto_max`, and returns their range.
     /// Batches that are held back before the hole have to be delivered or given up first.
     pub(crate) fn give_up(&mut self, now: Time, upto_max: u64) -> Option<(u64, u64)> {
-        if self.held() > self.watermark {
+        if self.held() > self.marks.watermark {
             return None;
         }
         let upto = match self.early.first() {
             Some((first, _)) => first - 1,
-            None => self.addressed_upto,
+            None => self.marks.addressed_upto,
         };
         let upto = upto.min(upto_max);
-        let first = self.watermark + 1;
+        let first = self.marks.watermark + 1;
         if upto < first {
             return None;
         }
         // The planted bug spares ranges that other members gave up: those would be given up in an endless loop.
         if !planted!(GapNotKept) || self.is_given_up_by_others() {
-            self.watermark = upto;
+            self.marks.watermark = upto;
         }
         self.missing_since = None;
         if let Some(safety) = &mut self.safety {
@@ -223,7 +223,7 @@ impl FlowIn {
         }
         self.hold(now);
         self.know_upto(now, upto);
-        self.note_upto(now, self.known_upto);
+        self.note_upto(now, self.marks.known_upto);
         Some((first, upto))
     }
 
@@ -232,13 +232,13 @@ impl FlowIn {
     pub(crate) fn give_up_held(&mut self, ends: Option<u64>) -> Option<((u64, u64), Option<Note>)> {
         let safety = self.safety.as_mut()?;
         let (first, &EarlyBatch { last, .. }) = self.early.first()?;
-        if first > self.watermark + 1 || ends.is_some_and(|ends| ends != last) {
+        if first > self.marks.watermark + 1 || ends.is_some_and(|ends| ends != last) {
             return None;
         }
         let given_up = self.early.pop_first();
         safety.give_up(last);
-        let first = self.watermark + 1;
-        self.watermark = last;
+        let first = self.marks.watermark + 1;
+        self.marks.watermark = last;
         let batch = given_up.and_then(|(_, early)| early.batch);
         Some(((first, last), batch.and_then(|b| b.noted().copied())))
     }

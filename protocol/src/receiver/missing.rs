@@ -27,7 +27,7 @@ impl FlowIn {
     pub(crate) fn first_missing(&self) -> Span {
         Span {
             first: self.held() + 1,
-            last: self.missing_upto(self.known_upto.min(self.gives_up_to())),
+            last: self.missing_upto(self.marks.known_upto.min(self.gives_up_to())),
         }
     }
 
@@ -81,20 +81,20 @@ impl FlowIn {
     /// In that case it fetches them but does not give them up, because it could not tell which other members miss them.
     pub(crate) fn hear_upto(&mut self, now: Time, version: u32, upto: u64) -> bool {
         match version <= self.newest_version {
-            true => self.addressed_upto = self.addressed_upto.max(upto),
-            false => self.addressed_in = self.addressed_in.max(version),
+            true => self.marks.addressed_upto = self.marks.addressed_upto.max(upto),
+            false => self.marks.addressed_in = self.marks.addressed_in.max(version),
         }
         self.note_upto(now, upto)
     }
 
     /// Whether messages are known to exist whose destination set is unknown.
     pub(crate) fn is_unaddressed(&self) -> bool {
-        self.addressed_upto < self.known_upto
+        self.marks.addressed_upto < self.marks.known_upto
     }
 
     /// Messages up to this one are known to exist and to be addressed to this node.
     pub(crate) fn addressed_upto(&self) -> u64 {
-        self.addressed_upto
+        self.marks.addressed_upto
     }
 
     /// Whether a member has reported, in the incarnation that `member` names, that it has part of the first missing range.
@@ -169,7 +169,7 @@ impl FlowIn {
     pub(crate) fn left_out(&self) -> impl Iterator<Item = &DestEvicted> {
         let evicted = self.newest_dest_set().map(|known| &known.set.evicted[..]);
         let evicted = evicted.unwrap_or_default().iter();
-        evicted.filter(|evicted| evicted.upto >= self.start || evicted.lags.is_some())
+        evicted.filter(|evicted| evicted.upto >= self.marks.start || evicted.lags.is_some())
     }
 
     /// Whether only the origin keeps the first missing message for this node, because this node lags.
@@ -183,11 +183,11 @@ impl FlowIn {
     pub(crate) fn leave_out(&mut self, now: Time, upto: u64) -> Option<(u64, u64)> {
         let early = self.early.first();
         let upto = early.map_or(upto, |(first, _)| upto.min(first - 1));
-        let first = self.watermark + 1;
+        let first = self.marks.watermark + 1;
         if upto < first {
             return None;
         }
-        self.watermark = upto;
+        self.marks.watermark = upto;
         self.missing_since = None;
         self.know_upto(now, upto);
         Some((first, upto))
@@ -205,7 +205,7 @@ impl FlowIn {
     pub(crate) fn take_rejoin(&mut self) -> Option<u64> {
         let taken = self.untaken.is_empty() && self.inbox.is_some();
         let evicted = self.evicted.as_mut()?;
-        let done = taken && self.watermark >= evicted.upto && !evicted.asked;
+        let done = taken && self.marks.watermark >= evicted.upto && !evicted.asked;
         evicted.asked |= done;
         done.then_some(evicted.upto)
     }
@@ -223,20 +223,20 @@ impl FlowIn {
             // The origin itself sends the kept messages before `start`, and a `LeftOut` in place of the others.
             return None;
         }
-        let first = self.watermark + 1;
+        let first = self.marks.watermark + 1;
         if let Some(safety) = &mut self.safety {
-            match self.watermark < upto {
+            match self.marks.watermark < upto {
                 true => safety.restart(start),
                 false => safety.pass_over(start),
             }
         }
-        self.watermark = self.watermark.max(start - 1);
+        self.marks.watermark = self.marks.watermark.max(start - 1);
         self.early.clear();
         self.fresh = None;
-        self.allowed = self.allowed.max(start - 1);
-        self.known_upto = self.known_upto.max(start - 1);
+        self.marks.allowed = self.marks.allowed.max(start - 1);
+        self.marks.known_upto = self.marks.known_upto.max(start - 1);
         self.missing_since = None;
-        self.acked = self.acked.max(start - 1);
+        self.marks.acked = self.marks.acked.max(start - 1);
         Some((first, start - 1))
     }
 }

@@ -262,10 +262,7 @@ impl Engine {
         let flows = self.receiver.flows.values_mut();
         let dead = flows.filter(|flow| flow.dead_since.is_some() && spread::of(flow.mode).agrees());
         let news: Vec<FlowKey> = dead
-            .filter_map(|flow| {
-                let held = flow.held();
-                (std::mem::replace(&mut flow.told_lagging, held) < held).then_some(flow.key)
-            })
+            .filter_map(|flow| flow.report_to_lagging().then_some(flow.key))
             .collect();
         for key in news {
             let flow = &self.receiver.flows[&key];

@@ -52,10 +52,10 @@ impl FlowOut {
     }
 
     pub(crate) fn describe(&self, key: FlowKey) -> DestSet {
-        let members = self.members.iter().map(|(&node, member)| DestMember {
-            node,
-            epoch: member.epoch,
-            registration: member.registration,
+        let members = self.members.active().map(|(holder, member)| DestMember {
+            node: holder.node,
+            epoch: holder.epoch,
+            registration: holder.registration,
             start: member.start,
             replayed: member.replayed,
             undelivered: member.undelivered.clone(),

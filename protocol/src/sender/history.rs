@@ -100,12 +100,12 @@ impl FlowOut {
         let wanted = wanted.saturating_add(u32::from(planted!(ReplayTooLong)));
         let runs = self.history.last(wanted, bytes_max);
         let first = runs.front()?.first;
-        let member = self.members.get_mut(&node)?;
+        let (holder, member) = self.members.active_of_mut(node)?;
         member.start = first;
-        member.speaks_from = first;
+        member.claims_from = first;
         member.acked = first - 1;
         member.replayed = self.next - first;
-        let epoch = member.epoch;
+        let epoch = holder.epoch;
         self.on_set_changed();
         Some((epoch, runs))
     }

@@ -166,7 +166,7 @@ impl FlowOut {
         if self.safety.is_some() || upto <= self.arrived {
             return;
         }
-        let Some(member) = self.members.get_mut(&node) else {
+        let Some((_, member)) = self.members.active_of_mut(node) else {
             return;
         };
         if member.start <= self.arrived + 1 {
@@ -182,26 +182,32 @@ impl FlowOut {
     fn arrived(&mut self) -> u64 {
         while self.ahead {
             let from = self.arrived.max(self.taken) + 1;
-            let members = self.members.values();
+            let members = self.members.active().map(|(_, member)| member);
             let next = members.filter(|member| member.start <= from);
             let next = next.map(|member| member.arrived).max().unwrap_or(0);
             if next <= self.arrived {
                 break;
             }
             self.arrived = next;
-            self.ahead = self.members.values().any(|member| member.arrived > next);
+            self.ahead = self
+                .members
+                .active()
+                .any(|(_, member)| member.arrived > next);
         }
         self.arrived
     }
 
     /// Records that a member received all messages up to `upto` through its session with this node.
     pub(crate) fn on_arrived(&mut self, now: Time, (node, epoch): (NodeId, Epoch), upto: u64) {
-        let member = self.members.get(&node).filter(|m| m.epoch == epoch);
-        let Some(member) = member.filter(|member| member.start <= upto) else {
+        let member = self
+            .members
+            .active_of(node)
+            .filter(|(holder, _)| holder.epoch == epoch);
+        let Some((_, member)) = member.filter(|(_, member)| member.start <= upto) else {
             return;
         };
         let claim = Claim {
-            from: member.speaks_from,
+            from: member.claims_from,
             ..Claim::default()
         };
         self.on_held_by_other(node, upto);
@@ -233,7 +239,7 @@ mod tests {
     use crate::api::FlowId;
     use crate::api::mode::Mode;
     use crate::ordering::Others;
-    use crate::sender::Holder;
+    use crate::sender::progress::Holder;
     use crate::wire::dest_set::DestMember;
 
     struct AllLive;

@@ -13,6 +13,7 @@ use crate::engine::Engine;
 use crate::repair::rounds::CLOSE_AFTER;
 use crate::repair::spread;
 use crate::sender::FlowOut;
+use crate::sender::progress::Holder;
 use crate::wire::digest::FlowDigest;
 use crate::wire::{FlowKey, SEQ_MAX};
 
@@ -37,9 +38,12 @@ impl FlowOut {
         upto: u64,
     ) -> bool {
         let last = self.next - 1;
-        let member = self.members.get_mut(&node);
-        let member =
-            member.filter(|member| (member.epoch, member.registration) == (epoch, registration));
+        let member = self.members.get_mut(&Holder {
+            node,
+            epoch,
+            registration,
+        });
+        let member = member.filter(|member| member.is_active());
         member.is_some_and(|member| {
             member.held = member.held.max(upto.min(last));
             member.held == last
@@ -50,7 +54,7 @@ impl FlowOut {
     pub(crate) fn stability(&self) -> u64 {
         // In a k-safe flow only acknowledgements count: a member that waits for safety needs digests from the members that retain the message.
         let counts = self.safety.is_none();
-        let held = self.members.values().map(|m| m.held.max(m.acked));
+        let held = self.members.active().map(|(_, m)| m.held.max(m.acked));
         let held = match planted!(WatermarkOfFastest) {
             true => held.max(),
             false => held.min(),
@@ -159,7 +163,7 @@ mod tests {
     use super::*;
     use crate::api::FlowId;
     use crate::api::mode::Dissemination;
-    use crate::sender::Holder;
+    use crate::sender::progress::Holder;
 
     const EPOCH: Epoch = Epoch(1);
     const REGISTRATION: Registration = Registration(1);
