@@ -1,6 +1,5 @@
 //! The types that the engine and its drivers exchange: inputs, outputs, deliveries and events.
 
-pub(crate) mod commands;
 pub(crate) mod config;
 pub(crate) mod error;
 pub(crate) mod mode;
@@ -715,4 +714,15 @@ pub enum LagReason {
     /// The sender kept only the last message of each key for the inbox, and later messages had the same keys.
     /// This is also the reason if there were more keys than the sender keeps, and these messages were the oldest.
     Superseded,
+}
+
+/// A batch that the engine has accepted for sending.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Accepted {
+    /// The sequence number of its first message.
+    pub first: Seq,
+    /// The sequence number of its last message.
+    pub last: Seq,
+    /// How many members its destination set has.
+    pub members: usize,
 }

@@ -87,7 +87,7 @@ impl Calls {
         self.by_id.len()
     }
 
-    pub(crate) fn insert_one(&mut self, id: CallId, one: One, deadline: Time) {
+    fn insert_one(&mut self, id: CallId, one: One, deadline: Time) {
         self.note_undelivered(one.at.0, 1);
         self.by_deadline.insert((deadline, id));
         let kind = Kind::One(one);
@@ -124,7 +124,7 @@ impl Calls {
     }
 
     /// Removes a call to one holder if that holder is `at`. Returns the call and its deadline.
-    pub(crate) fn remove_one_at(&mut self, id: CallId, at: NodeId) -> Option<(One, Time)> {
+    fn remove_one_at(&mut self, id: CallId, at: NodeId) -> Option<(One, Time)> {
         match &self.by_id.get(&id)?.kind {
             Kind::One(one) if one.at.0 == at => {}
             _ => return None,
@@ -138,7 +138,7 @@ impl Calls {
 
     /// Records one holder's answer to a request to all.
     /// Returns whether it was the last answer, or `None` if none was awaited from that holder.
-    pub(crate) fn answer_of_many(&mut self, id: CallId, node: NodeId) -> Option<bool> {
+    fn answer_of_many(&mut self, id: CallId, node: NodeId) -> Option<bool> {
         let Kind::All { waiting } = &mut self.by_id.get_mut(&id)?.kind else {
             return None;
         };
@@ -168,7 +168,7 @@ impl Calls {
     }
 
     /// The calls that await an answer from an incarnation of `node` before `epoch`.
-    pub(crate) fn awaiting_before(&self, node: NodeId, epoch: Epoch) -> Vec<CallId> {
+    fn awaiting_before(&self, node: NodeId, epoch: Epoch) -> Vec<CallId> {
         if self.undelivered_by(node) == 0 {
             return Vec::new();
         }
@@ -181,7 +181,7 @@ impl Calls {
     }
 
     /// Removes a call whose deadline has passed.
-    pub(crate) fn pop_expired(&mut self, now: Time) -> Option<(CallId, Box<Call>)> {
+    fn pop_expired(&mut self, now: Time) -> Option<(CallId, Box<Call>)> {
         let &(_, id) = self
             .by_deadline
             .first()
@@ -233,12 +233,12 @@ impl Calls {
     }
 
     /// Resets a node's count of timeouts, because it has answered a call.
-    pub(crate) fn on_answer(&mut self, node: NodeId) {
+    fn clear_timeouts(&mut self, node: NodeId) {
         self.unanswered.remove(&node);
     }
 
     /// Counts a call to this incarnation of a node that timed out.
-    pub(crate) fn on_silence(&mut self, now: Time, (node, epoch): (NodeId, Epoch)) {
+    fn on_silence(&mut self, now: Time, (node, epoch): (NodeId, Epoch)) {
         if self.unanswered.len() > UNDELIVERED_MAX {
             self.unanswered.clear();
         }
@@ -342,7 +342,7 @@ impl PendingRequests {
     }
 
     /// Records a caller that may be gone, in which case nothing else would ever cancel its requests.
-    pub(crate) fn doubt(&mut self, asker: Origin) {
+    fn doubt(&mut self, asker: Origin) {
         self.doubted.entry(asker).or_default();
     }
 
@@ -352,7 +352,7 @@ impl PendingRequests {
     }
 
     /// Stops tracking the callers that are known to be alive, and those that have been in doubt for `after`. Returns the latter.
-    pub(crate) fn take_given_up(
+    fn take_given_up(
         &mut self,
         now: Time,
         after: Duration,
@@ -379,7 +379,7 @@ impl PendingRequests {
     }
 
     /// Whether a request was cancelled before its delivery. Removes the record of the cancellation.
-    pub(crate) fn take_withdrawn(&mut self, to: &ReplyTo) -> bool {
+    fn take_withdrawn(&mut self, to: &ReplyTo) -> bool {
         self.withdrawn.remove(to)
     }
 
@@ -390,7 +390,7 @@ impl PendingRequests {
     }
 
     /// Whether a caller has too many pending requests while its session has no room for answers.
-    pub(crate) fn are_too_many(&self, asker: Origin) -> bool {
+    fn are_too_many(&self, asker: Origin) -> bool {
         let open = self.open.get(&asker).map_or(0, BTreeMap::len);
         open >= OPEN_WITHOUT_ROOM_MAX && self.full.contains(&asker.node)
     }
@@ -412,7 +412,7 @@ impl PendingRequests {
     }
 
     /// Removes and returns the requests from incarnations of `node` before `epoch`.
-    pub(crate) fn take_before(&mut self, node: NodeId, epoch: Epoch) -> Vec<ReplyTo> {
+    fn take_before(&mut self, node: NodeId, epoch: Epoch) -> Vec<ReplyTo> {
         let first = Origin {
             node,
             epoch: Epoch(0),
@@ -426,7 +426,7 @@ impl PendingRequests {
     }
 
     /// Removes and returns the requests from all callers except `node`.
-    pub(crate) fn take_all_but(&mut self, node: NodeId) -> Vec<ReplyTo> {
+    fn take_all_but(&mut self, node: NodeId) -> Vec<ReplyTo> {
         let others = self.open.keys().filter(|origin| origin.node != node);
         let others = others.copied().collect();
         self.take(others)
@@ -442,12 +442,12 @@ impl PendingRequests {
     }
 
     /// Records that an answer to `node` was refused because its session was full.
-    pub(crate) fn note_full(&mut self, node: NodeId) {
+    fn note_full(&mut self, node: NodeId) {
         self.full.insert(node);
     }
 
     /// Whether an answer to `node` was refused since the last call of this method. Called when its session may have room again.
-    pub(crate) fn take_full(&mut self, node: NodeId) -> bool {
+    fn take_full(&mut self, node: NodeId) -> bool {
         self.full.remove(&node)
     }
 }
@@ -508,7 +508,7 @@ mod calls_tests {
         calls.on_silence(later, three[0]);
         calls.on_silence(later, three[0]);
         assert_eq!(choose_at(&mut calls, later), c);
-        calls.on_answer(a);
+        calls.clear_timeouts(a);
         assert_eq!(choose_at(&mut calls, later), a);
         calls.on_silence(later, (a, Epoch(0)));
         assert_eq!(choose_at(&mut calls, later), a, "that incarnation is over");

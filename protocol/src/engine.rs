@@ -1,34 +1,44 @@
 //! The engine: what one node does with messages.
 //!
-//! The work is divided by subject:
+//! `Engine` only wires its parts together. Each part owns its state, and uses only the parts below it:
 //!
-//! - `link` brings links up, moves frames over them, closes idle ones, and routes over other nodes where there is no link.
-//! - `group` tracks the live members, their roles and their places.
-//! - `sender`, `receiver`, `repair` and `ordering` carry a multicast, and `large` carries a large payload.
-//! - `calls` handles what is addressed to one holder or awaits replies.
-//! - `view` answers queries, `usage` reports and bounds memory, and `stop` shuts the node down.
+//! ```text
+//! engine                         commands in, frames in, membership events: who is called, in which order
+//! repair                         digests, pulls and forwarding among the members of a flow
+//! ordering                       causal order and k-safety
+//! sender    receiver    calls    outgoing flows, incoming flows, anycasts and requests
+//! context: link, group           what all of them stand on: sessions with peers, members and their roles
+//! ```
+//!
+//! A part's signatures name the parts that it borrows.
+//! No part calls upwards or sideways: it returns a value, or leaves a `Notice`, which `follow_notices` passes on.
+//!
+//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `stop` the shutdown, and `view` the queries.
 
-pub(crate) mod due;
-pub(crate) mod stop;
-pub(crate) mod usage;
+mod commands;
+mod frames;
+mod mesh;
+mod stop;
 pub(crate) mod view;
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::time::Duration;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
-use rolecast_membership::{Config as MembershipConfig, Identity, Membership, Time};
+use rolecast_membership::{Config as MembershipConfig, Membership, Time};
 
-use crate::api::config::{Config, Limits};
-use crate::api::{Delivery, Event, InboxId, Input, Output, ReplyTo, Ticket, TicketKind};
+use crate::api::config::Config;
+use crate::api::{Input, Output, Ticket, TicketKind};
 use crate::calls::{Calls, Keeper};
-use crate::group::Group;
-use crate::link::Links;
+use crate::context::{Context, Notice, TICK};
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
 use crate::repair::Repair;
+use crate::repair::missing::cut_short_orphans;
+use crate::repair::missing::forget_dead_flows;
+use crate::repair::missing::give_up_missing;
+use crate::repair::missing::tell_those_that_lag;
 use crate::sender::Sender;
 
 /// What one node does with messages.
@@ -38,40 +48,21 @@ use crate::sender::Sender;
 ///
 /// A method panics only on a bug: neither a peer's bytes nor the order of calls can cause a panic.
 pub struct Engine {
-    pub(crate) me: Identity,
-    pub(crate) limits: Limits,
-    pub(crate) rng: ChaCha8Rng,
-    pub(crate) links: Links,
-    pub(crate) group: Group,
-    pub(crate) sender: Sender,
-    pub(crate) receiver: Receiver,
-    pub(crate) repair: Repair,
-    pub(crate) ordering: Ordering,
-    pub(crate) calls: Calls,
-    pub(crate) lifecycle: Lifecycle,
-    pub(crate) out: VecDeque<Output>,
-}
-
-/// The time of the next tick, and the progress of a shutdown.
-#[derive(Debug)]
-pub(crate) struct Lifecycle {
-    /// When the next tick runs the periodic work that has no deadline of its own.
-    pub(crate) tick_at: Time,
-    pub(crate) draining: bool,
-    /// Whether calls are refused because this node is stopping.
-    pub(crate) stopping: bool,
-    pub(crate) drained: bool,
+    pub(crate) cx: Context,
+    sender: Sender,
+    receiver: Receiver,
+    calls: Calls,
+    ordering: Ordering,
+    repair: Repair,
 }
 
 /// The largest capacity that the output queue keeps while it is empty.
 const OUTPUTS_ROOM: usize = 256;
-/// The interval of the periodic work that has no deadline of its own.
-pub(crate) const TICK: Duration = Duration::from_millis(500);
 
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Engine")
-            .field("me", &self.me)
+            .field("me", &self.cx.me)
             .finish_non_exhaustive()
     }
 }
@@ -88,25 +79,20 @@ impl Engine {
         };
         #[cfg(feature = "canaries")]
         crate::canary::plant(config.canary);
-        let limits = config.limits.workable();
+        let membership = Membership::new(membership, rng.random(), now);
         let mut engine = Engine {
-            me: config.record.identity,
-            links: Links::new(limits.link_bytes_max),
-            limits,
-            group: Group::new(Membership::new(membership, rng.random(), now)),
-            rng,
+            cx: Context::new(
+                now,
+                config.record.identity,
+                config.limits.workable(),
+                rng,
+                membership,
+            ),
             sender: Sender::default(),
             receiver: Receiver::default(),
-            repair: Repair::default(),
-            ordering: Ordering::default(),
             calls: Calls::default(),
-            lifecycle: Lifecycle {
-                tick_at: now + TICK,
-                draining: false,
-                stopping: false,
-                drained: false,
-            },
-            out: VecDeque::new(),
+            ordering: Ordering::default(),
+            repair: Repair::default(),
         };
         engine.follow_membership(now);
         engine
@@ -114,19 +100,21 @@ impl Engine {
 
     /// Handles an input. This never fails, whatever the input is.
     pub fn handle(&mut self, now: Time, input: Input) {
-        if self.lifecycle.tick_at < now && !self.needs_tick() {
-            self.lifecycle.tick_at = self.lifecycle.tick_at.in_step(TICK, now);
+        if self.cx.lifecycle.tick_at < now && !self.needs_tick() {
+            self.cx.lifecycle.tick_at = self.cx.lifecycle.tick_at.in_step(TICK, now);
         }
-        self.links.now = now;
+        self.cx.links.now = now;
         match input {
-            Input::LinkUp { link, peer, addr } => self.on_link_up(now, (link, addr), peer),
-            Input::LinkDown { link } => self.on_link_down(now, link),
+            Input::LinkUp { link, peer, addr } => {
+                self.cx.link_layer().on_link_up(now, (link, addr), peer)
+            }
+            Input::LinkDown { link } => self.cx.link_layer().on_link_down(now, link),
             Input::DialFailed { addr } => {
-                for node in self.links.dial_failed(now, addr, &mut self.rng) {
-                    self.end_idle(now, node);
+                for node in self.cx.links.dial_failed(now, addr, &mut self.cx.rng) {
+                    self.cx.link_layer().end_idle(now, node);
                 }
             }
-            Input::Datagram { link, bytes } => self.on_datagram(now, link, bytes),
+            Input::Datagram { link, bytes } => self.cx.link_layer().on_datagram(now, link, bytes),
             Input::Frame {
                 link,
                 stream_kind,
@@ -136,25 +124,31 @@ impl Engine {
                 link,
                 stream_kind,
                 bytes,
-            } => self.on_written(link, stream_kind, bytes),
+            } => self.cx.link_layer().on_written(link, stream_kind, bytes),
             Input::Consumed { ticket } => self.on_consumed(now, ticket),
             Input::Timeout => self.on_timeout(now),
         }
         self.follow_membership(now);
-        self.links.called = None;
-        self.take_up_vouched(now);
+        self.cx.links.called = None;
+        if self.receiver.may_release_quarantined(&mut self.cx) {
+            self.take_up_known(now);
+        }
         self.check_drained();
     }
 
     /// The next output for the driver to carry out; `None` if there is none.
     pub fn poll_output(&mut self) -> Option<Output> {
-        let output = self.out.pop_front();
+        debug_assert!(
+            self.cx.notices.is_empty(),
+            "every step passes its notices on"
+        );
+        let output = self.cx.out.pop_front();
         if output.is_none() {
             // Rewind the ring buffer, so that the next outputs reuse memory that is still in the processor's caches.
-            self.out.clear();
-            if self.out.capacity() > OUTPUTS_ROOM {
+            self.cx.out.clear();
+            if self.cx.out.capacity() > OUTPUTS_ROOM {
                 // Release the memory of a burst, such as when many members join at once.
-                self.out = VecDeque::new();
+                self.cx.out = VecDeque::new();
             }
         }
         output
@@ -163,133 +157,180 @@ impl Engine {
     /// How many outputs wait to be polled.
     #[must_use]
     pub fn outputs_waiting(&self) -> usize {
-        self.out.len()
+        self.cx.out.len()
     }
 
     /// When to call [`Engine::handle`] with [`Input::Timeout`] at the latest.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Time> {
         Time::first_of([
-            self.needs_tick().then_some(self.lifecycle.tick_at),
-            self.group.membership.poll_timeout(),
+            self.needs_tick().then_some(self.cx.lifecycle.tick_at),
+            self.cx.group.membership.poll_timeout(),
             self.receiver.acks.at(),
             self.repair.digests.at(),
             self.ordering.tells.at(),
             self.sender.closings.at(),
             self.sender.evictions.at(),
             self.calls.next_deadline(),
-            self.links.next_dial(),
+            self.cx.links.next_dial(),
         ])
     }
 
     /// Records that the application has taken a delivery.
-    pub(crate) fn on_consumed(&mut self, now: Time, ticket: Ticket) {
+    fn on_consumed(&mut self, now: Time, ticket: Ticket) {
         match ticket.kind {
-            TicketKind::Own { flow, upto } => self.on_own_taken(flow, upto),
-            TicketKind::Flow { key, upto, bytes } => self.on_taken(now, key, upto, bytes),
+            TicketKind::Own { flow, upto } => self.sender.on_own_taken(&mut self.cx, flow, upto),
+            TicketKind::Flow { key, upto, bytes } => {
+                self.receiver.on_taken(&mut self.cx, now, key, upto, bytes)
+            }
             TicketKind::Call { inbox, bytes, from } => {
                 self.calls.pending.on_taken(&from);
-                if let Some(inbox) = self.group.inboxes.get_mut(&inbox) {
+                if let Some(inbox) = self.cx.group.inboxes.get_mut(&inbox) {
                     inbox.call_bytes = inbox.call_bytes.saturating_sub(bytes);
                 }
             }
         }
     }
 
-    pub(crate) fn on_timeout(&mut self, now: Time) {
+    fn on_timeout(&mut self, now: Time) {
         if self
+            .cx
             .group
             .membership
             .poll_timeout()
             .is_some_and(|at| at <= now)
         {
-            self.group
+            self.cx
+                .group
                 .membership
                 .handle(now, rolecast_membership::Input::Timeout);
             self.follow_membership(now);
         }
-        self.expire_calls(now);
-        self.send_due_acks(now);
+        self.calls.expire_calls(&mut self.cx, now);
+        self.follow_notices(now);
+        self.receiver.send_due_acks(&mut self.cx, now);
         if self.repair.digests.at().is_some_and(|at| at <= now) {
-            self.send_due_digests(now);
+            self.repair
+                .send_due_digests(&mut self.cx, &mut self.sender, &mut self.receiver, now);
         }
-        self.send_due_tells(now);
-        self.close_due_bursts(now);
-        self.evict_slow(now);
-        if self.lifecycle.tick_at <= now && self.needs_tick() {
-            self.lifecycle.tick_at = now + TICK;
+        self.ordering
+            .send_due_tells(&mut self.cx, &mut self.sender, &mut self.receiver, now);
+        self.sender.close_due_bursts(&mut self.cx, now);
+        self.sender.evict_slow(&mut self.cx, now);
+        self.follow_notices(now);
+        if self.cx.lifecycle.tick_at <= now && self.needs_tick() {
+            self.cx.lifecycle.tick_at = now + TICK;
             self.tick(now);
         }
-        self.links.dial_due(now, &mut self.out);
+        self.cx.links.dial_due(now, &mut self.cx.out);
     }
 
     /// Whether there may be periodic work for a tick to do.
-    pub(crate) fn needs_tick(&self) -> bool {
+    fn needs_tick(&self) -> bool {
         // This runs on every event, so the conditions that are most often true come first.
         !self.receiver.flows.is_empty()
             || !self.sender.flows.is_empty()
-            || !self.links.are_all_linked()
-            || self.links.are_any_waking()
-            || self.links.surplus(self.limits.links_max) > 0
+            || !self.cx.links.are_all_linked()
+            || self.cx.links.are_any_waking()
+            || self.cx.links.surplus(self.cx.limits.links_max) > 0
             || !self.receiver.words.quarantined.is_empty()
             || !self.record().unreachable.is_empty()
             || self.calls.pending.has_doubts()
     }
 
     /// Runs the periodic work that has no deadline of its own.
-    pub(crate) fn tick(&mut self, now: Time) {
-        self.look_after_routes(now);
-        self.release_stuck_relays(now);
-        self.look_after_unknown(now);
-        self.look_after_safety(now);
-        self.look_after_causality(now);
-        self.give_up_missing(now);
-        self.cut_short_orphans(now);
-        self.forget_dead_flows(now);
-        self.end_leaving(now);
-        self.tell_those_that_lag();
-        self.report_unreported();
-        self.forget_finished(now);
+    fn tick(&mut self, now: Time) {
+        self.cx.link_layer().look_after_routes(now);
+        self.cx.link_layer().release_stuck_relays();
+        self.follow_notices(now);
+        self.take_up_known(now);
+        self.receiver.look_after_unknown(&mut self.cx, now);
+        self.follow_notices(now);
+        self.ordering
+            .look_after_safety(&mut self.cx, &mut self.sender, &mut self.receiver, now);
+        self.ordering
+            .look_after_causality(&mut self.cx, &mut self.sender, &mut self.receiver, now);
+        give_up_missing(
+            &mut self.cx,
+            &mut self.sender,
+            &mut self.receiver,
+            &mut self.ordering,
+            now,
+        );
+        cut_short_orphans(&mut self.cx, &mut self.receiver, now);
+        forget_dead_flows(
+            &mut self.cx,
+            &mut self.sender,
+            &mut self.receiver,
+            &mut self.ordering,
+            now,
+        );
+        self.sender.end_leaving(&mut self.cx, now);
+        tell_those_that_lag(&mut self.cx, &mut self.receiver);
+        self.receiver.report_unreported(&mut self.cx);
+        self.receiver.forget_finished(&mut self.cx, now);
         self.receiver.bound_flows();
         self.receiver.count_announced();
         self.forget_doubtful_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
         self.follow_membership(now);
-        self.close_idle_links(now);
+        self.cx
+            .link_layer()
+            .close_idle_links(now, |node| self.receiver.acks.owes(node));
     }
 
-    pub(crate) fn event(&mut self, event: Event) {
-        self.out.push_back(Output::Event(event));
-    }
-
-    pub(crate) fn deliver(&mut self, inbox: InboxId, delivery: Delivery) {
-        let (request, asked) = match &delivery {
-            Delivery::Messages { origin, batch, .. } => {
-                let origin = *origin;
-                let to = |call| ReplyTo { origin, call };
-                (None, batch.questions().map(to).collect())
+    /// Passes the notices that parts have left to the parts that they concern.
+    fn follow_notices(&mut self, now: Time) {
+        while let Some(notice) = self.cx.notices.pop_front() {
+            match notice {
+                Notice::Queued(node) => self.receiver.acknowledge_along(&mut self.cx, node),
+                Notice::Acked(peer, cargo) => self.on_cargo_arrived(now, peer, cargo),
+                Notice::Released { key, upto } => {
+                    self.receiver.on_relayed(&mut self.cx, now, key, upto)
+                }
+                Notice::Dropped(frame) => self.repair.on_dropped(
+                    &mut self.cx,
+                    &mut self.sender,
+                    &mut self.receiver,
+                    frame,
+                ),
+                Notice::Resumed(node, epoch) => {
+                    self.receiver.repeat_acks(&mut self.cx, node, epoch);
+                    self.repair.digest_to(
+                        &mut self.cx,
+                        &mut self.sender,
+                        &mut self.receiver,
+                        now,
+                        node,
+                    );
+                }
+                Notice::IncarnationsEnded {
+                    node,
+                    before,
+                    unacked,
+                } => self.on_incarnation_ended(now, node, before, unacked),
+                // The engine is not told when the application takes part of a batch, so these requests count as taken.
+                Notice::Requested(to) => {
+                    self.calls
+                        .on_question(&mut self.cx, to, Keeper::Application)
+                }
+                Notice::Readmitted(key) => {
+                    self.ordering.follow_safety(
+                        &mut self.cx,
+                        &mut self.sender,
+                        &mut self.receiver,
+                        now,
+                        key,
+                    );
+                    self.ordering.follow_causality(
+                        &mut self.cx,
+                        &mut self.sender,
+                        &mut self.receiver,
+                        now,
+                        key,
+                    );
+                }
             }
-            Delivery::Call {
-                from,
-                wants_reply: true,
-                ..
-            } => (Some(*from), Vec::new()),
-            Delivery::Call { .. }
-            | Delivery::Large { .. }
-            | Delivery::Chunk { .. }
-            | Delivery::LargeEnd { .. }
-            | Delivery::Unannounced { .. }
-            | Delivery::Gap(_)
-            | Delivery::Started(_)
-            | Delivery::Lagged(_) => (None, Vec::new()),
-        };
-        self.out.push_back(Output::Deliver { inbox, delivery });
-        if let Some(to) = request {
-            self.on_question(to, Keeper::Inbox);
-        }
-        // The engine is not told when the application takes part of a batch, so these requests count as taken.
-        for to in asked {
-            self.on_question(to, Keeper::Application);
         }
     }
 }

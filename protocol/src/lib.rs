@@ -6,13 +6,14 @@
 mod api;
 mod calls;
 mod canary;
+mod context;
+mod due;
 mod engine;
 #[cfg(test)]
 mod fuzz;
 mod group;
 #[cfg(test)]
 mod hostile;
-mod large;
 mod link;
 mod ordering;
 mod receiver;
@@ -22,7 +23,7 @@ mod sender;
 mod traces;
 mod wire;
 
-pub use crate::api::commands::Accepted;
+pub use crate::api::Accepted;
 pub use crate::api::config::{Config, Limits};
 pub use crate::api::error::{
     CallError, ChunkError, MulticastError, OpenFlowError, ReplyError, TakeUpError,
@@ -36,9 +37,9 @@ pub use crate::api::{
 #[cfg(feature = "canaries")]
 pub use crate::canary::Canary;
 pub use crate::engine::Engine;
-pub use crate::engine::usage::Usage;
 pub use crate::engine::view::Incarnation;
-pub use crate::large::outgoing::LARGE_OPEN_MAX;
+pub use crate::engine::view::Usage;
+pub use crate::sender::large::LARGE_OPEN_MAX;
 pub use crate::sender::progress::Holder;
 pub use crate::wire::batch::{
     BATCH_BYTES_FULL, Batch, BatchBuilder, BatchMessage, Messages, SINGLE_BYTES_MIN,

@@ -7,6 +7,7 @@ pub(crate) mod hello;
 pub(crate) mod idle;
 pub(crate) mod route;
 pub(crate) mod routing;
+pub(crate) mod send;
 pub(crate) mod session;
 pub(crate) mod stream;
 
@@ -18,8 +19,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 
+use crate::api::Event;
+use crate::api::config::Limits;
 use crate::api::{LinkId, Output, StreamKind};
 use crate::canary::planted;
+use crate::context::{Lifecycle, Notice};
 use crate::link::bulk::Small;
 use crate::link::connection::{Gone, Hearing, Link, Path};
 use crate::link::dialling::Dial;
@@ -29,6 +33,8 @@ use crate::link::routing::Avoided;
 use crate::link::session::Session;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::{DataHead, FlowKey, Heads, encode_head};
+use rand::rngs::ChaCha8Rng;
+use rolecast_membership::{Identity, Membership};
 
 /// The table of peers: every node with which this node has a link or a session, or which it wants to dial.
 #[derive(Debug)]
@@ -58,6 +64,8 @@ pub(crate) struct Links {
     /// Set only while that datagram is handled.
     pub(crate) called: Option<(NodeId, Vec<NodeId>)>,
     pub(crate) heads: Heads,
+    /// How many messages of other nodes were forwarded, counted for each peer.
+    pub(crate) forwarded: u64,
 }
 
 /// One other node.
@@ -156,6 +164,28 @@ const PEERS_MAX: usize = 16_384;
 /// The first link to a member that has just joined comes up within this time, unless something blocks it.
 const MEETING: Duration = Duration::from_secs(1);
 
+/// The links with what managing them needs of the `Context`: hellos, sessions, routes and idle links are its methods.
+pub(crate) struct LinkLayer<'a> {
+    pub(crate) links: &'a mut Links,
+    pub(crate) me: Identity,
+    pub(crate) limits: &'a Limits,
+    pub(crate) lifecycle: &'a Lifecycle,
+    pub(crate) rng: &'a mut ChaCha8Rng,
+    pub(crate) membership: &'a mut Membership,
+    pub(crate) out: &'a mut VecDeque<Output>,
+    pub(crate) notices: &'a mut VecDeque<Notice>,
+}
+
+impl LinkLayer<'_> {
+    fn event(&mut self, event: Event) {
+        self.out.push_back(Output::Event(event));
+    }
+
+    fn notify(&mut self, notice: Notice) {
+        self.notices.push_back(notice);
+    }
+}
+
 impl Peer {
     /// Whether the peer has said hello over its link or route. An idle-closed link counts.
     pub(crate) fn is_linked(&self) -> bool {
@@ -163,7 +193,7 @@ impl Peer {
     }
 
     /// Whether the peer joined a moment ago, so that the first link to it is probably about to come up.
-    pub(crate) fn is_expected(&self, now: Time) -> bool {
+    fn is_expected(&self, now: Time) -> bool {
         let lately = |(_, since): (Epoch, Time)| now < since + MEETING;
         let unmet = self.linked_at.is_none() && self.dial.addr.is_some();
         unmet && self.present.is_some_and(lately)
@@ -187,6 +217,7 @@ impl Links {
             avoided: Avoided::default(),
             called: None,
             heads: Heads::default(),
+            forwarded: 0,
         }
     }
 
@@ -263,12 +294,7 @@ impl Links {
     }
 
     /// Records a link that has come up, and returns how it is used.
-    pub(crate) fn link_up(
-        &mut self,
-        now: Time,
-        (id, addr): (LinkId, SocketAddr),
-        node: NodeId,
-    ) -> NewLink {
+    fn link_up(&mut self, now: Time, (id, addr): (LinkId, SocketAddr), node: NodeId) -> NewLink {
         let peer = self.make(node);
         peer.linked_addr = Some(addr);
         let lost_at = peer.linked_at.replace(now).and(peer.unlinked_since);
@@ -306,7 +332,7 @@ impl Links {
     }
 
     /// Records that a link went down. Returns its peer and the state that the link was in.
-    pub(crate) fn link_down(&mut self, id: LinkId) -> Option<(NodeId, LostLink)> {
+    fn link_down(&mut self, id: LinkId) -> Option<(NodeId, LostLink)> {
         let node = *self.by_link.get(&id)?;
         let now = self.now;
         let peer = self.by_node.get_mut(&node)?;
@@ -333,7 +359,7 @@ impl Links {
     }
 
     /// Queues a datagram until there is a link.
-    pub(crate) fn wait_with(&mut self, now: Time, node: NodeId, datagram: Bytes) {
+    fn wait_with(&mut self, now: Time, node: NodeId, datagram: Bytes) {
         let waiting = &mut self.make(node).waiting;
         if waiting.len() == WAITING_DATAGRAMS_MAX {
             waiting.pop_front();
@@ -444,7 +470,7 @@ impl Links {
     }
 
     /// Records that the peer has received `received` bulk frames of the session.
-    pub(crate) fn on_bulk_acknowledged(&mut self, node: NodeId, received: u64) {
+    fn on_bulk_acknowledged(&mut self, node: NodeId, received: u64) {
         let (now, small) = (self.now, self.small);
         let link = self.get_mut(node).and_then(|peer| peer.link.as_mut());
         if let Some(load) = link.and_then(|link| link.load.as_mut()) {

@@ -17,7 +17,7 @@
 pub(crate) mod causal;
 pub(crate) mod safe;
 
-use crate::engine::due::Due;
+use crate::due::Due;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -180,7 +180,7 @@ impl Safety {
     }
 
     /// Whether no batch is pending.
-    pub(crate) fn is_done(&self) -> bool {
+    fn is_done(&self) -> bool {
         self.pending.is_empty()
     }
 
@@ -418,7 +418,7 @@ impl Safety {
     }
 
     /// When the next safety report is due, if there is anything to report.
-    pub(crate) fn tell_at(&self, now: Time) -> Option<Time> {
+    fn tell_at(&self, now: Time) -> Option<Time> {
         let soonest = self.told_at.map_or(now, |at| at + TELL_PERIOD);
         // With k = 1 no reports are needed, since a node that has a message is its one holder.
         (self.k > 1 && self.told != self.news()).then(|| soonest.max(now))
@@ -446,7 +446,7 @@ impl Safety {
     }
 
     /// The number of members that get each report; enough for most members to hear of k holders even if some are slow.
-    pub(crate) fn told_at_once(&self) -> usize {
+    fn told_at_once(&self) -> usize {
         match self.to_few {
             true => ROUND_MAX,
             false => (2 * self.k).min(ROUND_MAX),
@@ -459,7 +459,7 @@ impl Safety {
     }
 
     /// The destination set of the first pending batch.
-    pub(crate) fn first_set(&self) -> Option<&Arc<DestSet>> {
+    fn first_set(&self) -> Option<&Arc<DestSet>> {
         self.pending.front().map(|pending| &pending.set)
     }
 }
@@ -469,7 +469,7 @@ impl Safety {
     ///
     /// The batch must have been hopeless for `gap_after`.
     /// Every member that is or may be alive must also have sent a report meanwhile, unless `forget_after` has passed.
-    pub(crate) fn hopeless(
+    fn hopeless(
         &mut self,
         now: Time,
         (gap_after, forget_after): (Duration, Duration),

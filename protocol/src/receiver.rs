@@ -5,8 +5,12 @@
 
 pub(crate) mod acknowledge;
 pub(crate) mod arrived;
+pub(crate) mod budget;
+pub(crate) mod deliver;
 pub(crate) mod dest_sets;
+pub(crate) mod evicted;
 pub(crate) mod forgotten;
+pub(crate) mod large;
 pub(crate) mod missing;
 pub(crate) mod quarantine;
 pub(crate) mod receive;
@@ -19,13 +23,15 @@ use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 
 use crate::api::InboxId;
 use crate::api::mode::{Mode, Order};
-use crate::large::{Finished, Incoming, Stage};
 use crate::ordering::Safety;
 use crate::receiver::acknowledge::DueAcks;
 use crate::receiver::arrived::{Early, Untaken};
 use crate::receiver::dest_sets::{Addressee, DestSets, KnownDestSet};
+use crate::receiver::evicted::EvictedIn;
 use crate::receiver::forgotten::Forgotten;
-use crate::receiver::missing::EvictedIn;
+use crate::receiver::large::Finished;
+use crate::receiver::large::Incoming;
+use crate::receiver::large::Stage;
 use crate::repair::Retained;
 use crate::repair::progress::{Progress, RoundRobin};
 use crate::repair::rounds::Pace;
@@ -278,29 +284,29 @@ impl FlowIn {
     }
 
     /// Drops the destination sets before `version`, to which no future batch refers.
-    pub(crate) fn forget_dest_sets_before(&mut self, version: u32) {
+    fn forget_dest_sets_before(&mut self, version: u32) {
         self.dest_sets.forget_before(version);
     }
 
     /// The size of the stored destination sets in bytes.
-    pub(crate) fn dest_sets_bytes(&self) -> usize {
+    fn dest_sets_bytes(&self) -> usize {
         self.dest_sets.bytes()
     }
 
     /// Drops the oldest destination sets until at most `bytes_max` remain.
-    pub(crate) fn shrink_dest_sets_to(&mut self, bytes_max: usize) {
+    fn shrink_dest_sets_to(&mut self, bytes_max: usize) {
         self.dest_sets.shrink_to(bytes_max);
     }
 
     /// Drops the highest-numbered buffered batches until at most `bytes_max` remain; their messages count as missing again.
     /// Batches that this member has reported as held are never dropped.
-    pub(crate) fn shrink_early_to(&mut self, bytes_max: usize) {
+    fn shrink_early_to(&mut self, bytes_max: usize) {
         self.early.shrink_to(self.held(), bytes_max);
     }
 
     /// Restarts the flow at `first` for the registration in `member`, if that is later than the current one.
     /// The messages from `first` on are undelivered to that registration, which may have begun after the flow's last destination set.
-    pub(crate) fn pass_to(&mut self, member: &DestMember, first: u64) {
+    fn pass_to(&mut self, member: &DestMember, first: u64) {
         if (member.epoch, member.registration) > (self.own_epoch, self.registration) {
             self.restart(member.epoch, member.registration, (first, 0));
         }
@@ -350,7 +356,7 @@ impl FlowIn {
     }
 
     /// The oldest version of the destination set that is kept.
-    pub(crate) fn oldest_version(&self) -> u32 {
+    fn oldest_version(&self) -> u32 {
         let oldest = self.dest_sets.oldest_version();
         oldest.unwrap_or(self.newest_version)
     }
@@ -395,7 +401,7 @@ impl FlowIn {
     }
 
     /// Drops all buffered batches and stops waiting for the missing ones.
-    pub(crate) fn give_up_early(&mut self) {
+    fn give_up_early(&mut self) {
         self.early.clear();
         self.missing_since = None;
     }
@@ -417,7 +423,7 @@ impl FlowIn {
     }
 
     /// Whether no batch is waiting to be taken, waiting for a peer's acknowledgement, or retained.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    fn is_at_rest(&self) -> bool {
         self.untaken.is_empty() && self.relays.is_empty() && self.retained.is_empty()
     }
 

@@ -14,6 +14,7 @@
 pub(crate) mod digest;
 pub(crate) mod fetch;
 pub(crate) mod missing;
+pub(crate) mod origin;
 pub(crate) mod progress;
 pub(crate) mod relay;
 pub(crate) mod rounds;
@@ -39,8 +40,6 @@ use crate::wire::digest::Pull;
 #[derive(Debug, Default)]
 pub(crate) struct Repair {
     pub(crate) digests: DueDigests,
-    /// The number of messages that this node has forwarded, counted once for each recipient.
-    pub(crate) relayed: u64,
 }
 
 /// The retained batches of one flow.
@@ -169,7 +168,7 @@ impl Retained {
     }
 
     /// Schedules a digest soon, if any batch is retained.
-    pub(crate) fn on_news(&mut self, now: Time) {
+    fn on_news(&mut self, now: Time) {
         if !self.batches.is_empty() {
             self.rounds.on_news(now);
         }
@@ -196,13 +195,13 @@ impl Retained {
     }
 
     /// Whether `agree(stability)` would change nothing.
-    pub(crate) fn has_agreed(&self, stability: u64) -> bool {
+    fn has_agreed(&self, stability: u64) -> bool {
         let at_rest = !self.batches.is_empty() || self.rounds.is_stopped();
         stability <= self.agreed && at_rest
     }
 
     /// Whether a digest would be useless at this point, because all members have every message that it would offer.
-    pub(crate) fn has_no_offer(&self) -> bool {
+    fn has_no_offer(&self) -> bool {
         self.rounds.has_no_offer(self.agreed)
     }
 
@@ -215,7 +214,7 @@ impl Retained {
     /// Returns `None` if all requested messages are already in flight.
     ///
     /// This node has every message up to `held`.
-    pub(crate) fn take_wanted(
+    fn take_wanted(
         &mut self,
         now: Time,
         (node, epoch): (NodeId, Epoch),

@@ -4,13 +4,14 @@ pub(crate) mod destination;
 pub(crate) mod evict;
 pub(crate) mod history;
 pub(crate) mod kept;
+pub(crate) mod large;
 pub(crate) mod own_safety;
 pub(crate) mod progress;
 pub(crate) mod send;
 pub(crate) mod slow;
 pub(crate) mod stability;
 
-use crate::engine::due::Due;
+use crate::due::Due;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -20,11 +21,12 @@ use rolecast_membership::{Epoch, NodeId, Registration, RoleName};
 use crate::api::FlowId;
 use crate::api::mode::{Mode, SlowMembers};
 use crate::canary::planted;
-use crate::large::{Outgoing, Untold};
 use crate::ordering::Safety;
 use crate::repair::Retained;
 use crate::repair::progress::RoundRobin;
 use crate::sender::history::History;
+use crate::sender::large::Outgoing;
+use crate::sender::large::Untold;
 use crate::sender::progress::{Holder, LostMember, Members, Progress, State};
 use crate::sender::slow::Eviction;
 use crate::sender::stability::Told;
@@ -166,7 +168,7 @@ impl FlowOut {
 
     /// Updates the destination set to `holders`.
     /// Returns the members that left the set with unacknowledged messages.
-    pub(crate) fn set_holders(&mut self, holders: &[Holder]) -> Vec<LostMember> {
+    fn set_holders(&mut self, holders: &[Holder]) -> Vec<LostMember> {
         let forgotten = self.forget_evicted(holders);
         let holders = holders.iter().filter(|holder| !self.is_evicted(holder));
         let holders: BTreeSet<Holder> = holders.copied().collect();
@@ -230,12 +232,7 @@ impl FlowOut {
     }
 
     /// Removes a member from the destination set; returns whether it was in it.
-    pub(crate) fn remove_member(
-        &mut self,
-        node: NodeId,
-        epoch: Epoch,
-        registration: Registration,
-    ) -> bool {
+    fn remove_member(&mut self, node: NodeId, epoch: Epoch, registration: Registration) -> bool {
         if !self.names(node, epoch, registration) {
             return false;
         }
@@ -271,7 +268,7 @@ impl FlowOut {
 
     /// Restarts the flow in another incarnation of this node, and gives up the messages in flight.
     /// Returns the members that had not acknowledged them.
-    pub(crate) fn renew(&mut self, own: (NodeId, Epoch)) -> Vec<LostMember> {
+    fn renew(&mut self, own: (NodeId, Epoch)) -> Vec<LostMember> {
         let upto = self.next - 1;
         self.first = self.next;
         let former = std::mem::replace(&mut self.epoch, own.1);
@@ -356,7 +353,7 @@ impl FlowOut {
     }
 
     /// Extends an acknowledgement of the last chunk of an ended large payload to cover its `End` note.
-    pub(crate) fn with_end(&self, upto: u64) -> u64 {
+    fn with_end(&self, upto: u64) -> u64 {
         let ended = self.large.as_ref().is_some_and(|large| large.ended);
         if ended && upto.checked_add(2) == Some(self.next) {
             upto + 1
@@ -396,7 +393,7 @@ impl FlowOut {
 
     /// Marks the first delivery to a member; returns `None` on later calls.
     /// Returns the first message addressed to the member, and how many messages from there on are replayed.
-    pub(crate) fn begin_at(&mut self, node: NodeId) -> Option<(u64, u64)> {
+    fn begin_at(&mut self, node: NodeId) -> Option<(u64, u64)> {
         // The first delivery may come after the member was evicted.
         let (_, member) = self.members.of_mut(node)?;
         let begins = !std::mem::replace(&mut member.begun, true);
@@ -418,7 +415,7 @@ impl FlowOut {
     }
 
     /// The members that must be told of undelivered ranges from an earlier incarnation of this node.
-    pub(crate) fn members_with_undelivered(&self) -> Vec<(NodeId, Epoch)> {
+    fn members_with_undelivered(&self) -> Vec<(NodeId, Epoch)> {
         let members = self
             .members
             .active()
@@ -432,7 +429,7 @@ impl FlowOut {
     ///
     /// An evicted member keeps its position: it still gets the messages in flight, and no other node may have them.
     /// The exception is a large payload, of which an evicted member needs nothing more.
-    pub(crate) fn acknowledged_by(&self, node: NodeId) -> u64 {
+    fn acknowledged_by(&self, node: NodeId) -> u64 {
         let member = self.members.of(node).map(|(_, member)| member);
         let member = member.filter(|member| member.is_active() || !self.id.is_large());
         member.map_or(u64::MAX, |member| member.acked)
@@ -467,7 +464,7 @@ impl FlowOut {
     }
 
     /// The registration of a member, even an evicted one: messages sent before the eviction are still addressed to it.
-    pub(crate) fn any_registration_of(&self, node: NodeId) -> Option<Registration> {
+    fn any_registration_of(&self, node: NodeId) -> Option<Registration> {
         self.members.of(node).map(|(holder, _)| holder.registration)
     }
 
@@ -484,9 +481,16 @@ impl FlowOut {
     }
 
     /// Whether the destination set is empty and no final acknowledgement is awaited.
-    pub(crate) fn is_deserted(&self) -> bool {
+    fn is_deserted(&self) -> bool {
         let counts = |(_, m): (_, &Progress)| m.is_active() || m.is_leaving() && m.holds_window();
         !self.members.iter().any(counts)
+    }
+}
+
+impl Sender {
+    /// The number of the flow of the large payload that was sent last.
+    pub(crate) fn last_large_flow(&self) -> u32 {
+        FlowId::large(self.last_large).map_or(u32::MAX, |flow| flow.0)
     }
 }
 

@@ -335,13 +335,13 @@ pub(crate) const BATCH_TAG: u32 = 2;
 pub(crate) const RELAY_TAG: u32 = 11;
 
 /// The variant index of a [`Control`] frame; the rest of the frame is not validated.
-pub(crate) fn control_tag(frame: &[u8]) -> Option<u32> {
+fn control_tag(frame: &[u8]) -> Option<u32> {
     let (tag, _) = postcard::take_from_bytes(frame).ok()?;
     Some(tag)
 }
 
 /// The variant index of a data frame's [`DataHead`]; the rest of the frame is not validated.
-pub(crate) fn data_tag(frame: &[u8]) -> Option<u32> {
+fn data_tag(frame: &[u8]) -> Option<u32> {
     control_tag(split_head(frame)?.0)
 }
 

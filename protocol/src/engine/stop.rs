@@ -20,14 +20,18 @@ impl Engine {
     ///
     /// Calls that arrived earlier may still be answered.
     pub fn stop_taking_calls(&mut self, now: Time) {
-        self.links.now = now;
-        if !std::mem::replace(&mut self.lifecycle.stopping, true) && self.may_be_called() {
-            let epoch = self.me.epoch;
+        self.cx.links.now = now;
+        if !std::mem::replace(&mut self.cx.lifecycle.stopping, true) && self.may_be_called() {
+            let epoch = self.cx.me.epoch;
             let frame = encode_control(&Control::Stopping { epoch });
             // A peer with an idle-closed link is told when the link is reopened.
-            let awake = self.links.iter().filter(|(_, peer)| !peer.is_idle_closed());
+            let awake = self
+                .cx
+                .links
+                .iter()
+                .filter(|(_, peer)| !peer.is_idle_closed());
             for node in awake.map(|(node, _)| node).collect::<Vec<_>>() {
-                self.send_written_to(node, &frame);
+                self.cx.send_written_to(node, &frame);
             }
         }
     }
@@ -35,13 +39,13 @@ impl Engine {
     /// Whether this node refuses calls because it is stopping.
     #[must_use]
     pub fn is_stopping(&self) -> bool {
-        self.lifecycle.stopping
+        self.cx.lifecycle.stopping
     }
 
     /// Whether other nodes may be about to call this node: it has ever registered a role besides the broadcast role, or has been called before.
     #[must_use]
     pub fn may_be_called(&self) -> bool {
-        self.group.last_inbox > 1 || self.calls.called_ever
+        self.cx.group.last_inbox > 1 || self.calls.called_ever
     }
 
     /// Whether this node has pending requests to answer.
@@ -54,15 +58,16 @@ impl Engine {
     ///
     /// Returns the refused calls.
     pub fn refuse_waiting_calls(&mut self, now: Time) -> Vec<ReplyTo> {
-        self.links.now = now;
+        self.cx.links.now = now;
         let waiting = self.calls.pending.waiting();
-        let others = waiting.filter(|to| to.origin.node != self.me.id);
+        let others = waiting.filter(|to| to.origin.node != self.cx.me.id);
         let refused: Vec<ReplyTo> = others.collect();
         for &to in &refused {
             self.calls.pending.remove(&to);
-            self.refuse(to.origin, to.call, Refusal::NotHolder);
+            self.calls
+                .refuse(&mut self.cx, to.origin, to.call, Refusal::NotHolder);
         }
-        self.lifecycle.drained = false;
+        self.cx.lifecycle.drained = false;
         self.follow_membership(now);
         self.check_drained();
         refused
@@ -71,7 +76,7 @@ impl Engine {
     /// Refuses new work from here on, and calls as [`Engine::stop_taking_calls`] does; [`Event::Drained`] follows when all that was sent has been acknowledged or given up.
     pub fn drain(&mut self, now: Time) {
         self.stop_taking_calls(now);
-        if !std::mem::replace(&mut self.lifecycle.draining, true) {
+        if !std::mem::replace(&mut self.cx.lifecycle.draining, true) {
             self.begin_stop();
         }
         self.follow_membership(now);
@@ -81,25 +86,25 @@ impl Engine {
     /// Whether [`Event::Drained`] was emitted, and nothing was sent since.
     #[must_use]
     pub fn is_drained(&self) -> bool {
-        self.lifecycle.drained
+        self.cx.lifecycle.drained
     }
 
     /// Tells the mesh that this node leaves; the driver closes the links when the farewell has gone out.
     pub fn leave(&mut self, now: Time) {
-        self.lifecycle.draining = true;
-        self.send_all_acks();
-        self.group.membership.leave(now);
+        self.cx.lifecycle.draining = true;
+        self.receiver.send_all_acks(&mut self.cx);
+        self.cx.group.membership.leave(now);
         self.follow_membership(now);
     }
 
     /// Marks the messages that are retained or being forwarded at this moment as those that the node waits for.
-    fn begin_stop(&mut self) {
+    pub(crate) fn begin_stop(&mut self) {
         for flow in self.receiver.flows.values_mut() {
             flow.retained.begin_stop();
         }
-        let nodes: Vec<NodeId> = self.links.iter().map(|(node, _)| node).collect();
+        let nodes: Vec<NodeId> = self.cx.links.iter().map(|(node, _)| node).collect();
         for node in nodes {
-            let peer = self.links.get_mut(node);
+            let peer = self.cx.links.get_mut(node);
             if let Some(session) = peer.and_then(|peer| peer.session.as_mut()) {
                 session.begin_stop();
             }
@@ -109,7 +114,7 @@ impl Engine {
     /// Whether no member depends on the messages that this node retains of another node's flow.
     fn may_leave(&self, flow: &FlowIn) -> bool {
         let FlowKey { origin, epoch, .. } = flow.key;
-        match self.links.is_linked(origin) && !self.is_over(origin, epoch) {
+        match self.cx.links.is_linked(origin) && !self.cx.is_over(origin, epoch) {
             // The origin itself sends the other members whatever arrived since this node began to stop.
             true => flow.retained.may_stop(),
             false => flow.retained.is_empty(),
@@ -117,13 +122,13 @@ impl Engine {
     }
 
     /// Emits `Event::Drained` once a draining node has nothing left to wait for.
-    pub(crate) fn check_drained(&mut self) {
-        if !self.lifecycle.draining || self.lifecycle.drained {
+    pub(super) fn check_drained(&mut self) {
+        if !self.cx.lifecycle.draining || self.cx.lifecycle.drained {
             return;
         }
         if self.awaits_nothing() || planted!(DrainedEarly) {
-            self.lifecycle.drained = true;
-            self.event(Event::Drained);
+            self.cx.lifecycle.drained = true;
+            self.cx.event(Event::Drained);
         }
     }
 
@@ -137,6 +142,6 @@ impl Engine {
                 .flows
                 .values()
                 .all(|flow| self.may_leave(flow))
-            && self.links.sessions().all(Session::may_stop)
+            && self.cx.links.sessions().all(Session::may_stop)
     }
 }

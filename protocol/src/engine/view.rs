@@ -1,9 +1,13 @@
-//! Read-only queries about the mesh and this node's own flows.
+//! Read-only queries about the mesh, this node's own flows, and the engine's memory.
 
 use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName};
 
+use crate::api::Reach;
+#[cfg(doc)]
+use crate::api::config::Limits;
 use crate::api::{FlowId, LinkId, Seq};
 use crate::engine::Engine;
+use crate::link::connection::Path;
 use crate::sender::FlowOut;
 use crate::sender::progress::Holder;
 
@@ -16,6 +20,40 @@ pub enum Incarnation {
     Over,
     /// There is no sign of the incarnation: it may still join, or may have ended unnoticed.
     Unheard,
+}
+
+/// A snapshot of what the engine keeps in memory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Usage {
+    /// Bytes in the fullest stream of any session.
+    /// Bounded by [`Limits::session_bytes_max`], above which forwarded batches are dropped, plus what this node's own flows may have in flight.
+    pub session_bytes_max: usize,
+    /// Bytes kept for all peers.
+    pub session_bytes: usize,
+    /// The most bytes of any flow that arrived out of order; bounded by [`Limits::flow_window_bytes`] and one batch.
+    pub early_bytes_max: usize,
+    /// The most bytes of any flow that are retained for other members; bounded by twice [`Limits::flow_window_bytes`] and two batches.
+    pub retained_bytes_max: usize,
+    /// As `retained_bytes_max`, for flows whose origin is alive. It falls to 0 when no member misses a message.
+    /// A dead origin's messages may be retained until [`Limits::forget_after`].
+    pub retained_of_living_bytes_max: usize,
+    /// The most bytes of any flow that were delivered and that the application has not taken.
+    /// Senders that respect the window keep this within [`Limits::flow_window_bytes`] and one batch. At four times that, the engine accepts no more.
+    pub untaken_bytes_max: usize,
+    /// The most bytes of any flow that are kept for lagging members; bounded by [`Limits::session_bytes_max`], or one message.
+    pub kept_bytes_max: usize,
+    /// The most bytes of any flow that are kept for replay to later holders; bounded by [`Limits::replay_bytes`].
+    pub history_bytes_max: usize,
+    /// Calls outstanding; bounded by [`Limits::calls_max`].
+    pub calls: usize,
+    /// Requests delivered and not answered; bounded by what the application holds.
+    pub questions: usize,
+    /// Flows received; bounded by 65,536, and beyond that by a quarter of them for each origin that announces its flows itself.
+    pub flows: usize,
+    /// The most bytes from any peer that are quarantined because no member has confirmed their origin's incarnation; bounded by a quarter of [`Limits::session_bytes_max`].
+    pub quarantined_bytes_max: usize,
+    /// The most bytes of calls that wait in any inbox; bounded by [`Limits::inbox_bytes_max`].
+    pub inbox_bytes_max: usize,
 }
 
 impl Engine {
@@ -44,7 +82,7 @@ impl Engine {
     /// This node's identity in its current incarnation.
     #[must_use]
     pub fn identity(&self) -> Identity {
-        self.me
+        self.cx.me
     }
 
     /// The live members as this node sees them; this node itself comes first.
@@ -60,47 +98,47 @@ impl Engine {
     /// This node's own record.
     #[must_use]
     pub fn record(&self) -> &Record {
-        self.group.membership.record()
+        self.cx.group.membership.record()
     }
 
     /// The live members other than this node, as it sees them, sorted by id.
     pub fn others(&self) -> impl Iterator<Item = &Member> {
-        self.group.membership.members()
+        self.cx.group.membership.members()
     }
 
     /// The live member with this id, as this node sees it; `None` for this node itself.
     #[must_use]
     pub fn other(&self, node: NodeId) -> Option<&Member> {
-        self.group.membership.member(node)
+        self.cx.group.membership.member(node)
     }
 
     /// The live holders of a role as this node sees them, itself included, sorted.
     #[must_use]
     pub fn holders(&self, role: &RoleName) -> Vec<NodeId> {
-        let holders = self.holders_of(role).into_iter();
+        let holders = self.cx.group.holders_of(role).into_iter();
         holders.map(|holder| holder.node).collect()
     }
 
     /// As [`Engine::holders`], with the incarnation and the registration in which each node holds the role.
     #[must_use]
     pub fn registrations(&self, role: &RoleName) -> Vec<Holder> {
-        self.holders_of(role)
+        self.cx.group.holders_of(role)
     }
 
     /// The state of one incarnation of a node, as far as this node knows.
     #[must_use]
     pub fn incarnation(&self, node: NodeId, epoch: Epoch) -> Incarnation {
-        let present = match node == self.me.id {
-            true => Some(self.me.epoch),
+        let present = match node == self.cx.me.id {
+            true => Some(self.cx.me.epoch),
             false => self.other(node).map(|member| member.record.identity.epoch),
         };
         if present == Some(epoch) {
             return Incarnation::Alive;
         }
-        if present > Some(epoch) || self.links.is_over(node, epoch) {
+        if present > Some(epoch) || self.cx.links.is_over(node, epoch) {
             return Incarnation::Over;
         }
-        let link = self.links.get(node).and_then(|peer| peer.link.as_ref());
+        let link = self.cx.links.get(node).and_then(|peer| peer.link.as_ref());
         match link.is_some_and(|link| link.hello == Some(epoch)) {
             true => Incarnation::Alive,
             false => Incarnation::Unheard,
@@ -110,24 +148,104 @@ impl Engine {
     /// The incarnation of `node` that gave the answer which the engine reported last.
     #[must_use]
     pub fn epoch_of(&self, node: NodeId) -> Option<Epoch> {
-        if node == self.me.id {
-            return Some(self.me.epoch);
+        if node == self.cx.me.id {
+            return Some(self.cx.me.epoch);
         }
-        let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
+        let session = self
+            .cx
+            .links
+            .get(node)
+            .and_then(|peer| peer.session.as_ref());
         let present = session.map(|session| session.peer_epoch);
         // The incarnation may have ended just as its answer arrived.
-        present.or_else(|| self.links.dead_epoch(node))
+        present.or_else(|| self.cx.links.dead_epoch(node))
     }
 
     /// The link to this peer, if there is one.
     #[must_use]
     pub fn link_of(&self, peer: NodeId) -> Option<LinkId> {
-        self.links.get(peer)?.direct()
+        self.cx.links.get(peer)?.direct()
     }
 
     /// How many multicasts this node has forwarded, each counted once for every member to which it was sent.
     #[must_use]
     pub fn relayed(&self) -> u64 {
-        self.repair.relayed
+        self.cx.links.forwarded
+    }
+
+    /// The roles that match a pattern and have holders, each with the pattern's scope.
+    #[must_use]
+    pub fn matching(&self, pattern: &RoleName) -> Vec<RoleName> {
+        self.cx.group.roles_matching(pattern)
+    }
+
+    /// How this node reaches a peer at this moment.
+    ///
+    /// ```
+    /// # use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, Time};
+    /// # use rolecast_protocol::{Config, Engine, Limits, Reach};
+    /// # let identity = Identity { id: NodeId::from_bytes([1; 32]), epoch: Epoch(1), addr: ([127, 0, 0, 1], 7400).into() };
+    /// # let config = Config::new(Record::new(identity), Vec::new(), Profile::Lan, Limits::default());
+    /// let engine = Engine::new(config, 1, Time::ZERO);
+    /// assert_eq!(engine.reach(NodeId::from_bytes([2; 32])), Reach::Unreachable);
+    /// ```
+    #[must_use]
+    pub fn reach(&self, peer: NodeId) -> Reach {
+        let link = self.cx.links.get(peer).and_then(|peer| peer.link.as_ref());
+        match link {
+            Some(link) => match &link.path {
+                Path::Direct(id) => Reach::Direct(*id),
+                Path::Over(route) if link.hello.is_some() => Reach::Over(route.relay()),
+                Path::Over(_) => Reach::Unreachable,
+                Path::IdleClosed(_) => Reach::IdleClosed,
+            },
+            None => Reach::Unreachable,
+        }
+    }
+
+    /// Whether this node holds a role.
+    #[must_use]
+    pub fn is_holder(&self, role: &RoleName) -> bool {
+        self.cx.group.own_role(role).is_some()
+    }
+}
+
+impl Engine {
+    /// The current memory usage.
+    #[must_use]
+    pub fn usage(&self) -> Usage {
+        let mut usage = Usage {
+            calls: self.calls.len(),
+            questions: self.calls.pending.len(),
+            flows: self.receiver.flows.len(),
+            quarantined_bytes_max: self.receiver.words.quarantined.bytes_max(),
+            ..Usage::default()
+        };
+        for session in self.cx.links.sessions() {
+            let bytes = session.bytes();
+            usage.session_bytes += bytes;
+            usage.session_bytes_max = usage.session_bytes_max.max(session.bytes_max());
+        }
+        for flow in self.receiver.flows.values() {
+            usage.early_bytes_max = usage.early_bytes_max.max(flow.early_bytes());
+            usage.retained_bytes_max = usage.retained_bytes_max.max(flow.retained.bytes());
+            if flow.dead_since.is_none() {
+                let most = &mut usage.retained_of_living_bytes_max;
+                *most = flow.retained.bytes().max(*most);
+            }
+            // The announcement of a dead sender's large payload may never arrive. Its chunks are then dropped with the flow, and do not count here.
+            let unheard = flow.large.as_ref().is_some_and(|large| !large.announced);
+            if flow.dead_since.is_none() || !unheard {
+                usage.untaken_bytes_max = usage.untaken_bytes_max.max(flow.untaken_bytes());
+            }
+        }
+        for flow in self.sender.flows.values() {
+            usage.kept_bytes_max = usage.kept_bytes_max.max(flow.kept_bytes());
+            usage.history_bytes_max = usage.history_bytes_max.max(flow.history_bytes());
+        }
+        for inbox in self.cx.group.inboxes.values() {
+            usage.inbox_bytes_max = usage.inbox_bytes_max.max(inbox.call_bytes);
+        }
+        usage
     }
 }

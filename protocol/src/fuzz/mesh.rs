@@ -13,7 +13,7 @@ use crate::api::{
     StreamKind, Target, Ticket,
 };
 use crate::engine::Engine;
-use crate::engine::usage::Usage;
+use crate::engine::view::Usage;
 use crate::fuzz::far::{Far, greeting};
 use crate::fuzz::peer::Peer;
 use crate::fuzz::script::{REGISTRATION, Script, role};

@@ -19,7 +19,7 @@ use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, FlowKey, Hello, decode_control, encode_control, encode_head};
 
 const FLOW: FlowId = FlowId(1);
-const LATE: &str = "words of an incarnation that nobody knows";
+const LATE: &str = "frames of an incarnation that no member knows";
 
 fn identity(node: u8, epoch: u64) -> Identity {
     Identity {

@@ -112,7 +112,7 @@ fn each_of_them_closes_the_link_for_its_own_reason() {
         ("a flow that leaves something out and must not", || {
             Linked::ordered(Order::Unordered).leave_out(1)
         }),
-        ("a word about impossible messages", || {
+        ("impossible messages that are left out", || {
             Linked::ordered(Order::Fifo).leave_out(SEQ_MAX + 1)
         }),
         ("a hello that allows no message", || {
@@ -133,7 +133,7 @@ fn each_of_them_closes_the_link_for_its_own_reason() {
         ("a session that resumes at an impossible frame", || {
             Linked::new(Limits::default()).say(StreamKind::Data, resume((1 << 62) + 1))
         }),
-        ("a word about an impossible number of frames", || {
+        ("an impossible number of skipped frames", || {
             let count = (1 << 62) + 1;
             let flows = Vec::new();
             let word = encode_head(&DataHead::Skipped { count, flows });

@@ -95,7 +95,7 @@ impl BulkWindow {
     }
 
     /// Adjusts the window when the peer has acknowledged `received` frames.
-    pub(crate) fn on_acknowledged(&mut self, now: Time, received: u64, small: Small) {
+    pub(super) fn on_acknowledged(&mut self, now: Time, received: u64, small: Small) {
         let Some((_, sent_at)) = self.probe.take_if(|(number, _)| *number <= received) else {
             return;
         };

@@ -105,7 +105,7 @@ impl Link {
 
     /// Sends a frame of a stream over `first`, which is this link or the first link of the route.
     /// Returns the number of bytes sent over the route, or 0 for a direct link.
-    pub(crate) fn hand_over(
+    pub(super) fn hand_over(
         &mut self,
         (incarnation, first): (Epoch, LinkId),
         name: StreamName,
@@ -161,7 +161,7 @@ impl Peer {
     }
 
     /// Counts a hello and returns whether the peer is within its rate limit, which keeps hellos from taking all of this node's time.
-    pub(crate) fn may_greet(&mut self, now: Time) -> bool {
+    pub(super) fn may_greet(&mut self, now: Time) -> bool {
         let (since, count) = &mut self.hearing.greeted;
         if *since + Duration::from_secs(1) <= now {
             (*since, *count) = (now, 0);
@@ -224,7 +224,7 @@ impl From<Gone> for Box<Peer> {
 
 impl Links {
     /// The entry for a peer. A missing entry is created, from the peer's tombstone if there is one.
-    pub(crate) fn make(&mut self, node: NodeId) -> &mut Peer {
+    pub(super) fn make(&mut self, node: NodeId) -> &mut Peer {
         let Links { by_node, gone, .. } = self;
         let before = || gone.remove(&node).map_or_else(Box::default, Box::from);
         by_node.entry(node).or_insert_with(before)
@@ -255,7 +255,7 @@ impl Links {
     }
 
     /// Turns tombstones into peers again: this node starts another incarnation, in which peers that it had declared down may be alive.
-    pub(crate) fn recall(&mut self) {
+    pub(super) fn recall(&mut self) {
         let gone = std::mem::take(&mut self.gone).into_iter();
         let recalled = gone.take(RECALLED_MAX);
         self.by_node
@@ -296,6 +296,13 @@ impl Links {
             let (_, &mut oldest_kept, _) = ages.select_nth_unstable(kept_from);
             gone.retain(|&node, gone| (gone.since, node) >= oldest_kept);
         }
+    }
+}
+
+impl Links {
+    /// The epoch that a peer named in the hello on its current link.
+    pub(crate) fn incarnation_of_link(&self, node: NodeId) -> Option<Epoch> {
+        self.get(node)?.link.as_ref()?.hello
     }
 }
 

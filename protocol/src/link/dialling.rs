@@ -67,7 +67,7 @@ impl Links {
     }
 
     /// Dials a peer to which no permanent link is wanted, at most once in `DIAL_ONCE_PERIOD`.
-    pub(crate) fn dial_once(
+    pub(super) fn dial_once(
         &mut self,
         now: Time,
         node: NodeId,
@@ -133,7 +133,7 @@ impl Links {
     }
 
     /// Schedules a dial after a link was lost, sooner if the link had stayed up for a while.
-    pub(crate) fn redial(&mut self, node: NodeId, now: Time, rng: &mut ChaCha8Rng) {
+    pub(super) fn redial(&mut self, node: NodeId, now: Time, rng: &mut ChaCha8Rng) {
         if let Some(peer) = self.by_node.get_mut(&node)
             && peer.dial.addr.is_some()
             && !planted!(RedialForgotten)
@@ -150,7 +150,7 @@ impl Links {
 
 impl Dial {
     /// Counts a failure and returns how long to wait before the next dial.
-    pub(crate) fn backoff(&mut self) -> Duration {
+    fn backoff(&mut self) -> Duration {
         let wait = DIAL_BACKOFF_MIN * 2u32.saturating_pow(self.failures.min(10));
         self.failures += 1;
         wait.min(DIAL_BACKOFF_MAX)
@@ -179,17 +179,17 @@ impl Waiting {
     }
 
     /// Bytes that this node relays for other nodes.
-    pub(crate) fn for_others(&self) -> usize {
+    pub(super) fn for_others(&self) -> usize {
         self.for_others
     }
 
     /// Counts own bytes that were handed to the transport.
-    pub(crate) fn add_own(&mut self, bytes: usize) {
+    pub(super) fn add_own(&mut self, bytes: usize) {
         self.add(false, bytes);
     }
 
     /// Counts relayed bytes that were handed to the transport.
-    pub(crate) fn add_for_others(&mut self, bytes: usize) {
+    pub(super) fn add_for_others(&mut self, bytes: usize) {
         self.add(true, bytes);
     }
 

@@ -1,4 +1,4 @@
-//! Links coming up and going down, the hello exchange, and sending and dispatching frames.
+//! Links coming up and going down, the hello exchange, and what travels outside sessions: control frames and datagrams.
 
 use std::net::SocketAddr;
 
@@ -9,13 +9,15 @@ use rolecast_membership::{
 
 use crate::api::{CloseReason, Event, LinkId, Output, StreamKind};
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Notice;
+use crate::link::LinkLayer;
+use crate::link::Peer;
 use crate::link::connection::Path;
 use crate::link::route::{Carrier, HeardRoute};
 use crate::link::{LostLink, NewLink};
-use crate::wire::{Control, Hello, decode_control, encode_control};
+use crate::wire::{Control, Hello, encode_control};
 
-impl Engine {
+impl LinkLayer<'_> {
     pub(crate) fn on_link_up(
         &mut self,
         now: Time,
@@ -48,14 +50,13 @@ impl Engine {
             }
             LostLink::OnTrial => {}
         }
-        self.links.redial(node, now, &mut self.rng);
+        self.links.redial(node, now, self.rng);
     }
 
     /// Releases the acknowledgements that waited for a lost link or route, and tells the membership layer.
-    pub(crate) fn on_link_lost(&mut self, now: Time, node: NodeId) {
-        self.release_relays(now, node);
-        self.group
-            .membership
+    pub(super) fn on_link_lost(&mut self, now: Time, node: NodeId) {
+        self.release_relays(node);
+        self.membership
             .handle(now, MembershipInput::PeerDisconnected(node));
     }
 
@@ -69,12 +70,12 @@ impl Engine {
     }
 
     /// Sends a hello over the link or route to a peer.
-    pub(crate) fn say_hello(&mut self, node: NodeId) {
+    pub(super) fn say_hello(&mut self, node: NodeId) {
         let hello = self.hello_for(node);
         self.send_control(node, &Control::Hello(hello));
     }
 
-    pub(crate) fn say_hello_over(&mut self, link: LinkId, node: NodeId) {
+    pub(super) fn say_hello_over(&mut self, link: LinkId, node: NodeId) {
         let hello = self.hello_for(node);
         self.send_control_over(link, &Control::Hello(hello));
         if self.lifecycle.stopping {
@@ -96,19 +97,19 @@ impl Engine {
         }
     }
 
-    fn send_control(&mut self, node: NodeId, control: &Control<'_>) {
+    pub(super) fn send_control(&mut self, node: NodeId, control: &Control<'_>) {
         self.send_written(node, || encode_control(control));
     }
 
     /// Sends a control frame. `frame` encodes it, and is called only if there is an open link or a route.
-    fn send_written(&mut self, node: NodeId, frame: impl FnOnce() -> Bytes) {
+    pub(super) fn send_written(&mut self, node: NodeId, frame: impl FnOnce() -> Bytes) {
         match self.links.use_path(node) {
             Some(&Path::Direct(link)) => self.send_written_over(link, frame()),
             Some(Path::Over(_)) => {
                 let frame = (StreamKind::Control, frame());
                 let incarnation = self.me.epoch;
                 self.links
-                    .send_over_route(incarnation, node, frame, &mut self.out);
+                    .send_over_route(incarnation, node, frame, self.out);
             }
             // The frame is dropped: the hello on the reopened link, and the frames that follow it, carry the same information.
             Some(Path::IdleClosed(_)) => self.links.wake(node, false),
@@ -116,7 +117,7 @@ impl Engine {
         }
     }
 
-    pub(crate) fn send_control_over(&mut self, link: LinkId, control: &Control<'_>) {
+    pub(super) fn send_control_over(&mut self, link: LinkId, control: &Control<'_>) {
         self.send_written_over(link, encode_control(control));
     }
 
@@ -129,27 +130,10 @@ impl Engine {
         });
     }
 
-    /// Sends a control frame to a peer if it is linked, and returns whether it is.
-    pub(crate) fn send_control_to(&mut self, node: NodeId, control: &Control<'_>) -> bool {
-        let linked = self.links.is_linked(node);
-        if linked {
-            self.send_control(node, control);
-        }
-        linked
-    }
-
-    /// Sends an encoded control frame to a peer if it is linked. A frame for several peers is thus encoded only once.
-    pub(crate) fn send_written_to(&mut self, node: NodeId, frame: &Bytes) {
-        if self.links.is_linked(node) {
-            self.send_written(node, || frame.clone());
-        }
-    }
-
     pub(crate) fn on_datagram(&mut self, now: Time, link: LinkId, bytes: Bytes) {
         if let Some(from) = self.links.node_of(link) {
             self.links.on_heard(from);
-            self.group
-                .membership
+            self.membership
                 .handle(now, MembershipInput::Datagram { from, bytes });
         }
     }
@@ -158,76 +142,18 @@ impl Engine {
         if let Some(node) = self.links.on_written(link, stream_kind, bytes)
             && !planted!(PumpForgotten)
         {
-            self.links.pump(self.me.epoch, node, &mut self.out);
+            self.links.pump(self.me.epoch, node, self.out);
             self.pump_over(node);
         }
     }
 
-    pub(crate) fn on_frame(
-        &mut self,
-        now: Time,
-        link: LinkId,
-        stream_kind: StreamKind,
-        frame: &Bytes,
-    ) {
-        let Some(node) = self.links.node_of(link) else {
-            return;
-        };
-        let from = (node, Carrier::Link(link));
-        let result = match stream_kind {
-            StreamKind::Control => self.on_control(now, from, frame),
-            StreamKind::Data | StreamKind::Bulk => self.on_data(now, from, stream_kind, frame),
-        };
-        if let Err(what) = result {
-            self.event(Event::Violation { peer: node, what });
-            self.out.push_back(Output::Close {
-                link,
-                reason: CloseReason::Violation(what),
-            });
-            self.links.on_misused(node);
-            self.on_link_down(now, link);
-        }
-    }
-
-    pub(crate) fn on_control(
-        &mut self,
-        now: Time,
-        (node, carrier): (NodeId, Carrier),
-        frame: &Bytes,
-    ) -> Result<(), &'static str> {
-        let control = decode_control(frame).ok_or("a malformed control frame")?;
-        if let Control::Idle { from, to } = control {
-            self.on_asked_to_close(now, (node, carrier), (from, to));
-            return Ok(());
-        }
-        self.links.on_heard(node);
-        match control {
-            Control::Hello(hello) => self.on_hello(now, (node, carrier), &hello)?,
-            Control::Acks(acks) => self.on_acks(now, node, acks)?,
-            Control::Membership(bytes) => {
-                let bytes = frame.slice_ref(bytes);
-                self.group
-                    .membership
-                    .handle(now, MembershipInput::Frame { from: node, bytes });
-            }
-            Control::Digest(digests) => self.on_digest(now, node, &digests)?,
-            Control::Pull(pull) => self.on_pull(now, node, &pull)?,
-            Control::Gone(pull) => self.on_gone(now, node, &pull),
-            Control::Stopping { epoch } => {
-                let peer = self.links.get_mut(node).expect("a frame came from it");
-                peer.stopping = Some(epoch);
-            }
-            Control::Idle { .. } | Control::Later => {}
-        }
-        Ok(())
-    }
-
-    fn on_hello(
+    /// Handles a peer's hello; returns whether traffic with the peer has resumed.
+    pub(crate) fn on_hello(
         &mut self,
         now: Time,
         (node, carrier): (NodeId, Carrier),
         hello: &Hello,
-    ) -> Result<(), &'static str> {
+    ) -> Result<bool, &'static str> {
         if hello.window_bytes == 0 {
             return Err("a hello that allows no message");
         }
@@ -241,7 +167,7 @@ impl Engine {
             // The peer would refuse everything from this process.
             let by = Identity { epoch, ..self.me };
             self.event(Event::Membership(Box::new(MembershipEvent::Superseded(by))));
-            return Ok(());
+            return Ok(false);
         }
         let peer = self.links.get_mut(node).expect("a frame came from it");
         if !peer.may_greet(now) {
@@ -253,7 +179,7 @@ impl Engine {
             .is_some_and(|session| session.peer_epoch > hello.epoch)
         {
             // This hello is stale: data frames of a later incarnation of the peer have overtaken it.
-            return Ok(());
+            return Ok(false);
         }
         peer.on_hello(carrier, hello.epoch);
         HeardRoute::end(&mut peer.heard, now, (hello.epoch, hello.routes_over));
@@ -265,28 +191,25 @@ impl Engine {
             });
         }
         self.meet(now, node, hello);
-        Ok(())
+        Ok(true)
     }
 
-    /// Resumes the session, membership traffic, acknowledgements and digests with a peer after its hello.
+    /// Resumes the session and the membership traffic with a peer after its hello.
     fn meet(&mut self, now: Time, node: NodeId, hello: &Hello) {
-        let ended = self.links.enter_incarnation(node, hello.epoch);
-        self.on_incarnation_ended(now, node, hello.epoch, ended);
+        self.enter_incarnation(node, hello.epoch);
         if let Some(session) = self.links.session(node, hello.epoch) {
             let acked = match hello.known {
                 Some((epoch, received)) if epoch == self.me.epoch => session.acknowledge(received),
                 _ => Vec::new(),
             };
-            self.on_cargo_arrived(now, (node, hello.epoch), acked);
+            self.notify(Notice::Acked((node, hello.epoch), acked));
         }
-        self.wake_refused_answers(node);
         let identity = Identity {
             id: node,
             epoch: hello.epoch,
             addr: hello.addr,
         };
-        self.group
-            .membership
+        self.membership
             .handle(now, MembershipInput::PeerConnected(identity));
         for datagram in self.links.take_waiting(now, node) {
             self.send_datagram(node, datagram);
@@ -294,19 +217,74 @@ impl Engine {
         if self.links.get(node).is_some_and(|peer| peer.link.is_none()) {
             self.rely_on_link(now, node);
         }
-        self.links.pump(self.me.epoch, node, &mut self.out);
-        self.repeat_acks(node, hello.epoch);
-        self.digest_to(now, node);
-        self.wake_refused_flows();
+        self.links.pump(self.me.epoch, node, self.out);
+        self.notify(Notice::Resumed(node, hello.epoch));
     }
 
     /// Sends a datagram to a linked peer.
-    pub(crate) fn send_datagram(&mut self, node: NodeId, bytes: Bytes) {
-        if let Some(link) = self.link_of(node) {
+    fn send_datagram(&mut self, node: NodeId, bytes: Bytes) {
+        if let Some(link) = self.links.direct(node) {
             self.links.on_used(node);
             self.out.push_back(Output::Datagram { link, bytes });
         } else {
             self.send_datagram_over_others(node, &bytes);
         }
+    }
+
+    /// Closes a link over which a peer has broken the protocol.
+    pub(crate) fn close_for_violation(
+        &mut self,
+        now: Time,
+        (node, link): (NodeId, LinkId),
+        what: &'static str,
+    ) {
+        self.event(Event::Violation { peer: node, what });
+        let reason = CloseReason::Violation(what);
+        self.out.push_back(Output::Close { link, reason });
+        self.links.on_misused(node);
+        self.on_link_down(now, link);
+    }
+
+    /// Closes the routes with a peer that has broken the protocol over one of them.
+    pub(crate) fn close_route_for_violation(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        what: &'static str,
+    ) {
+        self.event(Event::Violation { peer: node, what });
+        self.shut_route(now, node);
+    }
+
+    /// Closes the link or the route to a peer because of a protocol violation.
+    pub(crate) fn cut_off(&mut self, now: Time, node: NodeId, what: &'static str) {
+        match self.links.direct(node) {
+            Some(link) => self.close_for_violation(now, (node, link), what),
+            None => self.close_route_for_violation(now, node, what),
+        }
+    }
+
+    pub(crate) fn on_swim_packet(&mut self, now: Time, to: Identity, bytes: bytes::Bytes) {
+        if self.links.direct(to.id).is_some() {
+            self.send_datagram(to.id, bytes);
+            return;
+        }
+        let peer = self.links.get(to.id);
+        if peer.is_some_and(Peer::is_coming_back) {
+            self.links.wait_with(now, to.id, bytes);
+            self.links.wake(to.id, false);
+            return;
+        }
+        if peer.is_some_and(|peer| peer.is_expected(now)) {
+            self.links.wait_with(now, to.id, bytes);
+            return;
+        }
+        let is_sent = self.send_datagram_over_others(to.id, &bytes);
+        // A node that is declared down is dialled even if a route exists, because nothing else would dial it.
+        if is_sent && self.membership.member(to.id).is_some() {
+            return;
+        }
+        self.links.wait_with(now, to.id, bytes);
+        self.links.dial_once(now, to.id, to.addr, self.out);
     }
 }

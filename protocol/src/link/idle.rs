@@ -13,7 +13,7 @@ use rolecast_membership::{Epoch, Input as MembershipInput, Liveness, NodeId, Tim
 
 use crate::api::{CloseReason, LinkId, Output};
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::link::LinkLayer;
 use crate::link::connection::{Link, Path};
 use crate::link::dialling::Dial;
 use crate::link::route::Carrier;
@@ -88,12 +88,12 @@ impl Peer {
     }
 
     /// Whether the peer's link is idle-closed and is not being reopened.
-    pub(crate) fn is_asleep(&self) -> bool {
+    pub(super) fn is_asleep(&self) -> bool {
         self.rest().is_some_and(|rest| rest.waking.is_none())
     }
 
     /// Whether this node recently asked the peer to close the link as idle, and so expects the link to go down.
-    pub(crate) fn awaits_idle_close(&self, now: Time) -> bool {
+    pub(super) fn awaits_idle_close(&self, now: Time) -> bool {
         let lately = |at: Time| now < at + ANSWER;
         // A peer that has ceased to be a member is not dialled, so its link could never be reopened.
         self.dial.addr.is_some() && self.usage.asked_at.is_some_and(lately)
@@ -130,7 +130,7 @@ impl Links {
     }
 
     /// Records traffic outside the session on the link to a peer.
-    pub(crate) fn on_used(&mut self, node: NodeId) {
+    pub(super) fn on_used(&mut self, node: NodeId) {
         let now = self.now;
         if let Some(peer) = self.get_mut(node) {
             peer.usage.at = now;
@@ -138,7 +138,7 @@ impl Links {
     }
 
     /// The path to a peer, for traffic outside the session. Records activity on a direct link.
-    pub(crate) fn use_path(&mut self, node: NodeId) -> Option<&Path> {
+    pub(super) fn use_path(&mut self, node: NodeId) -> Option<&Path> {
         let now = self.now;
         let peer = self.get_mut(node)?;
         let path = &peer.link.as_ref()?.path;
@@ -169,7 +169,7 @@ impl Links {
     }
 
     /// The incarnation of a peer, if it has a direct link on which nothing is queued or unacknowledged.
-    pub(crate) fn idle_incarnation(&self, node: NodeId) -> Option<Epoch> {
+    fn idle_incarnation(&self, node: NodeId) -> Option<Epoch> {
         self.get(node)?.idle_incarnation()
     }
 
@@ -189,7 +189,7 @@ impl Links {
     }
 
     /// Records that the link to a peer is closed for a protocol violation, so that this is not mistaken for an idle close.
-    pub(crate) fn on_misused(&mut self, node: NodeId) {
+    pub(super) fn on_misused(&mut self, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
             peer.usage.asked_at = None;
         }
@@ -218,7 +218,7 @@ impl Links {
     }
 
     /// Dials a peer if its link is idle-closed. `for_messages` says whether session frames need the link.
-    pub(crate) fn wake(&mut self, node: NodeId, for_messages: bool) {
+    pub(super) fn wake(&mut self, node: NodeId, for_messages: bool) {
         let now = self.now;
         let Some(peer) = self.by_node.get_mut(&node) else {
             return;
@@ -265,7 +265,7 @@ impl Links {
     }
 
     /// The peers whose links are being reopened and did not come up in time.
-    pub(crate) fn overslept(&self, now: Time) -> Vec<NodeId> {
+    pub(super) fn overslept(&self, now: Time) -> Vec<NodeId> {
         let waking = self.waking.iter().copied();
         let late = |&node: &NodeId| {
             let rest = self.get(node).and_then(Peer::rest);
@@ -276,16 +276,18 @@ impl Links {
     }
 }
 
-impl Engine {
+impl LinkLayer<'_> {
     /// Asks peers to close idle links while this node has too many links.
-    pub(crate) fn close_idle_links(&mut self, now: Time) {
+    pub(crate) fn close_idle_links(&mut self, now: Time, owes_acks: impl Fn(NodeId) -> bool) {
         let surplus = self.links.surplus(self.limits.links_max);
         if surplus == 0 {
             return;
         }
         let idle = self.links.idle(now, self.limits.link_idle);
         let asked = idle.into_iter().filter_map(|node| {
-            let incarnation = self.incarnation_without_use(node)?;
+            let incarnation = self
+                .incarnation_without_use(node)
+                .filter(|_| !owes_acks(node))?;
             Some((node, incarnation))
         });
         for (node, to) in asked.take(surplus).collect::<Vec<_>>() {
@@ -303,12 +305,14 @@ impl Engine {
         now: Time,
         (node, carrier): (NodeId, Carrier),
         (from, to): (Epoch, Epoch),
+        owes_acks: bool,
     ) {
         let Carrier::Link(link) = carrier else {
             return;
         };
         let agreed = self.links.direct(node) == Some(link)
             && to == self.me.epoch
+            && !owes_acks
             && self.incarnation_without_use(node) == Some(from)
             && self.links.is_quiet(now, node, self.limits.link_idle / 2);
         if agreed && self.links.rest(now, node).is_some() {
@@ -319,13 +323,12 @@ impl Engine {
     }
 
     /// Handles a link that has become idle-closed.
-    pub(crate) fn on_idle_closed(&mut self, now: Time, node: NodeId) {
-        self.group
-            .membership
+    pub(super) fn on_idle_closed(&mut self, now: Time, node: NodeId) {
+        self.membership
             .handle(now, MembershipInput::LinkIdleClosed(node));
         self.lose_routes_over(now, node);
         // Frames may have been queued since this node asked to close the link.
-        self.links.pump(self.me.epoch, node, &mut self.out);
+        self.links.pump(self.me.epoch, node, self.out);
     }
 
     /// Treats an idle-closed link as lost, because reopening it failed or the peer's incarnation has ended.
@@ -335,11 +338,7 @@ impl Engine {
         };
         self.on_link_lost(now, node);
         // A peer whose link was being reopened is already being dialled.
-        let member = self
-            .group
-            .membership
-            .member(node)
-            .filter(|_| waking.is_none());
+        let member = self.membership.member(node).filter(|_| waking.is_none());
         if let Some(addr) = member.map(|member| member.record.identity.addr) {
             self.links.want(node, addr, now);
         }
@@ -355,13 +354,12 @@ impl Engine {
     /// The incarnation of a peer, if this node has no use for the link to it: nothing is in flight, no acknowledgement is due, and no route starts with the link.
     fn incarnation_without_use(&self, node: NodeId) -> Option<Epoch> {
         let incarnation = self.links.idle_incarnation(node)?;
-        let member = self.group.membership.member(node)?;
+        let member = self.membership.member(node)?;
         let well =
             member.liveness == Liveness::Alive && member.record.identity.epoch == incarnation;
-        let told = self.record().unreachable.contains(&node);
+        let told = self.membership.record().unreachable.contains(&node);
         let passes_on = self.links.routes().any(|(_, route)| route.relay() == node);
-        (well && !self.receiver.acks.owes(node) && !told && !passes_on && !self.lifecycle.draining)
-            .then_some(incarnation)
+        (well && !told && !passes_on && !self.lifecycle.draining).then_some(incarnation)
     }
 }
 

@@ -70,7 +70,7 @@ impl Route {
 
     /// Sends the next frame of a stream over the first link, after a keep-alive that announces it if it is long.
     /// Returns the number of bytes sent.
-    pub(crate) fn hand_over(
+    pub(super) fn hand_over(
         &mut self,
         (incarnation, first): (Epoch, LinkId),
         stream_kind: StreamKind,
@@ -93,7 +93,7 @@ impl Route {
     }
 
     /// Puts the next frame of a stream into its envelope.
-    pub(crate) fn wrap(
+    fn wrap(
         &mut self,
         incarnation: Epoch,
         stream_kind: StreamKind,
@@ -158,7 +158,7 @@ impl Envelope {
     }
 
     /// An envelope as a relaying node sends it to the next hop.
-    pub(crate) fn onward(head: RelayHead, body: Bytes) -> Self {
+    pub(super) fn onward(head: RelayHead, body: Bytes) -> Self {
         let head = RelayHead {
             at: head.at + 1,
             ..head
@@ -301,7 +301,7 @@ impl HeardRoute {
 
     /// Whether the route is alive: a frame arrived recently, or an announced long frame is not overdue.
     /// Silence before `since` does not count.
-    pub(crate) fn is_heard(&self, now: Time, since: Time) -> bool {
+    pub(super) fn is_heard(&self, now: Time, since: Time) -> bool {
         let long = self.awaited.is_some_and(|(_, until)| now < until);
         self.is_whole() && (long || now.since(self.at.max(since)) < SILENCE)
     }
@@ -312,7 +312,7 @@ impl HeardRoute {
     }
 
     /// Whether frames of the route are still accepted.
-    pub(crate) fn is_whole(&self) -> bool {
+    fn is_whole(&self) -> bool {
         self.next.is_some()
     }
 }
@@ -383,23 +383,23 @@ impl Peer {
         }
     }
 
-    pub(crate) fn is_detoured(&self) -> bool {
+    pub(super) fn is_detoured(&self) -> bool {
         self.route().is_some()
     }
 
     /// When the peer's link came up, if the link is in use.
-    pub(crate) fn direct_since(&self) -> Option<Time> {
+    pub(super) fn direct_since(&self) -> Option<Time> {
         let direct = matches!(&self.link, Some(link) if matches!(link.path, Path::Direct(_)));
         self.linked_at.filter(|_| direct)
     }
 
     /// Whether earlier routes have failed, so that giving up this one delays the next.
-    pub(crate) fn has_failed_routes(&self) -> bool {
+    pub(super) fn has_failed_routes(&self) -> bool {
         self.failed_routes > 0
     }
 
     /// Whether the backoff has passed, so that another route may be opened.
-    pub(crate) fn may_open_route(&self, now: Time) -> bool {
+    pub(super) fn may_open_route(&self, now: Time) -> bool {
         self.next_route_at <= now
     }
 
@@ -417,7 +417,7 @@ impl Peer {
     }
 
     /// Counts the loss of the peer's link.
-    pub(crate) fn count_loss(&mut self, now: Time) {
+    pub(super) fn count_loss(&mut self, now: Time) {
         let lasted = self.linked_at.is_some_and(|at| at + LASTED <= now);
         self.losses = match lasted {
             true => 1,
@@ -426,12 +426,12 @@ impl Peer {
     }
 
     /// Whether a link to the peer was tried, and there has been none for at least `wait`.
-    pub(crate) fn lacks_link_since(&self, now: Time, wait: Duration) -> bool {
+    pub(super) fn lacks_link_since(&self, now: Time, wait: Duration) -> bool {
         self.link.is_none() && self.unlinked_since.is_some_and(|at| at + wait <= now)
     }
 
     /// The number of the peer's inbound route and the route back, if the inbound route is alive.
-    pub(crate) fn heard_lately(&self, now: Time) -> Option<(u64, &[NodeId])> {
+    pub(super) fn heard_lately(&self, now: Time) -> Option<(u64, &[NodeId])> {
         let heard = self.heard.as_ref()?;
         let over = self.dead_epoch >= Some(heard.incarnation);
         let lately = !over && heard.is_heard(now, Time::ZERO);
@@ -478,7 +478,7 @@ impl Peer {
     }
 
     /// How many duplicate frames are still to come in a stream; `None` if `carrier` does not carry the stream's current generation.
-    pub(crate) fn receiving(&mut self, stream: StreamName, carrier: Carrier) -> Option<&mut u64> {
+    pub(super) fn receiving(&mut self, stream: StreamName, carrier: Carrier) -> Option<&mut u64> {
         let incoming = self.incoming[stream as usize].as_mut();
         let incoming = incoming.filter(|incoming| incoming.carrier == carrier)?;
         Some(&mut incoming.repeated)
@@ -487,7 +487,7 @@ impl Peer {
 
 impl Links {
     /// Records that traffic waits for a link to a peer. Returns whether the peer has no link and this was not recorded before.
-    pub(crate) fn miss_link(&mut self, now: Time, node: NodeId) -> bool {
+    pub(super) fn miss_link(&mut self, now: Time, node: NodeId) -> bool {
         let peer = self.get_mut(node).filter(|peer| peer.link.is_none());
         let since = peer.map(|peer| &mut peer.unlinked_since);
         since.is_some_and(|since| since.replace(since.unwrap_or(now)).is_none())
@@ -506,7 +506,7 @@ impl Links {
     }
 
     /// The first link on the path to a peer. For a route, also this node's own bytes that are queued in each stream of that link.
-    pub(crate) fn first_link(&self, node: NodeId) -> Option<(LinkId, [usize; 2])> {
+    pub(super) fn first_link(&self, node: NodeId) -> Option<(LinkId, [usize; 2])> {
         match &self.get(node)?.link.as_ref()?.path {
             Path::Direct(id) => Some((*id, [0; 2])),
             Path::IdleClosed(_) => None,
@@ -519,7 +519,7 @@ impl Links {
     }
 
     /// Adds bytes that were sent over a route to this node's own queued bytes on the route's first link.
-    pub(crate) fn count_relayed(&mut self, first: LinkId, bytes: [usize; 2]) {
+    pub(super) fn count_relayed(&mut self, first: LinkId, bytes: [usize; 2]) {
         let relay = self.node_of(first).filter(|_| bytes != [0; 2]);
         if let Some(link) = relay.and_then(|node| self.get_mut(node)?.link.as_mut()) {
             for (stream, bytes) in link.load().streams.iter_mut().zip(bytes) {
@@ -533,7 +533,7 @@ impl Links {
     ///
     /// # Errors
     /// The reason why the envelope was not sent.
-    pub(crate) fn forward(
+    pub(super) fn forward(
         &mut self,
         next: NodeId,
         envelope: Envelope,
@@ -558,7 +558,7 @@ impl Links {
     }
 
     /// Sends a frame over the route to a peer.
-    pub(crate) fn send_over_route(
+    pub(super) fn send_over_route(
         &mut self,
         incarnation: Epoch,
         node: NodeId,
@@ -584,7 +584,7 @@ impl Links {
     }
 
     /// Opens a route to a peer, which is reached over it from here on.
-    pub(crate) fn open_route(&mut self, now: Time, node: NodeId, hops: Vec<NodeId>) {
+    pub(super) fn open_route(&mut self, now: Time, node: NodeId, hops: Vec<NodeId>) {
         self.last_route += 1;
         let number = self.last_route;
         let peer = self.make(node);
@@ -600,7 +600,7 @@ impl Links {
     }
 
     /// Clears the backoff, so that the next route to a peer may be opened at once.
-    pub(crate) fn open_route_at_once(&mut self, node: NodeId) {
+    pub(super) fn open_route_at_once(&mut self, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
             peer.next_route_at = Time::ZERO;
         }
@@ -614,7 +614,7 @@ impl Links {
     }
 
     /// Closes the route to a peer, and returns whether there was one. A `failed` route counts towards the backoff.
-    pub(crate) fn close_route(&mut self, now: Time, node: NodeId, failed: bool) -> bool {
+    pub(super) fn close_route(&mut self, now: Time, node: NodeId, failed: bool) -> bool {
         let Some(peer) = self.by_node.get_mut(&node) else {
             return false;
         };
@@ -639,7 +639,7 @@ impl Links {
 
     /// Puts the direct link to a peer on trial, and returns it.
     /// The peer has opened a route, so the link may be dead. It is not used until the peer says hello over it.
-    pub(crate) fn distrust(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
+    pub(super) fn distrust(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
         let peer = self.by_node.get_mut(&node)?;
         let Some(Link {
             path: Path::Direct(id),
@@ -660,7 +660,7 @@ impl Links {
     }
 
     /// Starts to use the link on trial, if the peer's hello has arrived over it, and returns it.
-    pub(crate) fn promote(&mut self, node: NodeId) -> Option<LinkId> {
+    pub(super) fn promote(&mut self, node: NodeId) -> Option<LinkId> {
         let peer = self.by_node.get_mut(&node)?;
         let trial = peer.trial.take_if(|trial| trial.hello.is_some())?;
         let mut link = Link::new(Path::Direct(trial.id));
@@ -687,7 +687,7 @@ impl Links {
     }
 
     /// Whether any peer is reached over a route or has a link on trial.
-    pub(crate) fn has_detours(&self) -> bool {
+    pub(super) fn has_detours(&self) -> bool {
         self.detours > 0
     }
 
@@ -698,7 +698,7 @@ impl Links {
     }
 
     /// The peers whose link has been on trial for long enough.
-    pub(crate) fn proven(&self, now: Time) -> Vec<NodeId> {
+    pub(super) fn proven(&self, now: Time) -> Vec<NodeId> {
         let held = |trial: &Trial| trial.hello.is_some() && trial.since + HOLD <= now;
         let proven = self
             .detoured()
@@ -713,7 +713,7 @@ impl Links {
     }
 
     /// The peers whose routes are due for a keep-alive, each with the streams that need one: control, and those with frames in flight.
-    pub(crate) fn due_signs(&mut self, now: Time) -> Vec<(NodeId, Vec<StreamKind>)> {
+    pub(super) fn due_signs(&mut self, now: Time) -> Vec<(NodeId, Vec<StreamKind>)> {
         let mut due = Vec::new();
         for (&node, peer) in &mut self.by_node {
             let Some(route) = peer.route_mut().filter(|route| route.sign_at <= now) else {

@@ -17,11 +17,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Identity, Input as MembershipInput, Liveness, NodeId, Time};
 
-use crate::api::{Event, Reach, StreamKind};
+use crate::api::StreamKind;
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Notice;
+use crate::group::is_over;
+use crate::link::LinkLayer;
 use crate::link::route::{Carrier, Envelope, Heard, HeardRoute, SILENCE, Unpassed};
-use crate::link::stream::StreamName;
+use crate::link::send::LINK_PATIENCE;
 use crate::link::{Links, Peer};
 use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame};
 
@@ -79,7 +81,7 @@ impl<'a> Map<'a> {
     /// Searches for the shortest routes to all members.
     ///
     /// A member that has been reached is not examined again, so the time is linear in the number of members and of links that are reported as dead.
-    pub(crate) fn search(&'a self, avoided: &'a Avoided) -> Routes<'a> {
+    fn search(&'a self, avoided: &'a Avoided) -> Routes<'a> {
         let mut unseen: BTreeSet<NodeId> = self.members.keys().copied().collect();
         let linked = |node: &NodeId| self.linked.contains(node) && !avoided.has(self.me, *node);
         let mut edge: Vec<NodeId> = unseen.iter().copied().filter(linked).collect();
@@ -161,12 +163,17 @@ fn weight(one: NodeId, other: NodeId, between: NodeId) -> u64 {
 /// An odd number without a pattern: the golden ratio in 64 bits.
 const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// How long this node waits for a link before it opens a route, after a link broke or when a call needs one.
-const LINK_PATIENCE: Duration = Duration::from_millis(300);
 /// Two routes between the same ends cross if one comes in this soon after the other was opened.
 const CROSSING: Duration = Duration::from_secs(1);
 /// How long a failed link is used only as a last resort. This is longer than the longest backoff between routes.
 const AVOID: Duration = Duration::from_secs(10);
+
+/// Where a frame that has reached this node over a route comes from.
+pub(crate) struct Routed {
+    pub(crate) source: NodeId,
+    pub(crate) carrier: Carrier,
+    pub(crate) stream_kind: StreamKind,
+}
 
 impl Links {
     /// The reverse of a peer's inbound route, if that route is alive and this node has a link to the first hop back.
@@ -188,52 +195,25 @@ impl Links {
     }
 }
 
-impl Engine {
-    /// How this node reaches a peer at this moment.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, Time};
-    /// # use rolecast_protocol::{Config, Engine, Limits, Reach};
-    /// # let identity = Identity { id: NodeId::from_bytes([1; 32]), epoch: Epoch(1), addr: ([127, 0, 0, 1], 7400).into() };
-    /// # let config = Config::new(Record::new(identity), Vec::new(), Profile::Lan, Limits::default());
-    /// let engine = Engine::new(config, 1, Time::ZERO);
-    /// assert_eq!(engine.reach(NodeId::from_bytes([2; 32])), Reach::Unreachable);
-    /// ```
-    #[must_use]
-    pub fn reach(&self, peer: NodeId) -> Reach {
-        let link = self.links.get(peer).and_then(|peer| peer.link.as_ref());
-        match link {
-            Some(link) => match &link.path {
-                crate::link::connection::Path::Direct(id) => Reach::Direct(*id),
-                crate::link::connection::Path::Over(route) if link.hello.is_some() => {
-                    Reach::Over(route.relay())
-                }
-                crate::link::connection::Path::Over(_) => Reach::Unreachable,
-                crate::link::connection::Path::IdleClosed(_) => Reach::IdleClosed,
-            },
-            None => Reach::Unreachable,
-        }
-    }
-
+impl LinkLayer<'_> {
     /// Handles a `Relay` frame that arrived over the link to `peer`.
+    ///
+    /// Returns the route and stream on which `body` has arrived, if it is a frame for this node.
     pub(crate) fn on_relay(
         &mut self,
         now: Time,
         (peer, stream): (NodeId, StreamKind),
         head: RelayHead,
-        body: Bytes,
-    ) -> Result<(), &'static str> {
-        head.check(peer, self.me.id, stream, &body)?;
+        body: &Bytes,
+    ) -> Result<Option<Routed>, &'static str> {
+        head.check(peer, self.me.id, stream, body)?;
         self.links.on_heard(peer);
-        if let Some(next) = head.next() {
-            if planted!(RelayDelivers) {
-                self.on_relayed_here(now, &head, &body);
-            }
-            self.pass_along(head, next, body);
-        } else {
-            self.on_relayed_here(now, &head, &body);
-        }
-        Ok(())
+        let Some(next) = head.next() else {
+            return Ok(self.on_relayed_here(now, &head, body));
+        };
+        let routed = planted!(RelayDelivers).then(|| self.on_relayed_here(now, &head, body));
+        self.pass_along(head, next, body.clone());
+        Ok(routed.flatten())
     }
 
     /// Relays a frame to the next node of its route, or reports the failure to its source.
@@ -246,7 +226,7 @@ impl Engine {
             Relayed::Failed(_) => None,
         };
         let envelope = Envelope::onward(head, body);
-        let passed = self.links.forward(next, envelope, &mut self.out);
+        let passed = self.links.forward(next, envelope, self.out);
         if let (Some(route), Err(why)) = (route, passed) {
             // A busy link must not be reported as dead.
             let beyond = (why == Unpassed::NoLink).then_some(next);
@@ -259,76 +239,63 @@ impl Engine {
         let nothing = (Bytes::new(), Bytes::new());
         let envelope = Envelope::new(back, self.me.epoch, Relayed::Failed(failed), nothing);
         // If the report is lost, the source notices the silence.
-        let _ = self.links.forward(next, envelope, &mut self.out);
+        let _ = self.links.forward(next, envelope, self.out);
     }
 
-    fn on_relayed_here(&mut self, now: Time, head: &RelayHead, body: &Bytes) {
+    fn on_relayed_here(&mut self, now: Time, head: &RelayHead, body: &Bytes) -> Option<Routed> {
         let source = head.source();
-        let member = self.group.membership.member(source);
+        let member = self.membership.member(source);
         let incarnation = member.map(|member| member.record.identity.epoch);
         match &head.what {
             // Two nodes that have declared each other down may have no link, and only relayed datagrams to find out that both are alive.
             // The source has to be a known incarnation, so that an unknown node cannot join over a route.
-            Relayed::Datagram
-                if self
-                    .group
-                    .membership
-                    .knows_incarnation(source, head.incarnation) =>
-            {
+            Relayed::Datagram if self.membership.knows_incarnation(source, head.incarnation) => {
                 if member.is_none() {
                     self.links.called = Some((source, head.route_back()));
                 }
                 let (from, bytes) = (source, body.clone());
-                self.group
-                    .membership
+                self.membership
                     .handle(now, MembershipInput::Datagram { from, bytes });
             }
             // Only the member's current incarnation is accepted: a route with a higher epoch would supersede all later routes of the peer.
             Relayed::Frame(frame) if incarnation == Some(head.incarnation) => {
-                self.on_route_frame(now, head, *frame, body);
+                return self
+                    .on_route_frame(now, head, *frame)
+                    .filter(|_| !body.is_empty());
             }
             Relayed::Failed(failed) if incarnation.is_some() => {
                 self.on_route_failed(now, source, *failed);
             }
             Relayed::Datagram | Relayed::Frame(_) | Relayed::Failed(_) => {}
         }
+        None
     }
 
-    fn on_route_frame(&mut self, now: Time, head: &RelayHead, frame: RouteFrame, body: &Bytes) {
+    fn on_route_frame(&mut self, now: Time, head: &RelayHead, frame: RouteFrame) -> Option<Routed> {
         let source = head.source();
         if self.links.is_over(source, head.incarnation) {
-            return;
+            return None;
         }
-        let Some(peer) = self.links.get_mut(source) else {
-            return;
-        };
+        let peer = self.links.get_mut(source)?;
         match HeardRoute::hear(&mut peer.heard, now, head, &frame) {
-            Heard::Stale => return,
+            Heard::Stale => return None,
             Heard::Missing => {
                 let (to, route, beyond) = (self.me.id, frame.route, None);
                 self.report_failure(head.route_back(), Failed { to, route, beyond });
-                return;
+                return None;
             }
             Heard::First => self.answer_route(now, source, frame.answers),
             Heard::Next => {}
         }
-        if body.is_empty() {
-            return;
-        }
-        let from = (source, Carrier::Route(head.incarnation, frame.route));
-        let stream_kind = frame.stream_kind.stream_kind();
-        let result = match StreamName::of(stream_kind) {
-            None => self.on_control(now, from, body),
-            Some(_) => self.on_data(now, from, stream_kind, body),
-        };
-        if let Err(what) = result {
-            self.event(Event::Violation { peer: source, what });
-            self.shut_route(now, source);
-        }
+        Some(Routed {
+            source,
+            carrier: Carrier::Route(head.incarnation, frame.route),
+            stream_kind: frame.stream_kind.stream_kind(),
+        })
     }
 
     /// Closes the routes to and from a peer.
-    pub(crate) fn shut_route(&mut self, now: Time, node: NodeId) {
+    pub(super) fn shut_route(&mut self, now: Time, node: NodeId) {
         if let Some(heard) = self.links.get_mut(node).and_then(|p| p.heard.as_mut()) {
             heard.close();
         }
@@ -373,8 +340,8 @@ impl Engine {
         let mine = route
             .is_some_and(|route| route.number == failed.route && route.hops.contains(&reporter));
         // Membership datagrams are routed one by one, with route number 0, while there is no link.
-        let known = self.group.membership.member(failed.to).is_some();
-        let known = known || self.group.membership.witnesses(failed.to).next().is_some();
+        let known = self.membership.member(failed.to).is_some();
+        let known = known || self.membership.witnesses(failed.to).next().is_some();
         let packet = failed.route == 0 && self.links.direct(failed.to).is_none();
         let believed = mine || packet && known;
         // A relay without room names no dead link, but its next link is avoided too.
@@ -387,20 +354,6 @@ impl Engine {
         if mine {
             self.lose_route(now, failed.to, true);
             self.detour(now, failed.to, false);
-        }
-    }
-
-    /// Schedules the tick that opens a route, if a call or an answer is queued for a peer without a link.
-    ///
-    /// Waiting for a dial to fail takes seconds when packets are dropped, and a node that has just joined has no link to most members.
-    pub(crate) fn await_link(&mut self, node: NodeId) {
-        let now = self.links.now;
-        if self.links.miss_link(now, node) {
-            let at = now + LINK_PATIENCE;
-            self.lifecycle.tick_at = match self.lifecycle.tick_at > now {
-                true => self.lifecycle.tick_at.min(at),
-                false => at,
-            };
         }
     }
 
@@ -422,7 +375,7 @@ impl Engine {
 
     /// Opens routes to all members that have been without a link for too long, with a single search.
     fn detour_around_dead_links(&mut self, now: Time) {
-        let members = self.group.membership.members();
+        let members = self.membership.members();
         let members = members.map(|member| member.record.identity.id);
         // Suspected members are included. Such a member may only have missed a probe, or answer over a link that is dead at this end only; a route tells it so.
         let lacking: Vec<NodeId> = members
@@ -456,20 +409,20 @@ impl Engine {
     ///
     /// A node that is not a member counts as linked to the members that consider it alive and do not report it as unreachable.
     fn routes_to(&self, nodes: &[NodeId]) -> BTreeMap<NodeId, Vec<NodeId>> {
-        let is_member = |node: NodeId| self.group.membership.member(node).is_some();
+        let is_member = |node: NodeId| self.membership.member(node).is_some();
         let strangers = nodes.iter().filter(|node| !is_member(**node));
         let strangers: BTreeMap<NodeId, BTreeSet<NodeId>> = strangers
             .map(|&stranger| {
-                let members = self.group.membership.members();
+                let members = self.membership.members();
                 let mut others: BTreeSet<NodeId> = members.map(|m| m.record.identity.id).collect();
-                for witness in self.group.membership.witnesses(stranger) {
+                for witness in self.membership.witnesses(stranger) {
                     others.remove(&witness);
                 }
                 (stranger, others)
             })
             .collect();
         let linked = self.links.linked().map(|(node, _)| node);
-        let members = self.group.membership.members();
+        let members = self.membership.members();
         let members = members.map(|m| (m.record.identity.id, &m.record.unreachable));
         let map = Map {
             me: self.me.id,
@@ -502,7 +455,7 @@ impl Engine {
     }
 
     /// Closes the route to a peer, and falls back to the link on trial if there is one.
-    pub(crate) fn lose_route(&mut self, now: Time, node: NodeId, failed: bool) {
+    fn lose_route(&mut self, now: Time, node: NodeId, failed: bool) {
         if self.links.close_route(now, node, failed) {
             self.on_link_lost(now, node);
             self.rely_on_link(now, node);
@@ -510,7 +463,7 @@ impl Engine {
     }
 
     /// Replaces every route that starts with the link to `relay`, because that link is gone.
-    pub(crate) fn lose_routes_over(&mut self, now: Time, relay: NodeId) {
+    pub(super) fn lose_routes_over(&mut self, now: Time, relay: NodeId) {
         let over = self
             .links
             .routes()
@@ -522,7 +475,7 @@ impl Engine {
     }
 
     /// Sends more over the routes that start with the link to `relay`, because that link has room again.
-    pub(crate) fn pump_over(&mut self, relay: NodeId) {
+    pub(super) fn pump_over(&mut self, relay: NodeId) {
         if !self.links.has_detours() {
             return;
         }
@@ -531,7 +484,7 @@ impl Engine {
             .routes()
             .filter(|(_, route)| route.relay() == relay);
         for node in over.map(|(node, _)| node).collect::<Vec<_>>() {
-            self.links.pump(self.me.epoch, node, &mut self.out);
+            self.links.pump(self.me.epoch, node, self.out);
         }
     }
 
@@ -544,7 +497,7 @@ impl Engine {
     }
 
     /// Switches the traffic to a peer to the link on trial, if there is one.
-    pub(crate) fn rely_on_link(&mut self, now: Time, node: NodeId) {
+    pub(super) fn rely_on_link(&mut self, now: Time, node: NodeId) {
         if self.links.promote(node).is_none() {
             return;
         }
@@ -557,22 +510,17 @@ impl Engine {
     fn go_on_with(&mut self, now: Time, node: NodeId) {
         let link = self.links.get(node).and_then(|peer| peer.link.as_ref());
         let incarnation = link.and_then(|link| link.hello);
-        if let Some(epoch) = incarnation.filter(|&epoch| !self.is_over(node, epoch)) {
-            let addr = self
-                .group
-                .membership
-                .member(node)
-                .map(|m| m.record.identity.addr);
+        let view = (self.links.dead_epoch(node), &*self.membership);
+        if let Some(epoch) = incarnation.filter(|&epoch| !is_over(view, node, epoch)) {
+            let addr = self.membership.member(node).map(|m| m.record.identity.addr);
             if let Some(addr) = addr {
                 let id = node;
                 let identity = Identity { id, epoch, addr };
-                self.group
-                    .membership
+                self.membership
                     .handle(now, MembershipInput::PeerConnected(identity));
             }
-            self.links.pump(self.me.epoch, node, &mut self.out);
-            self.repeat_acks(node, epoch);
-            self.digest_to(now, node);
+            self.links.pump(self.me.epoch, node, self.out);
+            self.notify(Notice::Resumed(node, epoch));
         }
     }
 
@@ -582,7 +530,7 @@ impl Engine {
             self.end_idle(now, node);
         }
         self.links.avoided.expire(now);
-        if self.links.are_all_linked() && self.record().unreachable.is_empty() {
+        if self.links.are_all_linked() && self.membership.record().unreachable.is_empty() {
             return;
         }
         for node in self.links.proven(now) {
@@ -591,7 +539,7 @@ impl Engine {
             }
         }
         self.give_up_routes(now);
-        let members = self.group.membership.members();
+        let members = self.membership.members();
         let alive = members.filter(|member| member.liveness == Liveness::Alive);
         let alive: BTreeSet<NodeId> = alive.map(|member| member.record.identity.id).collect();
         self.detour_around_dead_links(now);
@@ -599,7 +547,7 @@ impl Engine {
             for stream_kind in stream_kinds {
                 let sign = (stream_kind, Bytes::new());
                 self.links
-                    .send_over_route(self.me.epoch, node, sign, &mut self.out);
+                    .send_over_route(self.me.epoch, node, sign, self.out);
             }
         }
         self.tell_links(now, &alive);
@@ -619,7 +567,7 @@ impl Engine {
             if silent {
                 self.links.avoid_route(now, node);
             }
-            if silent || self.group.membership.member(node).is_none() {
+            if silent || self.membership.member(node).is_none() {
                 self.lose_route(now, node, true);
             }
         }
@@ -627,14 +575,14 @@ impl Engine {
 
     /// Publishes in this node's record which members it has been unable to reach directly for a while.
     fn tell_links(&mut self, now: Time, alive: &BTreeSet<NodeId>) {
-        let before = &self.group.membership.record().unreachable;
+        let before = &self.membership.record().unreachable;
         // Suspected members are not added: it is unknown whether the link or the node is dead.
         let mut unreachable = self
             .links
             .unreachable(now, before, |node| alive.contains(&node));
-        unreachable.retain(|node| self.group.membership.member(*node).is_some());
+        unreachable.retain(|node| self.membership.member(*node).is_some());
         if unreachable != *before {
-            self.group.membership.set_unreachable(now, unreachable);
+            self.membership.set_unreachable(now, unreachable);
         }
     }
 
@@ -643,7 +591,7 @@ impl Engine {
         if let Some(route) = self.links.get(node).and_then(Peer::route) {
             return Some(route.hops.clone());
         }
-        if self.group.membership.member(node).is_none()
+        if self.membership.member(node).is_none()
             && let Some((_, back)) = self
                 .links
                 .called
@@ -656,14 +604,14 @@ impl Engine {
     }
 
     /// Sends a membership datagram over a route, and returns whether it was sent.
-    pub(crate) fn send_datagram_over_others(&mut self, node: NodeId, bytes: &Bytes) -> bool {
+    pub(super) fn send_datagram_over_others(&mut self, node: NodeId, bytes: &Bytes) -> bool {
         let Some(hops) = self.route_of_datagram(node) else {
             return false;
         };
         let next = hops[1];
         let parts = (Bytes::new(), bytes.clone());
         let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, parts);
-        let sent = self.links.forward(next, envelope, &mut self.out);
+        let sent = self.links.forward(next, envelope, self.out);
         sent.is_ok()
     }
 }

@@ -10,17 +10,16 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::api::{CallId, FlowId, Origin, ReplyTo, StreamKind};
+use crate::api::{FlowId, Origin};
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Notice;
+use crate::link::LinkLayer;
+use crate::link::Links;
 use crate::link::route::Carrier;
 use crate::link::stream::{Cargo, OutFrame, Received, Stream, StreamName};
-use crate::receiver::receive::{BatchNumbers, TOO_MUCH};
-use crate::wire::digest::Span;
-use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, SEQ_MAX, decode_data};
+use crate::wire::{Acks, DataHead, FlowKey};
 
 /// The session with one incarnation of a peer, in both directions.
 ///
@@ -77,7 +76,7 @@ impl Session {
     }
 
     /// Stops flow acknowledgements from waiting for the queued forwarded batches. Returns the batches that were awaited.
-    pub(crate) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
+    pub(super) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
         let streams = self.streams.iter_mut().flatten();
         streams.flat_map(|stream| stream.release_relays()).collect()
     }
@@ -133,13 +132,13 @@ impl Session {
     }
 
     /// All unacknowledged frames, each with whether it was ever handed to a link.
-    pub(crate) fn into_unacknowledged(self) -> impl Iterator<Item = (Cargo, bool)> {
+    pub(super) fn into_unacknowledged(self) -> impl Iterator<Item = (Cargo, bool)> {
         let streams = self.streams.into_iter().flatten();
         streams.flat_map(|stream| stream.into_unacknowledged())
     }
 
     /// How many frames were received from the peer. They count as acknowledged from here on.
-    pub(crate) fn take_received(&mut self) -> Received {
+    pub(super) fn take_received(&mut self) -> Received {
         let streams = self.streams.each_mut();
         streams.map(|stream| stream.as_mut().map_or(0, |stream| stream.take_received()))
     }
@@ -160,7 +159,7 @@ impl Session {
     }
 
     /// Whether this node has acknowledged every frame that it received.
-    pub(crate) fn owes_nothing(&self) -> bool {
+    pub(super) fn owes_nothing(&self) -> bool {
         self.used().all(|stream| stream.unacknowledged_bytes() == 0)
     }
 
@@ -215,102 +214,68 @@ const ACK_BYTES: usize = 128 << 10;
 const BULK_ACK_BYTES: usize = 16 << 10;
 /// No frame has a number above this.
 const FRAME_NUMBER_MAX: u64 = 1 << 62;
-/// The most unacknowledged answers to a peer that keeps calling.
-/// This is far more than one node awaits, and takes a few hundred megabytes.
-const ANSWERS_MAX: usize = 1 << 20;
 
-impl Engine {
-    pub(crate) fn on_data(
-        &mut self,
-        now: Time,
-        (node, carrier): (NodeId, Carrier),
-        stream_kind: StreamKind,
-        frame: &Bytes,
-    ) -> Result<(), &'static str> {
-        let stream = StreamName::of(stream_kind).expect("control is handled elsewhere");
-        let (head, body) = decode_data(frame).ok_or("a malformed data frame")?;
-        match head {
-            DataHead::Resume {
-                from,
-                to,
-                first,
-                generation,
-            } => {
-                let resumed = (from, to, first, generation);
-                self.on_resume(now, (node, stream, carrier), resumed)
-            }
-            DataHead::Relay(head) => {
-                // The variant tag has several encodings, so nesting has to be checked after decoding too.
-                if matches!(carrier, Carrier::Route(..)) {
-                    return Err("a relayed frame within a relayed frame");
-                }
-                self.on_relay(now, (node, stream_kind), head, body)
-            }
-            head => self.on_numbered(now, (node, stream, carrier), (head, body), frame),
-        }
-    }
+/// A numbered frame that is no duplicate.
+pub(crate) struct Admitted {
+    pub(crate) from: Origin,
+    /// How many frame numbers it stands for.
+    pub(crate) count: u64,
+    /// Whether so much is unacknowledged that the acknowledgement must not wait.
+    pub(crate) ack_now: bool,
+}
 
-    /// Handles a numbered frame of a session, unless it is a duplicate.
-    fn on_numbered(
+impl Links {
+    /// Counts a numbered frame as received in its session; returns `None` if it is a duplicate or belongs to no session.
+    pub(crate) fn admit(
         &mut self,
         now: Time,
         (node, stream, carrier): (NodeId, StreamName, Carrier),
-        (head, body): (DataHead, Bytes),
-        frame: &Bytes,
-    ) -> Result<(), &'static str> {
-        let peer = self.links.get_mut(node).expect("a frame came from it");
+        head: &DataHead,
+        bytes: usize,
+    ) -> Result<Option<Admitted>, &'static str> {
+        let peer = self.get_mut(node).expect("a frame came from it");
         if peer.session.is_none() {
-            return Ok(());
+            return Ok(None);
         }
-        let count = match &head {
+        let count = match head {
             DataHead::Skipped { count, .. } if *count > FRAME_NUMBER_MAX => {
-                return Err("a word about an impossible number of frames");
+                return Err("an impossible number of skipped frames");
             }
             DataHead::Skipped { count, .. } => *count,
             _ => 1,
         };
         let Some(repeated) = peer.receiving(stream, carrier) else {
-            return Ok(());
+            return Ok(None);
         };
         let again = count.min(*repeated);
         *repeated -= again;
-        if again == count {
-            return Ok(());
+        let count = count - again;
+        if count == 0 {
+            return Ok(None);
         }
         let session = peer.session.as_mut().expect("it was just there");
-        let origin = Origin {
-            node,
-            epoch: session.peer_epoch,
-        };
+        let epoch = session.peer_epoch;
         let received = session.stream_mut(stream);
-        if received.received() + (count - again) > FRAME_NUMBER_MAX {
+        if received.received() + count > FRAME_NUMBER_MAX {
             return Err("more frames than there can be");
         }
-        received.on_received(now, count - again, frame.len());
+        received.on_received(now, count, bytes);
         let enough = match stream {
             StreamName::Data => ACK_BYTES,
             // The sender derives its bulk window from the round-trip time.
             StreamName::Bulk => BULK_ACK_BYTES,
         };
-        let ack_now = received.unacknowledged_bytes() >= enough;
-        self.receiver.acks.tell_soon(now, node);
-        let taken = self.on_head(now, (origin, stream), head, body, frame);
-        if taken == Err(TOO_MUCH)
-            && let Some(session) = self.links.session(node, origin.epoch)
-        {
-            // The sender retransmits the frame over the next link, when there may be room.
-            session.stream_mut(stream).on_refused(count - again);
-        }
-        taken?;
-        if ack_now {
-            self.send_acks_to(node);
-        }
-        Ok(())
+        Ok(Some(Admitted {
+            from: Origin { node, epoch },
+            count,
+            ack_now: received.unacknowledged_bytes() >= enough,
+        }))
     }
+}
 
+impl LinkLayer<'_> {
     pub(crate) fn on_resume(
         &mut self,
-        now: Time,
         (node, stream, carrier): (NodeId, StreamName, Carrier),
         (from, to, first, generation): (Epoch, Epoch, u64, u64),
     ) -> Result<(), &'static str> {
@@ -320,10 +285,9 @@ impl Engine {
         if matches!(carrier, Carrier::Route(incarnation, _) if incarnation != from) {
             return Err("a session of another incarnation than that of its route");
         }
-        let ended = self.links.enter_incarnation(node, from);
-        self.on_incarnation_ended(now, node, from, ended);
+        self.enter_incarnation(node, from);
         // The peer's data frames may overtake its hello, and other members may ask whether this incarnation exists.
-        self.group.membership.note_incarnation(node, from);
+        self.membership.note_incarnation(node, from);
         let own = self.me.epoch;
         let repeated = match self.links.session(node, from) {
             Some(session) if to == own => {
@@ -342,249 +306,68 @@ impl Engine {
         Ok(())
     }
 
-    pub(crate) fn on_head(
+    /// Frees the frames that a peer has acknowledged, and returns their cargo; `None` if the acknowledgement is for another session.
+    pub(crate) fn on_session_acks(
         &mut self,
-        now: Time,
-        (from, stream): (Origin, StreamName),
-        head: DataHead,
-        body: Bytes,
-        frame: &Bytes,
-    ) -> Result<(), &'static str> {
-        if stream_of(&head).is_some_and(|right| right != stream) {
-            return Err("a frame on the wrong stream");
-        }
-        match head {
-            DataHead::Resume { .. } | DataHead::Relay(_) | DataHead::Later => {}
-            DataHead::DestSet(set) if set.key.origin == from.node && set.key.epoch > from.epoch => {
-                return Err("a flow of an incarnation that has not begun");
-            }
-            DataHead::DestSet(_) if !body.is_empty() => {
-                return Err("a destination set with something behind it");
-            }
-            DataHead::DestSet(set) => self.on_dest_set(now, from, set, frame)?,
-            DataHead::Batch {
-                key, first, count, ..
-            } if self.quarantines((from, stream), (key, last_of(first, count)), frame) => {}
-            DataHead::GivenUp { key, upto, .. }
-                if self.quarantines((from, stream), (key, upto), frame) => {}
-            DataHead::Batch {
-                key,
-                version,
-                first,
-                count,
-                stability,
-                deps,
-            } => {
-                let numbers = BatchNumbers {
-                    key,
-                    version,
-                    first,
-                    count,
-                    stability,
-                };
-                let head = frame.slice(..frame.len() - body.len());
-                self.on_batch(now, from.node, (numbers, &deps), &head, &body)?;
-            }
-            DataHead::Skipped { flows, .. } => {
-                self.receiver.quarantines_skipped(from, &flows);
-                self.on_skipped(now, &flows);
-            }
-            DataHead::Call { .. } if self.owes_acknowledgements(from.node) => {
-                return Err("it calls and does not acknowledge the answers");
-            }
-            DataHead::Call {
-                call,
-                role,
-                wants_reply,
-            } => {
-                self.links.on_small(now);
-                self.on_call(from, CallId(call), &role, wants_reply, body);
-            }
-            DataHead::Answer { call, answer } => {
-                self.links.on_small(now);
-                self.on_answer(from, CallId(call), answer, body);
-            }
-            DataHead::Cancel { call } => self.on_cancel(ReplyTo {
-                origin: from,
-                call: CallId(call),
-            }),
-            head => self.on_flow_word(now, from, head)?,
-        }
-        Ok(())
-    }
-
-    /// Handles a flow's control message, from a member to the origin or to other members, or from the origin to a member.
-    fn on_flow_word(
-        &mut self,
-        now: Time,
-        from: Origin,
-        head: DataHead,
-    ) -> Result<(), &'static str> {
-        match head {
-            DataHead::Finished {
-                flow,
-                registration,
-                refused,
-            } => self.on_finished(from, flow, registration, refused),
-            DataHead::Rejoin {
-                flow,
-                registration,
-                upto,
-            } => {
-                self.on_rejoin(from, (flow, registration), upto);
-            }
-            DataHead::LeftOut {
-                flow,
-                registration,
-                upto,
-            } => {
-                self.on_left_out(now, from, (flow, registration), upto)?;
-            }
-            DataHead::GivenUp { key, first, upto } => {
-                let last = upto.min(SEQ_MAX);
-                let first = first.min(last);
-                self.on_given_up(now, from.node, key, Span { first, last });
-            }
-            // `on_head` handles all other frames.
-            _ => {}
-        }
-        Ok(())
-    }
-
-    /// Whether a linked peer leaves far more answers unacknowledged than there is room for.
-    ///
-    /// This node's own calls do not count: calls that other holders did not get may be retried at a peer that has done nothing wrong.
-    pub(crate) fn owes_acknowledgements(&self, node: NodeId) -> bool {
-        let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
-        session.is_some_and(|session| {
-            let (answers, bytes) = session.stream(StreamName::Data).plain();
-            answers > ANSWERS_MAX || bytes > 2 * self.limits.session_bytes_max
-        })
-    }
-
-    pub(crate) fn on_acks(
-        &mut self,
-        now: Time,
         node: NodeId,
-        acks: Acks,
-    ) -> Result<(), &'static str> {
+        acks: &Acks,
+    ) -> Result<Option<Vec<Cargo>>, &'static str> {
         if self.links.incarnation_of_link(node) == Some(acks.from) {
             // Sessions are created on demand, and none may have been needed since an incarnation of either node ended.
             self.links.session(node, acks.from);
         }
-        if acks.to == self.me.epoch
-            && let Some(session) = self
-                .links
-                .get_mut(node)
-                .and_then(|peer| peer.session.as_mut())
-            && session.peer_epoch == acks.from
-        {
-            // Only frame counts are checked. A peer may in good faith acknowledge more of a flow than was sent, if a third member gave it that number.
-            if !session.may_have(acks.received) {
-                return Err("an acknowledgement of more than was sent");
-            }
-            let arrived = session.acknowledge(acks.received);
-            let [_, bulk] = acks.received;
-            self.links.on_bulk_acknowledged(node, bulk);
-            self.links.pump(self.me.epoch, node, &mut self.out);
-            self.on_cargo_arrived(now, (node, acks.from), arrived);
-            self.on_flow_acks(now, node, acks.from, &acks.flows);
-        }
-        self.wake_refused_flows();
-        self.wake_refused_answers(node);
-        Ok(())
-    }
-
-    /// Sends a peer the session and flow acknowledgements that are due to it.
-    pub(crate) fn send_acks_to(&mut self, node: NodeId) {
-        let flows = self.take_flow_acks(node);
-        self.receiver.acks.told(node);
-        self.send_acks(node, flows);
-    }
-
-    pub(crate) fn send_acks(&mut self, node: NodeId, flows: Vec<FlowAck>) {
-        let epoch = self.links.incarnation_of_link(node);
-        // The session may have to be created: the last one ended with the peer's previous incarnation, and none was needed since.
-        let session = epoch.and_then(|epoch| self.links.session(node, epoch));
-        let Some(session) = session else { return };
-        let (to, received) = (session.peer_epoch, session.take_received());
-        let acks = Acks {
-            from: self.me.epoch,
-            to,
-            received,
-            flows,
+        let session = self
+            .links
+            .get_mut(node)
+            .and_then(|peer| peer.session.as_mut());
+        let Some(session) =
+            session.filter(|s| s.peer_epoch == acks.from && acks.to == self.me.epoch)
+        else {
+            return Ok(None);
         };
-        self.send_control_to(node, &Control::Acks(acks));
+        // Only frame counts are checked. A peer may in good faith acknowledge more of a flow than was sent, if a third member gave it that number.
+        if !session.may_have(acks.received) {
+            return Err("an acknowledgement of more than was sent");
+        }
+        let cargo = session.acknowledge(acks.received);
+        let [_, bulk] = acks.received;
+        self.links.on_bulk_acknowledged(node, bulk);
+        self.links.pump(self.me.epoch, node, self.out);
+        Ok(Some(cargo))
     }
 
-    /// Handles the cargo of frames that a peer has acknowledged.
-    pub(crate) fn on_cargo_arrived(&mut self, now: Time, to: (NodeId, Epoch), arrived: Vec<Cargo>) {
-        let mut own: Vec<(FlowId, u64)> = Vec::new();
-        for cargo in arrived {
-            match cargo {
-                Cargo::Relay {
-                    key,
-                    upto,
-                    awaited: true,
-                } => self.on_relayed(now, key, upto),
-                // Frames are acknowledged in order, so the last of consecutive batches of a flow covers the others.
-                Cargo::Own { flow, upto, .. } => match own.last_mut() {
-                    Some(last) if last.0 == flow => last.1 = upto,
-                    _ => own.push((flow, upto)),
-                },
-                _ => {}
+    /// Ends the session with an earlier incarnation of a peer, because this one is known to exist.
+    pub(crate) fn enter_incarnation(&mut self, node: NodeId, epoch: Epoch) {
+        let unacked = self.links.enter_incarnation(node, epoch);
+        self.notify(Notice::IncarnationsEnded {
+            node,
+            before: epoch,
+            unacked,
+        });
+    }
+
+    /// Stops holding back acknowledgements for the batches forwarded to a peer.
+    pub(super) fn release_relays(&mut self, node: NodeId) {
+        let peer = self.links.get_mut(node);
+        let session = peer.and_then(|peer| peer.session.as_mut());
+        let released = session.map(|session| session.release_relays());
+        for (key, upto) in released.unwrap_or_default() {
+            if !planted!(RelaysNotReleased) {
+                self.notify(Notice::Released { key, upto });
             }
         }
-        self.on_own_arrived(now, to, &own);
     }
 
-    /// Appends a frame to a session's data stream and sends as much as possible. Returns the frame's number.
-    pub(crate) fn push(
-        &mut self,
-        to: (NodeId, Epoch),
-        head: &DataHead,
-        body: Bytes,
-        cargo: Cargo,
-    ) -> Option<u64> {
-        let is_call = matches!(head, DataHead::Call { .. } | DataHead::Answer { .. });
-        if is_call {
-            self.links.on_small(self.links.now);
+    /// Calls `release_relays` for peers whose sessions make no progress.
+    /// Otherwise one unreachable member would make all members look slow to the origin, long before the dead link is detected.
+    pub(crate) fn release_stuck_relays(&mut self) {
+        let linked: Vec<NodeId> = self.links.linked().map(|(node, _)| node).collect();
+        for node in linked {
+            let peer = self.links.get_mut(node);
+            let session = peer.and_then(|peer| peer.session.as_mut());
+            if session.is_some_and(Session::look) {
+                self.release_relays(node);
+            }
         }
-        let frame = OutFrame {
-            head: self.links.heads.encode(head),
-            body,
-            cargo,
-        };
-        let to = (to.0, to.1, StreamName::Data);
-        let number = self.links.push(self.me.epoch, to, frame, &mut self.out);
-        self.acknowledge_along(to.0);
-        if is_call && number.is_some() {
-            self.await_link(to.0);
-        }
-        number
-    }
-}
-
-/// The number of a batch's last message. It saturates, because the batch is not validated yet.
-fn last_of(first: u64, count: u32) -> u64 {
-    first.saturating_add(count.into()).saturating_sub(1)
-}
-
-/// The stream on which a frame belongs; `None` if it is valid on both.
-fn stream_of(head: &DataHead) -> Option<StreamName> {
-    match head {
-        DataHead::Resume { .. }
-        | DataHead::Skipped { .. }
-        | DataHead::Relay(_)
-        | DataHead::Later => None,
-        DataHead::DestSet(set) => Some(StreamName::of_flow(set.key.flow)),
-        DataHead::Batch { key, .. } => Some(StreamName::of_flow(key.flow)),
-        DataHead::Call { .. }
-        | DataHead::Answer { .. }
-        | DataHead::Cancel { .. }
-        | DataHead::Finished { .. }
-        | DataHead::Rejoin { .. }
-        | DataHead::LeftOut { .. }
-        | DataHead::GivenUp { .. } => Some(StreamName::Data),
     }
 }

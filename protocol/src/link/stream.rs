@@ -218,7 +218,7 @@ impl Stream {
     }
 
     /// Takes the next frame to hand to the current link, if there is one.
-    pub(crate) fn next_frame(&mut self) -> Option<&OutFrame> {
+    pub(super) fn next_frame(&mut self) -> Option<&OutFrame> {
         let queued = self.queue.get(self.handed_now)?;
         self.handed_now += 1;
         self.handed = self.handed.max(queued.number + queued.count);
@@ -226,19 +226,19 @@ impl Stream {
     }
 
     /// Bytes in flight: handed to the current link and not acknowledged.
-    pub(crate) fn on_the_way_bytes(&self) -> usize {
+    pub(super) fn on_the_way_bytes(&self) -> usize {
         let handed = self.queue.iter().take(self.handed_now);
         handed.map(|queued| queued.frame.len_bytes()).sum()
     }
 
     /// The number of the frame that would be handed over next, if there is one.
-    pub(crate) fn next_number(&self) -> Option<u64> {
+    pub(super) fn next_number(&self) -> Option<u64> {
         self.queue.get(self.handed_now).map(|queued| queued.number)
     }
 
     /// Starts the next generation, in which all unacknowledged frames are retransmitted.
     /// Returns the number of its first frame, and the generation.
-    pub(crate) fn rewind(&mut self) -> (u64, u64) {
+    pub(super) fn rewind(&mut self) -> (u64, u64) {
         self.generation += 1;
         self.jumped = false;
         (self.rewind_queue(), self.generation)
@@ -293,7 +293,7 @@ impl Stream {
     }
 
     /// Whether the next frame does not directly follow the last one that was handed to the current link.
-    pub(crate) fn has_jumped(&self) -> bool {
+    pub(super) fn has_jumped(&self) -> bool {
         self.jumped && !planted!(JumpUntold)
     }
 
@@ -325,7 +325,7 @@ impl Stream {
     }
 
     /// Stops flow acknowledgements from waiting for the queued forwarded batches. Returns the batches that were awaited.
-    pub(crate) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
+    pub(super) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
         let mut released = Vec::new();
         for queued in &mut self.queue {
             if let Cargo::Relay { key, upto, awaited } = &mut queued.frame.cargo
@@ -395,7 +395,7 @@ impl Stream {
     }
 
     /// All unacknowledged frames, each with whether it was ever handed to a link.
-    pub(crate) fn into_unacknowledged(self) -> impl Iterator<Item = (Cargo, bool)> {
+    pub(super) fn into_unacknowledged(self) -> impl Iterator<Item = (Cargo, bool)> {
         let handed = self.handed;
         self.queue
             .into_iter()
@@ -404,7 +404,7 @@ impl Stream {
 
     /// Handles the peer's `Resume` at frame `first`, and returns how many duplicate frames will follow.
     /// Returns `None` if the peer has already resumed with a later generation.
-    pub(crate) fn resume_received(&mut self, first: u64, generation: u64) -> Option<u64> {
+    pub(super) fn resume_received(&mut self, first: u64, generation: u64) -> Option<u64> {
         if generation < self.heard_generation {
             return None;
         }
@@ -414,7 +414,7 @@ impl Stream {
     }
 
     /// Counts frames that were received from the peer.
-    pub(crate) fn on_received(&mut self, now: Time, count: u64, bytes: usize) {
+    pub(super) fn on_received(&mut self, now: Time, count: u64, bytes: usize) {
         self.received += count;
         self.received_at = Some(now);
         self.unacknowledged_bytes += bytes;
@@ -431,7 +431,7 @@ impl Stream {
     }
 
     /// How many frames were received from the peer. They count as acknowledged from here on.
-    pub(crate) fn take_received(&mut self) -> u64 {
+    pub(super) fn take_received(&mut self) -> u64 {
         self.unacknowledged_bytes = 0;
         self.received
     }
@@ -442,7 +442,7 @@ impl Stream {
     }
 
     /// Bytes received since the last acknowledgement.
-    pub(crate) fn unacknowledged_bytes(&self) -> usize {
+    pub(super) fn unacknowledged_bytes(&self) -> usize {
         self.unacknowledged_bytes
     }
 

@@ -20,11 +20,12 @@ use rolecast_membership::{NodeId, Time};
 use crate::api::mode::Order;
 use crate::api::{Delivery, FlowId, Gap, Origin, Seq};
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Context;
 use crate::group::Group;
 use crate::ordering::Ordering;
 use crate::receiver::{FlowIn, Receiver};
 use crate::sender::FlowOut;
+use crate::sender::Sender;
 use crate::wire::digest::{Pull, Span};
 use crate::wire::{Control, Dep, FlowKey, SEQ_MAX};
 
@@ -106,127 +107,100 @@ impl Group {
     }
 }
 
-impl Engine {
-    /// The dependencies of the next batch of this flow; empty if the flow is not causal.
-    ///
-    /// Flows that address none of the members are omitted, since no member has to wait for them.
-    /// A member that joined after all their addressees had died could not even find that out.
-    pub(crate) fn depend_on_given(&mut self, id: FlowId) -> Vec<Dep> {
-        if self.sender.flows[&id].mode.order != Order::Causal || planted!(DependenciesForgotten) {
-            return Vec::new();
-        }
-        let mut given = self.given_before(id);
-        let flow = &self.sender.flows[&id];
-        given.retain(|&(key, upto)| flow.has_named(key, upto) || self.concerns_members(flow, key));
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
-        flow.depend_on(given)
-    }
-
-    /// Whether the flow `key` may address any other member of `flow`.
-    fn concerns_members(&self, flow: &FlowOut, key: FlowKey) -> bool {
-        let is_member = |node, epoch| node != self.me.id && flow.is_meant((node, epoch), SEQ_MAX);
-        let other = self.receiver.flows.get(&key);
-        other.is_none_or(|other| other.concerns(is_member))
-    }
-
-    /// How far each other causal flow to the same role has been delivered to this node, its own flows included.
-    fn given_before(&self, id: FlowId) -> Vec<(FlowKey, u64)> {
-        let flow = &self.sender.flows[&id];
-        let inbox = self
-            .own_role(&flow.role)
-            .map(|registration| registration.inbox);
-        let others = self.receiver.flows.values().filter(|other| {
-            let causal = other.mode.order == Order::Causal;
-            // A role and its scoped roles share one inbox, so the role has to be compared too.
-            causal && inbox.is_some() && other.inbox() == inbox && other.role() == Some(&flow.role)
-        });
-        let own = self.sender.flows.values().filter(|own| {
-            let causal = own.mode.order == Order::Causal && own.role == flow.role;
-            causal && own.id != id && inbox.is_some()
-        });
-        let others = others.filter_map(|other| Some((other.key, other.given()?)));
-        let own = own.filter_map(|own| Some((self.own_key(own.id), own.given_to_itself()?)));
-        others.chain(own).collect()
-    }
-
+impl Ordering {
     /// Delivers the batches whose dependencies are satisfied, in a causal flow that may have advanced and in all flows that waited for it.
-    pub(crate) fn follow_causality(&mut self, now: Time, key: FlowKey) {
+    pub(crate) fn follow_causality(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+    ) {
         let mut woken = vec![key];
         let mut got_further = true;
         while let Some(key) = woken.pop() {
-            while self.release(now, key) {
-                self.deliver_ready(now, key);
+            while self.release(cx, sender, receiver, now, key) {
+                receiver.deliver_ready(cx, now, key);
                 got_further = true;
             }
             // Wake other flows only after progress, since a peer may send flows that wait for each other.
             if std::mem::take(&mut got_further) {
-                woken.extend(self.ordering.take_waiting(key));
+                woken.extend(self.take_waiting(key));
             }
         }
     }
 
     /// Allows a flow's next batch if all its dependencies were delivered; returns whether this call allowed it.
-    fn release(&mut self, now: Time, key: FlowKey) -> bool {
-        let Some(flow) = self.receiver.flows.get(&key) else {
+    fn release(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+    ) -> bool {
+        let Some(flow) = receiver.flows.get(&key) else {
             return false;
         };
         let Some((last, deps)) = flow.next_held() else {
             return false;
         };
-        if self.ordering.causality.held_up.get(&key) == Some(&last) {
+        if self.causality.held_up.get(&key) == Some(&last) {
             return false;
         }
-        let missing = deps.iter().filter(|&&dep| !self.is_given(dep));
+        let missing = deps
+            .iter()
+            .filter(|&&dep| !self.is_given(cx, sender, receiver, dep));
         let missing: Vec<(FlowKey, u64)> = missing.take(MISSING_MAX).copied().collect();
         if !missing.is_empty() && !planted!(DependenciesIgnored) {
-            self.ordering.causality.held_up.insert(key, last);
+            self.causality.held_up.insert(key, last);
             // Pull many dependencies at once, since each may be unknown to all members and take a timeout to give up.
             let mut helpers = None;
             for (dep, upto) in missing {
-                self.ordering
-                    .causality
-                    .waiting
-                    .entry(dep)
-                    .or_default()
-                    .insert(key);
-                self.receiver.miss_dependency(now, (dep, upto));
-                self.ask_for(now, (key, &mut helpers), (dep, upto));
+                self.causality.waiting.entry(dep).or_default().insert(key);
+                receiver.miss_dependency(now, (dep, upto));
+                self.ask_for(cx, receiver, now, (key, &mut helpers), (dep, upto));
             }
             return false;
         }
-        let flow = self
-            .receiver
-            .flows
-            .get_mut(&key)
-            .expect("it was just found");
+        let flow = receiver.flows.get_mut(&key).expect("it was just found");
         flow.allow(last);
         true
     }
 
     /// Whether a dependency is satisfied: its messages were delivered to this node, or are not addressed to it.
-    fn is_given(&self, (key, upto): (FlowKey, u64)) -> bool {
-        if key.origin == self.me.id {
-            let present = key.epoch == self.me.epoch;
-            let flow = self.sender.flows.get(&key.flow).filter(|_| present);
+    fn is_given(
+        &self,
+        cx: &Context,
+        sender: &Sender,
+        receiver: &Receiver,
+        (key, upto): (FlowKey, u64),
+    ) -> bool {
+        if key.origin == cx.me.id {
+            let present = key.epoch == cx.me.epoch;
+            let flow = sender.flows.get(&key.flow).filter(|_| present);
             return flow.is_none_or(|flow| flow.delivered_to_itself() >= upto);
         }
-        let given = self.receiver.flows.get(&key).map_or(0, FlowIn::watermark);
-        let strange = self.ordering.causality.strangers.get(&key);
+        let given = receiver.flows.get(&key).map_or(0, FlowIn::watermark);
+        let strange = self.causality.strangers.get(&key);
         // Messages that were held before the unaddressed range still have to be delivered first.
         let strange = strange.filter(|strange| strange.first <= given + 1);
         given.max(strange.map_or(0, |strange| strange.last)) >= upto
-            || self.receiver.forgotten.contains(key)
+            || receiver.forgotten.contains(key)
     }
 
     /// Pulls a dependency from a member of the waiting flow, starting with that flow's origin.
     /// Each retry asks another member, since one may be dead or not know the flow.
     fn ask_for(
         &mut self,
+        cx: &mut Context,
+        receiver: &mut Receiver,
         now: Time,
         (waiting, helpers): (FlowKey, &mut Option<Vec<NodeId>>),
         (key, upto): (FlowKey, u64),
     ) {
-        let asked = self.ordering.causality.asked.entry(key);
+        let asked = self.causality.asked.entry(key);
         let asked = asked.or_insert(Asked {
             at: None,
             times: 0,
@@ -242,7 +216,7 @@ impl Engine {
         asked.times += 1;
         // Held-back batches reach an inbox without a pull.
         // Without an inbox they are only retained for others, and may not be addressed to this node any more.
-        let (first, last) = match self.receiver.flows.get(&key) {
+        let (first, last) = match receiver.flows.get(&key) {
             // Batches beyond the first hole are not pulled, since the peer that resent them would take that for progress.
             Some(flow) if flow.inbox().is_some() => (flow.held() + 1, flow.missing_upto(upto)),
             Some(flow) => (flow.watermark() + 1, upto),
@@ -257,25 +231,33 @@ impl Engine {
             last,
             lacks_set: false,
         });
-        let helpers = helpers.get_or_insert_with(|| self.helpers_of(waiting));
+        let helpers = helpers.get_or_insert_with(|| helpers_of(cx, receiver, waiting));
         let turn = times.checked_rem(helpers.len());
         let helper = turn.map(|turn| helpers[turn]);
         // The dependency's origin knows best whether it is addressed to this node.
-        let origin = Some(key.origin).filter(|&origin| self.links.is_linked(origin));
+        let origin = Some(key.origin).filter(|&origin| cx.links.is_linked(origin));
         for whom in helper
             .into_iter()
             .chain(origin.filter(|_| origin != helper))
         {
-            self.send_control_to(whom, &pull);
+            cx.send_control_to(whom, &pull);
         }
     }
 
     /// Handles a peer's answer that it has the flow that far, and that none of the pulled messages are addressed to this node.
-    pub(crate) fn on_stranger(&mut self, now: Time, key: FlowKey, strange: Span) {
-        if !self.ordering.causality.waiting.contains_key(&key) {
+    pub(crate) fn on_stranger(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+        strange: Span,
+    ) {
+        if !self.causality.waiting.contains_key(&key) {
             return;
         }
-        let strangers = &mut self.ordering.causality.strangers;
+        let strangers = &mut self.causality.strangers;
         let known = strangers.entry(key).or_insert(strange);
         // The requester has, or will be given, every message before the pulled range.
         known.first = match strange.first > known.last + 1 {
@@ -286,28 +268,29 @@ impl Engine {
         while strangers.len() > STRANGERS_MAX {
             strangers.pop_first();
         }
-        self.wake_waiting(now, key);
+        self.wake_waiting(cx, sender, receiver, now, key);
     }
 
     /// Gives up the awaited messages of a flow that no member knows.
-    fn give_up_unknown(&mut self, now: Time, key: FlowKey) {
-        let waiting = self
-            .ordering
-            .causality
-            .waiting
-            .get(&key)
-            .into_iter()
-            .flatten();
-        let mut inboxes = waiting.filter_map(|waiting| self.receiver.flows.get(waiting)?.inbox());
-        let asked = self.ordering.causality.asked.get(&key);
+    fn give_up_unknown(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+    ) {
+        let waiting = self.causality.waiting.get(&key).into_iter().flatten();
+        let mut inboxes = waiting.filter_map(|waiting| receiver.flows.get(waiting)?.inbox());
+        let asked = self.causality.asked.get(&key);
         let (Some(inbox), Some(&Asked { upto, .. })) = (inboxes.next(), asked) else {
-            self.on_stranger(now, key, FROM_THE_FIRST);
+            self.on_stranger(cx, sender, receiver, now, key, FROM_THE_FIRST);
             return;
         };
-        let strange = self.ordering.causality.strangers.get(&key);
+        let strange = self.causality.strangers.get(&key);
         let strange = strange.map_or(0, |strange| strange.last);
-        let first = strange.max(self.ordering.given_up_unknown(key)) + 1;
-        raise(&mut self.ordering.causality.given_up, key, upto);
+        let first = strange.max(self.given_up_unknown(key)) + 1;
+        raise(&mut self.causality.given_up, key, upto);
         if first <= upto && !planted!(GapUnreported) {
             let gap = Gap::Range {
                 origin: Origin {
@@ -318,10 +301,13 @@ impl Engine {
                 first: Seq(first),
                 last: Seq(upto),
             };
-            self.deliver(inbox, Delivery::Gap(gap));
+            cx.deliver(inbox, Delivery::Gap(gap));
         }
         let last = upto;
         self.on_stranger(
+            cx,
+            sender,
+            receiver,
             now,
             key,
             Span {
@@ -332,9 +318,16 @@ impl Engine {
     }
 
     /// Rechecks the flows that wait for `key`, which has advanced or is known to have nothing for this node.
-    pub(crate) fn wake_waiting(&mut self, now: Time, key: FlowKey) {
-        for waiting in self.ordering.take_waiting(key) {
-            self.follow_causality(now, waiting);
+    pub(super) fn wake_waiting(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+    ) {
+        for waiting in self.take_waiting(key) {
+            self.follow_causality(cx, sender, receiver, now, waiting);
         }
     }
 
@@ -342,80 +335,139 @@ impl Engine {
     ///
     /// While a dependency's origin is alive, the messages arrive eventually, or the origin answers that they are not addressed to this node.
     /// A flow of which this node is a member advances, or is forgotten, without help from here.
-    pub(crate) fn look_after_causality(&mut self, now: Time) {
-        let keys: Vec<FlowKey> = self.ordering.causality.waiting.keys().copied().collect();
+    pub(crate) fn look_after_causality(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+    ) {
+        let keys: Vec<FlowKey> = self.causality.waiting.keys().copied().collect();
         for key in keys {
-            let member = self
-                .receiver
+            let member = receiver
                 .flows
                 .get(&key)
                 .is_some_and(|f| f.inbox().is_some());
-            let comes = member || self.group.is_present(key);
-            let asked = self.ordering.causality.asked.get_mut(&key);
+            let comes = member || cx.group.is_present(key);
+            let asked = self.causality.asked.get_mut(&key);
             let since = asked.map(|asked| {
                 if comes {
                     asked.since = now;
                 }
                 asked.since
             });
-            if key.origin != self.me.id && !comes && self.is_out_of_patience(now, key, since) {
-                self.give_up_unknown(now, key);
+            if key.origin != cx.me.id && !comes && is_out_of_patience(cx, now, key, since) {
+                self.give_up_unknown(cx, sender, receiver, now, key);
             }
         }
         // Recheck each flow once, however many flows it waits for.
-        let waiting = std::mem::take(&mut self.ordering.causality.waiting);
-        self.ordering.causality.held_up.clear();
+        let waiting = std::mem::take(&mut self.causality.waiting);
+        self.causality.held_up.clear();
         let waiting: BTreeSet<FlowKey> = waiting.into_values().flatten().collect();
         for key in waiting {
-            self.follow_causality(now, key);
+            self.follow_causality(cx, sender, receiver, now, key);
         }
-        let waiting = &self.ordering.causality.waiting;
-        self.ordering
-            .causality
+        let waiting = &self.causality.waiting;
+        self.causality
             .asked
             .retain(|key, _| waiting.contains_key(key));
     }
+}
 
-    /// Whether the wait for a flow that no peer has reported has timed out.
-    ///
-    /// The timeout is longer if a live member may still have the flow: one that is or just was unreachable, or that got it from a node which has just died.
-    /// It is also longer if the origin may have come back together with this node.
-    /// An origin that this node has never heard of died before this node joined, since a live one would have become known during the wait.
-    fn is_out_of_patience(&self, now: Time, key: FlowKey, since: Option<Time>) -> bool {
-        let gap_after = self.limits.gap_after;
-        let mut members = self.group.membership.members();
-        let cut_off = members.any(|member| !self.links.is_linked(member.record.identity.id));
-        let changed_at = self.links.changed_at(key.origin);
-        let just_changed = changed_at.is_some_and(|at| now < at + gap_after);
-        let doubtful = self.links.get(key.origin).and_then(|p| p.doubtful_epoch);
-        let may_live = doubtful >= Some(key.epoch) && !self.is_over(key.origin, key.epoch);
-        let patience = match cut_off || just_changed || may_live {
-            true => self.limits.forget_after,
-            false => gap_after,
-        };
-        since.is_none_or(|since| since + patience <= now)
+/// The dependencies of the next batch of this flow; empty if the flow is not causal.
+///
+/// Flows that address none of the members are omitted, since no member has to wait for them.
+/// A member that joined after all their addressees had died could not even find that out.
+pub(crate) fn depend_on_given(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    id: FlowId,
+) -> Vec<Dep> {
+    if sender.flows[&id].mode.order != Order::Causal || planted!(DependenciesForgotten) {
+        return Vec::new();
     }
+    let mut given = given_before(cx, sender, receiver, id);
+    let flow = &sender.flows[&id];
+    given.retain(|&(key, upto)| {
+        flow.has_named(key, upto) || concerns_members(cx, receiver, flow, key)
+    });
+    let flow = sender.flows.get_mut(&id).expect("it was just found");
+    flow.depend_on(given)
+}
 
-    /// Delivers a flow's held-back batches in FIFO order, ignoring their dependencies.
-    pub(crate) fn let_go(&mut self, now: Time, key: FlowKey) {
-        if let Some(flow) = self.receiver.flows.get_mut(&key) {
-            flow.allow(u64::MAX);
-            self.deliver_ready(now, key);
-        }
-    }
+/// Whether the flow `key` may address any other member of `flow`.
+fn concerns_members(cx: &Context, receiver: &Receiver, flow: &FlowOut, key: FlowKey) -> bool {
+    let is_member = |node, epoch| node != cx.me.id && flow.is_meant((node, epoch), SEQ_MAX);
+    let other = receiver.flows.get(&key);
+    other.is_none_or(|other| other.concerns(is_member))
+}
 
-    /// The linked members of a flow, its origin first.
-    fn helpers_of(&self, key: FlowKey) -> Vec<NodeId> {
-        let flow = self.receiver.flows.get(&key);
-        let Some(known) = flow.and_then(FlowIn::newest_dest_set) else {
-            return Vec::new();
-        };
-        let members = known.set.members.iter().map(|member| member.node);
-        let members = members.filter(|&member| member != key.origin);
-        let all = std::iter::once(key.origin).chain(members);
-        all.filter(|&node| node != self.me.id && self.links.is_linked(node))
-            .collect()
+/// How far each other causal flow to the same role has been delivered to this node, its own flows included.
+fn given_before(
+    cx: &Context,
+    sender: &Sender,
+    receiver: &Receiver,
+    id: FlowId,
+) -> Vec<(FlowKey, u64)> {
+    let flow = &sender.flows[&id];
+    let inbox = cx
+        .group
+        .own_role(&flow.role)
+        .map(|registration| registration.inbox);
+    let others = receiver.flows.values().filter(|other| {
+        let causal = other.mode.order == Order::Causal;
+        // A role and its scoped roles share one inbox, so the role has to be compared too.
+        causal && inbox.is_some() && other.inbox() == inbox && other.role() == Some(&flow.role)
+    });
+    let own = sender.flows.values().filter(|own| {
+        let causal = own.mode.order == Order::Causal && own.role == flow.role;
+        causal && own.id != id && inbox.is_some()
+    });
+    let others = others.filter_map(|other| Some((other.key, other.given()?)));
+    let own = own.filter_map(|own| Some((cx.own_key(own.id), own.given_to_itself()?)));
+    others.chain(own).collect()
+}
+
+/// Whether the wait for a flow that no peer has reported has timed out.
+///
+/// The timeout is longer if a live member may still have the flow: one that is or just was unreachable, or that got it from a node which has just died.
+/// It is also longer if the origin may have come back together with this node.
+/// An origin that this node has never heard of died before this node joined, since a live one would have become known during the wait.
+fn is_out_of_patience(cx: &Context, now: Time, key: FlowKey, since: Option<Time>) -> bool {
+    let gap_after = cx.limits.gap_after;
+    let mut members = cx.group.membership.members();
+    let cut_off = members.any(|member| !cx.links.is_linked(member.record.identity.id));
+    let changed_at = cx.links.changed_at(key.origin);
+    let just_changed = changed_at.is_some_and(|at| now < at + gap_after);
+    let doubtful = cx.links.get(key.origin).and_then(|p| p.doubtful_epoch);
+    let may_live = doubtful >= Some(key.epoch) && !cx.is_over(key.origin, key.epoch);
+    let patience = match cut_off || just_changed || may_live {
+        true => cx.limits.forget_after,
+        false => gap_after,
+    };
+    since.is_none_or(|since| since + patience <= now)
+}
+
+/// Delivers a flow's held-back batches in FIFO order, ignoring their dependencies.
+pub(crate) fn let_go(cx: &mut Context, receiver: &mut Receiver, now: Time, key: FlowKey) {
+    if let Some(flow) = receiver.flows.get_mut(&key) {
+        flow.allow(u64::MAX);
+        receiver.deliver_ready(cx, now, key);
     }
+}
+
+/// The linked members of a flow, its origin first.
+fn helpers_of(cx: &Context, receiver: &Receiver, key: FlowKey) -> Vec<NodeId> {
+    let flow = receiver.flows.get(&key);
+    let Some(known) = flow.and_then(FlowIn::newest_dest_set) else {
+        return Vec::new();
+    };
+    let members = known.set.members.iter().map(|member| member.node);
+    let members = members.filter(|&member| member != key.origin);
+    let all = std::iter::once(key.origin).chain(members);
+    all.filter(|&node| node != cx.me.id && cx.links.is_linked(node))
+        .collect()
 }
 
 /// Raises a flow's entry in `known` to `upto`, and bounds the size of the map.

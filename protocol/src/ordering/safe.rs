@@ -11,11 +11,14 @@ use crate::api::config::Limits;
 use crate::api::mode::Order;
 use crate::api::{Delivery, Event, FlowId, Gap, Origin, Seq};
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Context;
+use crate::group::is_over;
 use crate::link::Links;
+use crate::ordering::Ordering;
 use crate::ordering::{Others, Safety};
 use crate::receiver::FlowIn;
-use crate::repair::digest::is_over;
+use crate::receiver::Receiver;
+use crate::sender::Sender;
 use crate::wire::batch::Note;
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::digest::FlowDigest;
@@ -62,266 +65,334 @@ impl Others for Seen<'_> {
 /// The maximum number of members examined in one pass over a flow's hopeless batches.
 const LOOKS_MAX: usize = 1 << 20;
 
-impl Engine {
+impl Ordering {
     /// Delivers the messages of a received flow that have become deliverable, and reports any change to the other members.
-    pub(crate) fn follow_safety(&mut self, now: Time, key: FlowKey) {
-        let Some(safety) = self
-            .receiver
-            .flows
-            .get_mut(&key)
-            .and_then(|f| f.safety.as_mut())
-        else {
+    pub(crate) fn follow_safety(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+    ) {
+        let Some(safety) = receiver.flows.get_mut(&key).and_then(|f| f.safety.as_mut()) else {
             return;
         };
-        if safety.advance(&Seen(&self.group.membership, &self.links, &self.limits)) {
-            self.deliver_ready(now, key);
+        if safety.advance(&Seen(&cx.group.membership, &cx.links, &cx.limits)) {
+            receiver.deliver_ready(cx, now, key);
         }
-        self.tell_later(now, key);
-        if self.receiver.flows[&key].mode.order == Order::Causal {
-            self.follow_causality(now, key);
+        self.tell_later(cx, sender, receiver, now, key);
+        if receiver.flows[&key].mode.order == Order::Causal {
+            self.follow_causality(cx, sender, receiver, now, key);
         }
     }
 
     /// Delivers to this node the messages of its own flow that have become deliverable, and reports any change to the members and the application.
-    pub(crate) fn follow_own_safety(&mut self, now: Time, id: FlowId) {
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
+    pub(crate) fn follow_own_safety(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        id: FlowId,
+    ) {
+        let Some(flow) = sender.flows.get_mut(&id) else {
             return;
         };
         if let Some(own) = &mut flow.safety {
             own.safety
-                .advance(&Seen(&self.group.membership, &self.links, &self.limits));
+                .advance(&Seen(&cx.group.membership, &cx.links, &cx.limits));
         }
-        self.tell_stable(id);
-        while let Some(flow) = self.sender.flows.get_mut(&id)
-            && let Some((first, last, batch)) = flow.take_deliverable(self.me.id)
+        sender.tell_stable(cx, id);
+        while let Some(flow) = sender.flows.get_mut(&id)
+            && let Some((first, last, batch)) = flow.take_deliverable(cx.me.id)
         {
-            self.deliver_own(id, first, last, batch);
+            sender.deliver_own(cx, id, first, last, batch);
         }
-        self.wake_waiting(now, self.own_key(id));
-        self.tell_later(now, self.own_key(id));
+        self.wake_waiting(cx, sender, receiver, now, cx.own_key(id));
+        self.tell_later(cx, sender, receiver, now, cx.own_key(id));
     }
 
-    fn safety_of(&self, key: FlowKey) -> Option<&Safety> {
-        if key.origin != self.me.id {
-            return self.receiver.flows.get(&key)?.safety.as_deref();
-        }
-        let flow = self.sender.flows.get(&key.flow)?;
-        let present = key.epoch == self.me.epoch;
-        flow.safety
-            .as_ref()
-            .filter(|_| present)
-            .map(|own| &own.safety)
-    }
-
-    fn tell_later(&mut self, now: Time, key: FlowKey) {
-        match self.safety_of(key).and_then(|safety| safety.tell_at(now)) {
-            Some(at) if at <= now => self.tell(now, key),
-            Some(at) => self.ordering.tells.add(at, key),
+    fn tell_later(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+    ) {
+        match safety_of(cx, sender, receiver, key).and_then(|safety| safety.tell_at(now)) {
+            Some(at) if at <= now => tell(cx, sender, receiver, now, key),
+            Some(at) => self.tells.add(at, key),
             None => {}
         }
     }
 
     /// Sends the safety reports that are due.
-    pub(crate) fn send_due_tells(&mut self, now: Time) {
-        while let Some((_, key)) = self.ordering.tells.take(now) {
-            self.tell_later(now, key);
+    pub(crate) fn send_due_tells(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+    ) {
+        while let Some((_, key)) = self.tells.take(now) {
+            self.tell_later(cx, sender, receiver, now, key);
         }
-    }
-
-    fn tell(&mut self, now: Time, key: FlowKey) {
-        let Some((digest, targets)) = self.tale(now, key) else {
-            return;
-        };
-        let digests = targets.into_iter();
-        let digests = digests.map(|(node, start)| (node, digest.clone().since(start)));
-        self.send_digests(&digests.collect::<Vec<_>>());
-    }
-
-    /// Asks the members of one of this node's flows for their reports while batches are pending, since earlier reports may have been lost with a link.
-    fn ask_members(&mut self, now: Time, key: FlowKey) {
-        if self.safety_of(key).is_none_or(|safety| safety.is_done()) {
-            return;
-        }
-        let Some((mut digest, targets)) = self.tale(now, key) else {
-            return;
-        };
-        digest.upto = self.sender.flows[&key.flow].next() - 1;
-        digest.aged = digest.upto;
-        for (node, _) in targets {
-            self.send_control_to(node, &Control::Digest(vec![digest.clone()]));
-        }
-    }
-
-    /// Builds a flow's safety report and selects its recipients, each with the first message addressed to it.
-    fn tale(&mut self, now: Time, key: FlowKey) -> Option<(FlowDigest, Vec<(NodeId, u64)>)> {
-        let me = self.me.id;
-        let peers = &self.links;
-        let linked = |sets: [Option<&DestSet>; 2]| {
-            let members = sets.into_iter().flatten().flat_map(|set| &set.members);
-            let others = members.filter(|m| ![me, key.origin].contains(&m.node));
-            let others = others.filter(|m| peers.is_linked(m.node));
-            let mut nodes: Vec<(NodeId, u64)> = others.map(|m| (m.node, m.start)).collect();
-            nodes.sort_unstable();
-            // For a node that is in both sets, the earlier start counts.
-            nodes.dedup_by_key(|(node, _)| *node);
-            nodes
-        };
-        if key.origin == me {
-            let flow = self.sender.flows.get_mut(&key.flow)?;
-            let present = flow.dest_set(key);
-            let settled = flow.settled();
-            let safety = &mut flow.safety.as_mut()?.safety;
-            safety.on_told(now);
-            let digest = safety.digest((key, present.version), 0, settled);
-            let first = safety.first_set().map(|set| &**set);
-            return Some((digest, linked([Some(&present), first])));
-        }
-        let flow = self.receiver.flows.get_mut(&key)?;
-        let newest = flow.newest_dest_set().map(|known| known.set.clone());
-        let safety = flow.safety.as_mut()?;
-        safety.on_told(now);
-        let first = safety.first_set().map(|set| &**set);
-        let reachable = linked([newest.as_deref(), first]);
-        let version = newest.as_ref().map_or(0, |set| set.version);
-        let digest = safety.digest((key, version), safety.held(), flow.retained.agreed());
-        let own = reachable.partition_point(|&(node, _)| node < me);
-        let count = safety.told_at_once();
-        let mut targets = flow.turns.take(own, &reachable, count);
-        targets.extend(peers.is_linked(key.origin).then_some((key.origin, 1)));
-        Some((digest, targets))
     }
 
     /// Handles a member's claim for a flow of this node.
-    pub(crate) fn on_own_claim(&mut self, now: Time, from: (NodeId, Epoch), digest: &FlowDigest) {
+    pub(crate) fn on_own_claim(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        from: (NodeId, Epoch),
+        digest: &FlowDigest,
+    ) {
         let id = digest.key.flow;
-        if digest.key.epoch == self.me.epoch
+        if digest.key.epoch == cx.me.epoch
             && let Some(claim) = digest.claim
-            && let Some(flow) = self.sender.flows.get_mut(&id)
+            && let Some(flow) = sender.flows.get_mut(&id)
         {
             flow.on_said(now, from, digest.upto, claim);
             flow.on_heard(&digest.heard);
-            self.follow_own_safety(now, id);
+            self.follow_own_safety(cx, sender, receiver, now, id);
         }
     }
 
     /// Records that batches of this node's flows have arrived at a peer, which therefore holds them.
     pub(crate) fn on_own_arrived(
         &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
         now: Time,
         to: (NodeId, Epoch),
         arrived: &[(FlowId, u64)],
     ) {
         for &(id, upto) in arrived {
-            if let Some(flow) = self.sender.flows.get_mut(&id) {
+            if let Some(flow) = sender.flows.get_mut(&id) {
                 flow.on_arrived(now, to, upto);
-                self.follow_own_safety(now, id);
+                self.follow_own_safety(cx, sender, receiver, now, id);
             }
         }
     }
 
     /// Periodically rechecks the batches that wait to become safe, since members may have died, and gives up the hopeless ones.
-    pub(crate) fn look_after_safety(&mut self, now: Time) {
+    pub(crate) fn look_after_safety(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+    ) {
         let waits = |flow: &&FlowIn| flow.safety.is_some() && flow.held() > flow.watermark();
-        let keys: Vec<FlowKey> = self
-            .receiver
+        let keys: Vec<FlowKey> = receiver
             .flows
             .values()
             .filter(waits)
             .map(|flow| flow.key)
             .collect();
         for key in keys {
-            self.follow_safety(now, key);
+            self.follow_safety(cx, sender, receiver, now, key);
             let mut looks = LOOKS_MAX;
-            while let Some(last) = self.hopeless(now, key).filter(|_| looks > 0) {
-                let safety = self.safety_of(key).and_then(|safety| safety.first_set());
+            while let Some(last) = hopeless(cx, sender, receiver, now, key).filter(|_| looks > 0) {
+                let safety =
+                    safety_of(cx, sender, receiver, key).and_then(|safety| safety.first_set());
                 looks = looks.saturating_sub(safety.map_or(1, |set| set.members.len()));
-                if !self.give_up_held(now, key, Some(last)) {
+                if !self.give_up_held(cx, sender, receiver, now, key, Some(last)) {
                     break;
                 }
             }
         }
-        let flows = self.sender.flows.values();
+        let flows = sender.flows.values();
         let waits = flows.filter(|flow| flow.safety.is_some());
         for id in waits.map(|flow| flow.id).collect::<Vec<_>>() {
-            self.follow_own_safety(now, id);
-            self.ask_members(now, self.own_key(id));
-            while let Some(last) = self.hopeless(now, self.own_key(id)) {
-                self.give_up_own(id, last);
+            self.follow_own_safety(cx, sender, receiver, now, id);
+            ask_members(cx, sender, receiver, now, cx.own_key(id));
+            while let Some(last) = hopeless(cx, sender, receiver, now, cx.own_key(id)) {
+                give_up_own(cx, sender, id, last);
             }
         }
-    }
-
-    fn hopeless(&mut self, now: Time, key: FlowKey) -> Option<u64> {
-        let safety = match key.origin == self.me.id {
-            true => {
-                &mut self
-                    .sender
-                    .flows
-                    .get_mut(&key.flow)?
-                    .safety
-                    .as_mut()?
-                    .safety
-            }
-            false => self.receiver.flows.get_mut(&key)?.safety.as_mut()?,
-        };
-        let patience = (self.limits.gap_after, self.limits.forget_after);
-        safety.hopeless(
-            now,
-            patience,
-            &Seen(&self.group.membership, &self.links, &self.limits),
-        )
     }
 
     /// Gives up the next batch of a received flow, which is held back; returns whether there was one.
-    pub(crate) fn give_up_held(&mut self, now: Time, key: FlowKey, ends: Option<u64>) -> bool {
-        let flow = self.receiver.flows.get_mut(&key);
+    pub(crate) fn give_up_held(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+        ends: Option<u64>,
+    ) -> bool {
+        let flow = receiver.flows.get_mut(&key);
         let Some((missed, noted)) = flow.and_then(|flow| flow.give_up_held(ends)) else {
             return false;
         };
-        self.report_missed(key, Some(missed));
+        receiver.report_missed(cx, key, Some(missed));
         if let Some(Note::Large { flow, length }) = noted {
-            self.leave_unread(now, key, FlowKey { flow, ..key }, length);
+            receiver.leave_unread(cx, now, key, FlowKey { flow, ..key }, length);
         }
-        self.deliver_ready(now, key);
-        self.follow_safety(now, key);
-        self.receiver.ack_later(now, key);
-        self.rejoin_if_done(key);
+        receiver.deliver_ready(cx, now, key);
+        self.follow_safety(cx, sender, receiver, now, key);
+        receiver.ack_later(now, key);
+        receiver.rejoin_if_done(cx, key);
         true
     }
+}
 
-    /// Gives up messages of this node's own flow that cannot become safe.
-    fn give_up_own(&mut self, id: FlowId, last: u64) {
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
-            return;
-        };
-        let (first, own, larges) = flow.give_up(last, self.me.id);
-        let (first, upto) = (Seq(first), Seq(last));
-        self.event(Event::Unstable {
-            flow: id,
-            first,
-            upto,
-        });
-        let inbox = self.own_role(&self.sender.flows[&id].role);
-        let Some((inbox, (first, last))) = inbox.map(|held| held.inbox).zip(own) else {
-            return;
-        };
-        let origin = Origin {
-            node: self.me.id,
-            epoch: self.me.epoch,
-        };
-        let gap = Gap::Range {
-            origin,
-            flow: id,
-            first: Seq(first),
-            last: Seq(last),
-        };
-        if !planted!(GapUnreported) {
-            self.deliver(inbox, Delivery::Gap(gap));
-        }
-        for large in larges {
-            self.deliver(inbox, Delivery::Unannounced { origin, large });
-        }
-        // The application may not have taken the earlier messages yet.
-        self.on_own_taken(id, 0);
+fn safety_of<'a>(
+    cx: &Context,
+    sender: &'a Sender,
+    receiver: &'a Receiver,
+    key: FlowKey,
+) -> Option<&'a Safety> {
+    if key.origin != cx.me.id {
+        return receiver.flows.get(&key)?.safety.as_deref();
     }
+    let flow = sender.flows.get(&key.flow)?;
+    let present = key.epoch == cx.me.epoch;
+    flow.safety
+        .as_ref()
+        .filter(|_| present)
+        .map(|own| &own.safety)
+}
+
+pub(crate) fn tell(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    now: Time,
+    key: FlowKey,
+) {
+    let Some((digest, targets)) = tale(cx, sender, receiver, now, key) else {
+        return;
+    };
+    let digests = targets.into_iter();
+    let digests = digests.map(|(node, start)| (node, digest.clone().since(start)));
+    cx.send_digests(&digests.collect::<Vec<_>>());
+}
+
+/// Asks the members of one of this node's flows for their reports while batches are pending, since earlier reports may have been lost with a link.
+fn ask_members(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    now: Time,
+    key: FlowKey,
+) {
+    if safety_of(cx, sender, receiver, key).is_none_or(|safety| safety.is_done()) {
+        return;
+    }
+    let Some((mut digest, targets)) = tale(cx, sender, receiver, now, key) else {
+        return;
+    };
+    digest.upto = sender.flows[&key.flow].next() - 1;
+    digest.aged = digest.upto;
+    for (node, _) in targets {
+        cx.send_control_to(node, &Control::Digest(vec![digest.clone()]));
+    }
+}
+
+/// Builds a flow's safety report and selects its recipients, each with the first message addressed to it.
+fn tale(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    now: Time,
+    key: FlowKey,
+) -> Option<(FlowDigest, Vec<(NodeId, u64)>)> {
+    let me = cx.me.id;
+    let peers = &cx.links;
+    let linked = |sets: [Option<&DestSet>; 2]| {
+        let members = sets.into_iter().flatten().flat_map(|set| &set.members);
+        let others = members.filter(|m| ![me, key.origin].contains(&m.node));
+        let others = others.filter(|m| peers.is_linked(m.node));
+        let mut nodes: Vec<(NodeId, u64)> = others.map(|m| (m.node, m.start)).collect();
+        nodes.sort_unstable();
+        // For a node that is in both sets, the earlier start counts.
+        nodes.dedup_by_key(|(node, _)| *node);
+        nodes
+    };
+    if key.origin == me {
+        let flow = sender.flows.get_mut(&key.flow)?;
+        let present = flow.dest_set(key);
+        let settled = flow.settled();
+        let safety = &mut flow.safety.as_mut()?.safety;
+        safety.on_told(now);
+        let digest = safety.digest((key, present.version), 0, settled);
+        let first = safety.first_set().map(|set| &**set);
+        return Some((digest, linked([Some(&present), first])));
+    }
+    let flow = receiver.flows.get_mut(&key)?;
+    let newest = flow.newest_dest_set().map(|known| known.set.clone());
+    let safety = flow.safety.as_mut()?;
+    safety.on_told(now);
+    let first = safety.first_set().map(|set| &**set);
+    let reachable = linked([newest.as_deref(), first]);
+    let version = newest.as_ref().map_or(0, |set| set.version);
+    let digest = safety.digest((key, version), safety.held(), flow.retained.agreed());
+    let own = reachable.partition_point(|&(node, _)| node < me);
+    let count = safety.told_at_once();
+    let mut targets = flow.turns.take(own, &reachable, count);
+    targets.extend(peers.is_linked(key.origin).then_some((key.origin, 1)));
+    Some((digest, targets))
+}
+
+pub(super) fn hopeless(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    now: Time,
+    key: FlowKey,
+) -> Option<u64> {
+    let safety = match key.origin == cx.me.id {
+        true => &mut sender.flows.get_mut(&key.flow)?.safety.as_mut()?.safety,
+        false => receiver.flows.get_mut(&key)?.safety.as_mut()?,
+    };
+    let patience = (cx.limits.gap_after, cx.limits.forget_after);
+    safety.hopeless(
+        now,
+        patience,
+        &Seen(&cx.group.membership, &cx.links, &cx.limits),
+    )
+}
+
+/// Gives up messages of this node's own flow that cannot become safe.
+fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
+    let Some(flow) = sender.flows.get_mut(&id) else {
+        return;
+    };
+    let (first, own, larges) = flow.give_up(last, cx.me.id);
+    let (first, upto) = (Seq(first), Seq(last));
+    cx.event(Event::Unstable {
+        flow: id,
+        first,
+        upto,
+    });
+    let inbox = cx.group.own_role(&sender.flows[&id].role);
+    let Some((inbox, (first, last))) = inbox.map(|held| held.inbox).zip(own) else {
+        return;
+    };
+    let origin = Origin {
+        node: cx.me.id,
+        epoch: cx.me.epoch,
+    };
+    let gap = Gap::Range {
+        origin,
+        flow: id,
+        first: Seq(first),
+        last: Seq(last),
+    };
+    if !planted!(GapUnreported) {
+        cx.deliver(inbox, Delivery::Gap(gap));
+    }
+    for large in larges {
+        cx.deliver(inbox, Delivery::Unannounced { origin, large });
+    }
+    // The application may not have taken the earlier messages yet.
+    sender.on_own_taken(cx, id, 0);
 }

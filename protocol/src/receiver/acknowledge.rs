@@ -9,23 +9,22 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::{FlowId, InboxId};
 use crate::canary::planted;
-use crate::engine::Engine;
-use crate::engine::due::Due;
-use crate::large::{Incoming, Stage};
+use crate::context::Context;
+use crate::due::Due;
+use crate::receiver::large::Incoming;
+use crate::receiver::large::Stage;
 use crate::receiver::{FlowIn, Receiver, RelayedBatch};
-use crate::repair::digest::FEW;
 use crate::repair::spread;
-use crate::sender::progress::Holder;
 use crate::wire::{FlowAck, FlowKey};
 
 impl FlowIn {
     /// Prevents the acknowledgement of message `first` and all later ones, because they were not taken.
-    pub(crate) fn refuse_from(&mut self, first: u64) {
+    pub(super) fn refuse_from(&mut self, first: u64) {
         self.marks.ack_limit = self.marks.ack_limit.min(first - 1);
     }
 
     /// Records that these messages were delivered to the application, which reports when it has taken them.
-    pub(crate) fn await_taking(&mut self, first: u64, last: u64, bytes: usize) {
+    pub(super) fn await_taking(&mut self, first: u64, last: u64, bytes: usize) {
         self.untaken.push(first, last, bytes);
     }
 
@@ -113,7 +112,7 @@ impl FlowIn {
 
     /// The last message that may be acknowledged to the origin.
     /// Up to it, the application has taken every message, and every linked peer has received what was forwarded to it.
-    pub(crate) fn acknowledgeable(&self) -> u64 {
+    pub(super) fn acknowledgeable(&self) -> u64 {
         let taken = self.taken().min(self.marks.ack_limit);
         let relayed = self
             .relays
@@ -123,7 +122,7 @@ impl FlowIn {
     }
 
     /// Returns the acknowledgement for the origin if it differs from the last one, and marks it as sent.
-    pub(crate) fn take_acknowledgement(&mut self) -> Option<FlowAck> {
+    pub(super) fn take_acknowledgement(&mut self) -> Option<FlowAck> {
         let (upto, held) = (self.acknowledgeable(), self.held_for_good());
         let (taken, held_more) = (upto > self.marks.acked, held > self.marks.told_held);
         let (has_said_final, is_last) = (self.has_said_final, self.takes_no_more());
@@ -254,54 +253,54 @@ impl Receiver {
     }
 }
 
-impl Engine {
+impl Receiver {
     /// Like `Receiver::ack_later`, but waits for the next tick; for acknowledgements that only free memory at the origin.
-    pub(crate) fn ack_at_leisure(&mut self, key: FlowKey) {
-        self.receiver.acks.flows.insert(key);
-        if !self.receiver.acks.owes(key.origin) {
-            let (due, latest) = (self.lifecycle.tick_at, self.lifecycle.tick_at);
-            self.receiver.acks.set(key.origin, Waiting { due, latest });
+    pub(crate) fn ack_at_leisure(&mut self, cx: &mut Context, key: FlowKey) {
+        self.acks.flows.insert(key);
+        if !self.acks.owes(key.origin) {
+            let (due, latest) = (cx.lifecycle.tick_at, cx.lifecycle.tick_at);
+            self.acks.set(key.origin, Waiting { due, latest });
         }
     }
 
     /// Sends all pending acknowledgements.
-    pub(crate) fn send_all_acks(&mut self) {
-        while let Some((&node, _)) = self.receiver.acks.peers.first_key_value() {
-            self.send_acks_to(node);
+    pub(crate) fn send_all_acks(&mut self, cx: &mut Context) {
+        while let Some((&node, _)) = self.acks.peers.first_key_value() {
+            self.send_acks_to(cx, node);
         }
     }
 
     /// Sends the acknowledgements that are due, together with those that will be due soon.
-    pub(crate) fn send_due_acks(&mut self, now: Time) {
-        if self.receiver.acks.at().is_none_or(|at| now < at) {
+    pub(crate) fn send_due_acks(&mut self, cx: &mut Context, now: Time) {
+        if self.acks.at().is_none_or(|at| now < at) {
             return;
         }
-        while let Some((_, node)) = self.receiver.acks.order.take(now + DELAY / 2) {
-            self.send_acks_to(node);
+        while let Some((_, node)) = self.acks.order.take(now + DELAY / 2) {
+            self.send_acks_to(cx, node);
         }
     }
 
     /// Piggybacks an acknowledgement that is due soon on a frame to the same peer, which saves both ends a packet.
-    pub(crate) fn acknowledge_along(&mut self, node: NodeId) {
-        let soon = self.links.now + DELAY / 2;
-        let waiting = self.receiver.acks.peers.get(&node);
+    pub(crate) fn acknowledge_along(&mut self, cx: &mut Context, node: NodeId) {
+        let soon = cx.links.now + DELAY / 2;
+        let waiting = self.acks.peers.get(&node);
         if waiting.is_some_and(|waiting| waiting.due <= soon) {
-            self.send_acks_to(node);
+            self.send_acks_to(cx, node);
         }
     }
 
     /// Takes the pending flow acknowledgements for an origin.
-    pub(crate) fn take_flow_acks(&mut self, origin: NodeId) -> Vec<FlowAck> {
-        let linked = self.links.incarnation_of_link(origin);
-        let linked = linked.filter(|&epoch| self.links.session(origin, epoch).is_some());
-        let due: Vec<FlowKey> = self.receiver.due_flows_of(origin).collect();
+    fn take_flow_acks(&mut self, cx: &mut Context, origin: NodeId) -> Vec<FlowAck> {
+        let linked = cx.links.incarnation_of_link(origin);
+        let linked = linked.filter(|&epoch| cx.links.session(origin, epoch).is_some());
+        let due: Vec<FlowKey> = self.due_flows_of(origin).collect();
         let mut acks = Vec::new();
         for key in due {
-            self.receiver.acks.flows.remove(&key);
-            let Some(flow) = self.receiver.flows.get_mut(&key) else {
+            self.acks.flows.remove(&key);
+            let Some(flow) = self.flows.get_mut(&key) else {
                 continue;
             };
-            let present = flow.own_epoch() == self.me.epoch;
+            let present = flow.own_epoch() == cx.me.epoch;
             if let Some(ack) = flow.take_acknowledgement()
                 && linked == Some(key.epoch)
                 && present
@@ -313,7 +312,7 @@ impl Engine {
     }
 
     /// Repeats the acknowledgements of a peer's frames and flows over a link that has just come up.
-    pub(crate) fn repeat_acks(&mut self, origin: NodeId, epoch: Epoch) {
+    pub(crate) fn repeat_acks(&mut self, cx: &mut Context, origin: NodeId, epoch: Epoch) {
         let first = FlowKey {
             origin,
             epoch,
@@ -328,53 +327,30 @@ impl Engine {
         if planted!(AckNotRepeated) {
             return;
         }
-        let flows = self
-            .receiver
-            .flows
-            .range_mut(first..=last)
-            .map(|(_, flow)| flow);
-        for flow in flows.filter(|flow| flow.own_epoch() == self.me.epoch) {
+        let flows = self.flows.range_mut(first..=last).map(|(_, flow)| flow);
+        for flow in flows.filter(|flow| flow.own_epoch() == cx.me.epoch) {
             acks.push(flow.acknowledgement());
         }
-        let session = self
-            .links
-            .get(origin)
-            .and_then(|peer| peer.session.as_ref());
+        let session = cx.links.get(origin).and_then(|peer| peer.session.as_ref());
         // Frames that overtook the hello could not be acknowledged when they arrived.
         if !acks.is_empty() || session.is_some_and(|session| session.received() != [0, 0]) {
-            self.send_acks(origin, acks);
+            cx.send_acks(origin, acks);
         }
     }
 
-    /// Handles a member's acknowledgements of this node's flows.
-    pub(crate) fn on_flow_acks(&mut self, now: Time, node: NodeId, epoch: Epoch, acks: &[FlowAck]) {
-        let mut seen = BTreeSet::new();
-        for ack in acks {
-            // A correct peer names each flow and registration only once.
-            if acks.len() > FEW && !seen.insert((ack.flow, ack.registration)) {
-                continue;
-            }
-            let Some(flow) = self.sender.flows.get_mut(&ack.flow) else {
-                continue;
-            };
-            let has_all = flow.hold((node, epoch, ack.registration), ack.held());
-            if flow.acknowledge(node, epoch, ack.registration, ack.upto) {
-                flow.on_held_by_other(node, ack.upto);
-                self.settle_flow(ack.flow);
-                self.follow_own_safety(now, ack.flow);
-            }
-            if ack.is_last() {
-                let registration = ack.registration;
-                let holder = Holder {
-                    node,
-                    epoch,
-                    registration,
-                };
-                self.on_final_ack(ack.flow, holder);
-            }
-            if has_all {
-                self.close_burst(ack.flow);
-            }
+    /// Sends a peer the session and flow acknowledgements that are due to it.
+    pub(crate) fn send_acks_to(&mut self, cx: &mut Context, node: NodeId) {
+        let flows = self.take_flow_acks(cx, node);
+        self.acks.told(node);
+        cx.send_acks(node, flows);
+    }
+
+    /// Records that a forwarded batch has arrived at a peer, or never will.
+    pub(crate) fn on_relayed(&mut self, cx: &mut Context, now: Time, key: FlowKey, upto: u64) {
+        if let Some(flow) = self.flows.get_mut(&key) {
+            flow.on_relayed(upto);
+            self.ack_later(now, key);
+            self.report_finished(cx, key);
         }
     }
 }

@@ -16,14 +16,14 @@ use crate::wire::{Dep, FlowKey, SEQ_MAX};
 
 impl FlowIn {
     /// Whether the batch `first..=last` was already received or given up.
-    pub(crate) fn is_duplicate(&self, first: u64, last: u64) -> bool {
+    pub(super) fn is_duplicate(&self, first: u64, last: u64) -> bool {
         let seen = self.held() + u64::from(planted!(DuplicateTooFar));
         last <= seen || self.early.contains(first)
     }
 
     /// Resolves a batch's dependencies to flow keys, using this version of the destination set.
     /// Returns `None` if the set is unknown, and an error if a dependency is invalid.
-    pub(crate) fn resolve(
+    pub(super) fn resolve(
         &self,
         version: u32,
         deps: &[Dep],
@@ -47,7 +47,7 @@ impl FlowIn {
     }
 
     /// Buffers a batch, unless it is a duplicate or there is no room for it.
-    pub(crate) fn arrive(
+    pub(super) fn arrive(
         &mut self,
         now: Time,
         first: u64,
@@ -102,7 +102,7 @@ impl FlowIn {
     }
 
     /// Takes the next run of messages that can be delivered.
-    pub(crate) fn pop_ready(&mut self, now: Time) -> Option<Ready> {
+    pub(super) fn pop_ready(&mut self, now: Time) -> Option<Ready> {
         let safety = self.safety.as_ref();
         let deliverable = safety.map_or(u64::MAX, |safety| safety.deliverable());
         let deliverable = deliverable.min(self.marks.allowed);
@@ -133,7 +133,7 @@ impl FlowIn {
     }
 
     /// Removes the batch that follows the watermark, if it ends at or before `deliverable`.
-    pub(crate) fn pop_in_turn(&mut self, deliverable: u64) -> Option<(u64, EarlyBatch)> {
+    fn pop_in_turn(&mut self, deliverable: u64) -> Option<(u64, EarlyBatch)> {
         let next = self.marks.watermark + 1;
         let in_turn = |first, last| first <= next && last <= deliverable;
         self.early.pop_first_if(in_turn)
@@ -152,7 +152,7 @@ impl FlowIn {
     }
 
     /// In an unordered flow, takes the batch that has just arrived out of order.
-    pub(crate) fn pop_early(&mut self) -> Option<Ready> {
+    fn pop_early(&mut self) -> Option<Ready> {
         let first = self.fresh.take()?;
         let (last, batch) = self.early.take_batch(first)?;
         if planted!(EarlyForgotten) {
@@ -168,7 +168,7 @@ impl FlowIn {
 
     /// Whether batches that arrive out of order are delivered at once.
     /// A k-safe flow delivers in order even if it is unordered.
-    pub(crate) fn delivers_early(&self) -> bool {
+    pub(super) fn delivers_early(&self) -> bool {
         self.mode.order == Order::Unordered && self.safety.is_none()
     }
 
@@ -179,7 +179,7 @@ impl FlowIn {
     }
 
     /// Records that messages up to `upto` exist; returns whether that raises `known_upto`.
-    pub(crate) fn note_upto(&mut self, now: Time, upto: u64) -> bool {
+    pub(super) fn note_upto(&mut self, now: Time, upto: u64) -> bool {
         let news = upto > self.marks.known_upto;
         self.marks.known_upto = self.marks.known_upto.max(upto);
         if self.held() < self.marks.known_upto {
@@ -293,10 +293,7 @@ impl Early {
     }
 
     /// Removes the first batch if `is_it` accepts its first and last message.
-    pub(crate) fn pop_first_if(
-        &mut self,
-        is_it: impl FnOnce(u64, u64) -> bool,
-    ) -> Option<(u64, EarlyBatch)> {
+    fn pop_first_if(&mut self, is_it: impl FnOnce(u64, u64) -> bool) -> Option<(u64, EarlyBatch)> {
         let (first, early) = self.first()?;
         if !is_it(first, early.last) {
             return None;
@@ -305,7 +302,7 @@ impl Early {
     }
 
     /// Takes a batch for delivery, but keeps its range until the entry is removed.
-    pub(crate) fn take_batch(&mut self, first: u64) -> Option<(u64, Batch)> {
+    fn take_batch(&mut self, first: u64) -> Option<(u64, Batch)> {
         let early = self.batches.get_mut(&first)?;
         self.bytes -= early.cost_bytes();
         early.deps = Vec::new();
@@ -344,13 +341,13 @@ impl Early {
     }
 
     /// The first message of the first batch that starts at or after `message`.
-    pub(crate) fn first_from(&self, message: u64) -> Option<u64> {
+    pub(super) fn first_from(&self, message: u64) -> Option<u64> {
         let mut from = self.batches.range(message..);
         from.next().map(|(&first, _)| first)
     }
 
     /// The first `runs_max` contiguous ranges of batches after `message`.
-    pub(crate) fn runs_after(&self, message: u64, runs_max: usize) -> Vec<Span> {
+    pub(super) fn runs_after(&self, message: u64, runs_max: usize) -> Vec<Span> {
         let mut runs: Vec<Span> = Vec::new();
         for (&first, &EarlyBatch { last, .. }) in self.batches.range(message + 1..) {
             let follows = |run: &&mut Span| first <= run.last + 1;
@@ -367,7 +364,7 @@ impl Early {
     }
 
     /// The last batch that starts at or before `message`.
-    pub(crate) fn last_upto(&self, message: u64) -> Option<(u64, &EarlyBatch)> {
+    pub(super) fn last_upto(&self, message: u64) -> Option<(u64, &EarlyBatch)> {
         let upto = self.batches.range(..=message).next_back();
         upto.map(|(&first, early)| (first, early))
     }
@@ -397,7 +394,7 @@ impl Untaken {
     }
 
     /// Removes all batches up to message `upto`, which the application has taken.
-    pub(crate) fn take_upto(&mut self, upto: u64, bytes: usize) {
+    pub(super) fn take_upto(&mut self, upto: u64, bytes: usize) {
         while self.batches.front().is_some_and(|&(_, last)| last <= upto) {
             self.batches.pop_front();
         }

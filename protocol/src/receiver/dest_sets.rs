@@ -77,7 +77,7 @@ impl DestSets {
     }
 
     /// Drops the versions before `version`, to which no future batch refers.
-    pub(crate) fn forget_before(&mut self, version: u32) {
+    pub(super) fn forget_before(&mut self, version: u32) {
         while let Some((&first, _)) = self.by_version.first_key_value()
             && first < version
         {
@@ -128,7 +128,7 @@ impl DestSets {
         self.by_version.get(&version)
     }
 
-    pub(crate) fn oldest_version(&self) -> Option<u32> {
+    pub(super) fn oldest_version(&self) -> Option<u32> {
         self.by_version.keys().next().copied()
     }
 
@@ -173,7 +173,7 @@ const BYTES_MAX: usize = 4 << 20;
 
 impl FormerSets {
     /// Keeps a superseded set if messages were received with it and `next` omits one of its nodes.
-    pub(crate) fn supersede(&mut self, known: KnownDestSet, last: u64, next: &DestSet) {
+    fn supersede(&mut self, known: KnownDestSet, last: u64, next: &DestSet) {
         if last == 0 || incarnations_in(&known.set).all(|((node, _), _)| names(next, node)) {
             return;
         }
@@ -204,7 +204,7 @@ impl FormerSets {
     }
 
     /// Drops the oldest set; returns whether there was one.
-    pub(crate) fn drop_oldest(&mut self) -> bool {
+    fn drop_oldest(&mut self) -> bool {
         let oldest = self.sets.pop_front();
         if let Some((known, _)) = &oldest {
             self.bytes -= known.len_bytes();
@@ -217,7 +217,7 @@ impl FormerSets {
     }
 
     /// The sets, latest first.
-    pub(crate) fn latest_first(&self) -> impl Iterator<Item = (&KnownDestSet, u64)> {
+    fn latest_first(&self) -> impl Iterator<Item = (&KnownDestSet, u64)> {
         self.sets.iter().rev().map(|(known, last)| (known, *last))
     }
 }

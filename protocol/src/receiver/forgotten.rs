@@ -88,7 +88,7 @@ impl Forgotten {
     }
 
     /// Records a registration that a forgotten flow addressed, according to another member.
-    pub(crate) fn on_meant(&mut self, key: FlowKey, meant: Meant) {
+    pub(super) fn on_meant(&mut self, key: FlowKey, meant: Meant) {
         self.meant.insert(key, meant);
         if self.meant.len() > MEANT_MAX {
             self.meant.pop_first();
@@ -97,7 +97,7 @@ impl Forgotten {
 
     /// Handles another member's report that messages up to `upto` of a forgotten flow exist.
     /// Returns the registration that they addressed, and the first message that was neither delivered nor reported to it.
-    pub(crate) fn take_missed(&mut self, key: FlowKey, upto: u64) -> Option<(Meant, u64)> {
+    pub(super) fn take_missed(&mut self, key: FlowKey, upto: u64) -> Option<(Meant, u64)> {
         let meant = self.meant.remove(&key)?;
         let origin = self.by_node.get(&key.origin)?;
         let told = match origin.watermarks.get(&key.flow) {
@@ -134,7 +134,7 @@ impl Forgotten {
     }
 
     /// Whether this registration was given any of the flow in a forgotten incarnation from `born` on.
-    pub(crate) fn was_told(
+    pub(super) fn was_told(
         &self,
         latest: FlowKey,
         born: Epoch,

@@ -6,9 +6,17 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Time};
 
+use crate::api::Delivery;
+use crate::api::LagReason;
+use crate::api::Lagged;
+use crate::api::Seq;
 use crate::canary::planted;
+use crate::context::Context;
 use crate::receiver::FlowIn;
-use crate::wire::dest_set::{DestEvicted, DestMember};
+use crate::receiver::Receiver;
+use crate::wire::FlowKey;
+use crate::wire::SEQ_MAX;
+use crate::wire::dest_set::DestMember;
 use crate::wire::digest::{BEYOND_MAX, Span};
 
 impl FlowIn {
@@ -132,112 +140,71 @@ impl FlowIn {
     }
 }
 
-/// The receiver's state while it is evicted from a flow.
-#[derive(Debug)]
-pub(crate) struct EvictedIn {
-    /// The last message that was addressed to this node.
-    upto: u64,
-    since: Time,
-    /// Whether the origin was asked to readmit this node.
-    asked: bool,
-    /// Whether this node lags: the origin keeps the last message of each key for it (`KeepLast`).
-    lags: bool,
-}
-
-impl FlowIn {
-    /// Records that no message above `upto` is addressed to this node.
-    /// If the node lags, `lags` is the last message known to exist, and the origin later sends what it kept of those and of later ones.
-    pub(crate) fn on_evicted(&mut self, now: Time, upto: u64, lags: Option<u64>) {
-        let further = self.evicted.as_ref().is_some_and(|e| e.upto < upto);
-        if self.evicted.is_none() || lags.is_some() && further {
-            self.evicted = Some(EvictedIn {
-                upto,
-                since: now,
-                asked: false,
-                lags: lags.is_some(),
-            });
-            self.know_upto(now, lags.unwrap_or(upto));
-        }
-    }
-
-    /// Whether the origin has evicted this node and keeps no messages for it.
-    pub(crate) fn is_evicted(&self) -> bool {
-        self.evicted.as_ref().is_some_and(|evicted| !evicted.lags)
-    }
-
-    /// The evicted members that may still miss a message which was also addressed to this node.
-    pub(crate) fn left_out(&self) -> impl Iterator<Item = &DestEvicted> {
-        let evicted = self.newest_dest_set().map(|known| &known.set.evicted[..]);
-        let evicted = evicted.unwrap_or_default().iter();
-        evicted.filter(|evicted| evicted.upto >= self.marks.start || evicted.lags.is_some())
-    }
-
-    /// Whether only the origin keeps the first missing message for this node, because this node lags.
-    pub(crate) fn is_kept_by_origin(&self) -> bool {
-        let lags = |evicted: &EvictedIn| evicted.lags && evicted.upto <= self.held();
-        self.evicted.as_ref().is_some_and(lags)
-    }
-
-    /// Skips messages that the origin will not send, up to `upto` or to the next buffered batch.
-    /// Returns the skipped range, if it is not empty.
-    pub(crate) fn leave_out(&mut self, now: Time, upto: u64) -> Option<(u64, u64)> {
-        let early = self.early.first();
-        let upto = early.map_or(upto, |(first, _)| upto.min(first - 1));
-        let first = self.marks.watermark + 1;
-        if upto < first {
-            return None;
-        }
-        self.marks.watermark = upto;
-        self.missing_since = None;
-        self.know_upto(now, upto);
-        Some((first, upto))
-    }
-
-    /// When the missing messages are given up, if this node is evicted.
-    /// By then, whatever the origin sent before the eviction has arrived or was dropped in flight.
-    pub(crate) fn evicted_gives_up_at(&self, gap_after: Duration) -> Option<Time> {
-        let evicted = self.evicted.as_ref().filter(|evicted| !evicted.lags)?;
-        Some(self.missing_since?.max(evicted.since) + gap_after)
-    }
-
-    /// Returns the last message addressed to this evicted node if it is time to ask for readmission, and marks the request as sent.
-    /// It is time when the application has taken every message that it will get.
-    pub(crate) fn take_rejoin(&mut self) -> Option<u64> {
-        let taken = self.untaken.is_empty() && self.inbox.is_some();
-        let evicted = self.evicted.as_mut()?;
-        let done = taken && self.marks.watermark >= evicted.upto && !evicted.asked;
-        evicted.asked |= done;
-        done.then_some(evicted.upto)
-    }
-
-    /// Handles the origin readmitting this node from message `start` on.
-    /// Returns the first and the last message that this node will not get, if it was evicted and does not merely lag.
-    pub(crate) fn on_readmitted(&mut self, start: u64) -> Option<(u64, u64)> {
-        let evicted = self.evicted.as_ref()?;
-        if start <= evicted.upto {
-            return None;
-        }
-        let (lags, upto) = (evicted.lags, evicted.upto);
-        self.evicted = None;
-        if lags {
-            // The origin itself sends the kept messages before `start`, and a `LeftOut` in place of the others.
-            return None;
-        }
-        let first = self.marks.watermark + 1;
-        if let Some(safety) = &mut self.safety {
-            match self.marks.watermark < upto {
-                true => safety.restart(start),
-                false => safety.pass_over(start),
+impl Receiver {
+    /// Handles a `Skipped` frame: these messages exist, but the peer does not forward them.
+    /// Another member may have them.
+    pub(crate) fn on_skipped(&mut self, cx: &mut Context, now: Time, flows: &[(FlowKey, u64)]) {
+        for &(key, upto) in flows {
+            let upto = upto.min(SEQ_MAX);
+            match self.flows.get_mut(&key) {
+                Some(flow) => {
+                    flow.fall_back();
+                    flow.know_upto(now, upto);
+                }
+                None => self.miss_forgotten(cx, key, upto),
             }
         }
-        self.marks.watermark = self.marks.watermark.max(start - 1);
-        self.early.clear();
-        self.fresh = None;
-        self.marks.allowed = self.marks.allowed.max(start - 1);
-        self.marks.known_upto = self.marks.known_upto.max(start - 1);
-        self.missing_since = None;
-        self.marks.acked = self.marks.acked.max(start - 1);
-        Some((first, start - 1))
+    }
+
+    /// Handles a report that messages up to `upto` of a forgotten flow exist.
+    /// Those that were addressed to a current registration, and neither delivered nor reported to it, are reported as lost.
+    fn miss_forgotten(&mut self, cx: &mut Context, key: FlowKey, upto: u64) {
+        let missed = self.forgotten.take_missed(key, upto);
+        let missed = missed.filter(|(meant, _)| cx.group.inboxes.contains_key(&meant.inbox));
+        if let Some((meant, first)) = missed {
+            let loss = self.loss(key, (first, upto));
+            cx.deliver(meant.inbox, loss);
+        }
+    }
+
+    /// Tells a flow's inbox which messages will never arrive.
+    pub(crate) fn report_missed(
+        &mut self,
+        cx: &mut Context,
+        key: FlowKey,
+        missed: Option<(u64, u64)>,
+    ) {
+        let inbox = self.flows.get(&key).and_then(FlowIn::inbox);
+        if let (Some((first, last)), Some(inbox)) = (missed, inbox) {
+            let loss = self.loss(key, (first, last + u64::from(planted!(GapTooLong))));
+            if !planted!(GapUnreported) {
+                cx.deliver(inbox, loss);
+            }
+        }
+    }
+}
+
+impl Receiver {
+    /// The delivery that reports messages that will never arrive: `Lagged` if this node is evicted, and a gap otherwise.
+    fn loss(&self, key: FlowKey, (first, last): (u64, u64)) -> Delivery {
+        let (origin, flow) = (key.origin(), key.flow);
+        let (first, last) = (Seq(first), Seq(last));
+        let evicted = self.flows.get(&key).is_some_and(FlowIn::is_evicted);
+        match evicted {
+            true => Delivery::Lagged(Lagged {
+                origin,
+                flow,
+                first,
+                last,
+                reason: LagReason::Evicted,
+            }),
+            false => Delivery::Gap(crate::api::Gap::Range {
+                origin,
+                flow,
+                first,
+                last,
+            }),
+        }
     }
 }
 

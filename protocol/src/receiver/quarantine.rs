@@ -19,14 +19,14 @@ use bytes::Bytes;
 use rand::seq::IteratorRandom;
 use rolecast_membership::{NodeId, Time};
 
-use crate::api::{CloseReason, Event, Origin, Output};
+use crate::api::Origin;
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Context;
 use crate::group::Group;
-use crate::large::Stage;
 use crate::link::stream::StreamName;
+use crate::receiver::large::Stage;
 use crate::receiver::{FLOWS_IN_MAX, Receiver};
-use crate::wire::{FlowKey, SEQ_MAX, decode_data};
+use crate::wire::{FlowKey, SEQ_MAX};
 
 /// The frames that peers have forwarded for unknown incarnations.
 #[derive(Debug, Default)]
@@ -202,7 +202,7 @@ impl Quarantine {
     }
 
     /// Drops the entries that have waited for `UNKNOWN_MAX`; returns the unknown incarnation and the forwarding peer of each.
-    pub(crate) fn take_overdue(&mut self, now: Time) -> Vec<(Origin, Origin)> {
+    fn take_overdue(&mut self, now: Time) -> Vec<(Origin, Origin)> {
         let mut overdue = Vec::new();
         for (&incarnation, said) in &self.incarnations {
             let late = said
@@ -242,7 +242,7 @@ impl Quarantine {
     }
 
     /// The incarnations for which a retry of the query is due, grouped by the peer that forwarded their frames.
-    pub(crate) fn due_questions(&mut self, now: Time) -> BTreeMap<NodeId, Vec<Origin>> {
+    fn due_questions(&mut self, now: Time) -> BTreeMap<NodeId, Vec<Origin>> {
         let mut due: BTreeMap<NodeId, Vec<Origin>> = BTreeMap::new();
         for (&incarnation, said) in &mut self.incarnations {
             for (from, said) in said.iter_mut().filter(|(_, said)| said.ask_at <= now) {
@@ -309,7 +309,7 @@ impl Receiver {
     ///
     /// # Errors
     /// The peer is at its limit and the flow is one of its own.
-    pub(crate) fn may_announce(
+    pub(super) fn may_announce(
         &mut self,
         announcer: NodeId,
         key: FlowKey,
@@ -344,38 +344,33 @@ impl Receiver {
     }
 }
 
-impl Engine {
-    fn quarantined_bytes_max(&self) -> usize {
-        self.limits.session_bytes_max / QUARANTINED_PART
-    }
-
+impl Receiver {
     /// Quarantines a flow's announcement if its incarnation is unknown, and drops it if the incarnation ended long ago.
     /// Returns `true` in both cases.
-    pub(crate) fn quarantines_set(
+    pub(super) fn quarantines_set(
         &mut self,
+        cx: &mut Context,
         now: Time,
         from: Origin,
         key: FlowKey,
         frame: &Bytes,
     ) -> bool {
-        if self.group.is_vouched(from.node, key) {
-            let time = OUTLIVED_TIMES * self.limits.forget_after;
+        if cx.group.is_vouched(from.node, key) {
+            let time = OUTLIVED_TIMES * cx.limits.forget_after;
             let late =
-                from.node != key.origin && self.links.has_outlived(key.origin, key.epoch, time);
+                from.node != key.origin && cx.links.has_outlived(key.origin, key.epoch, time);
             if late {
-                self.receiver
-                    .forgotten
-                    .insert_incarnation(key.origin, key.epoch);
+                self.forgotten.insert_incarnation(key.origin, key.epoch);
             }
             return late;
         }
         let stream = StreamName::of_flow(key.flow);
         let frame = (stream, frame.clone());
-        let bytes_max = self.quarantined_bytes_max();
-        let quarantined = &mut self.receiver.words.quarantined;
+        let bytes_max = quarantined_bytes_max(cx);
+        let quarantined = &mut self.words.quarantined;
         if quarantined.announce(now, from, key, frame, bytes_max) == Quarantining::First {
             let incarnation = (key.origin, key.epoch);
-            self.group
+            cx.group
                 .membership
                 .ask_about(now, from.node, &[incarnation]);
         }
@@ -385,102 +380,76 @@ impl Engine {
     /// Quarantines a frame with messages up to `upto` if it follows a quarantined announcement; returns whether it does.
     pub(crate) fn quarantines(
         &mut self,
+        cx: &mut Context,
         (from, stream): (Origin, StreamName),
         (key, upto): (FlowKey, u64),
         frame: &Bytes,
     ) -> bool {
-        let quarantines = self.receiver.words.quarantined.holds(from, key);
+        let quarantines = self.words.quarantined.holds(from, key);
         if quarantines {
             let frame = (stream, frame.clone());
-            let bytes_max = self.quarantined_bytes_max();
+            let bytes_max = quarantined_bytes_max(cx);
             let upto = (key, upto.min(SEQ_MAX));
-            self.receiver
-                .words
+            self.words
                 .quarantined
                 .follow(from, upto, Some(frame), bytes_max);
         }
         quarantines
     }
 
-    /// Processes the quarantined frames of incarnations that have become known, if the membership has learned of any.
-    pub(crate) fn take_up_vouched(&mut self, now: Time) {
-        let learned = self.group.membership.incarnations_learned();
-        let before = std::mem::replace(&mut self.receiver.words.learned, learned);
-        if learned != before && !self.receiver.words.quarantined.is_empty() {
-            self.take_up_known(now);
-        }
+    /// Whether the membership has learned of another incarnation since the last call, while frames are quarantined.
+    pub(crate) fn may_release_quarantined(&mut self, cx: &mut Context) -> bool {
+        let learned = cx.group.membership.incarnations_learned();
+        let before = std::mem::replace(&mut self.words.learned, learned);
+        learned != before && !self.words.quarantined.is_empty()
     }
 
-    fn take_up_known(&mut self, now: Time) {
-        let membership = &self.group.membership;
-        let knows =
-            |incarnation: Origin| membership.knows_incarnation(incarnation.node, incarnation.epoch);
-        for (from, said) in self.receiver.words.quarantined.take_known(knows) {
-            let (frames, missed) = said.into_parts();
-            for (stream, frame) in frames {
-                let (head, body) = decode_data(&frame).expect("it was read before");
-                if let Err(what) = self.on_head(now, (from, stream), head, body, &frame) {
-                    self.cut_off(now, from.node, what);
-                    break;
-                }
-            }
-            self.on_skipped(now, &missed);
-        }
-    }
-
-    /// Retries the queries about unknown incarnations, and disconnects peers whose frames have been quarantined for too long.
-    pub(crate) fn look_after_unknown(&mut self, now: Time) {
-        if self.receiver.words.quarantined.is_empty() {
+    /// Asks again about the incarnations in quarantine, and disconnects the peers whose frames have been there for too long.
+    pub(crate) fn look_after_unknown(&mut self, cx: &mut Context, now: Time) {
+        if self.words.quarantined.is_empty() {
             return;
         }
-        self.take_up_known(now);
-        for (incarnation, from) in self.receiver.words.quarantined.take_overdue(now) {
-            if !self.receiver.words.quarantined.awaits(incarnation) {
-                self.group
+        for (incarnation, from) in self.words.quarantined.take_overdue(now) {
+            if !self.words.quarantined.awaits(incarnation) {
+                cx.group
                     .membership
                     .stop_asking(incarnation.node, incarnation.epoch);
             }
             // A peer that is unreachable, or in another incarnation, had no chance to answer.
-            if self.links.incarnation_of_link(from.node) == Some(from.epoch) {
-                self.cut_off(now, from.node, "words of an incarnation that nobody knows");
+            if cx.links.incarnation_of_link(from.node) == Some(from.epoch) {
+                cx.link_layer().cut_off(
+                    now,
+                    from.node,
+                    "frames of an incarnation that no member knows",
+                );
             }
         }
-        for (from, incarnations) in self.receiver.words.quarantined.due_questions(now) {
+        for (from, incarnations) in self.words.quarantined.due_questions(now) {
             let incarnations: Vec<_> = incarnations
                 .iter()
                 .map(|incarnation| (incarnation.node, incarnation.epoch))
                 .collect();
-            self.group.membership.ask_about(now, from, &incarnations);
-            let others = self.links.linked().map(|(node, _)| node);
-            let other = others.filter(|&node| node != from).choose(&mut self.rng);
+            cx.group.membership.ask_about(now, from, &incarnations);
+            let others = cx.links.linked().map(|(node, _)| node);
+            let other = others.filter(|&node| node != from).choose(&mut cx.rng);
             if let Some(other) = other {
-                self.group.membership.ask_about(now, other, &incarnations);
+                cx.group.membership.ask_about(now, other, &incarnations);
             }
         }
     }
 
     /// Empties the quarantine when this node starts another incarnation, to which none of the frames are addressed.
-    pub(crate) fn forget_unknown(&mut self) {
-        for incarnation in self.receiver.words.quarantined.clear() {
-            self.group
+    pub(crate) fn forget_unknown(&mut self, cx: &mut Context) {
+        for incarnation in self.words.quarantined.clear() {
+            cx.group
                 .membership
                 .stop_asking(incarnation.node, incarnation.epoch);
         }
     }
+}
 
-    /// Closes the link or the route to a peer because of a protocol violation.
-    pub(crate) fn cut_off(&mut self, now: Time, node: NodeId, what: &'static str) {
-        self.event(Event::Violation { peer: node, what });
-        match self.links.direct(node) {
-            Some(link) => {
-                let reason = CloseReason::Violation(what);
-                self.out.push_back(Output::Close { link, reason });
-                self.links.on_misused(node);
-                self.on_link_down(now, link);
-            }
-            None => self.shut_route(now, node),
-        }
-    }
+pub(crate) fn quarantined_bytes_max(cx: &Context) -> usize {
+    cx.limits.session_bytes_max / QUARANTINED_PART
 }
 
 #[cfg(test)]

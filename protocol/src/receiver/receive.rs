@@ -1,23 +1,23 @@
-//! The receive path: handles destination sets and batches, drops duplicates, delivers, and tracks what the application has taken.
-
-use std::collections::BTreeSet;
+//! The receive path: handles destination sets, checks batches and drops duplicates.
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 
 use crate::api::mode::Mode;
-use crate::api::{Delivery, FlowId, InboxId, Origin, Refusal, Seq, Started, Ticket, TicketKind};
+use crate::api::{FlowId, InboxId, Origin};
 use crate::canary::planted;
-use crate::engine::Engine;
-use crate::large::{Incoming, Stage};
-use crate::receiver::{Arrival, FlowIn, Ready, Receiver};
+use crate::context::Context;
+use crate::link::stream::Cargo;
+use crate::receiver::dest_sets::KnownDestSet;
+use crate::receiver::forgotten::Meant;
+use crate::receiver::large::Incoming;
+use crate::receiver::large::Stage;
+use crate::receiver::{Arrival, FlowIn, Receiver};
 use crate::repair::spread;
-use crate::wire::batch::{Batch, Note};
+use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
 
-/// An acknowledgement is sent at once when the application has taken one part in this many of the window.
-const WINDOW_PARTS: usize = 8;
 /// The limit on a flow's untaken and held-back bytes, in units of one window plus the batch that may exceed it.
 /// An origin that respects the window needs one unit.
 /// It may send as much again if it briefly did not see this member as a holder of the role.
@@ -36,6 +36,16 @@ pub(crate) struct BatchNumbers {
     pub(crate) first: u64,
     pub(crate) count: u32,
     pub(crate) stability: u64,
+}
+
+/// What has become of a received batch.
+pub(crate) enum Acceptance {
+    /// It is here for the first time, and waits for delivery.
+    First,
+    /// It is a duplicate, is not wanted, or found no room.
+    Ignored,
+    /// Its destination set is not known.
+    LacksSet,
 }
 
 impl Receiver {
@@ -102,7 +112,7 @@ impl Receiver {
 
 impl BatchNumbers {
     /// Validates the numbers and returns that of the last message.
-    fn check(&self) -> Result<u64, &'static str> {
+    pub(crate) fn check(&self) -> Result<u64, &'static str> {
         let last = self
             .first
             .saturating_add(self.count.into())
@@ -157,33 +167,37 @@ impl Receiver {
     }
 }
 
-impl Engine {
+impl Receiver {
+    /// Handles a destination set. `given_up` says up to where a flow was given up before this node knew it.
     pub(crate) fn on_dest_set(
         &mut self,
+        cx: &mut Context,
         now: Time,
         from: Origin,
         set: DestSet,
         frame: &Bytes,
+        given_up: &impl Fn(FlowKey) -> u64,
     ) -> Result<(), &'static str> {
-        self.receiver.check_dest_set(&set)?;
+        self.check_dest_set(&set)?;
         let (key, large) = (set.key, set.large);
-        if key.origin == self.me.id || self.is_over_here(from.node, &set) {
+        if key.origin == cx.me.id || self.is_over_here(cx, from.node, &set) {
             return Ok(());
         }
-        let evicted = set.evicted(self.me.id).copied();
-        let own = meant_for(&set, self.me.id);
-        let inbox = self.inbox_for(&set);
-        let known = self.receiver.flows.contains_key(&key);
-        if !known && own.is_some() && self.quarantines_set(now, from, key, frame) {
+        let evicted = set.evicted(cx.me.id).copied();
+        let own = meant_for(&set, cx.me.id);
+        let inbox = inbox_for(cx, &set);
+        let known = self.flows.contains_key(&key);
+        if !known && own.is_some() && self.quarantines_set(cx, now, from, key, frame) {
             return Ok(());
         }
-        let before = self.receiver.before(&set, own.as_ref(), (known, inbox));
+        let before = self.before(&set, own.as_ref(), (known, inbox));
         if let Some(member) = &own {
-            self.flow_in(from.node, key, set.mode, member, member.start)?;
+            let start = member.start.max(given_up(key) + 1);
+            self.flow_in(from.node, key, set.mode, member, start)?;
         }
         let (born, mode, role) = (set.born, set.mode, set.role.clone());
-        let given_up = self.ordering.given_up_unknown(key);
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
+
+        let Some(flow) = self.flows.get_mut(&key) else {
             return Ok(());
         };
         if flow.mode != mode {
@@ -194,7 +208,7 @@ impl Engine {
         }
         let announcer = flow.announcer;
         let news = set.version > flow.newest_version();
-        let restarted = flow.learn(set, frame.clone(), own.as_ref(), given_up);
+        let restarted = flow.learn(set, frame.clone(), own.as_ref(), given_up(key));
         flow.hold(now);
         let Some(member) = own else {
             return Ok(());
@@ -204,41 +218,52 @@ impl Engine {
             flow.bind(&role, inbox);
         }
         if let Some(large) = large {
-            self.on_large_announced(now, key, large.length);
+            self.on_large_announced(cx, now, key, large.length);
             if evicted.is_some() && mine {
-                self.on_evicted_from_large(key);
+                self.on_evicted_from_large(cx, key);
             }
             return Ok(());
         }
-        self.report_beginning(now, key, (&member, inbox), (&before, restarted));
+        self.report_beginning(cx, now, key, (&member, inbox), (&before, restarted));
         match evicted {
             Some(DestEvicted { upto, lags, .. }) if news && mine => {
-                self.on_evicted(now, key, (upto, lags));
+                self.on_evicted(cx, now, key, (upto, lags));
             }
-            None if news && mine => self.on_readmitted(now, key, member.start),
+            None if news && mine => self.on_readmitted(cx, key, member.start),
             _ => {}
         }
         if inbox.is_some() {
             for undelivered in &member.undelivered {
+                let given_up = given_up(FlowKey {
+                    epoch: undelivered.epoch,
+                    ..key
+                });
                 let flow = (announcer, born, key, mode);
-                self.miss_former_incarnation(now, flow, &member, undelivered, (&role, inbox))?;
+                self.miss_former_incarnation(
+                    cx,
+                    now,
+                    flow,
+                    &member,
+                    (undelivered, given_up),
+                    (&role, inbox),
+                )?;
             }
         }
         Ok(())
     }
 
     /// Whether a destination set belongs to a flow that this node has forgotten, or to a large payload that has ended.
-    fn is_over_here(&mut self, from: NodeId, set: &DestSet) -> bool {
+    fn is_over_here(&mut self, cx: &mut Context, from: NodeId, set: &DestSet) -> bool {
         let key = set.key;
-        if self.receiver.is_forgotten(key) && !self.is_news(set) {
-            self.note_forgotten(from, set);
+        if self.is_forgotten(key) && !self.is_news(cx, set) {
+            self.note_forgotten(cx, from, set);
             return true;
         }
         if let Some(large) = &set.large {
-            self.receiver.finished.raise(key, large.oldest);
-            self.receiver.let_go_before(key, large.oldest);
+            self.finished.raise(key, large.oldest);
+            self.let_go_before(key, large.oldest);
             // `finished` may also cover a payload that has not ended, so a flow that has state goes on.
-            if self.receiver.finished.contains(key) && !self.receiver.flows.contains_key(&key) {
+            if self.finished.contains(key) && !self.flows.contains_key(&key) {
                 return true;
             }
         }
@@ -248,6 +273,7 @@ impl Engine {
     /// Tells an inbox at which message a flow starts for it, if the destination set makes it start or resume.
     fn report_beginning(
         &mut self,
+        cx: &mut Context,
         now: Time,
         key: FlowKey,
         (member, inbox): (&DestMember, Option<InboxId>),
@@ -263,21 +289,17 @@ impl Engine {
             }
         };
         let replayed_upto = member.start + member.replayed - 1;
-        let flow = self
-            .receiver
-            .flows
-            .get_mut(&key)
-            .expect("it was just found");
+        let flow = self.flows.get_mut(&key).expect("it was just found");
         if begins && member.replayed > 0 {
             flow.know_upto(now, replayed_upto);
         }
         if before.goes_on && !before.known && member.replayed > 0 {
             // An inbox that continues from an earlier incarnation of the origin did not ask for a replay of what was sent meanwhile.
             flow.pass_over(replayed_upto);
-            self.receiver.ack_later(now, key);
+            self.ack_later(now, key);
         }
         if let Some(inbox) = inbox.filter(|_| begins) {
-            self.report_start(inbox, key_of_first, first);
+            cx.report_start(inbox, key_of_first, first);
         }
         let begins_here = begins && member.undelivered.is_empty();
         if let Some(inbox) = inbox.filter(|_| before.passed_over && !begins_here) {
@@ -285,7 +307,7 @@ impl Engine {
                 true => (replayed_upto + 1, 0),
                 false => (member.start, member.replayed),
             };
-            self.report_start(inbox, key, first);
+            cx.report_start(inbox, key, first);
         }
     }
 
@@ -293,23 +315,24 @@ impl Engine {
     /// Each of them has already arrived, will be forwarded by another member, or is lost.
     fn miss_former_incarnation(
         &mut self,
+        cx: &mut Context,
         now: Time,
         (announcer, born, key, mode): (NodeId, Epoch, FlowKey, Mode),
         member: &DestMember,
-        undelivered: &Undelivered,
+        (undelivered, given_up): (&Undelivered, u64),
         (role, inbox): (&RoleName, Option<InboxId>),
     ) -> Result<(), &'static str> {
         let epoch = undelivered.epoch;
         let earlier = FlowKey { epoch, ..key };
-        let had = self.receiver.had_of_former_incarnations(born, earlier);
+        let had = self.had_of_former_incarnations(born, earlier);
         let (first, upto) = (undelivered.first.max(had + 1), undelivered.last);
         if first > upto {
             return Ok(());
         }
-        self.flow_in(announcer, earlier, mode, member, first)?;
+        self.flow_in(announcer, earlier, mode, member, first.max(given_up + 1))?;
         // Messages before the range are not undelivered: if this node had been evicted, it was readmitted at the start of the range.
-        self.on_readmitted(now, earlier, undelivered.first);
-        if let Some(flow) = self.receiver.flows.get_mut(&earlier) {
+        self.on_readmitted(cx, earlier, undelivered.first);
+        if let Some(flow) = self.flows.get_mut(&earlier) {
             flow.pass_to(member, first);
             if (flow.own_epoch(), flow.registration()) == (member.epoch, member.registration) {
                 flow.bind(role, inbox);
@@ -321,34 +344,11 @@ impl Engine {
 
     /// Whether a destination set addresses the current registration from a message beyond the forgotten flow's watermark.
     /// In that case this node had declared the origin down, and other nodes know that it is back.
-    fn is_news(&self, set: &DestSet) -> bool {
+    fn is_news(&self, cx: &Context, set: &DestSet) -> bool {
         let FlowKey { origin, flow, .. } = set.key;
-        let heard = self.receiver.forgotten.watermark(origin, flow, set.born);
-        let later = set.member(self.me.id).is_some_and(|own| own.start > heard);
-        later && !flow.is_large() && self.inbox_for(set).is_some()
-    }
-
-    /// Tells an inbox at which message a flow starts for it, unless that is message 1 and nothing is replayed.
-    /// `replayed` is the number of messages from `start` on that were sent before the inbox existed.
-    pub(crate) fn report_start(
-        &mut self,
-        inbox: InboxId,
-        key: FlowKey,
-        (start, replayed): (u64, u64),
-    ) {
-        if (start > 1 || replayed > 0) && !planted!(StartUnreported) {
-            let replayed = match planted!(ReplayUntold) {
-                true => 0,
-                false => replayed + u64::from(planted!(ReplayOverLive) && replayed > 0),
-            };
-            let started = Started {
-                origin: key.origin(),
-                flow: key.flow,
-                first: Seq(start),
-                replayed,
-            };
-            self.deliver(inbox, Delivery::Started(started));
-        }
+        let heard = self.forgotten.watermark(origin, flow, set.born);
+        let later = set.member(cx.me.id).is_some_and(|own| own.start > heard);
+        later && !flow.is_large() && inbox_for(cx, set).is_some()
     }
 
     /// Creates the state for a flow if there is none and `announcer` may announce another flow.
@@ -360,92 +360,78 @@ impl Engine {
         member: &DestMember,
         start: u64,
     ) -> Result<(), &'static str> {
-        if self.receiver.flows.contains_key(&key) || !self.receiver.may_announce(announcer, key)? {
+        if self.flows.contains_key(&key) || !self.may_announce(announcer, key)? {
             return Ok(());
         }
         // The flow may have been forgotten while its origin was unreachable.
         // Messages that this registration received, or that were reported to it as lost, must not be delivered again.
-        let told = self.receiver.forgotten.told(key, member.registration);
-        let start = start.max(self.ordering.given_up_unknown(key).max(told) + 1);
+        let told = self.forgotten.told(key, member.registration);
+        let start = start.max(told + 1);
         let mut flow = FlowIn::new(key, mode, member, start);
         flow.announcer = announcer;
-        self.receiver.flows.insert(key, flow);
+        self.flows.insert(key, flow);
         Ok(())
     }
 
-    /// The inbox for messages to this destination set, if the set names this node's current incarnation and registration.
-    pub(crate) fn inbox_for(&self, set: &DestSet) -> Option<InboxId> {
-        let member = meant_for(set, self.me.id)?;
-        let registration = self.own_role(&set.role)?;
-        let present =
-            (self.me.epoch, registration.registration) == (member.epoch, member.registration);
-        present.then_some(registration.inbox)
-    }
-
-    pub(crate) fn on_batch(
+    /// Checks a batch, and keeps it until its turn unless it is a duplicate.
+    pub(crate) fn accept_batch(
         &mut self,
+        cx: &mut Context,
         now: Time,
         from: NodeId,
-        (numbers, deps): (BatchNumbers, &[Dep]),
-        head: &Bytes,
+        (numbers, last): (&BatchNumbers, u64),
+        deps: &[Dep],
         body: &Bytes,
-    ) -> Result<(), &'static str> {
-        let last = numbers.check()?;
+    ) -> Result<Acceptance, &'static str> {
         let &BatchNumbers {
             key,
             version,
             first,
             count,
-            stability,
-        } = &numbers;
-        let untaken_bytes_max = self.untaken_bytes_max();
-        self.on_stability(key, version, stability);
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
-            self.ask_for_set(now, from, key, last);
-            return Ok(());
+            ..
+        } = numbers;
+        let untaken_bytes_max = untaken_bytes_max(cx);
+        let Some(flow) = self.flows.get_mut(&key) else {
+            return Ok(Acceptance::LacksSet);
         };
         if flow.is_duplicate(first, last) {
             #[cfg(feature = "canaries")]
             if planted!(DuplicateDelivered) {
-                self.deliver_duplicate(key, first, count, body.clone());
+                self.deliver_duplicate(cx, key, first, count, body.clone());
             }
-            return Ok(());
+            return Ok(Acceptance::Ignored);
         }
         if flow.dest_set(version).is_none() && spread::origin_keeps(flow.mode) {
             // Without the destination set, it is unknown whether the batch is addressed to this registration.
-            self.ask_for_set(now, from, key, last);
-            return Ok(());
+            return Ok(Acceptance::LacksSet);
         }
         if flow.untaken_bytes() + flow.early_bytes() >= untaken_bytes_max {
             // A peer that only forwards the origin's excess is not at fault.
             return match from == key.origin {
                 true => Err(TOO_MUCH),
-                false => Ok(()),
+                false => Ok(Acceptance::Ignored),
             };
         }
         let batch = Batch::parse(count, body.clone()).ok_or("a malformed batch")?;
-        if batch.asks() && from == key.origin && self.owes_acknowledgements(from) {
+        if batch.asks() && from == key.origin && cx.owes_acknowledgements(from) {
             return Err("it asks and does not acknowledge the answers");
         }
-        self.receiver.check_chunk(from, key, first, &batch)?;
+        self.check_chunk(from, key, first, &batch)?;
         if !key.flow.is_large() && batch.noted().is_none() {
-            self.links.on_small(now);
+            cx.links.on_small(now);
         }
-        if self.receive_first(now, (&numbers, last), deps, batch)? {
-            self.pass_on(now, from, &numbers, head, body);
-            if planted!(OrderIgnored) {
-                let flow = self.receiver.flows.get_mut(&key);
-                flow.and_then(|flow| flow.give_up(now, u64::MAX));
-            }
-            self.deliver_ready(now, key);
-            self.follow_safety(now, key);
-        }
-        Ok(())
+        Ok(
+            match self.receive_first(cx, now, (numbers, last), deps, batch)? {
+                true => Acceptance::First,
+                false => Acceptance::Ignored,
+            },
+        )
     }
 
     /// Buffers a batch that is not a duplicate; returns `false` if the batch is of no use or there is no room for it.
     fn receive_first(
         &mut self,
+        cx: &mut Context,
         now: Time,
         (numbers, last): (&BatchNumbers, u64),
         deps: &[Dep],
@@ -457,11 +443,7 @@ impl Engine {
             first,
             ..
         } = numbers;
-        let flow = self
-            .receiver
-            .flows
-            .get_mut(&key)
-            .expect("it was just found");
+        let flow = self.flows.get_mut(&key).expect("it was just found");
         let is_over = |large: &Incoming| large.stage != Stage::Open;
         if flow.large.as_ref().is_some_and(is_over) {
             return Ok(false);
@@ -472,161 +454,89 @@ impl Engine {
         if first <= flow.held() + 1 {
             flow.forget_dest_sets_before(version);
         }
-        let room = self.limits.flow_window_bytes;
+        let room = cx.limits.flow_window_bytes;
         let arrival = flow.arrive(now, first, last, (version, deps), batch, room);
         Ok(arrival == Arrival::First)
     }
 
-    /// The number of untaken bytes of a flow at which no more batches are accepted.
-    fn untaken_bytes_max(&self) -> usize {
-        UNTAKEN_WINDOWS * (self.limits.flow_window_bytes + self.limits.batch_bytes_max())
-    }
-
-    /// Delivers a batch that was delivered before.
-    #[cfg(feature = "canaries")]
-    fn deliver_duplicate(&mut self, key: FlowKey, first: u64, count: u32, body: Bytes) {
-        let inbox = self.receiver.flows.get(&key).and_then(|flow| flow.inbox());
-        if let (Some(inbox), Some(batch)) = (inbox, Batch::parse(count, body)) {
-            let upto = first + u64::from(count) - 1;
-            let ticket = Ticket {
-                kind: TicketKind::Flow {
-                    key,
-                    upto,
-                    bytes: 0,
-                },
-            };
-            let origin = Origin {
-                node: key.origin,
-                epoch: key.epoch,
-            };
-            let first = Seq(first);
-            let delivery = Delivery::Messages {
-                origin,
-                flow: key.flow,
-                first,
-                batch,
-                ticket,
-            };
-            self.deliver(inbox, delivery);
-        }
-    }
-
-    pub(crate) fn deliver_ready(&mut self, now: Time, key: FlowKey) {
-        if key.flow.is_large() {
-            self.deliver_chunks(now, key);
-            return;
-        }
-        while let Some(flow) = self.receiver.flows.get_mut(&key)
-            && let Some(Ready {
-                first,
-                last,
-                batch,
-                skip,
-            }) = flow.pop_ready(now)
-        {
-            let origin = Origin {
-                node: key.origin,
-                epoch: key.epoch,
-            };
-            let (bytes, inbox) = (batch.cost_bytes(), flow.inbox());
-            let batch = batch.without_first(skip);
-            match inbox {
-                Some(inbox) => {
-                    flow.await_taking(first, last, bytes);
-                    let ticket = Ticket {
-                        kind: TicketKind::Flow {
-                            key,
-                            upto: last,
-                            bytes,
-                        },
-                    };
-                    let announced = batch.noted().copied();
-                    let (flow, first) = (key.flow, Seq(first));
-                    let delivery = match batch.noted() {
-                        Some(&Note::Large {
-                            flow: large,
-                            length,
-                        }) => Delivery::Large {
-                            origin,
-                            flow,
-                            seq: first,
-                            large,
-                            length,
-                            ticket,
-                        },
-                        _ => Delivery::Messages {
-                            origin,
-                            flow,
-                            first,
-                            batch,
-                            ticket,
-                        },
-                    };
-                    self.deliver(inbox, delivery);
-                    if let Some(Note::Large { flow, length }) = announced {
-                        self.expect_large(now, key, FlowKey { flow, ..key }, length);
-                    }
-                }
-                None => self.refuse_questions(origin, batch),
+    /// Closes the received flows to scoped roles that this node lost by moving.
+    pub(crate) fn close_flows_elsewhere(&mut self, cx: &mut Context, now: Time) {
+        let flows = self.flows.values();
+        let elsewhere = flows.filter(|flow| {
+            let role = flow.role().filter(|role| role.is_narrowed());
+            role.is_some_and(|role| {
+                let held = cx
+                    .group
+                    .own_role(role)
+                    .map(|registration| registration.registration);
+                held != Some(flow.registration())
+            })
+        });
+        let elsewhere: Vec<FlowKey> = elsewhere.map(|flow| flow.key).collect();
+        for key in &elsewhere {
+            // The inbox stays open, so the reader of a large payload has to be told that it is cut short.
+            let flow = &self.flows[key];
+            let open = |large: &&Incoming| large.stage == Stage::Open;
+            let read = flow.large.as_ref().filter(open).and(flow.inbox());
+            if let Some(inbox) = read {
+                cx.cut_reader_short(inbox, key.origin(), key.flow);
             }
-            self.receiver.ack_later(now, key);
+        }
+        self.close_flows(cx, now, elsewhere);
+    }
+
+    /// Handles a destination set of a forgotten flow.
+    /// If the set addresses a current registration, another member may be about to report messages that this node missed.
+    fn note_forgotten(&mut self, cx: &mut Context, from: NodeId, set: &DestSet) {
+        let own = set.member(cx.me.id);
+        let inbox = inbox_for(cx, set);
+        let small = from != set.key.origin && !set.key.flow.is_large();
+        if let Some((own, inbox)) = own.zip(inbox).filter(|_| small) {
+            let meant = Meant {
+                inbox,
+                registration: own.registration,
+                start: own.start,
+            };
+            self.forgotten.on_meant(set.key, meant);
         }
     }
 
-    /// Refuses the requests in a batch that has no inbox to go to.
-    fn refuse_questions(&mut self, origin: Origin, batch: Batch) {
-        for call in batch.questions() {
-            self.refuse(origin, call, Refusal::NotHolder);
-        }
+    /// Queues the destination set of another node's flow in a session, unless the peer knows it.
+    ///
+    /// A set that goes with a forwarded batch may be dropped with it.
+    pub(crate) fn announce_known(
+        &mut self,
+        cx: &mut Context,
+        to: (NodeId, Epoch),
+        known: &KnownDestSet,
+        with_batch: bool,
+    ) {
+        let (key, version) = (known.set.key, known.set.version);
+        let oldest = self.flows.get(&key).map_or(version, FlowIn::oldest_version);
+        let cargo = match with_batch {
+            true => Cargo::Set { key, version },
+            false => Cargo::Plain,
+        };
+        cx.announce_as(
+            cargo,
+            to,
+            (key, version, oldest.min(version)),
+            &known.encoded,
+        );
     }
+}
 
-    /// The application has taken messages of a flow.
-    pub(crate) fn on_taken(&mut self, now: Time, key: FlowKey, upto: u64, bytes: usize) {
-        if let Some(flow) = self.receiver.flows.get_mut(&key) {
-            flow.on_taken(upto, bytes);
-            let much = flow.unacked_bytes >= self.limits.flow_window_bytes / WINDOW_PARTS;
-            self.receiver.ack_later(now, key);
-            if much {
-                self.send_acks_to(key.origin);
-            }
-            self.report_finished(key);
-            self.rejoin_if_done(key);
-        }
-    }
+/// The inbox for messages to this destination set, if the set names this node's current incarnation and registration.
+fn inbox_for(cx: &Context, set: &DestSet) -> Option<InboxId> {
+    let member = meant_for(set, cx.me.id)?;
+    let registration = cx.group.own_role(&set.role)?;
+    let present = (cx.me.epoch, registration.registration) == (member.epoch, member.registration);
+    present.then_some(registration.inbox)
+}
 
-    /// Detaches all flows from an inbox that is closed.
-    /// Their origins get an acknowledgement at once, before they learn that the role was dropped and count this member as lost.
-    pub(crate) fn close_flows_into(&mut self, now: Time, inbox: InboxId) {
-        let flows = self.receiver.flows.values();
-        let into = flows.filter(|flow| flow.inbox() == Some(inbox));
-        let into = into.map(|flow| flow.key).collect();
-        self.close_flows(now, into);
-    }
-
-    /// Detaches these flows from their inboxes and sends their origins an acknowledgement at once.
-    pub(crate) fn close_flows(&mut self, now: Time, closed: Vec<FlowKey>) {
-        if planted!(DroppedRoleDelivered) {
-            return;
-        }
-        for &key in &closed {
-            let flow = self
-                .receiver
-                .flows
-                .get_mut(&key)
-                .expect("it was just found");
-            flow.close_inbox();
-            if let Some(large) = &mut flow.large
-                && large.stage == Stage::Open
-            {
-                large.stage = Stage::Closed;
-            }
-            self.receiver.ack_later(now, key);
-        }
-        let origins: BTreeSet<NodeId> = closed.iter().map(|key| key.origin).collect();
-        for origin in origins {
-            self.send_acks_to(origin);
-        }
-    }
+/// The number of untaken bytes of a flow at which no more batches are accepted.
+pub(crate) fn untaken_bytes_max(cx: &Context) -> usize {
+    UNTAKEN_WINDOWS * (cx.limits.flow_window_bytes + cx.limits.batch_bytes_max())
 }
 
 /// A node's entry in a destination set, whether it is a member or was evicted.

@@ -4,15 +4,21 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Time};
 
 use crate::canary::planted;
-use crate::engine::{Engine, TICK};
+use crate::context::Context;
+use crate::context::TICK;
 use crate::group::Group;
 use crate::link::Peer;
 use crate::link::stream::Cargo;
+use crate::ordering::Ordering;
+use crate::ordering::causal::let_go;
 use crate::receiver::FlowIn;
+use crate::receiver::Receiver;
 use crate::receiver::dest_sets::{Addressee, KnownDestSet};
-use crate::receiver::forgotten::Meant;
+use crate::receiver::large::Stage;
+use crate::repair::fetch::pull;
 use crate::repair::spread::{self, ROUND_MAX};
-use crate::wire::dest_set::{DestMember, DestSet};
+use crate::sender::Sender;
+use crate::wire::dest_set::DestMember;
 use crate::wire::digest::Span;
 use crate::wire::{DataHead, FlowKey};
 
@@ -41,394 +47,411 @@ impl Group {
     }
 }
 
-impl Engine {
-    /// Whether there is no time left to wait for the missing messages of a dead origin's flow.
-    fn is_out_of_time(&self, now: Time, flow: &FlowIn) -> bool {
-        let since = flow.dead_since;
-        since.is_none_or(|since| since + self.limits.forget_after <= now + 2 * TICK)
-    }
+/// Whether there is no time left to wait for the missing messages of a dead origin's flow.
+fn is_out_of_time(cx: &Context, now: Time, flow: &FlowIn) -> bool {
+    let since = flow.dead_since;
+    since.is_none_or(|since| since + cx.limits.forget_after <= now + 2 * TICK)
+}
 
-    /// Whether a live node may still forward the missing messages of a dead origin's flow, and there is time to wait for it.
-    pub(crate) fn may_come_yet(&self, now: Time, flow: &FlowIn) -> bool {
-        !self.is_out_of_time(now, flow) && self.may_come(now, flow)
-    }
+/// Whether a live node may still forward the missing messages of a dead origin's flow, and there is time to wait for it.
+fn may_come_yet(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool {
+    !is_out_of_time(cx, now, flow) && may_come(cx, receiver, now, flow)
+}
 
-    /// Whether a live node may still forward the missing messages of a dead origin's flow.
-    fn may_come(&self, now: Time, flow: &FlowIn) -> bool {
-        if planted!(GivenUpTooSoon) {
-            return false;
-        }
-        if flow.is_kept_by_origin() {
-            return false;
-        }
-        if flow.is_given_up_by_others() {
-            // The members that gave up have asked every node that they could reach.
-            // A node that was declared down and returns with the messages is too late for them.
-            let concerned = self.concerned_by(flow);
-            let mut members = concerned.into_iter().flat_map(|(_, members)| members);
-            return members
-                .any(|(member, _)| self.group.is_alive(member) && flow.is_told_by_member(member));
-        }
-        // The origin's next incarnation has no messages of this one.
-        let origin = flow.key.origin;
-        let keeps = flow.keeps();
-        let mut alive = self
-            .group
-            .membership
-            .members()
-            .map(|alive| alive.record.identity);
-        let is_awaited = alive.any(|Identity { id, .. }| {
-            // The destination set of the last messages is not always known here, so any node may have them.
-            // A node that is reachable only over a route, or over a link that is broken in one direction, may report its messages too late.
-            let rests = self.links.get(id).is_some_and(Peer::is_coming_back);
-            let out_of_reach = self.links.direct(id).is_none() && !rests;
-            // Wait for a node that has reported the messages: the answer to a pull may take long even over a working link.
-            let unheard = || keeps && self.is_unheard(flow, id);
-            id != origin && (out_of_reach || unheard() || flow.is_told_by(id))
-        });
-        // A node that has just joined or come back has had no time to report its messages.
-        // A node that was just lost may have forwarded them to a member that has had no time either.
-        let since = |at: Time| now < at + self.limits.gap_after;
-        is_awaited || self.links.changed_at(origin).is_some_and(since)
+/// Whether a live node may still forward the missing messages of a dead origin's flow.
+fn may_come(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool {
+    if planted!(GivenUpTooSoon) {
+        return false;
     }
-
-    /// The other members to which a flow's missing messages are addressed, and the destination set that names them.
-    /// If the origin went on in a later incarnation, this is the set with its undelivered ranges, which may be the only trace here of its last messages.
-    fn concerned_by<'a>(&'a self, flow: &'a FlowIn) -> Option<Concerned<'a>> {
-        let (key, upto) = (flow.key, flow.addressed_upto());
-        let sets = self.receiver.flows.range(key..);
-        let sets = sets.take_while(|(other, _)| other.origin == key.origin);
-        let sets = sets.filter(|(other, _)| other.flow == key.flow);
-        let sets = sets.filter_map(|(_, other)| other.newest_dest_set());
-        let known = sets.filter(|known| known.set.born <= key.epoch).last()?;
-        let meant_upto = |member: &DestMember| {
-            let mut undelivered = member.undelivered.iter();
-            match known.set.key == key {
-                true => Some(upto).filter(|&upto| member.start <= upto),
-                false => undelivered
-                    .find(|undelivered| undelivered.epoch == key.epoch)
-                    .map(|o| o.last),
-            }
-        };
-        let others = known.set.members.iter();
-        let others = others.filter(|m| m.node != self.me.id && m.node != key.origin);
-        let concerned = others.filter_map(|member| Some((member, meant_upto(member)?)));
-        Some((known, concerned.collect()))
+    if flow.is_kept_by_origin() {
+        return false;
     }
-
-    /// Gives up the messages that have been missing for too long, in all flows.
-    pub(crate) fn give_up_missing(&mut self, now: Time) {
-        let missing = self.receiver.flows.values();
-        let missing = missing.filter(|flow| flow.missing_for(now).is_some());
-        let keys: Vec<FlowKey> = missing.map(|flow| flow.key).collect();
-        for key in keys {
-            self.give_up_if_due(now, key);
-        }
+    if flow.is_given_up_by_others() {
+        // The members that gave up have asked every node that they could reach.
+        // A node that was declared down and returns with the messages is too late for them.
+        let concerned = concerned_by(cx, receiver, flow);
+        let mut members = concerned.into_iter().flat_map(|(_, members)| members);
+        return members
+            .any(|(member, _)| cx.group.is_alive(member) && flow.is_told_by_member(member));
     }
+    // The origin's next incarnation has no messages of this one.
+    let origin = flow.key.origin;
+    let keeps = flow.keeps();
+    let mut alive = cx
+        .group
+        .membership
+        .members()
+        .map(|alive| alive.record.identity);
+    let is_awaited = alive.any(|Identity { id, .. }| {
+        // The destination set of the last messages is not always known here, so any node may have them.
+        // A node that is reachable only over a route, or over a link that is broken in one direction, may report its messages too late.
+        let rests = cx.links.get(id).is_some_and(Peer::is_coming_back);
+        let out_of_reach = cx.links.direct(id).is_none() && !rests;
+        // Wait for a node that has reported the messages: the answer to a pull may take long even over a working link.
+        let unheard = || keeps && is_unheard(cx, flow, id);
+        id != origin && (out_of_reach || unheard() || flow.is_told_by(id))
+    });
+    // A node that has just joined or come back has had no time to report its messages.
+    // A node that was just lost may have forwarded them to a member that has had no time either.
+    let since = |at: Time| now < at + cx.limits.gap_after;
+    is_awaited || cx.links.changed_at(origin).is_some_and(since)
+}
 
-    /// Gives up a flow's first missing range if it has been missing for too long; returns whether it did.
-    fn give_up_if_due(&mut self, now: Time, key: FlowKey) -> bool {
-        let gap_after = self.limits.gap_after;
-        let due = |flow: &&FlowIn| flow.gives_up_at(gap_after).is_some_and(|at| at <= now);
-        // In a large payload, the chunks after a hole are of no use.
-        let flow = self
-            .receiver
-            .flows
-            .get(&key)
-            .filter(|flow| flow.large.is_none());
-        let Some(flow) = flow.filter(due) else {
-            return false;
-        };
-        let may_come = self.may_come(now, flow);
-        if may_come && !self.is_out_of_time(now, flow) {
-            self.ask_whoever_has_it(now, key);
-            return false;
+/// The other members to which a flow's missing messages are addressed, and the destination set that names them.
+/// If the origin went on in a later incarnation, this is the set with its undelivered ranges, which may be the only trace here of its last messages.
+fn concerned_by<'a>(
+    cx: &Context,
+    receiver: &'a Receiver,
+    flow: &'a FlowIn,
+) -> Option<Concerned<'a>> {
+    let (key, upto) = (flow.key, flow.addressed_upto());
+    let sets = receiver.flows.range(key..);
+    let sets = sets.take_while(|(other, _)| other.origin == key.origin);
+    let sets = sets.filter(|(other, _)| other.flow == key.flow);
+    let sets = sets.filter_map(|(_, other)| other.newest_dest_set());
+    let known = sets.filter(|known| known.set.born <= key.epoch).last()?;
+    let meant_upto = |member: &DestMember| {
+        let mut undelivered = member.undelivered.iter();
+        match known.set.key == key {
+            true => Some(upto).filter(|&upto| member.start <= upto),
+            false => undelivered
+                .find(|undelivered| undelivered.epoch == key.epoch)
+                .map(|o| o.last),
         }
-        // If the origin evicted this member, other nodes may well have the messages that it did not get.
-        let left_out = flow.dead_since.is_none() || flow.is_kept_by_origin();
-        let why = match may_come || left_out {
-            true => Why::OutOfTime,
-            false => Why::NobodyHasIt,
-        };
-        self.give_up_first(now, key, why)
+    };
+    let others = known.set.members.iter();
+    let others = others.filter(|m| m.node != cx.me.id && m.node != key.origin);
+    let concerned = others.filter_map(|member| Some((member, meant_upto(member)?)));
+    Some((known, concerned.collect()))
+}
+
+/// Gives up the messages that have been missing for too long, in all flows.
+pub(crate) fn give_up_missing(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    ordering: &mut Ordering,
+    now: Time,
+) {
+    let missing = receiver.flows.values();
+    let missing = missing.filter(|flow| flow.missing_for(now).is_some());
+    let keys: Vec<FlowKey> = missing.map(|flow| flow.key).collect();
+    for key in keys {
+        give_up_if_due(cx, sender, receiver, ordering, now, key);
     }
+}
 
-    /// Pulls a flow's first missing range from a member that has reported it, or else from the peers that have been silent during the wait.
-    ///
-    /// A member that retains nothing of the flow sends no digests, so waiting for it would be in vain.
-    pub(crate) fn ask_whoever_has_it(&mut self, now: Time, key: FlowKey) {
-        let flow = self.receiver.flows.get_mut(&key);
-        let Some(flow) = flow.filter(|flow| flow.keeps()) else {
-            return;
-        };
-        let missing = flow.first_missing();
-        let peers = &self.links;
-        let mut tellers = flow.others.tellers(missing);
-        let linked = tellers.find(|node| peers.is_linked(*node));
-        drop(tellers);
-        if !flow.others.begin_pull(now, missing.first) {
-            return;
-        }
-        if let Some(node) = linked {
-            self.pull(node, key, missing.first, missing.last);
-            return;
-        }
-        let others = self.group.membership.members();
-        let others = others.map(|member| member.record.identity.id);
-        let flow = &self.receiver.flows[&key];
-        let unheard: Vec<NodeId> = others.filter(|&id| self.is_unheard(flow, id)).collect();
-        for node in unheard {
-            if self.links.rouse(node) {
-                // The peer may know of more messages than this node does.
-                self.pull(node, key, missing.first, missing.last.max(missing.first));
-            }
-        }
+/// Gives up a flow's first missing range if it has been missing for too long; returns whether it did.
+fn give_up_if_due(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    ordering: &mut Ordering,
+    now: Time,
+    key: FlowKey,
+) -> bool {
+    let gap_after = cx.limits.gap_after;
+    let due = |flow: &&FlowIn| flow.gives_up_at(gap_after).is_some_and(|at| at <= now);
+    // In a large payload, the chunks after a hole are of no use.
+    let flow = receiver.flows.get(&key).filter(|flow| flow.large.is_none());
+    let Some(flow) = flow.filter(due) else {
+        return false;
+    };
+    let may_come = may_come(cx, receiver, now, flow);
+    if may_come && !is_out_of_time(cx, now, flow) {
+        ask_whoever_has_it(cx, receiver, now, key);
+        return false;
     }
+    // If the origin evicted this member, other nodes may well have the messages that it did not get.
+    let left_out = flow.dead_since.is_none() || flow.is_kept_by_origin();
+    let why = match may_come || left_out {
+        true => Why::OutOfTime,
+        false => Why::NobodyHasIt,
+    };
+    give_up_first(cx, sender, receiver, ordering, now, key, why)
+}
 
-    /// Whether a live node with a direct link has been silent since the time at which it could have reported its part of a dead origin's flow.
-    pub(crate) fn is_unheard(&self, flow: &FlowIn, node: NodeId) -> bool {
-        let Some((peer, since)) = self.links.get(node).zip(flow.waits_since()) else {
-            return false;
-        };
-        let linked = peer.direct().is_some() && !peer.is_coming_back();
-        // One sign of life in the second half of the wait is enough; among many peers, some would always have been silent recently.
-        linked && peer.heard_at() < since + self.limits.gap_after / 2
+/// Pulls a flow's first missing range from a member that has reported it, or else from the peers that have been silent during the wait.
+///
+/// A member that retains nothing of the flow sends no digests, so waiting for it would be in vain.
+fn ask_whoever_has_it(cx: &mut Context, receiver: &mut Receiver, now: Time, key: FlowKey) {
+    let flow = receiver.flows.get_mut(&key);
+    let Some(flow) = flow.filter(|flow| flow.keeps()) else {
+        return;
+    };
+    let missing = flow.first_missing();
+    let peers = &cx.links;
+    let mut tellers = flow.others.tellers(missing);
+    let linked = tellers.find(|node| peers.is_linked(*node));
+    drop(tellers);
+    if !flow.others.begin_pull(now, missing.first) {
+        return;
     }
-
-    /// Gives up a flow's first missing range and delivers the batches that waited behind it; returns whether there was such a range.
-    fn give_up_first(&mut self, now: Time, key: FlowKey, why: Why) -> bool {
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
-            return false;
-        };
-        let upto_max = match why {
-            Why::NobodyHasIt => flow.gives_up_to(),
-            Why::OutOfTime => u64::MAX,
-        };
-        let missed = flow.give_up(now, upto_max);
-        self.report_missed(key, missed);
-        if let Some(missed) = missed {
-            self.tell_of_missed(key, missed, why);
-        }
-        self.deliver_ready(now, key);
-        self.follow_safety(now, key);
-        self.receiver.ack_later(now, key);
-        self.rejoin_if_done(key);
-        missed.is_some()
+    if let Some(node) = linked {
+        pull(cx, node, key, missing.first, missing.last);
+        return;
     }
-
-    /// Tells members that have reported less that messages up to `upto` exist and will never arrive.
-    ///
-    /// The peer that told this node of the messages may have died before telling the others, and a member cannot report a gap that it does not know of.
-    fn tell_of_missed(&mut self, key: FlowKey, (first, upto): (u64, u64), why: Why) {
-        let Some(flow) = self.receiver.flows.get(&key) else {
-            return;
-        };
-        let tells = spread::of(flow.mode).agrees();
-        let Some((known, members)) = self.concerned_by(flow).filter(|_| tells) else {
-            return;
-        };
-        let told = |m: &DestMember| flow.others.told_by(m.node, m.epoch);
-        let unaware = members.into_iter().map(|(m, meant)| (m, meant.min(upto)));
-        let unaware = unaware.filter(|&(member, upto)| told(member) < upto);
-        let unaware = unaware.filter(|(member, _)| self.group.is_alive(member));
-        let unaware: Vec<_> = unaware.map(|(m, upto)| ((m.node, m.epoch), upto)).collect();
-        let known = known.clone();
-        let own = unaware.partition_point(|&((node, _), _)| node < self.me.id);
-        let flow = self
-            .receiver
-            .flows
-            .get_mut(&key)
-            .expect("it was just found");
-        for (to, upto) in flow.turns.take(own, &unaware, ROUND_MAX) {
-            let word = match why {
-                Why::NobodyHasIt => DataHead::GivenUp {
-                    key,
-                    first: first.min(upto),
-                    upto,
-                },
-                Why::OutOfTime => skipped(key, upto),
-            };
-            self.announce(to, known.set.key, known.set.version, &known.encoded);
-            self.push(to, &word, Bytes::new(), Cargo::Plain);
+    let others = cx.group.membership.members();
+    let others = others.map(|member| member.record.identity.id);
+    let flow = &receiver.flows[&key];
+    let unheard: Vec<NodeId> = others.filter(|&id| is_unheard(cx, flow, id)).collect();
+    for node in unheard {
+        if cx.links.rouse(node) {
+            // The peer may know of more messages than this node does.
+            pull(
+                cx,
+                node,
+                key,
+                missing.first,
+                missing.last.max(missing.first),
+            );
         }
     }
+}
 
-    /// Tells the lagging members of dead origins' flows which messages exist, since no other node keeps those for them.
-    ///
-    /// The origin normally does so, but may have died first, and a member cannot report a gap that it does not know of.
-    pub(crate) fn tell_those_that_lag(&mut self) {
-        self.note_unaware(self.links.now);
-        self.tell_the_unaware(self.links.now);
-        let flows = self.receiver.flows.values_mut();
-        let dead = flows.filter(|flow| flow.dead_since.is_some() && spread::of(flow.mode).agrees());
-        let news: Vec<FlowKey> = dead
-            .filter_map(|flow| flow.report_to_lagging().then_some(flow.key))
-            .collect();
-        for key in news {
-            let flow = &self.receiver.flows[&key];
-            let (held, known) = (flow.held(), flow.newest_dest_set().cloned());
-            let Some(KnownDestSet { set, encoded }) = known else {
-                continue;
-            };
-            let own = set
-                .members
-                .partition_point(|member| member.node < self.me.id);
-            let lagging = set.evicted.iter().filter(|evicted| evicted.lags.is_some());
-            for (place, lagging) in lagging.enumerate() {
-                // Only `ROUND_MAX` members notify each lagging member.
-                let first = place * ROUND_MAX % set.members.len().max(1);
-                let tells = (own + set.members.len() - first) % set.members.len().max(1);
-                let incarnation = (lagging.node, lagging.epoch);
-                if tells < ROUND_MAX && self.group.live_epoch(incarnation.0) == Some(incarnation.1)
-                {
-                    self.announce(incarnation, key, set.version, &encoded);
-                    self.push(incarnation, &skipped(key, held), Bytes::new(), Cargo::Plain);
-                }
-            }
-        }
+/// Whether a live node with a direct link has been silent since the time at which it could have reported its part of a dead origin's flow.
+pub(crate) fn is_unheard(cx: &Context, flow: &FlowIn, node: NodeId) -> bool {
+    let Some((peer, since)) = cx.links.get(node).zip(flow.waits_since()) else {
+        return false;
+    };
+    let linked = peer.direct().is_some() && !peer.is_coming_back();
+    // One sign of life in the second half of the wait is enough; among many peers, some would always have been silent recently.
+    linked && peer.heard_at() < since + cx.limits.gap_after / 2
+}
+
+/// Gives up a flow's first missing range and delivers the batches that waited behind it; returns whether there was such a range.
+fn give_up_first(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    ordering: &mut Ordering,
+    now: Time,
+    key: FlowKey,
+    why: Why,
+) -> bool {
+    let Some(flow) = receiver.flows.get_mut(&key) else {
+        return false;
+    };
+    let upto_max = match why {
+        Why::NobodyHasIt => flow.gives_up_to(),
+        Why::OutOfTime => u64::MAX,
+    };
+    let missed = flow.give_up(now, upto_max);
+    receiver.report_missed(cx, key, missed);
+    if let Some(missed) = missed {
+        tell_of_missed(cx, receiver, key, missed, why);
     }
+    receiver.deliver_ready(cx, now, key);
+    ordering.follow_safety(cx, sender, receiver, now, key);
+    receiver.ack_later(now, key);
+    receiver.rejoin_if_done(cx, key);
+    missed.is_some()
+}
 
-    /// Tells members that were declared down and are back which messages of a dead origin were addressed to them.
-    ///
-    /// The origin would have told them on learning that they are alive, and no member retains messages for them.
-    pub(crate) fn tell_the_unaware(&mut self, now: Time) {
-        if self.receiver.forgotten.unaware.is_empty() {
-            return;
-        }
-        let membership = &self.group.membership;
-        let live = |node| Some(membership.member(node)?.record.identity.epoch);
-        let unaware = &mut self.receiver.forgotten.unaware;
-        for (key, addressee) in unaware.take_due(now, self.me.id, live) {
-            let Addressee {
-                incarnation,
+/// Tells members that have reported less that messages up to `upto` exist and will never arrive.
+///
+/// The peer that told this node of the messages may have died before telling the others, and a member cannot report a gap that it does not know of.
+fn tell_of_missed(
+    cx: &mut Context,
+    receiver: &mut Receiver,
+    key: FlowKey,
+    (first, upto): (u64, u64),
+    why: Why,
+) {
+    let Some(flow) = receiver.flows.get(&key) else {
+        return;
+    };
+    let tells = spread::of(flow.mode).agrees();
+    let Some((known, members)) = concerned_by(cx, receiver, flow).filter(|_| tells) else {
+        return;
+    };
+    let told = |m: &DestMember| flow.others.told_by(m.node, m.epoch);
+    let unaware = members.into_iter().map(|(m, meant)| (m, meant.min(upto)));
+    let unaware = unaware.filter(|&(member, upto)| told(member) < upto);
+    let unaware = unaware.filter(|(member, _)| cx.group.is_alive(member));
+    let unaware: Vec<_> = unaware.map(|(m, upto)| ((m.node, m.epoch), upto)).collect();
+    let known = known.clone();
+    let own = unaware.partition_point(|&((node, _), _)| node < cx.me.id);
+    let flow = receiver.flows.get_mut(&key).expect("it was just found");
+    for (to, upto) in flow.turns.take(own, &unaware, ROUND_MAX) {
+        let word = match why {
+            Why::NobodyHasIt => DataHead::GivenUp {
+                key,
+                first: first.min(upto),
                 upto,
-                known,
-                ..
-            } = addressee;
-            self.announce(incarnation, key, known.set.version, &known.encoded);
-            self.push(incarnation, &skipped(key, upto), Bytes::new(), Cargo::Plain);
-        }
-    }
-
-    /// Records the addressees that may not know of messages from dead origins.
-    fn note_unaware(&mut self, now: Time) {
-        let membership = &self.group.membership;
-        let incarnations = |(node, epoch)| {
-            let member = membership.member(node);
-            member.is_some_and(|member| member.record.identity.epoch == epoch)
+            },
+            Why::OutOfTime => skipped(key, upto),
         };
-        let flows = self.receiver.flows.values_mut();
-        let dead = flows.filter(|flow| flow.dead_since.is_some() && flow.large.is_none());
-        for flow in dead.filter(|flow| spread::of(flow.mode).agrees()) {
-            let mut addressees = flow.take_addressees();
-            let same_incarnation = flow.own_epoch() == self.me.epoch;
-            addressees.retain(|one| {
-                let (node, epoch) = one.incarnation;
-                let other = node != self.me.id && node != flow.key.origin;
-                // A node that was a member throughout was forwarded the messages, or learns of them from digests.
-                // That does not hold if this node's incarnation has changed, since its earlier frames may not have arrived.
-                let there = one.is_present && incarnations(one.incarnation) && same_incarnation;
-                other && !there && flow.others.told_by(node, epoch) < one.upto
-            });
-            let newest = flow.newest_dest_set().filter(|_| !addressees.is_empty());
-            let witnesses = newest.into_iter().flat_map(|known| &known.set.members);
-            let witnesses = witnesses.filter(|member| incarnations((member.node, member.epoch)));
-            let witnesses = witnesses.map(|member| member.node).collect();
-            let unaware = &mut self.receiver.forgotten.unaware;
-            unaware.note(now, flow.key, addressees, witnesses);
-        }
+        receiver.announce_known(cx, to, &known, false);
+        cx.push(to, &word, Bytes::new(), Cargo::Plain);
     }
+}
 
-    /// Handles a destination set of a forgotten flow.
-    /// If the set addresses a current registration, another member may be about to report messages that this node missed.
-    pub(crate) fn note_forgotten(&mut self, from: NodeId, set: &DestSet) {
-        let own = set.member(self.me.id);
-        let inbox = self.inbox_for(set);
-        let small = from != set.key.origin && !set.key.flow.is_large();
-        if let Some((own, inbox)) = own.zip(inbox).filter(|_| small) {
-            let meant = Meant {
-                inbox,
-                registration: own.registration,
-                start: own.start,
-            };
-            self.receiver.forgotten.on_meant(set.key, meant);
-        }
-    }
-
-    /// Handles a report that messages up to `upto` of a forgotten flow exist.
-    /// Those that were addressed to a current registration, and neither delivered nor reported to it, are reported as lost.
-    pub(crate) fn miss_forgotten(&mut self, key: FlowKey, upto: u64) {
-        let missed = self.receiver.forgotten.take_missed(key, upto);
-        let missed = missed.filter(|(meant, _)| self.group.inboxes.contains_key(&meant.inbox));
-        if let Some((meant, first)) = missed {
-            let loss = self.receiver.loss(key, (first, upto));
-            self.deliver(meant.inbox, loss);
-        }
-    }
-
-    /// Handles another member giving up messages that no live member has.
-    /// This node gives them up too, so that it delivers no message that is a gap at the other member.
-    /// It keeps waiting if some member has reported that it has them, because the other member then asked too early.
-    pub(crate) fn on_given_up(&mut self, now: Time, node: NodeId, key: FlowKey, gone: Span) {
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
-            return;
+/// Tells the lagging members of dead origins' flows which messages exist, since no other node keeps those for them.
+///
+/// The origin normally does so, but may have died first, and a member cannot report a gap that it does not know of.
+pub(crate) fn tell_those_that_lag(cx: &mut Context, receiver: &mut Receiver) {
+    note_unaware(cx, receiver, cx.links.now);
+    tell_the_unaware(cx, receiver, cx.links.now);
+    let flows = receiver.flows.values_mut();
+    let dead = flows.filter(|flow| flow.dead_since.is_some() && spread::of(flow.mode).agrees());
+    let news: Vec<FlowKey> = dead
+        .filter_map(|flow| flow.report_to_lagging().then_some(flow.key))
+        .collect();
+    for key in news {
+        let flow = &receiver.flows[&key];
+        let (held, known) = (flow.held(), flow.newest_dest_set().cloned());
+        let Some(known) = known else {
+            continue;
         };
-        flow.on_given_up(now, node, gone);
-        while self.give_up_if_due(now, key) {}
-    }
-
-    /// Tells a flow's inbox which messages will never arrive.
-    pub(crate) fn report_missed(&mut self, key: FlowKey, missed: Option<(u64, u64)>) {
-        let inbox = self.receiver.flows.get(&key).and_then(FlowIn::inbox);
-        if let (Some((first, last)), Some(inbox)) = (missed, inbox) {
-            let loss = self
-                .receiver
-                .loss(key, (first, last + u64::from(planted!(GapTooLong))));
-            if !planted!(GapUnreported) {
-                self.deliver(inbox, loss);
+        let set = &known.set;
+        let own = set.members.partition_point(|member| member.node < cx.me.id);
+        let lagging = set.evicted.iter().filter(|evicted| evicted.lags.is_some());
+        for (place, lagging) in lagging.enumerate() {
+            // Only `ROUND_MAX` members notify each lagging member.
+            let first = place * ROUND_MAX % set.members.len().max(1);
+            let tells = (own + set.members.len() - first) % set.members.len().max(1);
+            let incarnation = (lagging.node, lagging.epoch);
+            if tells < ROUND_MAX && cx.group.live_epoch(incarnation.0) == Some(incarnation.1) {
+                receiver.announce_known(cx, incarnation, &known, false);
+                cx.push(incarnation, &skipped(key, held), Bytes::new(), Cargo::Plain);
             }
         }
     }
+}
 
-    /// Forgets the flows of incarnations that ended at least `forget_after` ago.
-    pub(crate) fn forget_dead_flows(&mut self, now: Time) {
-        let mut forgotten = Vec::new();
-        for flow in self.receiver.flows.values_mut() {
-            flow.recover();
-            let member = self.group.membership.member(flow.key.origin);
-            if member.is_some_and(|member| member.record.identity.epoch == flow.key.epoch) {
-                flow.dead_since = None;
-                continue;
-            }
-            if planted!(RetainedGoesWithOrigin) {
-                flow.retained.rise(flow.watermark());
-            }
-            if *flow.dead_since.get_or_insert(now) + self.limits.forget_after <= now {
-                forgotten.push(flow.key);
+/// Tells members that were declared down and are back which messages of a dead origin were addressed to them.
+///
+/// The origin would have told them on learning that they are alive, and no member retains messages for them.
+pub(crate) fn tell_the_unaware(cx: &mut Context, receiver: &mut Receiver, now: Time) {
+    if receiver.forgotten.unaware.is_empty() {
+        return;
+    }
+    let membership = &cx.group.membership;
+    let live = |node| Some(membership.member(node)?.record.identity.epoch);
+    let unaware = &mut receiver.forgotten.unaware;
+    for (key, addressee) in unaware.take_due(now, cx.me.id, live) {
+        let Addressee {
+            incarnation,
+            upto,
+            known,
+            ..
+        } = addressee;
+        receiver.announce_known(cx, incarnation, &known, false);
+        cx.push(incarnation, &skipped(key, upto), Bytes::new(), Cargo::Plain);
+    }
+}
+
+/// Records the addressees that may not know of messages from dead origins.
+fn note_unaware(cx: &mut Context, receiver: &mut Receiver, now: Time) {
+    let membership = &cx.group.membership;
+    let incarnations = |(node, epoch)| {
+        let member = membership.member(node);
+        member.is_some_and(|member| member.record.identity.epoch == epoch)
+    };
+    let flows = receiver.flows.values_mut();
+    let dead = flows.filter(|flow| flow.dead_since.is_some() && flow.large.is_none());
+    for flow in dead.filter(|flow| spread::of(flow.mode).agrees()) {
+        let mut addressees = flow.take_addressees();
+        let same_incarnation = flow.own_epoch() == cx.me.epoch;
+        addressees.retain(|one| {
+            let (node, epoch) = one.incarnation;
+            let other = node != cx.me.id && node != flow.key.origin;
+            // A node that was a member throughout was forwarded the messages, or learns of them from digests.
+            // That does not hold if this node's incarnation has changed, since its earlier frames may not have arrived.
+            let there = one.is_present && incarnations(one.incarnation) && same_incarnation;
+            other && !there && flow.others.told_by(node, epoch) < one.upto
+        });
+        let newest = flow.newest_dest_set().filter(|_| !addressees.is_empty());
+        let witnesses = newest.into_iter().flat_map(|known| &known.set.members);
+        let witnesses = witnesses.filter(|member| incarnations((member.node, member.epoch)));
+        let witnesses = witnesses.map(|member| member.node).collect();
+        let unaware = &mut receiver.forgotten.unaware;
+        unaware.note(now, flow.key, addressees, witnesses);
+    }
+}
+
+/// Handles another member giving up messages that no live member has.
+/// This node gives them up too, so that it delivers no message that is a gap at the other member.
+/// It keeps waiting if some member has reported that it has them, because the other member then asked too early.
+pub(crate) fn on_given_up(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    ordering: &mut Ordering,
+    now: Time,
+    node: NodeId,
+    key: FlowKey,
+    gone: Span,
+) {
+    let Some(flow) = receiver.flows.get_mut(&key) else {
+        return;
+    };
+    flow.on_given_up(now, node, gone);
+    while give_up_if_due(cx, sender, receiver, ordering, now, key) {}
+}
+
+/// Forgets the flows of incarnations that ended at least `forget_after` ago.
+pub(crate) fn forget_dead_flows(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    ordering: &mut Ordering,
+    now: Time,
+) {
+    let mut forgotten = Vec::new();
+    for flow in receiver.flows.values_mut() {
+        flow.recover();
+        let member = cx.group.membership.member(flow.key.origin);
+        if member.is_some_and(|member| member.record.identity.epoch == flow.key.epoch) {
+            flow.dead_since = None;
+            continue;
+        }
+        if planted!(RetainedGoesWithOrigin) {
+            flow.retained.rise(flow.watermark());
+        }
+        if *flow.dead_since.get_or_insert(now) + cx.limits.forget_after <= now {
+            forgotten.push(flow.key);
+        }
+    }
+    for key in forgotten {
+        if key.flow.is_large() {
+            receiver.forget_orphan(cx, key);
+        } else {
+            let_go(cx, receiver, now, key);
+            while give_up_first(cx, sender, receiver, ordering, now, key, Why::OutOfTime)
+                || ordering.give_up_held(cx, sender, receiver, now, key, None)
+            {
+                let_go(cx, receiver, now, key);
             }
         }
-        for key in forgotten {
-            if key.flow.is_large() {
-                self.forget_orphan(key);
-            } else {
-                self.let_go(now, key);
-                while self.give_up_first(now, key, Why::OutOfTime)
-                    || self.give_up_held(now, key, None)
-                {
-                    self.let_go(now, key);
-                }
+        if let Some(flow) = receiver.flows.remove(&key) {
+            let (watermark, registration) = (flow.watermark(), flow.registration());
+            match key.flow.is_large() {
+                true => receiver.forgotten.insert_incarnation(key.origin, key.epoch),
+                false => receiver.forgotten.insert(key, watermark, registration),
             }
-            if let Some(flow) = self.receiver.flows.remove(&key) {
-                let (watermark, registration) = (flow.watermark(), flow.registration());
-                match key.flow.is_large() {
-                    true => self
-                        .receiver
-                        .forgotten
-                        .insert_incarnation(key.origin, key.epoch),
-                    false => self.receiver.forgotten.insert(key, watermark, registration),
-                }
-            }
-            self.links.forget_flow(key);
+        }
+        cx.links.forget_flow(key);
+    }
+}
+
+/// Ends the large payloads whose origin is dead and of which no more chunks can arrive.
+pub(crate) fn cut_short_orphans(cx: &mut Context, receiver: &mut Receiver, now: Time) {
+    let gap_after = cx.limits.gap_after;
+    let orphaned = |flow: &FlowIn| {
+        let large = flow.large.as_ref().filter(|l| l.stage == Stage::Open);
+        let since = large.and_then(|l| Some(flow.dead_since?.max(l.progress_at)));
+        since.is_some_and(|since| since + gap_after <= now)
+    };
+    let flows = receiver.flows.values().filter(|flow| orphaned(flow));
+    let keys: Vec<(FlowKey, bool)> = flows
+        .map(|flow| (flow.key, may_come_yet(cx, receiver, now, flow)))
+        .collect();
+    for (key, may_come) in keys {
+        match may_come {
+            true => ask_whoever_has_it(cx, receiver, now, key),
+            false => receiver.cut_short(cx, key),
         }
     }
 }

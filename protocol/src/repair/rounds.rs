@@ -99,7 +99,7 @@ impl Rounds {
 
     /// Schedules a round soon, because of a change that the other members should learn of.
     #[inline]
-    pub(crate) fn on_news(&mut self, now: Time) {
+    pub(super) fn on_news(&mut self, now: Time) {
         self.since_news = 0;
         let soon = now + self.delay();
         self.due_at = Some(self.due_at.map_or(soon, |at| at.min(soon)));
@@ -113,7 +113,7 @@ impl Rounds {
 
     /// Whether no round is scheduled.
     #[inline]
-    pub(crate) fn is_stopped(&self) -> bool {
+    pub(super) fn is_stopped(&self) -> bool {
         self.due_at.is_none()
     }
 
@@ -134,13 +134,13 @@ impl Rounds {
 
     /// Whether a digest would be useless at this point.
     /// A digest offers what this node had at its previous round, and all members have every message up to `agreed`.
-    pub(crate) fn has_no_offer(&self, agreed: u64) -> bool {
+    pub(super) fn has_no_offer(&self, agreed: u64) -> bool {
         let (upto, reach) = self.told;
         self.pace == Pace::Calm && self.since_news == 0 && upto.max(reach) <= agreed
     }
 
     /// Switches to the longest interval, because the other members seem to be up to date.
-    pub(crate) fn lose_interest(&mut self, now: Time) {
+    pub(super) fn lose_interest(&mut self, now: Time) {
         if (AT_ONCE..SLOW).contains(&self.since_news) {
             self.since_news = SLOW;
             self.due_at = self.due_at.map(|at| at.max(now + PERIOD_MAX));
@@ -154,7 +154,7 @@ impl Rounds {
 
     /// Whether rounds have gone on for a third of a second without a change.
     /// A member that has not caught up by then may be unable to pull.
-    pub(crate) fn is_stuck_for_long(&self) -> bool {
+    pub(super) fn is_stuck_for_long(&self) -> bool {
         let rounds = match self.pace {
             Pace::Fast => 8,
             Pace::Calm | Pace::Slow => 4,
@@ -163,7 +163,7 @@ impl Rounds {
     }
 
     /// Whether another batch is likely, because the last two arrived recently and in quick succession.
-    pub(crate) fn is_streaming(&self, now: Time) -> bool {
+    pub(super) fn is_streaming(&self, now: Time) -> bool {
         let lately = self.batch_at.is_some_and(|at| now < at + CALM_DELAY);
         lately && self.streams && self.pace == Pace::Calm
     }
@@ -175,7 +175,7 @@ impl Rounds {
 
     /// Sets the deadline for the timer queue to the next round; returns the previous and the current deadline if they differ.
     #[inline]
-    pub(crate) fn look_later(&mut self) -> Option<(Option<Time>, Option<Time>)> {
+    pub(super) fn look_later(&mut self) -> Option<(Option<Time>, Option<Time>)> {
         let before = std::mem::replace(&mut self.look_at, self.due_at);
         (before != self.look_at).then_some((before, self.look_at))
     }

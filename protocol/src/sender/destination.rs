@@ -76,7 +76,7 @@ impl FlowOut {
         }
     }
 
-    pub(crate) fn sources_in_order(&self) -> Vec<FlowKey> {
+    fn sources_in_order(&self) -> Vec<FlowKey> {
         let numbered = self.sources.iter();
         let mut numbered: Vec<(u32, FlowKey)> = numbered.map(|(&key, &(n, _))| (n, key)).collect();
         numbered.sort_unstable();

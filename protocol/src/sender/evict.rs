@@ -18,15 +18,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
-use crate::api::mode::Order;
-use crate::api::{Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Seq};
+use crate::api::{Event, FlowId, LargeEnd, Origin, Seq};
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Context;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
-use crate::receiver::{FlowIn, Receiver};
 use crate::sender::kept::Run;
 use crate::sender::{Holder, Sender};
-use crate::wire::{DataHead, FlowKey, SEQ_MAX, encode_head};
+use crate::wire::{DataHead, encode_head};
 
 /// If an eviction deadline is handled this much too late, this node itself was stalled and does not know what its members did meanwhile.
 const LATE: Duration = Duration::from_millis(250);
@@ -35,7 +33,7 @@ const GRACE: Duration = Duration::from_secs(1);
 
 impl Sender {
     /// Starts the eviction timer of a flow that has no room for a batch.
-    pub(crate) fn note_shut(&mut self, now: Time, id: FlowId) {
+    pub(super) fn note_shut(&mut self, now: Time, id: FlowId) {
         let flow = self.flows.get_mut(&id);
         if let Some(at) = flow.and_then(|flow| flow.shut(now)) {
             self.evictions.add(at, id);
@@ -51,35 +49,11 @@ impl Sender {
     }
 }
 
-impl Receiver {
-    /// The delivery that reports messages that will never arrive: `Lagged` if this node is evicted, and a gap otherwise.
-    pub(crate) fn loss(&self, key: FlowKey, (first, last): (u64, u64)) -> Delivery {
-        let (origin, flow) = (key.origin(), key.flow);
-        let (first, last) = (Seq(first), Seq(last));
-        let evicted = self.flows.get(&key).is_some_and(FlowIn::is_evicted);
-        match evicted {
-            true => Delivery::Lagged(Lagged {
-                origin,
-                flow,
-                first,
-                last,
-                reason: LagReason::Evicted,
-            }),
-            false => Delivery::Gap(crate::api::Gap::Range {
-                origin,
-                flow,
-                first,
-                last,
-            }),
-        }
-    }
-}
-
-impl Engine {
+impl Sender {
     /// Evicts the members that have kept a window full for too long.
-    pub(crate) fn evict_slow(&mut self, now: Time) {
-        while let Some((at, id)) = self.sender.evictions.take(now) {
-            let Some(flow) = self.sender.flows.get_mut(&id) else {
+    pub(crate) fn evict_slow(&mut self, cx: &mut Context, now: Time) {
+        while let Some((at, id)) = self.evictions.take(now) {
+            let Some(flow) = self.flows.get_mut(&id) else {
                 continue;
             };
             let late = at + LATE < now;
@@ -87,82 +61,82 @@ impl Engine {
             if flow.evicts_at() == Some(at) {
                 if late {
                     flow.put_eviction_off(then);
-                    self.sender.evictions.add(then, id);
+                    self.evictions.add(then, id);
                 } else {
                     flow.reopen();
-                    self.evict_blockers(now, id);
+                    self.evict_blockers(cx, now, id);
                 }
             } else if flow.evicts_for_larges_at() == Some(at) {
                 if late {
                     flow.put_eviction_for_larges_off(then);
-                    self.sender.evictions.add(then, id);
+                    self.evictions.add(then, id);
                 } else {
                     flow.reopen_to_larges();
-                    self.evict_for_larges(now, id);
+                    self.evict_for_larges(cx, now, id);
                 }
             }
         }
     }
 
     /// Evicts the members that keep this flow's window full.
-    fn evict_blockers(&mut self, now: Time, id: FlowId) {
-        for node in self.blockers(id) {
-            self.evict(id, node);
+    fn evict_blockers(&mut self, cx: &mut Context, now: Time, id: FlowId) {
+        for node in self.blockers(cx, id) {
+            self.evict(cx, id, node);
         }
         // Stop waiting for the final acknowledgements of former members too.
-        self.end_leaving_of(id, None);
-        self.settle_flow(id);
-        if self.sender.flows.get(&id).is_some_and(|flow| flow.refused) {
-            self.sender.note_shut(now, id);
+        self.end_leaving_of(cx, id, None);
+        self.settle_flow(cx, id);
+        if self.flows.get(&id).is_some_and(|flow| flow.refused) {
+            self.note_shut(now, id);
         }
     }
 
     /// Evicts the members that have not taken the oldest fully sent large payload, because no payload has finished for too long.
     ///
     /// They are also evicted from the parent flow, so that they get no further payloads to buffer until they have taken what they have.
-    fn evict_for_larges(&mut self, now: Time, id: FlowId) {
-        let ended = self.sender.ended_larges_of(id);
+    fn evict_for_larges(&mut self, cx: &mut Context, now: Time, id: FlowId) {
+        let ended = self.ended_larges_of(id);
         let Some(oldest) = ended.first() else {
             // No payload is fully sent, so the delay is not the members' fault.
-            self.sender.note_shut_to_larges(now, id);
+            self.note_shut_to_larges(now, id);
             return;
         };
-        let behind: Vec<NodeId> = self.sender.flows[oldest].behind().map(|m| m.0).collect();
+        let behind: Vec<NodeId> = self.flows[oldest].behind().map(|m| m.0).collect();
         for node in behind {
-            self.evict(id, node);
+            self.evict(cx, id, node);
             for &large in &ended {
-                let flow = &self.sender.flows[&large];
+                let flow = &self.flows[&large];
                 if flow.behind().any(|member| member.0 == node) {
-                    self.evict(large, node);
+                    self.evict(cx, large, node);
                 }
             }
         }
         for large in ended {
-            self.end_leaving_of(large, None);
-            self.settle_flow(large);
+            self.end_leaving_of(cx, large, None);
+            self.settle_flow(cx, large);
         }
-        self.settle_flow(id);
+        self.settle_flow(cx, id);
     }
 
     /// The members that keep a flow from having room, in its window or in their sessions.
-    pub(crate) fn blockers(&mut self, id: FlowId) -> Vec<NodeId> {
-        let window = self.window_of(id);
-        let Some(flow) = self.sender.flows.get(&id) else {
+    pub(super) fn blockers(&mut self, cx: &mut Context, id: FlowId) -> Vec<NodeId> {
+        let window = self.window_of(cx, id);
+        let Some(flow) = self.flows.get(&id) else {
             return Vec::new();
         };
         let mut blockers = flow.blockers(window);
         let members: Vec<NodeId> = flow.members().map(|(node, _)| node).collect();
         let stream = crate::link::stream::StreamName::of_flow(id);
         let full = members.into_iter();
-        blockers.extend(full.filter(|&node| !self.session_has_room(node, stream)));
+        blockers.extend(full.filter(|&node| !self.session_has_room(cx, node, stream)));
         blockers.sort_unstable();
         blockers.dedup();
         blockers
     }
 
-    pub(crate) fn evict(&mut self, id: FlowId, node: NodeId) {
-        let key = self.own_key(id);
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
+    pub(super) fn evict(&mut self, cx: &mut Context, id: FlowId, node: NodeId) {
+        let key = cx.own_key(id);
+        let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
         let epoch = flow.members().find(|member| member.0 == node);
@@ -172,7 +146,7 @@ impl Engine {
         };
         let (version, announcement) = flow.announcement(key);
         let (flow, after, upto) = (id, Seq(lost.after), Seq(lost.upto));
-        self.event(match self.sender.flows[&id].keeps_last() {
+        cx.event(match self.flows[&id].keeps_last() {
             true => Event::Lags {
                 flow,
                 node,
@@ -186,35 +160,36 @@ impl Engine {
                 upto,
             },
         });
-        if id.is_large() && node == self.me.id {
-            self.end_own(id, epoch, LargeEnd::Lagged);
+        if id.is_large() && node == cx.me.id {
+            self.end_own(cx, id, epoch, LargeEnd::Lagged);
         }
-        if node == self.me.id {
+        if node == cx.me.id {
             return;
         }
         // This node may have the only copy of these batches, and releases it once it waits for no member.
         for batch in kept {
-            self.send_retained((node, epoch), key, batch);
+            cx.send_retained((node, epoch), key, batch);
         }
         if !planted!(EvictedUntold) {
-            self.announce((node, epoch), key, version, &announcement);
+            cx.announce((node, epoch), key, version, &announcement);
         }
     }
 
     /// Handles a `Rejoin`: an evicted member has taken what it had and asks to be readmitted.
     pub(crate) fn on_rejoin(
         &mut self,
+        cx: &mut Context,
         from: Origin,
         (id, registration): (FlowId, Registration),
         upto: u64,
     ) {
         let member = (from.node, from.epoch);
-        let key = self.own_key(id);
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
+        let key = cx.own_key(id);
+        let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
         if flow.keeps_last() {
-            self.catch_up(id, member, registration, upto);
+            self.catch_up(cx, id, member, registration, upto);
             return;
         }
         if id.is_large() {
@@ -224,28 +199,28 @@ impl Engine {
         if flow.readmit(member, registration).is_none() {
             return;
         }
-        self.refresh_flow(id);
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        self.refresh_flow(cx, id);
+        let flow = self.flows.get_mut(&id).expect("it was just found");
         let start = Seq(flow.next());
         let (version, announcement) = flow.announcement(key);
-        self.event(Event::Readmitted {
+        cx.event(Event::Readmitted {
             flow: id,
             node: from.node,
             start,
         });
-        self.announce(member, key, version, &announcement);
+        cx.announce(member, key, version, &announcement);
     }
 
     /// Readmits this node to its own flow, after its program has taken the messages from before the eviction.
-    pub(crate) fn readmit_own(&mut self, id: FlowId) {
-        let (node, epoch) = (self.me.id, self.me.epoch);
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
+    pub(super) fn readmit_own(&mut self, cx: &mut Context, id: FlowId) {
+        let (node, epoch) = (cx.me.id, cx.me.epoch);
+        let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
         let registration = flow.any_registration_of(node);
         if let Some(registration) = registration.filter(|_| flow.keeps_last()) {
             let upto = flow.evicted_upto(node).unwrap_or(0);
-            self.catch_up(id, (node, epoch), registration, upto);
+            self.catch_up(cx, id, (node, epoch), registration, upto);
             return;
         }
         let Some(upto) =
@@ -253,125 +228,54 @@ impl Engine {
         else {
             return;
         };
-        self.refresh_flow(id);
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        self.refresh_flow(cx, id);
+        let flow = self.flows.get_mut(&id).expect("it was just found");
         let start = flow.begin_at(node).map_or(flow.next(), |(start, _)| start);
-        self.event(Event::Readmitted {
+        cx.event(Event::Readmitted {
             flow: id,
             node,
             start: Seq(start),
         });
-        let inbox = self.own_role(&self.sender.flows[&id].role);
+        let inbox = cx.group.own_role(&self.flows[&id].role);
         if let Some(inbox) = inbox.map(|registration| registration.inbox) {
-            self.report_lag(inbox, self.own_key(id), (upto + 1, start - 1));
+            cx.report_lag(inbox, cx.own_key(id), (upto + 1, start - 1));
         }
     }
 
-    /// Ends an incoming large payload whose origin evicted this node because its program read too slowly.
-    pub(crate) fn on_evicted_from_large(&mut self, key: FlowKey) {
-        if planted!(LargeLagUntold) {
-            return;
-        }
-        self.end_incoming(key, LargeEnd::Lagged);
-    }
-
-    /// Handles this node's eviction from an incoming flow.
-    pub(crate) fn on_evicted(&mut self, now: Time, key: FlowKey, (upto, lags): (u64, Option<u64>)) {
-        if let Some(flow) = self.receiver.flows.get_mut(&key) {
-            flow.on_evicted(now, upto, lags);
-            self.rejoin_if_done(key);
-        }
-    }
-
-    /// Asks the origin for readmission, if the program has taken all messages that this node has.
-    pub(crate) fn rejoin_if_done(&mut self, key: FlowKey) {
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
-            return;
-        };
-        let Some(upto) = flow.take_rejoin() else {
-            return;
-        };
-        if flow.own_epoch() != self.me.epoch {
-            return;
-        }
-        let head = DataHead::Rejoin {
-            flow: key.flow,
-            registration: flow.registration(),
-            upto,
-        };
-        let to = (key.origin, key.epoch);
-        // Another member may have reported the eviction before this node learned of this incarnation of the origin.
-        let ended = self.links.enter_incarnation(to.0, to.1);
-        self.on_incarnation_ended(self.links.now, to.0, to.1, ended);
-        self.push(to, &head, bytes::Bytes::new(), Cargo::Plain);
-    }
-
-    /// Handles this node's readmission from message `start` on; does nothing if it was not evicted.
-    pub(crate) fn on_readmitted(&mut self, now: Time, key: FlowKey, start: u64) {
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
-            return;
-        };
-        let Some(lag) = flow.on_readmitted(start) else {
-            return;
-        };
-        if let Some(inbox) = flow.inbox() {
-            self.report_lag(inbox, key, lag);
-        }
-        self.follow_safety(now, key);
-        self.follow_causality(now, key);
-    }
-
-    /// Tells an inbox which messages it missed while it was evicted, and where the flow continues.
-    fn report_lag(&mut self, inbox: InboxId, key: FlowKey, (first, last): (u64, u64)) {
-        if first > last || planted!(LaggedUnreported) {
-            return;
-        }
-        let lagged = Lagged {
-            origin: key.origin(),
-            flow: key.flow,
-            first: Seq(first),
-            last: Seq(last),
-            reason: LagReason::Evicted,
-        };
-        self.deliver(inbox, Delivery::Lagged(lagged));
-        self.report_start(inbox, key, (last + 1, 0));
-    }
-}
-
-impl Engine {
     /// In a `KeepLast` flow, lets the members that block it lag; returns whether the flow has room afterwards.
-    pub(crate) fn leave_behind(&mut self, id: FlowId) -> bool {
-        let flow = self.sender.flows.get(&id);
+    pub(super) fn leave_behind(&mut self, cx: &mut Context, id: FlowId) -> bool {
+        let flow = self.flows.get(&id);
         if !flow.is_some_and(|flow| flow.keeps_last()) || planted!(KeepLastWaits) {
             return false;
         }
-        for node in self.blockers(id) {
-            self.evict(id, node);
+        for node in self.blockers(cx, id) {
+            self.evict(cx, id, node);
         }
         // The caller learns the result at once, so no `Writable` event is due.
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        let flow = self.flows.get_mut(&id).expect("it was just found");
         flow.refused = false;
-        self.settle_flow(id);
-        self.has_room(id)
+        self.settle_flow(cx, id);
+        self.has_room(cx, id)
     }
 
     /// Sends the next kept messages to a lagging member that has taken all messages up to `upto`.
-    pub(crate) fn catch_up(
+    pub(super) fn catch_up(
         &mut self,
+        cx: &mut Context,
         id: FlowId,
         (node, epoch): (NodeId, Epoch),
         registration: Registration,
         upto: u64,
     ) {
         // Use half a window, because the messages that follow at once may fill another one.
-        let window = self.window_with(node) / 2;
-        let key = self.own_key(id);
+        let window = cx.window_with(node) / 2;
+        let key = cx.own_key(id);
         let holder = Holder {
             node,
             epoch,
             registration,
         };
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
+        let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
         let Some(next) = flow.catch_up(holder, upto, window) else {
@@ -380,74 +284,82 @@ impl Engine {
         // Announce first which messages exist, so that the member can report a gap if this node dies.
         let (version, announcement) = flow.announcement(key);
         let to = (node, epoch);
-        if node != self.me.id {
-            self.announce(to, key, version, &announcement);
+        if node != cx.me.id {
+            cx.announce(to, key, version, &announcement);
         }
         let mut after = next.after;
         for run in next.runs {
             if run.first > after + 1 {
-                self.leave_out(id, to, registration, (after + 1, run.first - 1));
+                self.leave_out(cx, id, to, registration, (after + 1, run.first - 1));
             }
             after = run.last;
-            self.send_kept(id, to, version, run);
+            self.send_kept(cx, id, to, version, run);
         }
-        let Some(flow) = self.sender.flows.get_mut(&id).filter(|_| next.complete) else {
+        let Some(flow) = self.flows.get_mut(&id).filter(|_| next.complete) else {
             return;
         };
         if let Some(start) = flow.bring_back(node) {
             let (version, announcement) = flow.announcement(key);
-            self.event(Event::Readmitted {
+            cx.event(Event::Readmitted {
                 flow: id,
                 node,
                 start: Seq(start),
             });
-            if node != self.me.id {
-                self.announce(to, key, version, &announcement);
+            if node != cx.me.id {
+                cx.announce(to, key, version, &announcement);
             }
         }
     }
 
     /// Tells a lagging member and the local program which messages were superseded.
-    fn leave_out(
+    pub(crate) fn leave_out(
         &mut self,
+        cx: &mut Context,
         id: FlowId,
         to: (NodeId, Epoch),
         registration: Registration,
         (first, last): (u64, u64),
     ) {
         if !planted!(SupersededUntold) {
-            self.event(Event::Superseded {
+            cx.event(Event::Superseded {
                 flow: id,
                 node: to.0,
                 first: Seq(first),
                 last: Seq(last),
             });
         }
-        if to.0 != self.me.id {
+        if to.0 != cx.me.id {
             let head = DataHead::LeftOut {
                 flow: id,
                 registration,
                 upto: last,
             };
-            self.push(to, &head, Bytes::new(), Cargo::Plain);
+            cx.push(to, &head, Bytes::new(), Cargo::Plain);
             return;
         }
-        let inbox = self.own_role(&self.sender.flows[&id].role);
+        let inbox = cx.group.own_role(&self.flows[&id].role);
         if let Some(inbox) = inbox.map(|registration| registration.inbox) {
-            self.report_superseded(inbox, self.own_key(id), (first, last));
+            cx.report_superseded(inbox, cx.own_key(id), (first, last));
         }
     }
 
     /// Sends a run of kept messages to one member.
-    pub(crate) fn send_kept(&mut self, id: FlowId, to: (NodeId, Epoch), version: u32, run: Run) {
+    pub(super) fn send_kept(
+        &mut self,
+        cx: &mut Context,
+        id: FlowId,
+        to: (NodeId, Epoch),
+        version: u32,
+        run: Run,
+    ) {
         let Run { first, last, batch } = run;
-        if to.0 == self.me.id {
-            self.deliver_own(id, first, last, batch);
+        if to.0 == cx.me.id {
+            self.deliver_own(cx, id, first, last, batch);
             return;
         }
-        let stability = self.sender.flows[&id].settled().min(first - 1);
+        let stability = self.flows[&id].settled().min(first - 1);
         let head = DataHead::Batch {
-            key: self.own_key(id),
+            key: cx.own_key(id),
             version,
             first,
             count: batch.count(),
@@ -465,60 +377,7 @@ impl Engine {
             },
         };
         let to = (to.0, to.1, StreamName::of_flow(id));
-        self.links.push(self.me.epoch, to, frame, &mut self.out);
-    }
-
-    /// Handles a `LeftOut`: the origin will send no more messages up to `upto`.
-    pub(crate) fn on_left_out(
-        &mut self,
-        now: Time,
-        from: Origin,
-        (id, registration): (FlowId, Registration),
-        upto: u64,
-    ) -> Result<(), &'static str> {
-        let key = FlowKey {
-            origin: from.node,
-            epoch: from.epoch,
-            flow: id,
-        };
-        let Some(flow) = self.receiver.flows.get(&key) else {
-            return Ok(());
-        };
-        if flow.mode.holds_back() || flow.mode.order != Order::Fifo || id.is_large() {
-            return Err("a flow that leaves something out and must not");
-        }
-        if upto > SEQ_MAX {
-            return Err("a word about impossible messages");
-        }
-        if (flow.registration(), flow.own_epoch()) != (registration, self.me.epoch) {
-            return Ok(());
-        }
-        while let Some(flow) = self.receiver.flows.get_mut(&key)
-            && let Some(missed) = flow.leave_out(now, upto)
-        {
-            if let Some(inbox) = flow.inbox() {
-                self.report_superseded(inbox, key, missed);
-            }
-            self.deliver_ready(now, key);
-        }
-        self.receiver.ack_later(now, key);
-        self.rejoin_if_done(key);
-        Ok(())
-    }
-
-    /// Tells an inbox which messages were superseded by later ones with the same keys.
-    fn report_superseded(&mut self, inbox: InboxId, key: FlowKey, (first, last): (u64, u64)) {
-        if planted!(SupersededUnreported) {
-            return;
-        }
-        let lagged = Lagged {
-            origin: key.origin(),
-            flow: key.flow,
-            first: Seq(first),
-            last: Seq(last),
-            reason: LagReason::Superseded,
-        };
-        self.deliver(inbox, Delivery::Lagged(lagged));
+        cx.links.push(cx.me.epoch, to, frame, &mut cx.out);
     }
 }
 
@@ -528,11 +387,13 @@ mod tests {
     use rolecast_membership::{Epoch, Identity, Profile, Record};
 
     use super::*;
+    use crate::api::Delivery;
     use crate::api::config::{Config, Limits};
     use crate::api::error::MulticastError;
     use crate::api::mode::Mode;
     use crate::api::mode::SlowMembers;
     use crate::api::{Input, Output, Ticket};
+    use crate::engine::Engine;
     use crate::wire::batch::Batch;
     use crate::wire::strategies::{addr, id};
 
@@ -648,7 +509,7 @@ mod tests {
     fn payloads_that_nobody_takes_keep_no_others_from_beginning() {
         let mut alone = Alone::with_window(10_000);
         let begin = |alone: &mut Alone, now| alone.engine.open_large(now, alone.flow, None);
-        for _ in 0..crate::large::outgoing::LARGE_OPEN_MAX {
+        for _ in 0..crate::sender::large::LARGE_OPEN_MAX {
             let (large, accepted) = begin(&mut alone, at(0)).expect("there is a place");
             assert_eq!(accepted.members, 1);
             let chunk = Bytes::from_static(b"a chunk");

@@ -11,8 +11,9 @@ use rolecast_membership::{Epoch, NodeId, Record, RoleName};
 
 use crate::api::FlowId;
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Context;
 use crate::sender::FlowOut;
+use crate::sender::Sender;
 use crate::sender::kept::Run;
 use crate::wire::batch::Batch;
 
@@ -66,7 +67,7 @@ impl History {
 
 impl FlowOut {
     /// Adds a batch that was just numbered to the history, if the flow keeps one.
-    pub(crate) fn remember(&mut self, first: u64, batch: &Batch, bytes_max: usize) {
+    pub(super) fn remember(&mut self, first: u64, batch: &Batch, bytes_max: usize) {
         if bytes_max > 0 && self.large.is_none() && self.mode.is_plain() {
             self.history.remember(first, batch, bytes_max);
         }
@@ -78,14 +79,14 @@ impl FlowOut {
     }
 
     /// Records that a member joined and may want a replay.
-    pub(crate) fn note_newcomer(&mut self, node: NodeId) {
+    pub(super) fn note_newcomer(&mut self, node: NodeId) {
         if !self.history.batches.is_empty() {
             self.history.newcomers.push(node);
         }
     }
 
     /// Takes the members that joined since the last call.
-    pub(crate) fn take_newcomers(&mut self) -> Vec<NodeId> {
+    pub(super) fn take_newcomers(&mut self) -> Vec<NodeId> {
         std::mem::take(&mut self.history.newcomers)
     }
 
@@ -111,63 +112,55 @@ impl FlowOut {
     }
 }
 
-impl Engine {
+impl Sender {
     /// Replays earlier messages to the members that have just joined and ask for them.
-    pub(crate) fn replay_to_newcomers(&mut self, id: FlowId) {
-        let flow = self.sender.flows.get_mut(&id).expect("it is open");
+    pub(super) fn replay_to_newcomers(&mut self, cx: &mut Context, id: FlowId) {
+        let flow = self.flows.get_mut(&id).expect("it is open");
         let newcomers = flow.take_newcomers();
         if newcomers.is_empty() {
             return;
         }
         let role = flow.role.clone();
         for node in newcomers {
-            let wanted = self.wanted_by(node, &role);
+            let wanted = wanted_by(cx, node, &role);
             if wanted > 0 {
-                self.replay_to(id, node, wanted);
+                self.replay_to(cx, id, node, wanted);
             }
         }
     }
 
-    /// How many earlier messages a holder of `role` asks for.
-    fn wanted_by(&self, node: NodeId, role: &RoleName) -> u32 {
-        let base = role.base();
-        let wanted = |record: &Record| {
-            let held = *record.roles.get(&base)?;
-            // A node that moved into the scope after it registered gets no replay: its inbox began elsewhere and may already have these messages.
-            let begins =
-                role.place().registration(record, held) == Some(held) || planted!(MoveReplays);
-            record.replays.get(&base).copied().filter(|_| begins)
-        };
-        self.record_of(node).and_then(wanted).unwrap_or(0)
-    }
-
-    fn replay_to(&mut self, id: FlowId, node: NodeId, wanted: u32) {
+    fn replay_to(&mut self, cx: &mut Context, id: FlowId, node: NodeId, wanted: u32) {
         // Use half a window, because the messages that follow at once may fill another one.
-        let window = self.window_with(node) / 2;
-        let key = self.own_key(id);
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
+        let window = cx.window_with(node) / 2;
+        let key = cx.own_key(id);
+        let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
         let Some((epoch, runs)) = flow.replay(node, wanted, window) else {
             return;
         };
         let (version, announcement) = flow.announcement(key);
-        if node != self.me.id {
-            self.announce((node, epoch), key, version, &announcement);
+        if node != cx.me.id {
+            cx.announce((node, epoch), key, version, &announcement);
         }
         for run in runs {
             if !planted!(ReplayUnsent) {
-                self.send_kept(id, (node, epoch), version, run);
+                self.send_kept(cx, id, (node, epoch), version, run);
             }
         }
     }
+}
 
-    /// How many bytes of a flow may be in flight to a member.
-    pub(crate) fn window_with(&self, node: NodeId) -> usize {
-        let theirs = self.links.get(node).and_then(|peer| peer.window_bytes);
-        let own = self.limits.flow_window_bytes;
-        theirs.map_or(own, |theirs| theirs.min(own))
-    }
+/// How many earlier messages a holder of `role` asks for.
+fn wanted_by(cx: &Context, node: NodeId, role: &RoleName) -> u32 {
+    let base = role.base();
+    let wanted = |record: &Record| {
+        let held = *record.roles.get(&base)?;
+        // A node that moved into the scope after it registered gets no replay: its inbox began elsewhere and may already have these messages.
+        let begins = role.place().registration(record, held) == Some(held) || planted!(MoveReplays);
+        record.replays.get(&base).copied().filter(|_| begins)
+    };
+    cx.group.record_of(node).and_then(wanted).unwrap_or(0)
 }
 
 #[cfg(test)]

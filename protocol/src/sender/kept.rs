@@ -88,7 +88,7 @@ impl KeptLast {
     }
 
     /// Drops the messages up to `upto`, which no member needs.
-    pub(crate) fn forget_upto(&mut self, upto: u64) {
+    pub(super) fn forget_upto(&mut self, upto: u64) {
         while self
             .messages
             .first_key_value()
@@ -128,7 +128,7 @@ impl KeptLast {
     }
 
     /// Whether any message after `after` is kept.
-    pub(crate) fn has_after(&self, after: u64) -> bool {
+    pub(super) fn has_after(&self, after: u64) -> bool {
         self.messages.range(after + 1..).next().is_some()
     }
 

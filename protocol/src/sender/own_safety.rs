@@ -22,7 +22,7 @@ impl FlowOut {
     }
 
     /// Holds back a batch that was just numbered until it is safe; this applies to local delivery too.
-    pub(crate) fn await_safety(
+    pub(super) fn await_safety(
         &mut self,
         key: FlowKey,
         me: NodeId,
@@ -78,7 +78,7 @@ impl FlowOut {
 
     /// Records that the local program has taken this flow's messages up to `upto`.
     /// Returns the position up to which every message was either taken or given up.
-    pub(crate) fn taken_by_itself(&mut self, me: NodeId, upto: u64) -> u64 {
+    pub(super) fn taken_by_itself(&mut self, me: NodeId, upto: u64) -> u64 {
         let registration = self.any_registration_of(me);
         let Some(own) = &mut self.safety else {
             return upto;
@@ -126,7 +126,7 @@ impl FlowOut {
     }
 
     /// Gives up all unstable messages because this node's incarnation has ended; returns their range.
-    pub(crate) fn abandon(&mut self) -> Option<(u64, u64)> {
+    pub(super) fn abandon(&mut self) -> Option<(u64, u64)> {
         let upto = self.next - 1;
         let own = self.safety.as_mut()?;
         let first = own.safety.deliverable() + 1;
@@ -218,7 +218,7 @@ impl FlowOut {
 
     /// Returns the position up to which the flow is stable, if it advanced.
     /// A stable message is held by enough members, and is delivered even if this node and fewer than that many members fail.
-    pub(crate) fn take_stable(&mut self) -> Option<u64> {
+    pub(super) fn take_stable(&mut self) -> Option<u64> {
         let stable = match &self.safety {
             Some(own) => own.safety.deliverable(),
             None => self.arrived(),

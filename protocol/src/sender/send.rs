@@ -1,21 +1,25 @@
 //! The send path: numbering batches, queueing them for the members, and reporting the outcome to the program.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::api::commands::Accepted;
+use crate::api::Accepted;
 use crate::api::error::MulticastError;
-use crate::api::{CallId, Delivery, Event, FlowId, LargeEnd, Origin, Seq, Ticket, TicketKind};
+use crate::api::error::OpenFlowError;
+use crate::api::mode::Mode;
+use crate::api::mode::SlowMembers;
+use crate::api::{Delivery, Event, FlowId, LargeEnd, Origin, Seq, Ticket, TicketKind};
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Context;
+use crate::context::Notice;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
-use crate::receiver::FlowIn;
 use crate::repair::spread::{self, Audience};
+use crate::sender::FLOWS_OUT_MAX;
 use crate::sender::{FlowOut, Holder, LostMember, Sender};
+use crate::wire::DataHead;
+use crate::wire::Dep;
 use crate::wire::batch::{Batch, Note};
-use crate::wire::{DataHead, FlowKey};
+use rolecast_membership::RoleName;
 
 /// The members to which a batch is sent directly.
 struct Targets {
@@ -26,9 +30,18 @@ struct Targets {
     cargo: Cargo,
 }
 
+/// A batch that has been numbered and queued.
+pub(crate) struct Sent {
+    pub(crate) accepted: Accepted,
+    /// Whether it went to some members only, so that the others need digests.
+    pub(crate) is_retained: bool,
+    /// Whether its delivery waits until it is k-safe.
+    pub(crate) awaits_safety: bool,
+}
+
 impl Sender {
     /// Checks that the flow's role has enough holders for its messages to become k-safe.
-    fn check_holders(&self, id: FlowId) -> Result<(), MulticastError> {
+    pub(crate) fn check_holders(&self, id: FlowId) -> Result<(), MulticastError> {
         let flow = self.flows.get(&id).ok_or(MulticastError::UnknownFlow)?;
         let (holders, wanted) = (flow.member_count(), usize::from(flow.mode.k_safe));
         match wanted > 1 && holders < wanted {
@@ -38,35 +51,21 @@ impl Sender {
     }
 }
 
-impl Engine {
-    pub(crate) fn own_key(&self, flow: FlowId) -> FlowKey {
-        FlowKey {
-            origin: self.me.id,
-            epoch: self.me.epoch,
-            flow,
-        }
-    }
-
-    /// Checks that the flow can take a batch, then numbers it and queues it in the members' sessions.
-    pub(crate) fn send_batch(
+impl Sender {
+    /// Numbers a batch and queues it in the members' sessions; the flow must be open and have room.
+    pub(crate) fn spread(
         &mut self,
+        cx: &mut Context,
         now: Time,
         id: FlowId,
         batch: Batch,
-    ) -> Result<Accepted, MulticastError> {
-        self.check_room(now, id, batch.len_bytes())?;
-        self.sender.check_holders(id)?;
-        Ok(self.spread(now, id, batch))
-    }
-
-    /// Numbers a batch and queues it in the members' sessions; the flow must be open and have room.
-    pub(crate) fn spread(&mut self, now: Time, id: FlowId, batch: Batch) -> Accepted {
-        let key = self.own_key(id);
+        deps: Vec<Dep>,
+    ) -> Sent {
+        let key = cx.own_key(id);
         if !id.is_large() && batch.noted().is_none() {
-            self.links.on_small(now);
+            cx.links.on_small(now);
         }
-        let deps = self.depend_on_given(id);
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        let flow = self.flows.get_mut(&id).expect("it was just found");
         let count = batch.count();
         let first = flow.push(count, batch.cost_bytes());
         let last = first + u64::from(count) - 1;
@@ -87,10 +86,10 @@ impl Engine {
             false => [&head[..], &prefix[..]].concat().into(),
         };
         let announces = matches!(batch.noted(), Some(Note::Large { .. }));
-        let targets = self.originate(now, id, (first, last), (&head, body), announces);
+        let targets = self.originate(cx, now, id, (first, last), (&head, body), announces);
         for member in targets.members {
             if targets.with_set || is_new_set {
-                self.announce(member, key, version, &announcement);
+                cx.announce(member, key, version, &announcement);
             }
             let frame = OutFrame {
                 head: head.clone(),
@@ -98,50 +97,62 @@ impl Engine {
                 cargo: targets.cargo,
             };
             let to = (member.0, member.1, StreamName::of_flow(id));
-            self.links.push(self.me.epoch, to, frame, &mut self.out);
+            cx.links.push(cx.me.epoch, to, frame, &mut cx.out);
         }
-        let flow = &self.sender.flows[&id];
-        let (members, is_own) = (
-            flow.member_count(),
-            flow.registration_of(self.me.id).is_some(),
-        );
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
-        if let Some(registration) = flow.registration_of(self.me.id) {
-            flow.hold((self.me.id, self.me.epoch, registration), last);
+        let (accepted, awaits_safety) = self.after_queueing(cx, id, (first, last), batch);
+        Sent {
+            accepted,
+            is_retained: !targets.with_set,
+            awaits_safety,
         }
-        flow.keep_last(first, &batch, self.limits.session_bytes_max);
-        flow.remember(first, &batch, self.limits.replay_bytes);
-        let meant = flow.meant_count();
-        let waits = self.await_safety(now, id, (first, last), &batch);
-        let large = self
-            .sender
-            .flows
-            .get(&id)
-            .and_then(|flow| flow.large.as_ref());
-        let refused = large.is_some_and(|large| large.refused_here);
-        if members == 0 {
-            self.settle_flow(id);
-        } else if !waits && !refused && is_own {
-            self.deliver_own(id, first, last, batch);
+    }
+
+    /// Keeps a batch for replay and for lagging members, and delivers it to this node if that is a member.
+    /// Also returns whether the batch waits until it is k-safe.
+    fn after_queueing(
+        &mut self,
+        cx: &mut Context,
+        id: FlowId,
+        (first, last): (u64, u64),
+        batch: Batch,
+    ) -> (Accepted, bool) {
+        let (key, me) = (cx.own_key(id), cx.me.id);
+        let flow = self.flows.get_mut(&id).expect("it was just found");
+        let own = flow.registration_of(me);
+        if let Some(registration) = own {
+            flow.hold((me, cx.me.epoch, registration), last);
         }
-        Accepted {
+        flow.keep_last(first, &batch, cx.limits.session_bytes_max);
+        flow.remember(first, &batch, cx.limits.replay_bytes);
+        let accepted = Accepted {
             first: Seq(first),
             last: Seq(last),
-            members: meant,
+            members: flow.meant_count(),
+        };
+        let awaits_safety = flow.safety.is_some();
+        let refused = flow.large.as_ref().is_some_and(|large| large.refused_here);
+        if awaits_safety {
+            flow.await_safety(key, me, (first, last), &batch);
+        } else if flow.members().next().is_none() {
+            self.settle_flow(cx, id);
+        } else if own.is_some() && !refused {
+            self.deliver_own(cx, id, first, last, batch);
         }
+        (accepted, awaits_safety)
     }
 
     /// Chooses the members that get a batch directly, and retains the batch for the others, if there are any.
     fn originate(
         &mut self,
+        cx: &mut Context,
         now: Time,
         id: FlowId,
         (first, last): (u64, u64),
         (head, body): (&Bytes, &Bytes),
         announces: bool,
     ) -> Targets {
-        let (key, me) = (self.own_key(id), self.me.id);
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        let (key, me) = (cx.own_key(id), cx.me.id);
+        let flow = self.flows.get_mut(&id).expect("it was just found");
         let audience = spread::of(flow.mode).on_origination();
         let others = |&(node, _): &(NodeId, Epoch)| node != me;
         if audience == Audience::All {
@@ -162,12 +173,12 @@ impl Engine {
         let chosen = audience.choose(
             &set,
             |member| member.node != me,
-            |member| self.links.is_linked(member.node),
-            &mut self.rng,
+            |member| cx.links.is_linked(member.node),
+            &mut cx.rng,
         );
         let members = chosen.into_iter().map(|member| (member.node, member.epoch));
         let members = members.collect();
-        self.digest_later(key);
+
         // A member's receipt of this batch says nothing about earlier batches.
         let cargo = Cargo::Relay {
             key,
@@ -181,55 +192,43 @@ impl Engine {
         }
     }
 
-    /// Holds back a batch until it is safe, if the flow is k-safe; returns whether it is held back.
-    fn await_safety(
+    pub(crate) fn check_room(
         &mut self,
+        cx: &mut Context,
         now: Time,
         id: FlowId,
-        (first, last): (u64, u64),
-        batch: &Batch,
-    ) -> bool {
-        let (key, me) = (self.own_key(id), self.me.id);
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
-        let waits = flow.safety.is_some();
-        if waits {
-            flow.await_safety(key, me, (first, last), batch);
-            self.follow_own_safety(now, id);
-        }
-        waits
-    }
-
-    fn check_room(&mut self, now: Time, id: FlowId, bytes: usize) -> Result<(), MulticastError> {
-        if self.lifecycle.draining {
+        bytes: usize,
+    ) -> Result<(), MulticastError> {
+        if cx.lifecycle.draining {
             return Err(MulticastError::Leaving);
         }
-        let max = self.limits.payload_bytes_max;
-        let batch_bytes_max = self.limits.batch_bytes_max();
-        if !self.sender.flows.contains_key(&id) {
+        let max = cx.limits.payload_bytes_max;
+        let batch_bytes_max = cx.limits.batch_bytes_max();
+        if !self.flows.contains_key(&id) {
             return Err(MulticastError::UnknownFlow);
         }
         if bytes > batch_bytes_max {
             return Err(MulticastError::TooLarge { bytes, max });
         }
-        if self.has_room(id) || self.leave_behind(id) {
-            let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        if self.has_room(cx, id) || self.leave_behind(cx, id) {
+            let flow = self.flows.get_mut(&id).expect("it was just found");
             flow.reopen();
             return Ok(());
         }
-        self.sender.note_shut(now, id);
+        self.note_shut(now, id);
         Err(MulticastError::Full)
     }
 
     /// Whether a flow has room for another batch.
     /// If not, the flow emits `Event::Writable` when it has room again.
-    pub(crate) fn has_room(&mut self, id: FlowId) -> bool {
-        let window = self.window_of(id);
-        let Some(flow) = self.sender.flows.get(&id) else {
+    pub(crate) fn has_room(&mut self, cx: &mut Context, id: FlowId) -> bool {
+        let window = self.window_of(cx, id);
+        let Some(flow) = self.flows.get(&id) else {
             return false;
         };
-        let max = self.limits.session_bytes_max;
+        let max = cx.limits.session_bytes_max;
         let is_full = |node| {
-            let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
+            let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
             session.is_some_and(|session| session.bytes_max() > max)
         };
         let members = flow.members().map(|(node, _)| node);
@@ -239,26 +238,22 @@ impl Engine {
         if has_room
             && full
                 .into_iter()
-                .all(|node| self.session_has_room(node, stream))
+                .all(|node| self.session_has_room(cx, node, stream))
         {
             return true;
         }
-        self.sender
-            .flows
-            .get_mut(&id)
-            .expect("it was just found")
-            .refused = true;
+        self.flows.get_mut(&id).expect("it was just found").refused = true;
         false
     }
 
     /// How many bytes of a flow may be in flight: the smallest window among its members and this node.
-    pub(crate) fn window_of(&self, id: FlowId) -> usize {
-        let members = self.sender.flows.get(&id).into_iter();
+    pub(super) fn window_of(&self, cx: &Context, id: FlowId) -> usize {
+        let members = self.flows.get(&id).into_iter();
         let members = members.flat_map(|flow| flow.members());
-        let told = members.filter_map(|(node, _)| self.links.get(node)?.window_bytes);
-        let window = told.chain([self.limits.flow_window_bytes]).min();
+        let told = members.filter_map(|(node, _)| cx.links.get(node)?.window_bytes);
+        let window = told.chain([cx.limits.flow_window_bytes]).min();
         let window = window.expect("there is one at least");
-        let keeps_last = self.sender.flows.get(&id).is_some_and(FlowOut::keeps_last);
+        let keeps_last = self.flows.get(&id).is_some_and(FlowOut::keeps_last);
         match planted!(LagsTooSoon) && keeps_last {
             true => window / 2,
             false => window,
@@ -266,11 +261,11 @@ impl Engine {
     }
 
     /// The member that blocks a flow: the one with the fullest session if that exceeds the limit, otherwise the one with the lowest acknowledgement.
-    pub(crate) fn slowest_member(&self, id: FlowId) -> Option<NodeId> {
-        let flow = self.sender.flows.get(&id)?;
-        let max = self.limits.session_bytes_max;
+    pub(crate) fn slowest_member(&self, cx: &Context, id: FlowId) -> Option<NodeId> {
+        let flow = self.flows.get(&id)?;
+        let max = cx.limits.session_bytes_max;
         let waiting = flow.members().map(|(node, _)| {
-            let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
+            let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
             let bytes =
                 session.map_or(0, |session| session.stream(StreamName::of_flow(id)).bytes());
             (bytes, node)
@@ -280,72 +275,44 @@ impl Engine {
     }
 
     /// Whether a session's stream has room for another batch, after dropping expendable frames if necessary.
-    pub(crate) fn session_has_room(&mut self, node: NodeId, stream: StreamName) -> bool {
-        let max = self.limits.session_bytes_max;
-        self.bound_session(node, max);
-        let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
+    pub(super) fn session_has_room(
+        &mut self,
+        cx: &mut Context,
+        node: NodeId,
+        stream: StreamName,
+    ) -> bool {
+        let max = cx.limits.session_bytes_max;
+        self.bound_session(cx, node, max);
+        let session = cx.links.get(node).and_then(|peer| peer.session.as_ref());
         session.is_none_or(|session| session.stream(stream).bytes() <= max)
     }
 
-    /// Sends a destination set to a peer that does not know it, ahead of the frames that refer to it.
-    pub(crate) fn announce(
+    pub(crate) fn deliver_own(
         &mut self,
-        to: (NodeId, Epoch),
-        key: FlowKey,
-        version: u32,
-        announcement: &Bytes,
+        cx: &mut Context,
+        id: FlowId,
+        first: u64,
+        last: u64,
+        batch: Batch,
     ) {
-        self.announce_as(Cargo::Plain, to, (key, version), announcement);
-    }
-
-    /// Like `announce`, for forwarded batches: if they are dropped for lack of room, the set is dropped with them.
-    pub(crate) fn announce_relayed(
-        &mut self,
-        to: (NodeId, Epoch),
-        key: FlowKey,
-        version: u32,
-        announcement: &Bytes,
-    ) {
-        let cargo = Cargo::Set { key, version };
-        self.announce_as(cargo, to, (key, version), announcement);
-    }
-
-    fn announce_as(
-        &mut self,
-        cargo: Cargo,
-        (node, epoch): (NodeId, Epoch),
-        (key, version): (FlowKey, u32),
-        announcement: &Bytes,
-    ) {
-        let Some(session) = self.links.session(node, epoch) else {
-            return;
-        };
-        if session.knows_set(key, version) {
-            return;
-        }
-        let oldest = self.receiver.flows.get(&key).map(FlowIn::oldest_version);
-        session.announce(key, version, oldest.unwrap_or(version).min(version));
-        let (head, body) = (announcement.clone(), Bytes::new());
-        let frame = OutFrame { head, body, cargo };
-        let to = (node, epoch, StreamName::of_flow(key.flow));
-        self.links.push(self.me.epoch, to, frame, &mut self.out);
-    }
-
-    pub(crate) fn deliver_own(&mut self, id: FlowId, first: u64, last: u64, batch: Batch) {
         if planted!(OwnDeliveryForgotten) {
             return;
         }
-        let role = &self.sender.flows[&id].role;
-        let Some(inbox) = self.own_role(role).map(|registration| registration.inbox) else {
+        let role = &self.flows[&id].role;
+        let Some(inbox) = cx
+            .group
+            .own_role(role)
+            .map(|registration| registration.inbox)
+        else {
             return;
         };
-        let me = self.me.id;
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        let me = cx.me.id;
+        let flow = self.flows.get_mut(&id).expect("it was just found");
         if let (Some(&Note::End { .. }), Some(large)) = (batch.noted(), &mut flow.large) {
             large.over_here = true;
         }
         if let Some(start) = flow.begin_at(me).filter(|_| !id.is_large()) {
-            self.report_start(inbox, self.own_key(id), start);
+            cx.report_start(inbox, cx.own_key(id), start);
         }
         let ticket = Ticket {
             kind: TicketKind::Own {
@@ -354,8 +321,8 @@ impl Engine {
             },
         };
         let origin = Origin {
-            node: self.me.id,
-            epoch: self.me.epoch,
+            node: cx.me.id,
+            epoch: cx.me.epoch,
         };
         let delivery = match batch.noted() {
             Some(&Note::Large { flow, length }) => Delivery::Large {
@@ -388,71 +355,37 @@ impl Engine {
                 ticket,
             },
         };
-        self.deliver(inbox, delivery);
+        cx.deliver(inbox, delivery);
     }
 
     /// The program has taken messages that this node sent to itself.
-    pub(crate) fn on_own_taken(&mut self, id: FlowId, upto: u64) {
-        let (node, epoch) = (self.me.id, self.me.epoch);
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
+    pub(crate) fn on_own_taken(&mut self, cx: &mut Context, id: FlowId, upto: u64) {
+        let (node, epoch) = (cx.me.id, cx.me.epoch);
+        let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
         let upto = flow.taken_by_itself(node, flow.with_end(upto));
         if let Some(registration) = flow.any_registration_of(node)
             && flow.acknowledge(node, epoch, registration, upto)
         {
-            self.settle_flow(id);
+            self.settle_flow(cx, id);
         }
-        let flow = self.sender.flows.get(&id);
+        let flow = self.flows.get(&id);
         if let Some(evicted) = flow.and_then(|flow| flow.evicted_upto(node))
             && upto >= evicted
             && !id.is_large()
         {
-            self.readmit_own(id);
+            self.readmit_own(cx, id);
         }
-    }
-
-    /// Sends a request to all members.
-    pub(crate) fn ask_all(
-        &mut self,
-        now: Time,
-        id: FlowId,
-        payload: Bytes,
-        deadline: Time,
-    ) -> Result<(CallId, Accepted), MulticastError> {
-        let max = self.limits.calls_max;
-        if self.calls.len() >= max {
-            return Err(MulticastError::TooManyCalls { max });
-        }
-        let (bytes, max) = (payload.len(), self.limits.payload_bytes_max);
-        if bytes > max {
-            return Err(MulticastError::TooLarge { bytes, max });
-        }
-        let flow = self
-            .sender
-            .flows
-            .get(&id)
-            .ok_or(MulticastError::UnknownFlow)?;
-        if flow.keeps_last() {
-            return Err(MulticastError::NotKeepLast);
-        }
-        if flow.member_count() == 0 {
-            return Err(MulticastError::NoHolder);
-        }
-        let waiting: BTreeMap<NodeId, Epoch> = flow.members().collect();
-        let call = self.calls.next_id();
-        let accepted = self.send_batch(now, id, Batch::single(payload, Some(call)))?;
-        self.calls.insert_all(call, waiting, deadline);
-        Ok((call, accepted))
     }
 
     /// Updates a flow's destination set to the current holders of its role.
-    pub(crate) fn refresh_flow(&mut self, id: FlowId) {
-        if planted!(DestSetStale) && self.sender.flows[&id].next() > 1 {
+    pub(super) fn refresh_flow(&mut self, cx: &mut Context, id: FlowId) {
+        if planted!(DestSetStale) && self.flows[&id].next() > 1 {
             return;
         }
-        let mut holders = self.holders_of(&self.sender.flows[&id].role);
-        let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        let mut holders = cx.group.holders_of(&self.flows[&id].role);
+        let flow = self.flows.get_mut(&id).expect("it was just found");
         if flow.large.is_some() {
             // Holders that joined after the payload's announcement do not know of it.
             holders.retain(|holder| {
@@ -462,153 +395,232 @@ impl Engine {
         }
         let mut lost = flow.set_holders(&holders);
         lost.retain(|lost| {
-            let alive = self.group.membership.member(lost.node);
+            let alive = cx.group.membership.member(lost.node);
             let alive = alive.map(|member| member.record.identity.epoch);
-            !flow.await_final_ack(self.links.now, lost, alive)
+            !flow.await_final_ack(cx.links.now, lost, alive)
         });
-        self.report_lost(id, lost);
-        self.replay_to_newcomers(id);
-        self.announce_undelivered(id);
-        self.settle_flow(id);
+        report_lost(cx, id, lost);
+        self.replay_to_newcomers(cx, id);
+        self.announce_undelivered(cx, id);
+        self.settle_flow(cx, id);
     }
 
     /// Restarts every flow in this node's current incarnation.
-    pub(crate) fn renew_flows(&mut self) {
+    pub(crate) fn renew_flows(&mut self, cx: &mut Context) {
         if planted!(RenewalKeepsFlows) {
             return;
         }
-        for id in self.sender.flows.keys().copied().collect::<Vec<_>>() {
-            let own = (self.me.id, self.me.epoch);
-            let flow = self.sender.flows.get_mut(&id).expect("it is there");
+        for id in self.flows.keys().copied().collect::<Vec<_>>() {
+            let own = (cx.me.id, cx.me.epoch);
+            let flow = self.flows.get_mut(&id).expect("it is there");
             let former = flow.epoch();
             let (lost, unstable) = (flow.renew(own), flow.abandon());
             if let Some((first, upto)) = unstable {
                 let (first, upto) = (Seq(first), Seq(upto));
-                self.event(Event::Unstable {
+                cx.event(Event::Unstable {
                     flow: id,
                     first,
                     upto,
                 });
             }
-            self.report_lost(id, lost);
+            report_lost(cx, id, lost);
             if id.is_large() {
-                self.abandon_large(id, former);
+                self.abandon_large(cx, id, former);
                 continue;
             }
-            self.announce_undelivered(id);
-            self.settle_flow(id);
+            self.announce_undelivered(cx, id);
+            self.settle_flow(cx, id);
         }
     }
 
     /// Tells members of their undelivered ranges from earlier incarnations of this node, without waiting for the next message.
-    fn announce_undelivered(&mut self, id: FlowId) {
-        let key = self.own_key(id);
-        let flow = self.sender.flows.get_mut(&id).expect("it is open");
+    fn announce_undelivered(&mut self, cx: &mut Context, id: FlowId) {
+        let key = cx.own_key(id);
+        let flow = self.flows.get_mut(&id).expect("it is open");
         let members_with_undelivered = flow.members_with_undelivered();
         if members_with_undelivered.is_empty() || planted!(UndeliveredUnannounced) {
             return;
         }
         let (version, announcement) = flow.announcement(key);
         // This node has no session with itself; its `Gap::DeclaredDown` covers the messages that it had not taken.
-        let own = self.me.id;
+        let own = cx.me.id;
         for member in members_with_undelivered
             .into_iter()
             .filter(|(node, _)| *node != own)
         {
-            self.announce(member, key, version, &announcement);
+            cx.announce(member, key, version, &announcement);
         }
     }
 
     /// Handles the final acknowledgement of a member that dropped the role.
-    pub(crate) fn on_final_ack(&mut self, id: FlowId, holder: Holder) {
-        let flow = self.sender.flows.get_mut(&id);
+    pub(crate) fn on_final_ack(&mut self, cx: &mut Context, id: FlowId, holder: Holder) {
+        let flow = self.flows.get_mut(&id);
         if let Some(lost) = flow.and_then(|flow| flow.on_final_ack(holder)) {
-            self.report_lost(id, vec![lost]);
-            self.settle_flow(id);
+            report_lost(cx, id, vec![lost]);
+            self.settle_flow(cx, id);
         }
     }
 
     /// Stops waiting for overdue final acknowledgements, and reports the unacknowledged messages as lost.
-    pub(crate) fn end_leaving(&mut self, now: Time) {
-        for id in self.sender.flows.keys().copied().collect::<Vec<_>>() {
-            self.end_leaving_of(id, Some(now));
+    pub(crate) fn end_leaving(&mut self, cx: &mut Context, now: Time) {
+        for id in self.flows.keys().copied().collect::<Vec<_>>() {
+            self.end_leaving_of(cx, id, Some(now));
         }
     }
 
     /// Like `end_leaving`, for one flow; if `now` is `None`, every awaited acknowledgement counts as overdue.
-    pub(crate) fn end_leaving_of(&mut self, id: FlowId, now: Option<Time>) {
-        let flow = self.sender.flows.get_mut(&id);
+    pub(super) fn end_leaving_of(&mut self, cx: &mut Context, id: FlowId, now: Option<Time>) {
+        let flow = self.flows.get_mut(&id);
         let lost = flow.map_or_else(Vec::new, |flow| flow.end_leaving(now));
         if !lost.is_empty() {
-            self.report_lost(id, lost);
-            self.settle_flow(id);
+            report_lost(cx, id, lost);
+            self.settle_flow(cx, id);
         }
     }
 
-    fn report_lost(&mut self, flow: FlowId, lost: Vec<LostMember>) {
-        for LostMember { node, after, upto } in lost {
-            self.event(Event::Lost {
-                flow,
-                node,
-                after: Seq(after),
-                upto: Seq(upto),
-            });
-        }
-    }
-
-    pub(crate) fn settle_flow(&mut self, id: FlowId) {
+    pub(crate) fn settle_flow(&mut self, cx: &mut Context, id: FlowId) {
         if id.is_large() {
-            self.settle_large(id);
+            self.settle_large(cx, id);
             return;
         }
-        let Some(flow) = self.sender.flows.get_mut(&id) else {
+        let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
         if let Some(upto) = flow.settle() {
-            self.event(Event::Settled {
+            cx.event(Event::Settled {
                 flow: id,
                 upto: Seq(upto),
             });
         }
-        self.tell_stable(id);
-        self.wake_refused_flow(id);
+        self.tell_stable(cx, id);
+        self.wake_refused_flow(cx, id);
     }
 
     /// Emits `Event::Stable` if the position up to which enough members hold the flow has advanced.
-    pub(crate) fn tell_stable(&mut self, id: FlowId) {
-        let flow = self.sender.flows.get_mut(&id).filter(|_| !id.is_large());
+    pub(crate) fn tell_stable(&mut self, cx: &mut Context, id: FlowId) {
+        let flow = self.flows.get_mut(&id).filter(|_| !id.is_large());
         if let Some(upto) = flow.and_then(FlowOut::take_stable) {
             let upto = Seq(upto);
-            self.event(Event::Stable { flow: id, upto });
+            cx.event(Event::Stable { flow: id, upto });
         }
     }
 
     /// Emits `Event::Writable` for the flows that refused a batch and have room again.
-    pub(crate) fn wake_refused_flows(&mut self) {
+    pub(crate) fn wake_refused_flows(&mut self, cx: &mut Context) {
         let refused: Vec<FlowId> = self
-            .sender
             .flows
             .values()
             .filter(|flow| flow.refused)
             .map(|flow| flow.id)
             .collect();
         for id in refused {
-            self.wake_refused_flow(id);
+            self.wake_refused_flow(cx, id);
         }
     }
 
-    pub(crate) fn wake_refused_flow(&mut self, id: FlowId) {
-        if !self.sender.flows.get(&id).is_some_and(|flow| flow.refused) {
+    pub(super) fn wake_refused_flow(&mut self, cx: &mut Context, id: FlowId) {
+        if !self.flows.get(&id).is_some_and(|flow| flow.refused) {
             return;
         }
         // A large payload that has begun may continue while the node drains.
-        if (id.is_large() || !self.lifecycle.draining) && self.has_room(id) {
-            let flow = self.sender.flows.get_mut(&id).expect("it was just found");
+        if (id.is_large() || !cx.lifecycle.draining) && self.has_room(cx, id) {
+            let flow = self.flows.get_mut(&id).expect("it was just found");
             flow.refused = false;
             flow.reopen();
             if !planted!(WritableForgotten) {
-                self.event(Event::Writable(id));
+                cx.event(Event::Writable(id));
             }
         }
+    }
+
+    /// Returns the flow to a role with these settings, and creates it if there is none.
+    pub(crate) fn open(
+        &mut self,
+        cx: &mut Context,
+        role: RoleName,
+        mode: Mode,
+        slow: SlowMembers,
+    ) -> Result<FlowId, OpenFlowError> {
+        if role.is_pattern() {
+            return Err(OpenFlowError::Pattern);
+        }
+        let mode = Mode {
+            k_safe: mode.k_safe.max(1),
+            ..mode
+        };
+        let key = (role, mode, slow);
+        if let Some(&flow) = self.by_role.get(&key) {
+            return Ok(flow);
+        }
+        if self.by_role.len() >= FLOWS_OUT_MAX {
+            return Err(OpenFlowError::TooMany { max: FLOWS_OUT_MAX });
+        }
+        if !spread::of(mode).is_possible() {
+            return Err(OpenFlowError::NoFanout);
+        }
+        if !mode.is_possible() {
+            return Err(match spread::of(mode).agrees() {
+                true => OpenFlowError::NotCausal,
+                false => OpenFlowError::NotKept,
+            });
+        }
+        if !slow.goes_with(mode) {
+            return Err(OpenFlowError::NotKeepLast);
+        }
+        let number = u32::try_from(self.by_role.len()).expect("flows are few") + 1;
+        let id = FlowId(number);
+        let mut flow = FlowOut::new(id, key.0.clone(), mode, (cx.me.id, cx.me.epoch));
+        flow.treat_slow(slow);
+        self.flows.insert(id, flow);
+        self.refresh_flow(cx, id);
+        self.by_role.insert(key, id);
+        Ok(id)
+    }
+
+    /// Updates the destination sets of all flows to a role, whatever their scope.
+    pub(crate) fn refresh_flows_to(&mut self, cx: &mut Context, role: &RoleName) {
+        let flows = self
+            .by_role
+            .range((role.clone(), Mode::FIRST, SlowMembers::Wait)..);
+        // Scoped roles sort directly after their base role.
+        let flows = flows.take_while(|((to, ..), _)| to.is_within(role));
+        let flows: Vec<FlowId> = flows.map(|(_, &flow)| flow).collect();
+        for flow in flows {
+            self.refresh_flow(cx, flow);
+            self.refresh_larges_of(cx, flow);
+        }
+    }
+
+    /// Drops the batches that may be dropped from a session that queues more than `bytes_max`.
+    pub(crate) fn bound_session(&mut self, cx: &mut Context, node: NodeId, bytes_max: usize) {
+        let session = cx
+            .links
+            .get_mut(node)
+            .and_then(|peer| peer.session.as_mut());
+        let Some(session) = session.filter(|session| session.bytes_max() > bytes_max) else {
+            return;
+        };
+        let flows = &self.flows;
+        let acknowledged = |flow| {
+            // No member needs any part of a large payload that has ended.
+            let unknown = if FlowId::is_large(flow) { u64::MAX } else { 0 };
+            flows
+                .get(&flow)
+                .map_or(unknown, |flow| flow.acknowledged_by(node))
+        };
+        for frame in session.bound(bytes_max, acknowledged) {
+            cx.notify(Notice::Dropped(frame));
+        }
+    }
+}
+
+fn report_lost(cx: &mut Context, flow: FlowId, lost: Vec<LostMember>) {
+    for LostMember { node, after, upto } in lost {
+        cx.event(Event::Lost {
+            flow,
+            node,
+            after: Seq(after),
+            upto: Seq(upto),
+        });
     }
 }

@@ -32,7 +32,7 @@ const PATIENCE_MIN: Duration = Duration::from_millis(1);
 
 impl FlowOut {
     /// Sets the policy for members that keep the window full.
-    pub(crate) fn treat_slow(&mut self, slow: SlowMembers) {
+    pub(super) fn treat_slow(&mut self, slow: SlowMembers) {
         self.eviction.slow = slow;
     }
 
@@ -51,7 +51,7 @@ impl FlowOut {
 
     /// Starts the eviction timer because the flow has no room.
     /// Returns the deadline, unless the timer already runs or the flow has none.
-    pub(crate) fn shut(&mut self, now: Time) -> Option<Time> {
+    pub(super) fn shut(&mut self, now: Time) -> Option<Time> {
         let after = self.patience()?;
         if self.eviction.at.is_some() {
             return None;
@@ -66,7 +66,7 @@ impl FlowOut {
 
     /// Starts the eviction timer because too many large payloads are in flight.
     /// Returns the deadline, unless the timer already runs or the flow has none.
-    pub(crate) fn shut_to_larges(&mut self, now: Time) -> Option<Time> {
+    pub(super) fn shut_to_larges(&mut self, now: Time) -> Option<Time> {
         let after = self.patience()?;
         if self.eviction.larges_at.is_some() {
             return None;
@@ -81,32 +81,32 @@ impl FlowOut {
     }
 
     /// When the members that block further large payloads are evicted.
-    pub(crate) fn evicts_for_larges_at(&self) -> Option<Time> {
+    pub(super) fn evicts_for_larges_at(&self) -> Option<Time> {
         self.eviction.larges_at
     }
 
     /// Postpones the eviction for large payloads until `at`.
-    pub(crate) fn put_eviction_for_larges_off(&mut self, at: Time) {
+    pub(super) fn put_eviction_for_larges_off(&mut self, at: Time) {
         self.eviction.larges_at = Some(at);
     }
 
     /// Stops the eviction timer, because the flow has room again.
-    pub(crate) fn reopen(&mut self) {
+    pub(super) fn reopen(&mut self) {
         self.eviction.at = None;
     }
 
     /// When the members that keep the window full are evicted.
-    pub(crate) fn evicts_at(&self) -> Option<Time> {
+    pub(super) fn evicts_at(&self) -> Option<Time> {
         self.eviction.at
     }
 
     /// Postpones the eviction until `at`.
-    pub(crate) fn put_eviction_off(&mut self, at: Time) {
+    pub(super) fn put_eviction_off(&mut self, at: Time) {
         self.eviction.at = Some(at);
     }
 
     /// The members whose missing acknowledgements keep the window full.
-    pub(crate) fn blockers(&self, window_bytes: usize) -> Vec<NodeId> {
+    pub(super) fn blockers(&self, window_bytes: usize) -> Vec<NodeId> {
         if self.has_room(window_bytes) {
             return Vec::new();
         }
@@ -121,14 +121,14 @@ impl FlowOut {
     }
 
     /// The retained batches that a member has not reported as received.
-    pub(crate) fn kept_for(&self, node: NodeId) -> Vec<RetainedBatch> {
+    pub(super) fn kept_for(&self, node: NodeId) -> Vec<RetainedBatch> {
         let member = self.members.active_of(node);
         let has = member.map_or(self.next, |(_, member)| member.held.max(member.acked));
         self.retained.range(has + 1, self.next).cloned().collect()
     }
 
     /// Evicts a member; returns the range that it has not acknowledged.
-    pub(crate) fn evict(&mut self, node: NodeId) -> Option<LostMember> {
+    pub(super) fn evict(&mut self, node: NodeId) -> Option<LostMember> {
         let (upto, lags) = (self.next - 1, self.keeps_last());
         let (_, member) = self.members.active_of_mut(node)?;
         let after = member.acked_live();
@@ -146,7 +146,7 @@ impl FlowOut {
 
     /// Ends a member's eviction, so that the next `set_holders` adds it again.
     /// Returns the last message sent to it before the eviction.
-    pub(crate) fn readmit(
+    pub(super) fn readmit(
         &mut self,
         (node, epoch): (NodeId, Epoch),
         registration: Registration,
@@ -171,7 +171,7 @@ impl FlowOut {
     }
 
     /// The last message that was sent to a node before it was evicted.
-    pub(crate) fn evicted_upto(&self, node: NodeId) -> Option<u64> {
+    pub(super) fn evicted_upto(&self, node: NodeId) -> Option<u64> {
         let (_, member) = self.members.of(node)?;
         member.evicted_upto()
     }
@@ -184,7 +184,7 @@ impl FlowOut {
 
     /// Forgets the evicted members that are not among `holders`; returns `None` if there are none.
     /// Otherwise returns the unacknowledged ranges of those that lagged.
-    pub(crate) fn forget_evicted(&mut self, holders: &[Holder]) -> Option<Vec<LostMember>> {
+    pub(super) fn forget_evicted(&mut self, holders: &[Holder]) -> Option<Vec<LostMember>> {
         let upto = self.next - 1;
         let left = self.members.remove_if(|holder, member| {
             member.evicted_upto().is_some() && !holders.contains(holder)
@@ -203,7 +203,7 @@ impl FlowOut {
     }
 
     /// The evicted members, as the destination set lists them.
-    pub(crate) fn describe_evicted(&self) -> Vec<DestEvicted> {
+    pub(super) fn describe_evicted(&self) -> Vec<DestEvicted> {
         let describe = |(holder, member): (&Holder, &Progress)| {
             Some(DestEvicted {
                 node: holder.node,
@@ -234,7 +234,7 @@ pub(crate) struct CatchUp {
 
 impl Eviction {
     /// Starts over with the same policy, for another incarnation of this node.
-    pub(crate) fn reset(&mut self) {
+    pub(super) fn reset(&mut self) {
         *self = Eviction {
             slow: self.slow,
             ..Eviction::default()
@@ -249,7 +249,7 @@ impl FlowOut {
     }
 
     /// The number of holders to which a message is addressed, lagging members included.
-    pub(crate) fn meant_count(&self) -> usize {
+    pub(super) fn meant_count(&self) -> usize {
         let members = self.members.iter();
         members
             .filter(|(_, m)| m.is_active() || m.is_lagging())
@@ -279,7 +279,7 @@ impl FlowOut {
     }
 
     /// Drops the kept messages that have been sent to every lagging member.
-    pub(crate) fn forget_kept(&mut self) {
+    fn forget_kept(&mut self) {
         let upto = self
             .members
             .lagging()
@@ -290,7 +290,7 @@ impl FlowOut {
 
     /// Returns the next kept messages, at most a window of them, for a lagging member that has taken all messages up to `upto`.
     /// They count as sent from here on.
-    pub(crate) fn catch_up(
+    pub(super) fn catch_up(
         &mut self,
         holder: Holder,
         upto: u64,
@@ -316,7 +316,7 @@ impl FlowOut {
     }
 
     /// Readmits a lagging member that has caught up; returns the first message that it gets directly again.
-    pub(crate) fn bring_back(&mut self, node: NodeId) -> Option<u64> {
+    pub(super) fn bring_back(&mut self, node: NodeId) -> Option<u64> {
         let (_, member) = self.members.of_mut(node).filter(|(_, m)| !m.is_active())?;
         member.state = State::Active;
         member.start = self.next;
@@ -333,7 +333,7 @@ const FINAL_ACK_WITHIN: Duration = Duration::from_secs(1);
 impl FlowOut {
     /// Starts to wait for the final acknowledgement of a member that has just left the set, if its incarnation is still alive.
     /// Returns whether the flow waits.
-    pub(crate) fn await_final_ack(
+    pub(super) fn await_final_ack(
         &mut self,
         now: Time,
         lost: &LostMember,

@@ -9,10 +9,11 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::FlowId;
 use crate::canary::planted;
-use crate::engine::Engine;
+use crate::context::Context;
 use crate::repair::rounds::CLOSE_AFTER;
 use crate::repair::spread;
 use crate::sender::FlowOut;
+use crate::sender::Sender;
 use crate::sender::progress::Holder;
 use crate::wire::digest::FlowDigest;
 use crate::wire::{FlowKey, SEQ_MAX};
@@ -64,7 +65,7 @@ impl FlowOut {
     }
 
     /// Records that a batch is being sent; returns the watermark that it carries.
-    pub(crate) fn tell_with_batch(&mut self, now: Time) -> u64 {
+    pub(super) fn tell_with_batch(&mut self, now: Time) -> u64 {
         self.told.at = Some(now);
         self.told.version = self.version;
         self.told.stability = self.stability();
@@ -72,12 +73,12 @@ impl FlowOut {
     }
 
     /// Whether the last batch was sent to the current destination set.
-    pub(crate) fn has_told_members(&self) -> bool {
+    pub(super) fn has_told_members(&self) -> bool {
         self.told.version == self.version
     }
 
     /// When to tell the members that all of them have all messages, unless another batch is sent first.
-    pub(crate) fn closes_at(&self) -> Option<Time> {
+    fn closes_at(&self) -> Option<Time> {
         // The members must know the destination set first.
         let known = self.has_told_members();
         let all = self.next - 1;
@@ -92,16 +93,16 @@ impl FlowOut {
     }
 
     /// Records whether the flow has a deadline in `Sender::closings`; returns whether that changed.
-    pub(crate) fn note_closing(&mut self, is_noted: bool) -> bool {
+    fn note_closing(&mut self, is_noted: bool) -> bool {
         std::mem::replace(&mut self.told.is_noted, is_noted) != is_noted
     }
 }
 
-impl Engine {
+impl Sender {
     /// Sends the final watermark of a burst, if all members have all messages and no further batch is expected to carry it.
-    pub(crate) fn close_burst(&mut self, id: FlowId) {
-        let (now, me) = (self.links.now, self.me.id);
-        let flow = self.sender.flows.get_mut(&id);
+    pub(crate) fn close_burst(&mut self, cx: &mut Context, id: FlowId) {
+        let (now, me) = (cx.links.now, cx.me.id);
+        let flow = self.flows.get_mut(&id);
         let Some(flow) = flow.filter(|flow| flow.large.is_none() && spread::keeps(flow.mode))
         else {
             return;
@@ -109,48 +110,48 @@ impl Engine {
         let Some(at) = flow.closes_at() else { return };
         if at > now {
             if flow.note_closing(true) {
-                self.sender.closings.add(at, id);
+                self.closings.add(at, id);
             }
             return;
         }
         let (version, stability) = (flow.version(), flow.close());
         let members = others(flow, me);
-        self.say_stability(self.own_key(id), (version, stability), &members);
+        say_stability(cx, cx.own_key(id), (version, stability), &members);
     }
 
     /// Checks the flows whose bursts may have ended by `now`.
-    pub(crate) fn close_due_bursts(&mut self, now: Time) {
-        while let Some((_, id)) = self.sender.closings.take(now) {
-            if let Some(flow) = self.sender.flows.get_mut(&id) {
+    pub(crate) fn close_due_bursts(&mut self, cx: &mut Context, now: Time) {
+        while let Some((_, id)) = self.closings.take(now) {
+            if let Some(flow) = self.flows.get_mut(&id) {
                 flow.note_closing(false);
             }
-            self.close_burst(id);
+            self.close_burst(cx, id);
         }
     }
 
     /// Tells the members that all of them have the whole large payload, whose flow ends.
-    pub(crate) fn close_large(&mut self, id: FlowId) {
-        let flow = &self.sender.flows[&id];
+    pub(super) fn close_large(&mut self, cx: &mut Context, id: FlowId) {
+        let flow = &self.flows[&id];
         if spread::keeps(flow.mode) {
-            let members = others(flow, self.me.id);
-            self.say_stability(self.own_key(id), (0, SEQ_MAX), &members);
+            let members = others(flow, cx.me.id);
+            say_stability(cx, cx.own_key(id), (0, SEQ_MAX), &members);
         }
     }
+}
 
-    fn say_stability(
-        &mut self,
-        key: FlowKey,
-        (version, stability): (u32, u64),
-        members: &[NodeId],
-    ) {
-        // A single member retains nothing for others.
-        if members.len() < 2 {
-            return;
-        }
-        let digest = FlowDigest::of_stability(key, version, stability);
-        let digests = members.iter().map(|&node| (node, digest.clone()));
-        self.send_digests(&digests.collect::<Vec<_>>());
+fn say_stability(
+    cx: &mut Context,
+    key: FlowKey,
+    (version, stability): (u32, u64),
+    members: &[NodeId],
+) {
+    // A single member retains nothing for others.
+    if members.len() < 2 {
+        return;
     }
+    let digest = FlowDigest::of_stability(key, version, stability);
+    let digests = members.iter().map(|&node| (node, digest.clone()));
+    cx.send_digests(&digests.collect::<Vec<_>>());
 }
 
 fn others(flow: &FlowOut, me: NodeId) -> Vec<NodeId> {

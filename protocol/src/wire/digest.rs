@@ -210,3 +210,21 @@ pub(crate) const BEYOND_MAX: usize = 8;
 
 /// The maximum number of forwarded claims in one flow's digest.
 pub(crate) const FORWARDED_MAX: usize = 256;
+
+/// Splits the digests for one peer into parts that each fit into a frame.
+pub(crate) fn in_frames(
+    digests: &[(NodeId, FlowDigest)],
+) -> impl Iterator<Item = &[(NodeId, FlowDigest)]> {
+    let mut weight = 0;
+    digests.chunk_by(move |(_, digest), (_, next)| {
+        weight += digest.weight();
+        let fits = weight + next.weight() <= WEIGHT_MAX;
+        if !fits {
+            weight = 0;
+        }
+        fits
+    })
+}
+
+/// The maximum total weight of the digests in one frame, which amounts to a few hundred kilobytes.
+pub(crate) const WEIGHT_MAX: usize = 4_096;

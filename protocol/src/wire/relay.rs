@@ -146,7 +146,7 @@ impl RelayHead {
         }
         let again = |(place, node): (usize, &NodeId)| self.hops[..place].contains(node);
         if self.hops.iter().enumerate().any(again) {
-            return Err("a hops that comes to a node twice");
+            return Err("a route that comes to a node twice");
         }
         if self.hops.get(at) != Some(&me) || at == 0 {
             return Err("a relayed frame that this node is not to have");
@@ -207,7 +207,7 @@ mod tests {
             wrong(&[2, 3], 1),
             Some("a relayed frame that no node relays")
         );
-        let twice = Some("a hops that comes to a node twice");
+        let twice = Some("a route that comes to a node twice");
         assert_eq!(wrong(&[2, 3, 2], 1), twice);
         assert_eq!(wrong(&[1, 2, 3, 1], 2), twice);
         let stranger = Some("a relayed frame that this node is not to have");

@@ -185,7 +185,7 @@ fn relay() -> impl Strategy<Value = RelayHead> {
 }
 
 /// The head of a data frame.
-pub(crate) fn data_head() -> impl Strategy<Value = DataHead> {
+pub(super) fn data_head() -> impl Strategy<Value = DataHead> {
     let answer = prop_oneof![
         Just(WireAnswer::Taken),
         Just(WireAnswer::Reply),
@@ -241,7 +241,7 @@ fn body() -> impl Strategy<Value = Vec<u8>> {
 }
 
 /// A frame on the data or the bulk stream.
-pub(crate) fn data_frame() -> impl Strategy<Value = Bytes> {
+fn data_frame() -> impl Strategy<Value = Bytes> {
     (data_head(), body()).prop_map(|(head, body)| [&encode_head(&head)[..], &body].concat().into())
 }
 

@@ -7,23 +7,177 @@ use rolecast_membership::{Identity, NodeId, Time};
 
 use crate::api::{Delivery, FlowId, LargeEnd, Origin, Ticket, TicketKind};
 use crate::canary::planted;
-use crate::engine::Engine;
-use crate::large::{Incoming, Stage};
+use crate::context::Context;
 use crate::link::stream::Cargo;
 use crate::receiver::{FLOWS_IN_MAX, FlowIn, Ready, Receiver};
 use crate::repair::spread;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::{DataHead, FlowKey};
+use rolecast_membership::Epoch;
+use std::collections::BTreeMap;
 
 /// How long a finished large payload is remembered for other members that ask about it, unless there are too many flows.
 const LINGER: Duration = Duration::from_secs(5);
 /// The maximum length of a payload, in bytes.
 const LENGTH_MAX: u64 = 1 << 62;
 
+/// A large payload at a member.
+#[derive(Debug)]
+pub(crate) struct Incoming {
+    /// The length in bytes, if the origin knew it from the start.
+    pub(crate) length: Option<u64>,
+    /// The number of bytes delivered so far.
+    pub(crate) bytes: u64,
+    pub(crate) stage: Stage,
+    /// Whether the announcement was delivered, or the inbox was told that it never will be.
+    pub(crate) announced: bool,
+    /// When the payload last made progress.
+    pub(crate) progress_at: Time,
+    /// Whether the origin was told, with a `Finished` frame, that this member needs nothing more.
+    pub(crate) reported: bool,
+    /// Since when there has been no work left for this payload.
+    pub(crate) idle_since: Option<Time>,
+}
+
+/// The stage of a large payload at a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Stage {
+    /// Chunks are being delivered.
+    Open,
+    /// The reader was told how the payload ended.
+    Ended,
+    /// The payload exceeds this node's limit.
+    Refused,
+    /// The payload has no local reader.
+    Closed,
+}
+
+impl Incoming {
+    pub(crate) fn new(now: Time, length: Option<u64>) -> Self {
+        Incoming {
+            length,
+            bytes: 0,
+            stage: Stage::Open,
+            announced: false,
+            progress_at: now,
+            reported: false,
+            idle_since: None,
+        }
+    }
+}
+
+/// The large payloads of other nodes that are over at this node, so that a late frame is not mistaken for the start of a payload.
+#[derive(Debug, Default)]
+pub(crate) struct Finished {
+    incarnations: BTreeMap<(NodeId, Epoch), Lifecycle>,
+}
+
+/// The finished payloads of one incarnation of an origin.
+#[derive(Debug, Default)]
+struct Lifecycle {
+    /// All payloads numbered below this are over.
+    stability: u32,
+    /// The finished ranges above that number, as first and last; no two are adjacent.
+    ranges: BTreeMap<u32, u32>,
+    dead_since: Option<Time>,
+}
+
+/// The maximum number of ranges kept for one incarnation.
+/// Beyond it, the lowest ranges are merged, and the payloads between them count as over.
+const RANGES_MAX: usize = 1_024;
+
+impl Finished {
+    /// Records that a payload is over.
+    pub(crate) fn insert(&mut self, key: FlowKey) {
+        let incarnation = self
+            .incarnations
+            .entry((key.origin, key.epoch))
+            .or_default();
+        incarnation.insert(key.flow.0);
+    }
+
+    /// Records the origin's statement that all payloads below `oldest` are over.
+    /// Has no effect unless a payload of that incarnation has finished here.
+    pub(crate) fn raise(&mut self, key: FlowKey, oldest: FlowId) {
+        if let Some(incarnation) = self.incarnations.get_mut(&(key.origin, key.epoch)) {
+            incarnation.raise(oldest.0);
+        }
+    }
+
+    /// Whether `key` names a large payload that is over.
+    pub(crate) fn contains(&self, key: FlowKey) -> bool {
+        // Ordinary flows have lower numbers than any large payload, and would otherwise count as over.
+        let incarnation = self.incarnations.get(&(key.origin, key.epoch));
+        key.flow.is_large()
+            && incarnation.is_some_and(|incarnation| incarnation.contains(key.flow.0))
+    }
+
+    /// Forgets the incarnations that have been over, according to `is_over`, for `after`; returns them.
+    pub(crate) fn forget(
+        &mut self,
+        now: Time,
+        after: std::time::Duration,
+        is_over: impl Fn(NodeId, Epoch) -> bool,
+    ) -> Vec<(NodeId, Epoch)> {
+        let mut forgotten = Vec::new();
+        self.incarnations.retain(|&(node, epoch), incarnation| {
+            if !is_over(node, epoch) {
+                incarnation.dead_since = None;
+                return true;
+            }
+            let over = *incarnation.dead_since.get_or_insert(now) + after <= now;
+            if over {
+                forgotten.push((node, epoch));
+            }
+            !over
+        });
+        forgotten
+    }
+}
+
+impl Lifecycle {
+    fn contains(&self, number: u32) -> bool {
+        let range = self.ranges.range(..=number).next_back();
+        number < self.stability || range.is_some_and(|(_, &last)| number <= last)
+    }
+
+    fn insert(&mut self, number: u32) {
+        if self.contains(number) {
+            return;
+        }
+        let (mut first, mut last) = (number, number);
+        let before = self.ranges.range(..number).next_back();
+        if let Some((&start, &end)) = before
+            && end.checked_add(1) == Some(number)
+        {
+            first = start;
+        }
+        let after = number.checked_add(1);
+        if let Some(end) = after.and_then(|after| self.ranges.remove(&after)) {
+            last = end;
+        }
+        self.ranges.insert(first, last);
+        while self.ranges.len() > RANGES_MAX
+            && let Some((_, last)) = self.ranges.pop_first()
+        {
+            self.stability = self.stability.max(last.saturating_add(1));
+        }
+    }
+
+    fn raise(&mut self, stability: u32) {
+        self.stability = self.stability.max(stability);
+        while let Some(entry) = self.ranges.first_entry()
+            && *entry.get() < self.stability
+        {
+            entry.remove();
+        }
+    }
+}
+
 impl Receiver {
     /// Validates the large-payload part of a destination set, also against what is already known of the payload.
-    pub(crate) fn check_large(&self, set: &DestSet) -> Result<(), &'static str> {
+    pub(super) fn check_large(&self, set: &DestSet) -> Result<(), &'static str> {
         let Some(head) = &set.large else {
             return match set.key.flow.is_large() {
                 true => Err("a large payload of which nothing is said"),
@@ -51,7 +205,7 @@ impl Receiver {
     /// Releases the retained chunks of this origin's large payloads before `oldest`, which all members have.
     ///
     /// A series of short payloads thus retains no more than may be in flight, although members seldom exchange digests about them.
-    pub(crate) fn let_go_before(&mut self, key: FlowKey, oldest: FlowId) {
+    pub(super) fn let_go_before(&mut self, key: FlowKey, oldest: FlowId) {
         let first = FlowId::large(0).expect("it is the first of them");
         let [first, oldest] = [first, oldest].map(|flow| FlowKey { flow, ..key });
         let before = (first < oldest).then(|| self.flows.range_mut(first..oldest));
@@ -62,7 +216,7 @@ impl Receiver {
     }
 
     /// Validates a batch against the rules for large payloads.
-    pub(crate) fn check_chunk(
+    pub(super) fn check_chunk(
         &self,
         from: NodeId,
         key: FlowKey,
@@ -96,10 +250,16 @@ impl Receiver {
     }
 }
 
-impl Engine {
+impl Receiver {
     /// Starts to receive a large payload, unless it is too large or has no local reader.
-    pub(crate) fn on_large_announced(&mut self, now: Time, key: FlowKey, length: Option<u64>) {
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
+    pub(super) fn on_large_announced(
+        &mut self,
+        cx: &mut Context,
+        now: Time,
+        key: FlowKey,
+        length: Option<u64>,
+    ) {
+        let Some(flow) = self.flows.get_mut(&key) else {
             return;
         };
         if flow.large.is_some() {
@@ -111,34 +271,35 @@ impl Engine {
         }
         let open = large.stage == Stage::Open;
         flow.large = Some(large);
-        if open && length.is_some_and(|length| self.is_too_large(length)) {
-            self.refuse_large(key);
+        if open && length.is_some_and(|length| cx.is_too_large(length)) {
+            self.refuse_large(cx, key);
         }
     }
 
     /// Handles the announcement of a large payload in its parent flow.
     /// Some of its chunks may have arrived already, or none may ever arrive.
-    pub(crate) fn expect_large(
+    pub(super) fn expect_large(
         &mut self,
+        cx: &mut Context,
         now: Time,
         parent: FlowKey,
         key: FlowKey,
         length: Option<u64>,
     ) {
-        if let Some(flow) = self.receiver.flows.get_mut(&key) {
+        if let Some(flow) = self.flows.get_mut(&key) {
             if let Some(large) = &mut flow.large {
                 large.announced = true;
             }
             return;
         }
-        if self.receiver.finished.contains(key) {
+        if self.finished.contains(key) {
             return;
         }
-        let Some(parent) = self.receiver.flows.get(&parent) else {
+        let Some(parent) = self.flows.get(&parent) else {
             return;
         };
         let member = DestMember {
-            node: self.me.id,
+            node: cx.me.id,
             epoch: parent.own_epoch(),
             registration: parent.registration(),
             start: 1,
@@ -149,11 +310,11 @@ impl Engine {
         let (inbox, dead_since) = (parent.inbox(), parent.dead_since);
         let role = parent.role().cloned();
         let announcer = parent.announcer;
-        if self.receiver.may_announce(announcer, key) != Ok(true) {
+        if self.may_announce(announcer, key) != Ok(true) {
             if let Some(inbox) = inbox {
                 let (origin, flow) = (origin_of(key), key.flow);
                 let end = LargeEnd::CutShort;
-                self.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
+                cx.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
             }
             return;
         }
@@ -163,9 +324,9 @@ impl Engine {
             flow.bind(&role, inbox);
         }
         flow.dead_since = dead_since;
-        self.receiver.flows.insert(key, flow);
-        self.on_large_announced(now, key, length);
-        let flow = self.receiver.flows.get_mut(&key);
+        self.flows.insert(key, flow);
+        self.on_large_announced(cx, now, key, length);
+        let flow = self.flows.get_mut(&key);
         if let Some(large) = flow.and_then(|flow| flow.large.as_mut()) {
             large.announced = true;
         }
@@ -174,38 +335,46 @@ impl Engine {
     /// Tells the inbox that a large payload's announcement was given up, so that its chunks have no reader.
     pub(crate) fn leave_unread(
         &mut self,
+        cx: &mut Context,
         now: Time,
         parent: FlowKey,
         key: FlowKey,
         length: Option<u64>,
     ) {
-        if let Some(inbox) = self.receiver.flows.get(&parent).and_then(FlowIn::inbox) {
+        if let Some(inbox) = self.flows.get(&parent).and_then(FlowIn::inbox) {
             let (origin, large) = (origin_of(key), key.flow);
-            self.deliver(inbox, Delivery::Unannounced { origin, large });
-            self.expect_large(now, parent, key, length);
+            cx.deliver(inbox, Delivery::Unannounced { origin, large });
+            self.expect_large(cx, now, parent, key, length);
         }
     }
 
     /// Delivers the chunks that have arrived, in order.
-    pub(crate) fn deliver_chunks(&mut self, now: Time, key: FlowKey) {
-        while let Some(flow) = self.receiver.flows.get_mut(&key)
+    pub(super) fn deliver_chunks(&mut self, cx: &mut Context, now: Time, key: FlowKey) {
+        while let Some(flow) = self.flows.get_mut(&key)
             && flow.large.as_ref().is_some_and(|l| l.stage == Stage::Open)
             && let Some(Ready { last, batch, .. }) = flow.pop_ready(now)
         {
             match batch.noted() {
-                Some(Note::End { complete }) => self.on_end(key, *complete),
-                _ => self.deliver_chunk(now, key, last, batch),
+                Some(Note::End { complete }) => self.on_end(cx, key, *complete),
+                _ => self.deliver_chunk(cx, now, key, last, batch),
             }
-            self.receiver.ack_later(now, key);
+            self.ack_later(now, key);
         }
-        self.report_finished(key);
+        self.report_finished(cx, key);
     }
 
-    fn deliver_chunk(&mut self, now: Time, key: FlowKey, last: u64, batch: Batch) {
+    fn deliver_chunk(
+        &mut self,
+        cx: &mut Context,
+        now: Time,
+        key: FlowKey,
+        last: u64,
+        batch: Batch,
+    ) {
         // Even the smallest chunk has a fixed overhead.
         let cost = batch.cost_bytes();
         let chunk = batch.into_chunk();
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
+        let Some(flow) = self.flows.get_mut(&key) else {
             return;
         };
         let (inbox, large) = (flow.inbox(), flow.large.as_mut());
@@ -215,26 +384,18 @@ impl Engine {
         let bytes = large.bytes + chunk.len() as u64;
         if large.length.is_some_and(|length| bytes > length) {
             flow.refuse_from(last);
-            self.end_incoming(key, LargeEnd::CutShort);
+            self.end_incoming(cx, key, LargeEnd::CutShort);
             return;
         }
         large.bytes = bytes;
         large.progress_at = now;
-        if self.is_too_large(bytes) {
-            let flow = self
-                .receiver
-                .flows
-                .get_mut(&key)
-                .expect("it was just found");
+        if cx.is_too_large(bytes) {
+            let flow = self.flows.get_mut(&key).expect("it was just found");
             flow.refuse_from(last);
-            self.refuse_large(key);
+            self.refuse_large(cx, key);
             return;
         }
-        let flow = self
-            .receiver
-            .flows
-            .get_mut(&key)
-            .expect("it was just found");
+        let flow = self.flows.get_mut(&key).expect("it was just found");
         flow.await_taking(last, last, cost);
         let kind = TicketKind::Flow {
             key,
@@ -247,27 +408,23 @@ impl Engine {
             chunk,
             ticket: Ticket { kind },
         };
-        self.deliver(inbox, delivery);
+        cx.deliver(inbox, delivery);
     }
 
     /// Handles the origin's `End` note.
-    fn on_end(&mut self, key: FlowKey, complete: bool) {
-        let large = self
-            .receiver
-            .flows
-            .get(&key)
-            .and_then(|flow| flow.large.as_ref());
+    fn on_end(&mut self, cx: &mut Context, key: FlowKey, complete: bool) {
+        let large = self.flows.get(&key).and_then(|flow| flow.large.as_ref());
         let whole = large.is_some_and(|l| l.length.is_none_or(|length| l.bytes == length));
         let end = match complete && whole {
             true => LargeEnd::Complete,
             false => LargeEnd::CutShort,
         };
-        self.end_incoming(key, end);
+        self.end_incoming(cx, key, end);
     }
 
     /// Tells the reader how the payload ended.
-    pub(crate) fn end_incoming(&mut self, key: FlowKey, end: LargeEnd) {
-        let Some(flow) = self.receiver.flows.get_mut(&key) else {
+    pub(super) fn end_incoming(&mut self, cx: &mut Context, key: FlowKey, end: LargeEnd) {
+        let Some(flow) = self.flows.get_mut(&key) else {
             return;
         };
         let inbox = flow.inbox();
@@ -284,33 +441,33 @@ impl Engine {
         flow.give_up_early();
         if let Some(inbox) = inbox {
             let (origin, flow) = (origin_of(key), key.flow);
-            self.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
+            cx.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
         }
     }
 
     /// Refuses a payload that exceeds this node's limit, and tells both the reader and the origin.
-    fn refuse_large(&mut self, key: FlowKey) {
-        self.end_incoming(key, LargeEnd::TooLarge);
-        self.report(key, true);
+    fn refuse_large(&mut self, cx: &mut Context, key: FlowKey) {
+        self.end_incoming(cx, key, LargeEnd::TooLarge);
+        self.report(cx, key, true);
     }
 
     /// Tells the origin if this member needs nothing more of the payload.
     ///
     /// The `Finished` frame travels in the session, which is reliable, so this node may then forget the flow.
-    pub(crate) fn report_finished(&mut self, key: FlowKey) {
-        let Some(flow) = self.receiver.flows.get(&key) else {
+    pub(super) fn report_finished(&mut self, cx: &mut Context, key: FlowKey) {
+        let Some(flow) = self.flows.get(&key) else {
             return;
         };
         let ended = flow.large.as_ref().is_some_and(|l| l.stage == Stage::Ended);
         if ended && is_unreported(flow) {
-            self.report(key, false);
+            self.report(cx, key, false);
         }
     }
 
     /// Sends `Finished` to the origin.
     /// Without a session with the origin's incarnation, the report is retried later: this node may have learned of that incarnation from other members first.
-    fn report(&mut self, key: FlowKey, refused: bool) {
-        let Some(flow) = self.receiver.flows.get(&key) else {
+    fn report(&mut self, cx: &mut Context, key: FlowKey, refused: bool) {
+        let Some(flow) = self.flows.get(&key) else {
             return;
         };
         let head = DataHead::Finished {
@@ -319,97 +476,71 @@ impl Engine {
             refused,
         };
         let to = (key.origin, key.epoch);
-        let present = flow.own_epoch() == self.me.epoch;
-        if present && self.push(to, &head, Bytes::new(), Cargo::Plain).is_none() {
+        let present = flow.own_epoch() == cx.me.epoch;
+        if present && cx.push(to, &head, Bytes::new(), Cargo::Plain).is_none() {
             return;
         }
-        let flow = self.receiver.flows.get_mut(&key);
+        let flow = self.flows.get_mut(&key);
         if let Some(large) = flow.and_then(|flow| flow.large.as_mut()) {
             large.reported = true;
         }
     }
 
     /// Retries the `Finished` reports that could not be sent earlier.
-    pub(crate) fn report_unreported(&mut self) {
+    pub(crate) fn report_unreported(&mut self, cx: &mut Context) {
         let over = |flow: &FlowIn| {
             let large = flow.large.as_ref().filter(|large| !large.reported)?;
             Some((flow.key, large.stage))
         };
-        let over: Vec<(FlowKey, Stage)> = self.receiver.flows.values().filter_map(over).collect();
+        let over: Vec<(FlowKey, Stage)> = self.flows.values().filter_map(over).collect();
         for (key, stage) in over {
             match stage {
-                Stage::Refused => self.report(key, true),
-                Stage::Ended => self.report_finished(key),
+                Stage::Refused => self.report(cx, key, true),
+                Stage::Ended => self.report_finished(cx, key),
                 Stage::Open | Stage::Closed => {}
             }
         }
     }
 
     /// Cuts all open large payloads short, because the incarnation of this node to which they were addressed has ended.
-    pub(crate) fn cut_all_short(&mut self) {
+    pub(crate) fn cut_all_short(&mut self, cx: &mut Context) {
         let open = |flow: &&FlowIn| flow.large.as_ref().is_some_and(|l| l.stage == Stage::Open);
-        let open: Vec<FlowKey> = self
-            .receiver
-            .flows
-            .values()
-            .filter(open)
-            .map(|f| f.key)
-            .collect();
+        let open: Vec<FlowKey> = self.flows.values().filter(open).map(|f| f.key).collect();
         for key in open {
-            self.end_incoming(key, LargeEnd::CutShort);
-        }
-    }
-
-    /// Ends the large payloads whose origin is dead and of which no more chunks can arrive.
-    pub(crate) fn cut_short_orphans(&mut self, now: Time) {
-        let gap_after = self.limits.gap_after;
-        let orphaned = |flow: &FlowIn| {
-            let large = flow.large.as_ref().filter(|l| l.stage == Stage::Open);
-            let since = large.and_then(|l| Some(flow.dead_since?.max(l.progress_at)));
-            since.is_some_and(|since| since + gap_after <= now)
-        };
-        let flows = self.receiver.flows.values().filter(|flow| orphaned(flow));
-        let keys: Vec<(FlowKey, bool)> = flows
-            .map(|flow| (flow.key, self.may_come_yet(now, flow)))
-            .collect();
-        for (key, may_come) in keys {
-            match may_come {
-                true => self.ask_whoever_has_it(now, key),
-                false => self.cut_short(key),
-            }
+            self.end_incoming(cx, key, LargeEnd::CutShort);
         }
     }
 
     /// Gives up a large payload whose origin's incarnation ended long ago; if its announcement has not been delivered, it never will be.
-    pub(crate) fn forget_orphan(&mut self, key: FlowKey) {
-        self.cut_short(key);
-        let flow = &self.receiver.flows[&key];
+    pub(crate) fn forget_orphan(&mut self, cx: &mut Context, key: FlowKey) {
+        self.cut_short(cx, key);
+        let flow = &self.flows[&key];
         let unheard = flow.large.as_ref().is_some_and(|large| !large.announced);
         if let Some(inbox) = flow.inbox().filter(|_| unheard) {
             let (origin, large) = (origin_of(key), key.flow);
-            self.deliver(inbox, Delivery::Unannounced { origin, large });
+            cx.deliver(inbox, Delivery::Unannounced { origin, large });
         }
     }
 
     /// Tells the reader that the rest of the payload will never arrive.
-    pub(crate) fn cut_short(&mut self, key: FlowKey) {
+    pub(crate) fn cut_short(&mut self, cx: &mut Context, key: FlowKey) {
         let end = match planted!(LargeCutIsComplete) {
             true => LargeEnd::Complete,
             false => LargeEnd::CutShort,
         };
         if !planted!(LargeCutUnreported) {
-            self.end_incoming(key, end);
+            self.end_incoming(cx, key, end);
         }
     }
 
     /// Forgets the large payloads that are over and that no member has asked about for a while.
-    pub(crate) fn forget_finished(&mut self, now: Time) {
-        let linger = match self.receiver.flows.len() > FLOWS_IN_MAX / 2 {
+    pub(crate) fn forget_finished(&mut self, cx: &mut Context, now: Time) {
+        let linger = match self.flows.len() > FLOWS_IN_MAX / 2 {
             true => Duration::ZERO,
             false => LINGER,
         };
         let mut finished = Vec::new();
-        for flow in self.receiver.flows.values_mut() {
+        for flow in self.flows.values_mut() {
             // Keep an unreported payload: the origin would wait forever if this node forgot it before there was a session to report in.
             let at_rest = flow.is_at_rest() && !is_unreported(flow);
             let Some(large) = &mut flow.large else {
@@ -422,18 +553,18 @@ impl Engine {
             }
         }
         for key in finished {
-            self.receiver.flows.remove(&key);
-            self.receiver.finished.insert(key);
-            self.links.forget_flow(key);
+            self.flows.remove(&key);
+            self.finished.insert(key);
+            cx.links.forget_flow(key);
         }
-        let after = self.limits.forget_after;
+        let after = cx.limits.forget_after;
         let over = |node: NodeId, epoch| {
-            let member = self.group.membership.member(node);
+            let member = cx.group.membership.member(node);
             let present = |Identity { epoch: present, .. }| present == epoch;
             !member.is_some_and(|member| present(member.record.identity))
         };
-        for (node, epoch) in self.receiver.finished.forget(now, after, over) {
-            self.receiver.forgotten.insert_incarnation(node, epoch);
+        for (node, epoch) in self.finished.forget(now, after, over) {
+            self.forgotten.insert_incarnation(node, epoch);
         }
     }
 }
@@ -452,5 +583,60 @@ fn origin_of(key: FlowKey) -> Origin {
     Origin {
         node: key.origin,
         epoch: key.epoch,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn ranges_say_what_a_set_would(numbers in proptest::collection::vec(0u32..40, 0..60), stability in 0u32..40) {
+            let mut incarnation = Lifecycle::default();
+            let mut set = std::collections::BTreeSet::new();
+            for number in numbers {
+                incarnation.insert(number);
+                set.insert(number);
+            }
+            for number in 0..42 {
+                prop_assert_eq!(incarnation.contains(number), set.contains(&number));
+            }
+            incarnation.raise(stability);
+            for number in 0..42 {
+                prop_assert_eq!(incarnation.contains(number), number < stability || set.contains(&number));
+            }
+            let ranges: Vec<_> = incarnation.ranges.iter().collect();
+            prop_assert!(ranges.windows(2).all(|two| *two[0].1 + 1 < *two[1].0));
+        }
+    }
+
+    #[test]
+    fn only_large_payloads_are_ever_over() {
+        let key = |flow| FlowKey {
+            origin: NodeId::from_bytes([1; 32]),
+            epoch: Epoch(1),
+            flow,
+        };
+        let large = |number| key(FlowId::large(number).expect("a small number"));
+        let mut finished = Finished::default();
+        finished.insert(large(0));
+        finished.raise(large(0), large(3).flow);
+        assert!(finished.contains(large(2)) && !finished.contains(large(3)));
+        assert!(!finished.contains(key(FlowId(14))));
+    }
+
+    #[test]
+    fn what_is_remembered_is_bounded() {
+        let mut incarnation = Lifecycle::default();
+        for number in 0..10 * RANGES_MAX as u32 {
+            incarnation.insert(2 * number);
+        }
+        assert_eq!(incarnation.ranges.len(), RANGES_MAX);
+        assert!(incarnation.contains(1) && !incarnation.contains(20 * RANGES_MAX as u32 - 1));
+        incarnation.insert(u32::MAX);
+        assert!(incarnation.contains(u32::MAX));
     }
 }

@@ -5,27 +5,20 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, Time};
 
+use crate::api::Accepted;
 use crate::api::error::{
     CallError, ChunkError, MulticastError, OpenFlowError, ReplyError, TakeUpError,
 };
 use crate::api::mode::{Mode, SlowMembers};
-use crate::api::{CallId, CallKind, FlowId, InboxId, Refusal, ReplyTo, Seq, Target};
+use crate::api::{CallId, CallKind, FlowId, InboxId, Refusal, ReplyTo, Target};
 use crate::engine::Engine;
 use crate::group::{Inbox, OwnRole};
-use crate::repair::spread;
-use crate::sender::{FLOWS_OUT_MAX, FlowOut};
+use crate::ordering::causal::depend_on_given;
+use crate::sender::FlowOut;
 use crate::wire::batch::Batch;
-
-/// A batch that the engine has accepted for sending.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Accepted {
-    /// The sequence number of its first message.
-    pub first: Seq,
-    /// The sequence number of its last message.
-    pub last: Seq,
-    /// How many members its destination set has.
-    pub members: usize,
-}
+use crate::wire::batch::Note;
+use rolecast_membership::Epoch;
+use std::collections::BTreeMap;
 
 impl Engine {
     /// Registers a role: messages sent to it from here on are delivered to the returned inbox.
@@ -47,46 +40,47 @@ impl Engine {
         role: RoleName,
         replay: u32,
     ) -> Result<InboxId, TakeUpError> {
-        if self.lifecycle.draining {
+        if self.cx.lifecycle.draining {
             return Err(TakeUpError::Leaving);
         }
-        if self.group.roles.contains_key(&role) {
+        if self.cx.group.roles.contains_key(&role) {
             return Err(TakeUpError::Held);
         }
         let registration = self
+            .cx
             .group
             .membership
             .take_up_with(now, role.clone(), replay)?;
-        self.group.last_inbox += 1;
-        let inbox = InboxId(self.group.last_inbox);
-        self.group.inboxes.insert(
+        self.cx.group.last_inbox += 1;
+        let inbox = InboxId(self.cx.group.last_inbox);
+        self.cx.group.inboxes.insert(
             inbox,
             Inbox {
                 role: role.clone(),
                 call_bytes: 0,
             },
         );
-        self.group.roles.insert(
+        self.cx.group.roles.insert(
             role.clone(),
             OwnRole {
                 inbox,
                 registration,
             },
         );
-        self.hold(self.me.id, (self.me.epoch, registration), &role);
+        self.hold(self.cx.me.id, (self.cx.me.epoch, registration), &role);
         self.follow_membership(now);
         Ok(inbox)
     }
 
     /// Drops the role of this inbox; nothing is delivered to it from here on.
     pub fn drop_role(&mut self, now: Time, inbox: InboxId) {
-        let Some(Inbox { role, .. }) = self.group.inboxes.remove(&inbox) else {
+        let Some(Inbox { role, .. }) = self.cx.group.inboxes.remove(&inbox) else {
             return;
         };
-        self.group.roles.remove(&role);
-        self.close_flows_into(now, inbox);
-        self.group.membership.drop_role(now, &role);
-        self.unhold(self.me.id, &role);
+        self.cx.group.roles.remove(&role);
+        self.receiver.close_flows_into(&mut self.cx, now, inbox);
+        self.cx.group.membership.drop_role(now, &role);
+        self.unhold(self.cx.me.id, &role);
         self.follow_membership(now);
     }
 
@@ -114,42 +108,9 @@ impl Engine {
         mode: impl Into<Mode>,
         slow: SlowMembers,
     ) -> Result<FlowId, OpenFlowError> {
-        if role.is_pattern() {
-            return Err(OpenFlowError::Pattern);
-        }
-        let mode: Mode = mode.into();
-        let mode = Mode {
-            k_safe: mode.k_safe.max(1),
-            ..mode
-        };
-        let key = (role, mode, slow);
-        if let Some(&flow) = self.sender.by_role.get(&key) {
-            return Ok(flow);
-        }
-        if self.sender.by_role.len() >= FLOWS_OUT_MAX {
-            return Err(OpenFlowError::TooMany { max: FLOWS_OUT_MAX });
-        }
-        if !spread::of(mode).is_possible() {
-            return Err(OpenFlowError::NoFanout);
-        }
-        if !mode.is_possible() {
-            return Err(match spread::of(mode).agrees() {
-                true => OpenFlowError::NotCausal,
-                false => OpenFlowError::NotKept,
-            });
-        }
-        if !slow.goes_with(mode) {
-            return Err(OpenFlowError::NotKeepLast);
-        }
-        let number = u32::try_from(self.sender.by_role.len()).expect("flows are few") + 1;
-        let id = FlowId(number);
-        let mut flow = FlowOut::new(id, key.0.clone(), mode, (self.me.id, self.me.epoch));
-        flow.treat_slow(slow);
-        self.sender.flows.insert(id, flow);
-        self.refresh_flow(id);
-        self.sender.by_role.insert(key, id);
+        let opened = self.sender.open(&mut self.cx, role, mode.into(), slow);
         self.follow_membership(now);
-        Ok(id)
+        opened
     }
 
     /// Sends a batch to all holders of the flow's role in this node's current view, possibly none.
@@ -162,15 +123,15 @@ impl Engine {
         flow: FlowId,
         batch: Batch,
     ) -> Result<Accepted, MulticastError> {
-        let accepted = self.send_batch(now, flow, batch)?;
+        let accepted = self.send_batch(now, flow, batch);
         self.follow_membership(now);
-        Ok(accepted)
+        accepted
     }
 
     /// The member that blocks a flow, if any: it has the lowest acknowledgement, or too many bytes are in flight to it.
     #[must_use]
     pub fn slowest(&self, flow: FlowId) -> Option<NodeId> {
-        self.slowest_member(flow)
+        self.sender.slowest_member(&self.cx, flow)
     }
 
     /// The nodes that are evicted from a flow because they were too slow; lagging members are not included.
@@ -193,9 +154,9 @@ impl Engine {
         flow: FlowId,
         length: Option<u64>,
     ) -> Result<(FlowId, Accepted), MulticastError> {
-        let opened = self.begin_large(now, flow, length)?;
+        let opened = self.begin_large(now, flow, length);
         self.follow_membership(now);
-        Ok(opened)
+        opened
     }
 
     /// Tells the engine that the program is waiting to begin another large payload in a flow.
@@ -220,10 +181,11 @@ impl Engine {
     /// # Errors
     /// [`ChunkError`]: the chunk was not sent.
     pub fn send_chunk(&mut self, now: Time, large: FlowId, chunk: Bytes) -> Result<(), ChunkError> {
-        self.links.now = now;
-        self.push_chunk(now, large, chunk)?;
+        self.cx.links.now = now;
+        let sent = self.sender.push_chunk(&mut self.cx, now, large, chunk);
+        self.schedule_digest(large);
         self.follow_membership(now);
-        Ok(())
+        sent
     }
 
     /// Ends a large payload, either as complete or as cut short after the chunks sent so far.
@@ -237,7 +199,9 @@ impl Engine {
         large: FlowId,
         complete: bool,
     ) -> Result<(), ChunkError> {
-        self.finish_large(now, large, complete)?;
+        self.sender
+            .finish_large(&mut self.cx, now, large, complete)?;
+        self.schedule_digest(large);
         self.follow_membership(now);
         self.check_drained();
         Ok(())
@@ -255,9 +219,9 @@ impl Engine {
         payload: Bytes,
         deadline: Time,
     ) -> Result<(CallId, Accepted), MulticastError> {
-        let asked = self.ask_all(now, flow, payload, deadline)?;
+        let asked = self.ask_all(now, flow, payload, deadline);
         self.follow_membership(now);
-        Ok(asked)
+        asked
     }
 
     /// Sends a call to one holder; its outcome comes as `Event::Answered`.
@@ -272,10 +236,12 @@ impl Engine {
         payload: Bytes,
         deadline: Time,
     ) -> Result<CallId, CallError> {
-        self.links.now = now;
-        let call = self.ask_one(None, target, kind, payload, deadline)?;
+        self.cx.links.now = now;
+        let call = self
+            .calls
+            .ask_one(&mut self.cx, None, target, kind, payload, deadline);
         self.follow_membership(now);
-        Ok(call)
+        call
     }
 
     /// Like `call`, with a call number that the driver chooses.
@@ -294,15 +260,16 @@ impl Engine {
         payload: Bytes,
         deadline: Time,
     ) -> Result<(), CallError> {
-        self.links.now = now;
-        self.ask_one(Some(call), target, kind, payload, deadline)?;
+        self.cx.links.now = now;
+        self.calls
+            .ask_one(&mut self.cx, Some(call), target, kind, payload, deadline)?;
         self.follow_membership(now);
         Ok(())
     }
 
     /// Cancels a call: no answer will be reported.
     pub fn cancel(&mut self, now: Time, call: CallId) {
-        self.cancel_call(call);
+        self.calls.cancel_call(&mut self.cx, call);
         self.follow_membership(now);
     }
 
@@ -316,10 +283,10 @@ impl Engine {
         to: ReplyTo,
         answer: Result<Bytes, Refusal>,
     ) -> Result<(), ReplyError> {
-        self.links.now = now;
-        self.answer_call(to, answer)?;
+        self.cx.links.now = now;
+        let answered = self.calls.answer_call(&mut self.cx, to, answer);
         self.follow_membership(now);
-        Ok(())
+        answered
     }
 
     /// Whether the caller still awaits an answer to this request, which was delivered to this node.
@@ -336,7 +303,90 @@ impl Engine {
 
     /// Replaces the seed addresses at which the node looks for the mesh; at most `SEEDS_MAX` of them are used.
     pub fn set_seeds(&mut self, now: Time, seeds: Vec<SocketAddr>) {
-        self.group.membership.set_seeds(now, seeds);
+        self.cx.group.membership.set_seeds(now, seeds);
         self.follow_membership(now);
+    }
+
+    /// Checks that the flow can take a batch, then numbers it and queues it in the members' sessions.
+    fn send_batch(
+        &mut self,
+        now: Time,
+        id: FlowId,
+        batch: Batch,
+    ) -> Result<Accepted, MulticastError> {
+        self.sender
+            .check_room(&mut self.cx, now, id, batch.len_bytes())?;
+        self.sender.check_holders(id)?;
+        let deps = depend_on_given(&mut self.cx, &mut self.sender, &mut self.receiver, id);
+        let sent = self.sender.spread(&mut self.cx, now, id, batch, deps);
+        if sent.is_retained {
+            self.schedule_digest(id);
+        }
+        if sent.awaits_safety {
+            self.ordering.follow_own_safety(
+                &mut self.cx,
+                &mut self.sender,
+                &mut self.receiver,
+                now,
+                id,
+            );
+        }
+        Ok(sent.accepted)
+    }
+
+    /// Announces a large payload in the flow `parent`, and opens the payload's own flow.
+    fn begin_large(
+        &mut self,
+        now: Time,
+        parent: FlowId,
+        length: Option<u64>,
+    ) -> Result<(FlowId, Accepted), MulticastError> {
+        let id = self.sender.next_large(now, parent)?;
+        let announcement = Batch::note(Note::Large { flow: id, length });
+        let accepted = self.send_batch(now, parent, announcement)?;
+        self.sender
+            .open_large_flow(&mut self.cx, parent, id, length);
+        Ok((id, accepted))
+    }
+
+    /// Sends a request to all members.
+    pub(crate) fn ask_all(
+        &mut self,
+        now: Time,
+        id: FlowId,
+        payload: Bytes,
+        deadline: Time,
+    ) -> Result<(CallId, Accepted), MulticastError> {
+        let max = self.cx.limits.calls_max;
+        if self.calls.len() >= max {
+            return Err(MulticastError::TooManyCalls { max });
+        }
+        let (bytes, max) = (payload.len(), self.cx.limits.payload_bytes_max);
+        if bytes > max {
+            return Err(MulticastError::TooLarge { bytes, max });
+        }
+        let flow = self
+            .sender
+            .flows
+            .get(&id)
+            .ok_or(MulticastError::UnknownFlow)?;
+        if flow.keeps_last() {
+            return Err(MulticastError::NotKeepLast);
+        }
+        if flow.member_count() == 0 {
+            return Err(MulticastError::NoHolder);
+        }
+        let waiting: BTreeMap<NodeId, Epoch> = flow.members().collect();
+        let call = self.calls.next_id();
+        let accepted = self.send_batch(now, id, Batch::single(payload, Some(call)))?;
+        self.calls.insert_all(call, waiting, deadline);
+        Ok((call, accepted))
+    }
+
+    /// Schedules the next digest of a flow of this node, if it retains batches for some members.
+    fn schedule_digest(&mut self, flow: FlowId) {
+        let key = self.cx.own_key(flow);
+        self.repair
+            .digest_later(&self.cx, &mut self.sender, &mut self.receiver, key);
     }
 }

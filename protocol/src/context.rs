@@ -1,0 +1,238 @@
+//! What every part of the engine stands on: this node, its view of the mesh, its links, and the queues of what it has to say.
+
+use crate::api::Delivery;
+use crate::api::Event;
+use crate::api::FlowId;
+use crate::api::InboxId;
+use crate::api::LagReason;
+use crate::api::Lagged;
+use crate::api::LargeEnd;
+use crate::api::Origin;
+use crate::api::Output;
+use crate::api::ReplyTo;
+use crate::api::Seq;
+use crate::api::Started;
+use crate::api::config::Limits;
+use crate::canary::planted;
+use crate::group::Group;
+use crate::group::is_over;
+use crate::link::stream::{Cargo, OutFrame};
+use crate::link::{LinkLayer, Links};
+use crate::wire::FlowKey;
+use rand::rngs::ChaCha8Rng;
+use rolecast_membership::Epoch;
+use rolecast_membership::NodeId;
+use rolecast_membership::{Identity, Membership, Time};
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The state that all parts of the engine share.
+///
+/// The methods with which they send are in `link::send`.
+pub(crate) struct Context {
+    pub(crate) me: Identity,
+    pub(crate) limits: Limits,
+    pub(crate) rng: ChaCha8Rng,
+    pub(crate) lifecycle: Lifecycle,
+    pub(crate) group: Group,
+    pub(crate) links: Links,
+    /// What the driver has to carry out.
+    pub(crate) out: VecDeque<Output>,
+    /// What the engine has to pass on from one part to another; empty between two steps.
+    pub(crate) notices: VecDeque<Notice>,
+}
+
+/// Something that one part of the engine has found out and that concerns a part above or beside it.
+#[derive(Debug)]
+pub(crate) enum Notice {
+    /// A frame was queued for this peer, so acknowledgements that are almost due can share its packet.
+    Queued(NodeId),
+    /// A peer's hello has acknowledged frames with this cargo.
+    Acked((NodeId, Epoch), Vec<Cargo>),
+    /// One peer's acknowledgement of the forwarded batch that ends at `upto` is not awaited any longer.
+    Released { key: FlowKey, upto: u64 },
+    /// A session had no room to keep this forwarded frame.
+    Dropped(OutFrame),
+    /// A link or route to this incarnation of a peer works again. Control frames may have been lost before.
+    Resumed(NodeId, Epoch),
+    /// The incarnations of a peer before this one have ended.
+    IncarnationsEnded {
+        node: NodeId,
+        before: Epoch,
+        /// The cargo of the frames that they did not acknowledge, each with whether it was handed to a link.
+        unacked: Vec<(Cargo, bool)>,
+    },
+    /// A request to all holders was delivered as part of a batch.
+    Requested(ReplyTo),
+    /// The origin of a flow has readmitted this node, which therefore skips messages.
+    Readmitted(FlowKey),
+}
+
+/// The time of the next tick, and the progress of a shutdown.
+#[derive(Debug)]
+pub(crate) struct Lifecycle {
+    /// When the next tick runs the periodic work that has no deadline of its own.
+    pub(crate) tick_at: Time,
+    pub(crate) draining: bool,
+    /// Whether calls are refused because this node is stopping.
+    pub(crate) stopping: bool,
+    pub(crate) drained: bool,
+}
+
+/// The interval of the periodic work that has no deadline of its own.
+pub(crate) const TICK: Duration = Duration::from_millis(500);
+
+impl Context {
+    pub(crate) fn new(
+        now: Time,
+        me: Identity,
+        limits: Limits,
+        rng: ChaCha8Rng,
+        membership: Membership,
+    ) -> Self {
+        Context {
+            me,
+            links: Links::new(limits.link_bytes_max),
+            limits,
+            rng,
+            lifecycle: Lifecycle {
+                tick_at: now + TICK,
+                draining: false,
+                stopping: false,
+                drained: false,
+            },
+            group: Group::new(membership),
+            out: VecDeque::new(),
+            notices: VecDeque::new(),
+        }
+    }
+
+    /// The links, together with what managing them needs of the rest.
+    #[inline]
+    pub(crate) fn link_layer(&mut self) -> LinkLayer<'_> {
+        LinkLayer {
+            links: &mut self.links,
+            me: self.me,
+            limits: &self.limits,
+            lifecycle: &self.lifecycle,
+            rng: &mut self.rng,
+            membership: &mut self.group.membership,
+            out: &mut self.out,
+            notices: &mut self.notices,
+        }
+    }
+
+    pub(crate) fn event(&mut self, event: Event) {
+        self.out.push_back(Output::Event(event));
+    }
+
+    /// Hands a delivery to an inbox.
+    pub(crate) fn deliver(&mut self, inbox: InboxId, delivery: Delivery) {
+        if let &Delivery::Messages {
+            origin, ref batch, ..
+        } = &delivery
+        {
+            let requests = batch.questions().map(|call| ReplyTo { origin, call });
+            self.notices.extend(requests.map(Notice::Requested));
+        }
+        self.out.push_back(Output::Deliver { inbox, delivery });
+    }
+
+    /// Leaves a notice, which the engine passes on when the present step is over.
+    pub(crate) fn notify(&mut self, notice: Notice) {
+        self.notices.push_back(notice);
+    }
+
+    pub(crate) fn own_key(&self, flow: FlowId) -> FlowKey {
+        FlowKey {
+            origin: self.me.id,
+            epoch: self.me.epoch,
+            flow,
+        }
+    }
+
+    /// Whether an incarnation of another node is known to have ended.
+    pub(crate) fn is_over(&self, node: NodeId, epoch: Epoch) -> bool {
+        is_over(
+            (self.links.dead_epoch(node), &self.group.membership),
+            node,
+            epoch,
+        )
+    }
+
+    /// Whether a payload of this length exceeds this node's limit.
+    pub(crate) fn is_too_large(&self, bytes: u64) -> bool {
+        bytes > self.limits.large_bytes_max && !planted!(LargeUnlimited)
+    }
+
+    /// How many bytes of a flow may be in flight to a member.
+    pub(crate) fn window_with(&self, node: NodeId) -> usize {
+        let theirs = self.links.get(node).and_then(|peer| peer.window_bytes);
+        let own = self.limits.flow_window_bytes;
+        theirs.map_or(own, |theirs| theirs.min(own))
+    }
+
+    pub(crate) fn cut_reader_short(&mut self, inbox: InboxId, origin: Origin, flow: FlowId) {
+        let end = LargeEnd::CutShort;
+        self.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
+    }
+
+    /// Tells an inbox at which message a flow starts for it, unless that is message 1 and nothing is replayed.
+    /// `replayed` is the number of messages from `start` on that were sent before the inbox existed.
+    pub(crate) fn report_start(
+        &mut self,
+        inbox: InboxId,
+        key: FlowKey,
+        (start, replayed): (u64, u64),
+    ) {
+        if (start > 1 || replayed > 0) && !planted!(StartUnreported) {
+            let replayed = match planted!(ReplayUntold) {
+                true => 0,
+                false => replayed + u64::from(planted!(ReplayOverLive) && replayed > 0),
+            };
+            let started = Started {
+                origin: key.origin(),
+                flow: key.flow,
+                first: Seq(start),
+                replayed,
+            };
+            self.deliver(inbox, Delivery::Started(started));
+        }
+    }
+
+    /// Tells an inbox which messages it missed while it was evicted, and where the flow continues.
+    pub(crate) fn report_lag(&mut self, inbox: InboxId, key: FlowKey, (first, last): (u64, u64)) {
+        if first > last || planted!(LaggedUnreported) {
+            return;
+        }
+        let lagged = Lagged {
+            origin: key.origin(),
+            flow: key.flow,
+            first: Seq(first),
+            last: Seq(last),
+            reason: LagReason::Evicted,
+        };
+        self.deliver(inbox, Delivery::Lagged(lagged));
+        self.report_start(inbox, key, (last + 1, 0));
+    }
+
+    /// Tells an inbox which messages were superseded by later ones with the same keys.
+    pub(crate) fn report_superseded(
+        &mut self,
+        inbox: InboxId,
+        key: FlowKey,
+        (first, last): (u64, u64),
+    ) {
+        if planted!(SupersededUnreported) {
+            return;
+        }
+        let lagged = Lagged {
+            origin: key.origin(),
+            flow: key.flow,
+            first: Seq(first),
+            last: Seq(last),
+            reason: LagReason::Superseded,
+        };
+        self.deliver(inbox, Delivery::Lagged(lagged));
+    }
+}

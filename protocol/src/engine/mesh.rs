@@ -1,0 +1,342 @@
+//! What the parts do when the membership changes: a member joins, moves, changes its roles or fails, or this node is declared down.
+
+use crate::api::Answer;
+use crate::api::CallId;
+use crate::api::Delivery;
+use crate::api::Event;
+use crate::api::Gap;
+use crate::api::Output;
+use crate::canary::planted;
+use crate::engine::Engine;
+use crate::link::stream::Cargo;
+use crate::receiver::FlowIn;
+use crate::receiver::acknowledge::DueAcks;
+use crate::repair::missing::tell_the_unaware;
+use crate::wire::Control;
+use rolecast_membership::Description;
+use rolecast_membership::Epoch;
+use rolecast_membership::Event as MembershipEvent;
+use rolecast_membership::Identity;
+use rolecast_membership::NodeId;
+use rolecast_membership::Output as MembershipOutput;
+use rolecast_membership::Record;
+use rolecast_membership::RecordError;
+use rolecast_membership::Registration;
+use rolecast_membership::RoleName;
+use rolecast_membership::Time;
+use std::collections::BTreeMap;
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How long the node with the greater id leaves the dialling to the other.
+const DIAL_COURTESY: Duration = Duration::from_millis(300);
+
+/// How long batches are kept, and requests stay pending, for a node that is neither a member nor linked.
+const DOUBT_MAX: Duration = Duration::from_secs(30);
+
+impl Engine {
+    /// Ends every step: passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
+    pub(super) fn follow_membership(&mut self, now: Time) {
+        self.follow_notices(now);
+        while let Some(output) = self.cx.group.membership.poll_output() {
+            match output {
+                MembershipOutput::Datagram { to, bytes } => {
+                    self.cx.link_layer().on_swim_packet(now, to, bytes)
+                }
+                MembershipOutput::Frame { to, bytes } => {
+                    self.cx.send_control_to(to, &Control::Membership(&bytes));
+                }
+                // The seed is linked already, although it may advertise another address.
+                MembershipOutput::DialSeed { addr } if self.cx.links.is_linked_at(addr) => {}
+                MembershipOutput::DialSeed { addr } => {
+                    self.cx.out.push_back(Output::Dial { addr, peer: None });
+                }
+                MembershipOutput::Event(event) => {
+                    self.cx.event(Event::Membership(event.clone()));
+                    self.on_membership_event(now, *event);
+                    self.follow_notices(now);
+                }
+            }
+        }
+        self.cx.links.dial_due(now, &mut self.cx.out);
+    }
+
+    fn on_membership_event(&mut self, now: Time, event: MembershipEvent) {
+        match event {
+            MembershipEvent::Joined(record) => {
+                self.on_alive(now, record.identity);
+                self.hold_all(&record);
+            }
+            MembershipEvent::Updated { before, after } => {
+                self.change_registrations(&before, &after);
+                self.follow_place(&before, &after);
+                // A change of roles is no reason to dial the peer sooner.
+                if before.identity != after.identity {
+                    self.on_alive(now, after.identity);
+                }
+            }
+            MembershipEvent::Replaced { before, after } => {
+                // Frames may have been sent to an incarnation in between, which this node knew only through other members.
+                let former = Epoch(after.identity.epoch.0.saturating_sub(1));
+                self.end_incarnation(now, after.identity.id, former);
+                self.change_registrations(&before, &after);
+                self.on_alive(now, after.identity);
+            }
+            MembershipEvent::Left(identity) | MembershipEvent::Down(identity) => {
+                self.end_incarnation(now, identity.id, identity.epoch);
+                let flows = self.receiver.flows.values_mut();
+                flows.for_each(FlowIn::on_incarnation_over);
+                if !planted!(DownHoldsRoles) {
+                    self.unhold_all(identity.id);
+                }
+                self.cx.link_layer().end_idle(now, identity.id);
+                self.cx.links.unwant(identity.id);
+            }
+            MembershipEvent::Renewed(identity) => self.on_renewed(now, identity),
+            MembershipEvent::Suspected(_)
+            | MembershipEvent::AliveAgain(_)
+            | MembershipEvent::Superseded(_) => {}
+        }
+    }
+
+    fn on_alive(&mut self, now: Time, identity: Identity) {
+        let ended = self.cx.links.enter_incarnation(identity.id, identity.epoch);
+        self.on_incarnation_ended(now, identity.id, identity.epoch, ended);
+        self.cx.links.outlive(identity.id, identity.epoch);
+        self.receiver.forgotten.outlive(identity.id, identity.epoch);
+        let link = self
+            .cx
+            .links
+            .get(identity.id)
+            .and_then(|peer| peer.link.as_ref());
+        if link.is_some_and(|link| link.hello != Some(identity.epoch)) {
+            self.cx.link_layer().end_idle(now, identity.id);
+        }
+        let courtesy = if self.cx.me.id < identity.id {
+            Duration::ZERO
+        } else {
+            DIAL_COURTESY
+        };
+        self.cx
+            .links
+            .want(identity.id, identity.addr, now + courtesy);
+        self.cx
+            .links
+            .pump(self.cx.me.epoch, identity.id, &mut self.cx.out);
+        tell_the_unaware(&mut self.cx, &mut self.receiver, now);
+    }
+
+    /// Ends this incarnation of a peer and all earlier ones.
+    pub(crate) fn end_incarnation(&mut self, now: Time, node: NodeId, epoch: Epoch) {
+        let ended = self.cx.links.end_incarnation(node, epoch);
+        let next = Epoch(epoch.0.saturating_add(1));
+        self.on_incarnation_ended(now, node, next, ended);
+    }
+
+    /// Settles the calls, requests and `undelivered` frames of a peer's incarnations before `epoch`, which have ended.
+    pub(super) fn on_incarnation_ended(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        epoch: Epoch,
+        undelivered: Vec<(Cargo, bool)>,
+    ) {
+        let mut unsent = BTreeSet::new();
+        for (cargo, handed) in undelivered {
+            match cargo {
+                Cargo::Relay {
+                    key,
+                    upto,
+                    awaited: true,
+                } => self.receiver.on_relayed(&mut self.cx, now, key, upto),
+                Cargo::Call(call) if !handed => {
+                    unsent.insert(call);
+                }
+                _ => {}
+            }
+        }
+        self.calls
+            .end_sent_calls_to(&mut self.cx, node, epoch, &unsent);
+        self.calls.end_questions_of(&mut self.cx, node, epoch);
+        for call in unsent {
+            self.calls.retry(&mut self.cx, call, node, Answer::NotSent);
+        }
+        self.sender.wake_refused_flows(&mut self.cx);
+    }
+
+    /// Starts this node's next incarnation, after it was declared down while alive.
+    fn on_renewed(&mut self, now: Time, identity: Identity) {
+        self.cx.link_layer().lose_all_routes(now);
+        self.cx.link_layer().end_all_idle(now);
+        self.follow_notices(now);
+        let former = std::mem::replace(&mut self.cx.me, identity).epoch;
+        let ended = self.cx.links.end_own_incarnation();
+        self.calls.end_questions_of_others(&mut self.cx);
+        let mut unsent = BTreeMap::new();
+        for (node, undelivered) in &ended {
+            for (cargo, handed) in undelivered {
+                if let (Cargo::Call(call), false) = (cargo, handed) {
+                    unsent.insert(*call, *node);
+                }
+            }
+        }
+        let calls: BTreeSet<CallId> = unsent.keys().copied().collect();
+        for (node, _) in ended {
+            self.calls
+                .end_sent_calls_to(&mut self.cx, node, Epoch(u64::MAX), &calls);
+        }
+        for member in self.cx.group.membership.members() {
+            let Identity { id, epoch, .. } = member.record.identity;
+            self.cx.links.outlive(id, epoch);
+        }
+        self.receiver.acks = DueAcks::default();
+        self.sender.untold = crate::sender::large::Untold::default();
+        self.receiver.forget_unknown(&mut self.cx);
+        self.receiver.forgotten.unaware.tell_again();
+        self.receiver.cut_all_short(&mut self.cx);
+        for flow in self.receiver.flows.values_mut() {
+            flow.on_incarnation_over();
+            flow.close_inbox();
+        }
+        self.sender.renew_flows(&mut self.cx);
+        for holders in self.cx.group.holders.values_mut() {
+            if let Some((epoch, _)) = holders.get_mut(&identity.id) {
+                *epoch = identity.epoch;
+            }
+        }
+        for inbox in self.cx.group.inboxes.keys().copied().collect::<Vec<_>>() {
+            if !planted!(RenewalUnreported) {
+                self.cx
+                    .deliver(inbox, Delivery::Gap(Gap::DeclaredDown { epoch: former }));
+            }
+        }
+        self.cx.link_layer().say_hello_everywhere();
+        let linked = self.cx.links.linked();
+        let incarnations: Vec<_> = linked
+            .filter_map(|(node, link)| Some((node, link.hello?)))
+            .collect();
+        for (node, epoch) in incarnations {
+            // The session has to exist, or this node could not send acknowledgements to a peer that sends no data frames.
+            self.cx.links.session(node, epoch);
+            self.cx.links.pump(self.cx.me.epoch, node, &mut self.cx.out);
+        }
+        // Calls are retried only once the next incarnation is set up, so that a retried call is not ended with the old sessions.
+        for (call, node) in unsent {
+            self.calls.retry(&mut self.cx, call, node, Answer::NotSent);
+        }
+        tell_the_unaware(&mut self.cx, &mut self.receiver, now);
+        self.sender.wake_refused_flows(&mut self.cx);
+    }
+
+    /// Changes this node's description.
+    ///
+    /// Messages in flight to a role that is scoped to the node's former place are not delivered here, as if the node had dropped that role.
+    ///
+    /// # Errors
+    /// [`RecordError`]: nothing has changed.
+    pub fn describe(&mut self, now: Time, description: Description) -> Result<(), RecordError> {
+        let before = self.record().clone();
+        let read = self.sender.own_larges_read_here(&self.cx);
+        if self.cx.group.membership.describe(now, description)? {
+            self.receiver.close_flows_elsewhere(&mut self.cx, now);
+            self.sender.end_own_elsewhere(&mut self.cx, read);
+            let after = self.record().clone();
+            self.follow_place(&before, &after);
+        }
+        self.follow_membership(now);
+        Ok(())
+    }
+
+    /// Updates the holders of scoped roles after a node's description has changed.
+    ///
+    /// A node that moved away and back has the same description, but other registrations.
+    fn follow_place(&mut self, before: &Record, after: &Record) {
+        let same = before.placed == after.placed;
+        if same && Description::of(before) == Description::of(after) || planted!(MoveUnnoticed) {
+            return;
+        }
+        for role in after.roles.keys() {
+            self.on_holders_changed(role);
+        }
+    }
+
+    fn hold_all(&mut self, record: &Record) {
+        let Identity { id, epoch, .. } = record.identity;
+        for (role, &registration) in &record.roles {
+            self.hold(id, (epoch, registration), role);
+        }
+    }
+
+    fn unhold_all(&mut self, node: NodeId) {
+        let held = self
+            .cx
+            .group
+            .holders
+            .iter()
+            .filter(|(_, holders)| holders.contains_key(&node));
+        for role in held.map(|(role, _)| role.clone()).collect::<Vec<_>>() {
+            self.unhold(node, &role);
+        }
+    }
+
+    fn change_registrations(&mut self, before: &Record, after: &Record) {
+        for role in before
+            .roles
+            .keys()
+            .filter(|role| !after.roles.contains_key(role) && !planted!(DroppedRoleKept))
+        {
+            self.unhold(before.identity.id, role);
+        }
+        self.hold_all(after);
+    }
+
+    /// Records that a node holds a role.
+    pub(crate) fn hold(
+        &mut self,
+        node: NodeId,
+        registration: (Epoch, Registration),
+        role: &RoleName,
+    ) {
+        if self.cx.group.insert_holder(role, node, registration) {
+            self.on_holders_changed(role);
+        }
+    }
+
+    /// Records that a node has ceased to hold a role.
+    pub(super) fn unhold(&mut self, node: NodeId, role: &RoleName) {
+        if self.cx.group.delete_holder(role, node) {
+            self.on_holders_changed(role);
+        }
+    }
+
+    fn on_holders_changed(&mut self, role: &RoleName) {
+        self.sender.refresh_flows_to(&mut self.cx, role);
+        self.cx.event(Event::Holders(role.clone()));
+    }
+
+    /// Drops as much as possible of what is kept for nodes that are neither members nor linked, and removes unused peers.
+    pub(super) fn forget_doubtful_peers(&mut self, now: Time) {
+        self.calls
+            .end_doubted_questions(&mut self.cx, now, DOUBT_MAX);
+        let unlinked = self.cx.links.iter().filter(|(_, peer)| peer.link.is_none());
+        let nodes: Vec<NodeId> = unlinked.map(|(node, _)| node).collect();
+        for node in nodes {
+            let member = self.cx.group.membership.member(node).is_some();
+            let Some(peer) = self.cx.links.get_mut(node) else {
+                continue;
+            };
+            if member {
+                peer.doubted_since = None;
+                peer.doubtful_epoch = None;
+            } else if *peer.doubted_since.get_or_insert(now) + DOUBT_MAX <= now {
+                let over = peer.doubtful_epoch.take();
+                self.sender.bound_session(&mut self.cx, node, 0);
+                self.follow_notices(now);
+                if let Some(epoch) = over {
+                    self.end_incarnation(now, node, epoch);
+                }
+            }
+        }
+        self.cx.links.forget(self.cx.limits.gap_after);
+    }
+}

@@ -1,0 +1,208 @@
+//! How the parts above the links send.
+//!
+//! Data frames go into the session with a peer, which delivers them once and in order whatever becomes of the link.
+//! Control frames go over the present link or route, and are lost with it.
+
+use crate::context::Context;
+use crate::context::Notice;
+use crate::link::stream::Cargo;
+use crate::link::stream::OutFrame;
+use crate::link::stream::StreamName;
+use crate::repair::RetainedBatch;
+use crate::wire::Acks;
+use crate::wire::Control;
+use crate::wire::DataHead;
+use crate::wire::FlowAck;
+use crate::wire::FlowKey;
+use crate::wire::digest::FlowDigest;
+use crate::wire::digest::in_frames;
+use crate::wire::encode_control;
+use bytes::Bytes;
+use rolecast_membership::Epoch;
+use rolecast_membership::NodeId;
+use std::time::Duration;
+
+/// The most unacknowledged answers to a peer that keeps calling.
+/// This is far more than one node awaits, and takes a few hundred megabytes.
+const ANSWERS_MAX: usize = 1 << 20;
+
+/// How long this node waits for a link before it opens a route, after a link broke or when a call needs one.
+pub(crate) const LINK_PATIENCE: Duration = Duration::from_millis(300);
+
+impl Context {
+    /// Appends a frame to a session's data stream and sends as much as possible. Returns the frame's number.
+    pub(crate) fn push(
+        &mut self,
+        to: (NodeId, Epoch),
+        head: &DataHead,
+        body: Bytes,
+        cargo: Cargo,
+    ) -> Option<u64> {
+        let is_call = matches!(head, DataHead::Call { .. } | DataHead::Answer { .. });
+        if is_call {
+            self.links.on_small(self.links.now);
+        }
+        let frame = OutFrame {
+            head: self.links.heads.encode(head),
+            body,
+            cargo,
+        };
+        let to = (to.0, to.1, StreamName::Data);
+        let number = self.links.push(self.me.epoch, to, frame, &mut self.out);
+        self.notify(Notice::Queued(to.0));
+        if is_call && number.is_some() {
+            self.await_link(to.0);
+        }
+        number
+    }
+
+    /// Sends a destination set to a peer that does not know it, ahead of the frames that refer to it.
+    pub(crate) fn announce(
+        &mut self,
+        to: (NodeId, Epoch),
+        key: FlowKey,
+        version: u32,
+        announcement: &Bytes,
+    ) {
+        self.announce_as(Cargo::Plain, to, (key, version, version), announcement);
+    }
+
+    pub(crate) fn announce_as(
+        &mut self,
+        cargo: Cargo,
+        (node, epoch): (NodeId, Epoch),
+        (key, version, oldest): (FlowKey, u32, u32),
+        announcement: &Bytes,
+    ) {
+        let Some(session) = self.links.session(node, epoch) else {
+            return;
+        };
+        if session.knows_set(key, version) {
+            return;
+        }
+        session.announce(key, version, oldest);
+        let (head, body) = (announcement.clone(), Bytes::new());
+        let frame = OutFrame { head, body, cargo };
+        let to = (node, epoch, StreamName::of_flow(key.flow));
+        self.links.push(self.me.epoch, to, frame, &mut self.out);
+    }
+
+    /// Queues a retained batch of this node's own flow in a session, with its destination set.
+    pub(crate) fn send_retained(
+        &mut self,
+        to: (NodeId, Epoch),
+        key: FlowKey,
+        batch: RetainedBatch,
+    ) {
+        let version = batch.known.set.version;
+        let cargo = Cargo::Set { key, version };
+        self.announce_as(cargo, to, (key, version, version), &batch.known.encoded);
+        self.push_retained(to, key, batch);
+    }
+
+    /// Queues a retained batch in a session that has its destination set.
+    pub(crate) fn push_retained(
+        &mut self,
+        to: (NodeId, Epoch),
+        key: FlowKey,
+        batch: RetainedBatch,
+    ) {
+        let cargo = Cargo::Relay {
+            key,
+            upto: batch.last,
+            awaited: false,
+        };
+        let (head, body) = (batch.head, batch.body);
+        let frame = OutFrame { head, body, cargo };
+        let to = (to.0, to.1, StreamName::of_flow(key.flow));
+        let pushed = self.links.push(self.me.epoch, to, frame, &mut self.out);
+        if pushed.is_some() {
+            self.links.forwarded += batch.last + 1 - batch.first;
+        }
+    }
+
+    /// Sends a control frame to a peer if it is linked, and returns whether it is.
+    pub(crate) fn send_control_to(&mut self, node: NodeId, control: &Control<'_>) -> bool {
+        let linked = self.links.is_linked(node);
+        if linked {
+            self.link_layer().send_control(node, control);
+        }
+        linked
+    }
+
+    /// Sends an encoded control frame to a peer if it is linked. A frame for several peers is thus encoded only once.
+    pub(crate) fn send_written_to(&mut self, node: NodeId, frame: &Bytes) {
+        if self.links.is_linked(node) {
+            self.link_layer().send_written(node, || frame.clone());
+        }
+    }
+
+    /// Sends digests, one frame to each peer; `digests` must be grouped by peer.
+    ///
+    /// Most frames are the same for all peers, and are encoded once.
+    pub(crate) fn send_digests(&mut self, digests: &[(NodeId, FlowDigest)]) {
+        let mut written: Option<(&[(NodeId, FlowDigest)], Bytes)> = None;
+        let to_one = digests.chunk_by(|a, b| a.0 == b.0);
+        for of_one in to_one.flat_map(in_frames) {
+            let said = || of_one.iter().map(|(_, digest)| digest);
+            let same = |before: &[(NodeId, FlowDigest)]| before.iter().map(|(_, d)| d).eq(said());
+            let frame = match written.take() {
+                Some((before, frame)) if same(before) => frame,
+                _ => encode_control(&Control::Digest(said().cloned().collect())),
+            };
+            self.send_written_to(of_one[0].0, &frame);
+            written = Some((of_one, frame));
+        }
+    }
+
+    pub(crate) fn send_acks(&mut self, node: NodeId, flows: Vec<FlowAck>) {
+        let epoch = self.links.incarnation_of_link(node);
+        // The session may have to be created: the last one ended with the peer's previous incarnation, and none was needed since.
+        let session = epoch.and_then(|epoch| self.links.session(node, epoch));
+        let Some(session) = session else { return };
+        let (to, received) = (session.peer_epoch, session.take_received());
+        let acks = Acks {
+            from: self.me.epoch,
+            to,
+            received,
+            flows,
+        };
+        self.send_control_to(node, &Control::Acks(acks));
+    }
+
+    /// Schedules the tick that opens a route, if a call or an answer is queued for a peer without a link.
+    ///
+    /// Waiting for a dial to fail takes seconds when packets are dropped, and a node that has just joined has no link to most members.
+    fn await_link(&mut self, node: NodeId) {
+        let now = self.links.now;
+        if self.links.miss_link(now, node) {
+            let at = now + LINK_PATIENCE;
+            self.lifecycle.tick_at = match self.lifecycle.tick_at > now {
+                true => self.lifecycle.tick_at.min(at),
+                false => at,
+            };
+        }
+    }
+
+    /// Whether a linked peer leaves far more answers unacknowledged than there is room for.
+    ///
+    /// This node's own calls do not count: calls that other holders did not get may be retried at a peer that has done nothing wrong.
+    pub(crate) fn owes_acknowledgements(&self, node: NodeId) -> bool {
+        let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
+        session.is_some_and(|session| {
+            let (answers, bytes) = session.stream(StreamName::Data).plain();
+            answers > ANSWERS_MAX || bytes > 2 * self.limits.session_bytes_max
+        })
+    }
+
+    /// Whether the session with a peer has room for the answer to a pull.
+    /// However often the peer pulls, no more is queued for it than may be queued for any other peer.
+    pub(crate) fn may_answer_pull(&self, node: NodeId, key: FlowKey) -> bool {
+        let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
+        let (bytes_max, stream) = (
+            self.limits.session_bytes_max / 2,
+            StreamName::of_flow(key.flow),
+        );
+        session.is_none_or(|session| session.stream(stream).bytes() < bytes_max)
+    }
+}

@@ -1,0 +1,195 @@
+//! Delivery: batches whose turn has come go to their inbox, and the application says when it has taken them.
+
+use crate::api::Delivery;
+use crate::api::InboxId;
+use crate::api::Origin;
+use crate::api::Refusal;
+use crate::api::Seq;
+use crate::api::Ticket;
+use crate::api::TicketKind;
+use crate::canary::planted;
+use crate::context::Context;
+use crate::link::stream::Cargo;
+use crate::receiver::Ready;
+use crate::receiver::Receiver;
+use crate::receiver::large::Stage;
+use crate::wire::DataHead;
+use crate::wire::FlowKey;
+use crate::wire::WireAnswer;
+use crate::wire::batch::Batch;
+use crate::wire::batch::Note;
+use bytes::Bytes;
+use rolecast_membership::NodeId;
+use rolecast_membership::Time;
+use std::collections::BTreeSet;
+
+/// An acknowledgement is sent at once when the application has taken one part in this many of the window.
+const WINDOW_PARTS: usize = 8;
+
+impl Receiver {
+    pub(crate) fn deliver_ready(&mut self, cx: &mut Context, now: Time, key: FlowKey) {
+        if key.flow.is_large() {
+            self.deliver_chunks(cx, now, key);
+            return;
+        }
+        while let Some(flow) = self.flows.get_mut(&key)
+            && let Some(Ready {
+                first,
+                last,
+                batch,
+                skip,
+            }) = flow.pop_ready(now)
+        {
+            let origin = Origin {
+                node: key.origin,
+                epoch: key.epoch,
+            };
+            let (bytes, inbox) = (batch.cost_bytes(), flow.inbox());
+            let batch = batch.without_first(skip);
+            match inbox {
+                Some(inbox) => {
+                    flow.await_taking(first, last, bytes);
+                    let ticket = Ticket {
+                        kind: TicketKind::Flow {
+                            key,
+                            upto: last,
+                            bytes,
+                        },
+                    };
+                    let announced = batch.noted().copied();
+                    let (flow, first) = (key.flow, Seq(first));
+                    let delivery = match batch.noted() {
+                        Some(&Note::Large {
+                            flow: large,
+                            length,
+                        }) => Delivery::Large {
+                            origin,
+                            flow,
+                            seq: first,
+                            large,
+                            length,
+                            ticket,
+                        },
+                        _ => Delivery::Messages {
+                            origin,
+                            flow,
+                            first,
+                            batch,
+                            ticket,
+                        },
+                    };
+                    cx.deliver(inbox, delivery);
+                    if let Some(Note::Large { flow, length }) = announced {
+                        self.expect_large(cx, now, key, FlowKey { flow, ..key }, length);
+                    }
+                }
+                None => refuse_questions(cx, origin, batch),
+            }
+            self.ack_later(now, key);
+        }
+    }
+
+    /// Delivers a batch that was delivered before.
+    #[cfg(feature = "canaries")]
+    pub(super) fn deliver_duplicate(
+        &mut self,
+        cx: &mut Context,
+        key: FlowKey,
+        first: u64,
+        count: u32,
+        body: Bytes,
+    ) {
+        let inbox = self.flows.get(&key).and_then(|flow| flow.inbox());
+        if let (Some(inbox), Some(batch)) = (inbox, Batch::parse(count, body)) {
+            let upto = first + u64::from(count) - 1;
+            let ticket = Ticket {
+                kind: TicketKind::Flow {
+                    key,
+                    upto,
+                    bytes: 0,
+                },
+            };
+            let origin = Origin {
+                node: key.origin,
+                epoch: key.epoch,
+            };
+            let first = Seq(first);
+            let delivery = Delivery::Messages {
+                origin,
+                flow: key.flow,
+                first,
+                batch,
+                ticket,
+            };
+            cx.deliver(inbox, delivery);
+        }
+    }
+
+    /// The application has taken messages of a flow.
+    pub(crate) fn on_taken(
+        &mut self,
+        cx: &mut Context,
+        now: Time,
+        key: FlowKey,
+        upto: u64,
+        bytes: usize,
+    ) {
+        if let Some(flow) = self.flows.get_mut(&key) {
+            flow.on_taken(upto, bytes);
+            let much = flow.unacked_bytes >= cx.limits.flow_window_bytes / WINDOW_PARTS;
+            self.ack_later(now, key);
+            if much {
+                self.send_acks_to(cx, key.origin);
+            }
+            self.report_finished(cx, key);
+            self.rejoin_if_done(cx, key);
+        }
+    }
+
+    /// Detaches all flows from an inbox that is closed.
+    /// Their origins get an acknowledgement at once, before they learn that the role was dropped and count this member as lost.
+    pub(crate) fn close_flows_into(&mut self, cx: &mut Context, now: Time, inbox: InboxId) {
+        let flows = self.flows.values();
+        let into = flows.filter(|flow| flow.inbox() == Some(inbox));
+        let into = into.map(|flow| flow.key).collect();
+        self.close_flows(cx, now, into);
+    }
+
+    /// Detaches these flows from their inboxes and sends their origins an acknowledgement at once.
+    pub(super) fn close_flows(&mut self, cx: &mut Context, now: Time, closed: Vec<FlowKey>) {
+        if planted!(DroppedRoleDelivered) {
+            return;
+        }
+        for &key in &closed {
+            let flow = self.flows.get_mut(&key).expect("it was just found");
+            flow.close_inbox();
+            if let Some(large) = &mut flow.large
+                && large.stage == Stage::Open
+            {
+                large.stage = Stage::Closed;
+            }
+            self.ack_later(now, key);
+        }
+        let origins: BTreeSet<NodeId> = closed.iter().map(|key| key.origin).collect();
+        for origin in origins {
+            self.send_acks_to(cx, origin);
+        }
+    }
+}
+
+/// Refuses the requests in a batch that has no inbox to go to.
+fn refuse_questions(cx: &mut Context, origin: Origin, batch: Batch) {
+    for call in batch.questions() {
+        let answer = WireAnswer::Refused(Refusal::NotHolder);
+        let head = DataHead::Answer {
+            call: call.0,
+            answer,
+        };
+        cx.push(
+            (origin.node, origin.epoch),
+            &head,
+            Bytes::new(),
+            Cargo::Plain,
+        );
+    }
+}

@@ -1,0 +1,211 @@
+//! The origin's side of digests and pulls.
+//!
+//! Usually the origin sends every batch to every member over reliable sessions, and only has to announce the stability watermark.
+//! If it sends to some members only, it retains its batches until all have acknowledged them, sends digests to those that have not, and answers their pulls.
+
+use crate::canary::planted;
+use crate::context::Context;
+use crate::receiver::Receiver;
+use crate::repair::Repair;
+use crate::repair::fetch::say_gone;
+use crate::repair::spread;
+use crate::sender::Sender;
+use crate::wire::FlowKey;
+use crate::wire::SEQ_MAX;
+use crate::wire::digest::FlowDigest;
+use crate::wire::digest::Pull;
+use crate::wire::digest::Why;
+use rolecast_membership::Epoch;
+use rolecast_membership::NodeId;
+use rolecast_membership::Time;
+
+impl Repair {
+    /// Schedules digests of this node's flows after a link to `node` came up: the peer may miss batches that were not sent to it.
+    pub(super) fn own_digests_to(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        node: NodeId,
+    ) {
+        let keeping = sender.flows.values_mut();
+        let keeping = keeping.filter(|flow| !flow.retained.is_empty());
+        let mut concerned = Vec::new();
+        for flow in keeping.filter(|flow| flow.registration_of(node).is_some()) {
+            flow.retained.on_news(now);
+            concerned.push(flow.id);
+        }
+        for id in concerned {
+            self.digest_later(cx, sender, receiver, cx.own_key(id));
+        }
+    }
+
+    /// Answers a pull for a flow of this node.
+    /// Batches are sent only if the origin retains them; otherwise the session delivers them anyway.
+    pub(super) fn answer_own_pull(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        to: (NodeId, Epoch),
+        pull: &Pull,
+    ) {
+        if pull.key.epoch < cx.me.epoch {
+            say_gone(cx, to.0, *pull, Why::NotKept);
+            return;
+        }
+        let present = pull.key.epoch == cx.me.epoch;
+        let may_answer = cx.may_answer_pull(to.0, pull.key);
+        let flow = sender.flows.get_mut(&pull.key.flow);
+        let Some(flow) = flow.filter(|_| present) else {
+            return;
+        };
+        let is_meant = flow.is_meant(to, pull.last);
+        // The requester may be in a later incarnation than its link shows.
+        let later = |(node, epoch)| node == to.0 && epoch > to.1;
+        let in_later_incarnation = flow.members().any(later);
+        let keeps = spread::origin_keeps(flow.mode);
+        let mut gone = !is_meant;
+        let mut wanted = Vec::new();
+        if keeps {
+            if !may_answer || planted!(PullUnanswered) {
+                return;
+            }
+            // A member that has dropped the role since may still be needed as one of the k holders.
+            let held = flow.next() - 1;
+            let kept = flow.retained.take_wanted(now, to, pull, held);
+            let Some(kept) = kept else { return };
+            gone = !is_meant && kept.batches.is_empty() && kept.first == pull.first;
+            wanted = kept.batches;
+            self.digest_later(cx, sender, receiver, pull.key);
+        }
+        if gone {
+            let why = match in_later_incarnation {
+                true => Why::NotKept,
+                false => Why::NotMeant,
+            };
+            say_gone(cx, to.0, *pull, why);
+            if keeps {
+                say_from_where(cx, sender, to, pull.key);
+            }
+        }
+        for batch in wanted {
+            cx.send_retained(to, pull.key, batch);
+        }
+    }
+}
+
+/// Runs one round for a flow of this node: appends digests for some of the members that have not acknowledged every message.
+pub(super) fn put_own_digests_of(
+    cx: &mut Context,
+    sender: &mut Sender,
+    now: Time,
+    key: FlowKey,
+    digests: &mut Vec<(NodeId, FlowDigest)>,
+) {
+    let flow = &sender.flows[&key.flow];
+    let behind = flow.behind().filter(|&(node, epoch, _)| {
+        node != cx.me.id && cx.links.is_linked(node) && !cx.is_over(node, epoch)
+    });
+    let behind: Vec<(NodeId, u64)> = behind.map(|(node, _, start)| (node, start)).collect();
+    let own = behind.partition_point(|&(node, _)| node < cx.me.id);
+    let flow = sender.flows.get_mut(&key.flow).expect("it is due");
+    let (upto, stability) = (flow.next() - 1, flow.stability());
+    let version = flow.version();
+    let count = spread::of(flow.mode).on_round();
+    let targets = flow.turns.take(own, &behind, count);
+    let digest = FlowDigest {
+        key,
+        version,
+        upto,
+        aged: flow.retained.rounds.begin(now, (upto, upto)).0,
+        beyond: Vec::new(),
+        stability,
+        claim: flow.safety.as_ref().map(|own| own.safety.claim()),
+        heard: Vec::new(),
+    };
+    if planted!(OriginSilent) {
+        return;
+    }
+    let targets = targets.into_iter();
+    digests.extend(targets.map(|(node, start)| (node, digest.clone().since(start))));
+}
+
+/// Sends the current destination set to a member, or former member, that retains stable batches and knows only an older set.
+///
+/// Without the set it cannot tell whether the batches are still needed by members that were evicted meanwhile, or that died before it joined.
+pub(crate) fn say_who_is_meant_now(
+    cx: &mut Context,
+    sender: &mut Sender,
+    to: (NodeId, Epoch),
+    digest: &FlowDigest,
+) {
+    let key = digest.key;
+    let room = cx.may_answer_pull(to.0, key);
+    let flow = sender.flows.get_mut(&key.flow).filter(|_| room);
+    let Some(flow) = flow.filter(|flow| {
+        let keeps = digest.asks() && digest.stability < flow.stability();
+        key.epoch == cx.me.epoch && keeps && digest.version < flow.version()
+    }) else {
+        return;
+    };
+    let (version, announcement) = flow.announcement(key);
+    cx.announce(to, key, version, &announcement);
+}
+
+/// Sends the current destination set, and thus its start, to a member that pulled messages which are not addressed to it.
+///
+/// The member dropped the role and registered it again, and the messages in between went to others.
+/// Without the set it would repeat the pull forever.
+fn say_from_where(cx: &mut Context, sender: &mut Sender, to: (NodeId, Epoch), key: FlowKey) {
+    let flow = sender.flows.get_mut(&key.flow);
+    if let Some(flow) = flow.filter(|flow| flow.registration_of(to.0).is_some()) {
+        let (version, announcement) = flow.announcement(key);
+        cx.announce(to, key, version, &announcement);
+    }
+}
+
+/// The origin's answer to the digest of a member that retains messages, when no later batch brings it the stability watermark.
+pub(crate) fn answer_as_origin(
+    cx: &Context,
+    sender: &Sender,
+    digest: &FlowDigest,
+) -> Option<FlowDigest> {
+    let present = digest.key.epoch == cx.me.epoch;
+    let Some(flow) = sender.flows.get(&digest.key.flow) else {
+        let over = digest.key.flow.is_large() && digest.key.flow.0 <= sender.last_large_flow();
+        // All members have all of a large payload that has ended.
+        let all = || FlowDigest::of_stability(digest.key, 0, SEQ_MAX);
+        return (present && over && digest.aged > 0).then(all);
+    };
+    let claim = flow.safety.as_ref().map(|own| own.safety.claim());
+    // A member that sends a digest of a k-safe flow may be waiting for this node's claim.
+    let waits = claim.is_some() && digest.aged > 0;
+    let more = digest.stability < flow.stability() || waits;
+    let heard = || {
+        flow.safety
+            .as_ref()
+            .map(|own| own.safety.forwarded_claims(true))
+    };
+    (present && more).then(|| FlowDigest {
+        claim,
+        heard: heard().filter(|_| waits).unwrap_or_default(),
+        ..FlowDigest::of_stability(digest.key, flow.version(), flow.stability())
+    })
+}
+
+/// Whether a digest names messages that this incarnation of this node has not sent.
+pub(crate) fn is_beyond_what_was_sent(cx: &Context, sender: &Sender, digest: &FlowDigest) -> bool {
+    let flow = digest.key.flow;
+    let said = digest.reach().max(digest.stability);
+    let sent = match sender.flows.get(&flow) {
+        Some(flow) => flow.next() - 1,
+        // The length of a large payload that has ended is not known any more.
+        None if flow.is_large() && flow.0 <= sender.last_large_flow() => u64::MAX,
+        None => 0,
+    };
+    let present = digest.key.epoch == cx.me.epoch;
+    present && said > sent
+}
