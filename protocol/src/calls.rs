@@ -24,12 +24,12 @@ pub(crate) struct Calls {
     by_id: BTreeMap<CallId, Box<Call>>,
     by_deadline: BTreeSet<(Time, CallId)>,
     /// How many answers are outstanding from each node. Some entries are 0.
-    undelivered: BTreeMap<NodeId, u32>,
+    outstanding: BTreeMap<NodeId, u32>,
     /// For each node: its incarnation, how many calls to it timed out in a row, and when the last one did.
-    unanswered: BTreeMap<NodeId, (Epoch, u32, Time)>,
+    timeouts: BTreeMap<NodeId, (Epoch, u32, Time)>,
     last_id: u64,
     /// Where the next round-robin choice of each role starts.
-    turns: BTreeMap<RoleName, NodeId>,
+    round_robin: BTreeMap<RoleName, NodeId>,
     /// The requests that this node has to answer.
     pub(crate) pending: PendingRequests,
     /// Whether this node has ever received a call.
@@ -47,14 +47,14 @@ pub(crate) struct Call {
 #[derive(Debug)]
 pub(crate) enum Kind {
     /// One holder is to answer.
-    One(One),
+    SingleCall(SingleCall),
     /// Every node in `waiting` still has to answer.
     All { waiting: BTreeMap<NodeId, Epoch> },
 }
 
 /// A call that one holder is to answer.
 #[derive(Debug)]
-pub(crate) struct One {
+pub(crate) struct SingleCall {
     pub(crate) target: Target,
     pub(crate) kind: CallKind,
     pub(crate) payload: Bytes,
@@ -70,7 +70,7 @@ impl Call {
     /// The incarnation of `node` from which the call awaits an answer, if any.
     fn awaited_from(&self, node: NodeId) -> Option<Epoch> {
         match &self.kind {
-            Kind::One(one) => (one.at.0 == node).then_some(one.at.1),
+            Kind::SingleCall(one) => (one.at.0 == node).then_some(one.at.1),
             Kind::All { waiting } => waiting.get(&node).copied(),
         }
     }
@@ -87,10 +87,10 @@ impl Calls {
         self.by_id.len()
     }
 
-    fn insert_one(&mut self, id: CallId, one: One, deadline: Time) {
-        self.note_undelivered(one.at.0, 1);
+    fn insert_one(&mut self, id: CallId, one: SingleCall, deadline: Time) {
+        self.add_outstanding(one.at.0, 1);
         self.by_deadline.insert((deadline, id));
-        let kind = Kind::One(one);
+        let kind = Kind::SingleCall(one);
         self.by_id.insert(id, Box::new(Call { deadline, kind }));
     }
 
@@ -101,7 +101,7 @@ impl Calls {
         deadline: Time,
     ) {
         for &node in waiting.keys() {
-            self.note_undelivered(node, 1);
+            self.add_outstanding(node, 1);
         }
         self.by_deadline.insert((deadline, id));
         let kind = Kind::All { waiting };
@@ -113,10 +113,10 @@ impl Calls {
         let call = self.by_id.remove(&id)?;
         self.by_deadline.remove(&(call.deadline, id));
         match &call.kind {
-            Kind::One(one) => self.note_undelivered(one.at.0, -1),
+            Kind::SingleCall(one) => self.add_outstanding(one.at.0, -1),
             Kind::All { waiting } => {
                 for &node in waiting.keys() {
-                    self.note_undelivered(node, -1);
+                    self.add_outstanding(node, -1);
                 }
             }
         }
@@ -124,27 +124,27 @@ impl Calls {
     }
 
     /// Removes a call to one holder if that holder is `at`. Returns the call and its deadline.
-    fn remove_one_at(&mut self, id: CallId, at: NodeId) -> Option<(One, Time)> {
+    fn remove_one_at(&mut self, id: CallId, at: NodeId) -> Option<(SingleCall, Time)> {
         match &self.by_id.get(&id)?.kind {
-            Kind::One(one) if one.at.0 == at => {}
+            Kind::SingleCall(one) if one.at.0 == at => {}
             _ => return None,
         }
         let Call { deadline, kind } = *self.remove(id)?;
         match kind {
-            Kind::One(one) => Some((one, deadline)),
+            Kind::SingleCall(one) => Some((one, deadline)),
             Kind::All { .. } => None,
         }
     }
 
     /// Records one holder's answer to a request to all.
     /// Returns whether it was the last answer, or `None` if none was awaited from that holder.
-    fn answer_of_many(&mut self, id: CallId, node: NodeId) -> Option<bool> {
+    fn on_answer_to_all(&mut self, id: CallId, node: NodeId) -> Option<bool> {
         let Kind::All { waiting } = &mut self.by_id.get_mut(&id)?.kind else {
             return None;
         };
         waiting.remove(&node)?;
         let last = waiting.is_empty();
-        self.note_undelivered(node, -1);
+        self.add_outstanding(node, -1);
         if last {
             self.remove(id);
         }
@@ -161,7 +161,7 @@ impl Calls {
     /// The nodes from which a call awaits an answer.
     pub(crate) fn awaited(&self, id: CallId) -> Vec<NodeId> {
         match self.by_id.get(&id).map(|call| &call.kind) {
-            Some(Kind::One(one)) => vec![one.at.0],
+            Some(Kind::SingleCall(one)) => vec![one.at.0],
             Some(Kind::All { waiting }) => waiting.keys().copied().collect(),
             None => Vec::new(),
         }
@@ -169,7 +169,7 @@ impl Calls {
 
     /// The calls that await an answer from an incarnation of `node` before `epoch`.
     fn awaiting_before(&self, node: NodeId, epoch: Epoch) -> Vec<CallId> {
-        if self.undelivered_by(node) == 0 {
+        if self.outstanding_at(node) == 0 {
             return Vec::new();
         }
         let awaits = |call: &Call| call.awaited_from(node).is_some_and(|from| from < epoch);
@@ -203,28 +203,28 @@ impl Calls {
         holders: impl Iterator<Item = (NodeId, Epoch)> + Clone,
     ) -> Option<(NodeId, Epoch)> {
         match pick {
-            Pick::RoundRobin => self.next_in_turn(role, holders),
+            Pick::RoundRobin => self.next_round_robin(role, holders),
             Pick::LeastOutstanding => {
                 let load = |holder: &_| self.load(now, *holder);
                 let least = holders.clone().map(|holder| load(&holder)).min()?;
                 let idlest: Vec<_> = holders.filter(|holder| load(holder) == least).collect();
-                self.next_in_turn(role, idlest.into_iter())
+                self.next_round_robin(role, idlest.into_iter())
             }
             Pick::Sticky(key) => holders.max_by_key(|(node, _)| weight(key, node)),
         }
     }
 
-    fn next_in_turn(
+    fn next_round_robin(
         &mut self,
         role: &RoleName,
         mut holders: impl Iterator<Item = (NodeId, Epoch)> + Clone,
     ) -> Option<(NodeId, Epoch)> {
         let first = holders.clone().next()?;
-        let Some(turn) = self.turns.get_mut(role) else {
-            if self.turns.len() >= ROUND_ROBIN_MAX {
-                self.turns.clear();
+        let Some(turn) = self.round_robin.get_mut(role) else {
+            if self.round_robin.len() >= ROUND_ROBIN_MAX {
+                self.round_robin.clear();
             }
-            self.turns.insert(role.clone(), first.0);
+            self.round_robin.insert(role.clone(), first.0);
             return Some(first);
         };
         let chosen = holders.find(|(node, _)| node > turn).unwrap_or(first);
@@ -234,49 +234,50 @@ impl Calls {
 
     /// Resets a node's count of timeouts, because it has answered a call.
     fn clear_timeouts(&mut self, node: NodeId) {
-        self.unanswered.remove(&node);
+        self.timeouts.remove(&node);
     }
 
     /// Counts a call to this incarnation of a node that timed out.
-    fn on_silence(&mut self, now: Time, (node, epoch): (NodeId, Epoch)) {
-        if self.unanswered.len() > UNDELIVERED_MAX {
-            self.unanswered.clear();
+    fn on_timed_out(&mut self, now: Time, (node, epoch): (NodeId, Epoch)) {
+        if self.timeouts.len() > NODE_COUNTERS_MAX {
+            self.timeouts.clear();
         }
-        let before = self.unanswered.get(&node);
+        let before = self.timeouts.get(&node);
         let before = before.filter(|(incarnation, ..)| *incarnation == epoch);
         let count = before.map_or(0, |(_, count, _)| *count);
         let entry = (epoch, count.saturating_add(1), now);
-        self.unanswered.insert(node, entry);
+        self.timeouts.insert(node, entry);
     }
 
     /// A holder's load: its outstanding calls plus its recent timeouts, since a holder that hangs has not done that work.
-    /// Timeouts stop counting after `HANGS`, so that the holder is tried again.
+    /// Timeouts stop counting after `TIMEOUT_PENALTY`, so that the holder is tried again.
     fn load(&self, now: Time, (node, epoch): (NodeId, Epoch)) -> u32 {
-        let unanswered = self.unanswered.get(&node);
-        let hangs =
-            |(incarnation, _, at): &&(Epoch, u32, Time)| *incarnation == epoch && now < *at + HANGS;
+        let unanswered = self.timeouts.get(&node);
+        let hangs = |(incarnation, _, at): &&(Epoch, u32, Time)| {
+            *incarnation == epoch && now < *at + TIMEOUT_PENALTY
+        };
         let unanswered = unanswered.filter(hangs).map_or(0, |(_, count, _)| *count);
-        self.undelivered_by(node).saturating_add(unanswered)
+        self.outstanding_at(node).saturating_add(unanswered)
     }
 
     /// How many answers are outstanding from a node.
-    fn undelivered_by(&self, node: NodeId) -> u32 {
-        self.undelivered.get(&node).copied().unwrap_or(0)
+    fn outstanding_at(&self, node: NodeId) -> u32 {
+        self.outstanding.get(&node).copied().unwrap_or(0)
     }
 
-    fn note_undelivered(&mut self, node: NodeId, change: i32) {
-        if self.undelivered.len() > UNDELIVERED_MAX {
-            self.undelivered.retain(|_, undelivered| *undelivered > 0);
+    fn add_outstanding(&mut self, node: NodeId, change: i32) {
+        if self.outstanding.len() > NODE_COUNTERS_MAX {
+            self.outstanding.retain(|_, undelivered| *undelivered > 0);
         }
-        let undelivered = self.undelivered.entry(node).or_default();
+        let undelivered = self.outstanding.entry(node).or_default();
         *undelivered = undelivered.saturating_add_signed(change);
     }
 }
 
 /// How many nodes' counters are kept before they are pruned. A counter at 0 is kept until then, because it is likely to be used again.
-const UNDELIVERED_MAX: usize = 1_024;
+const NODE_COUNTERS_MAX: usize = 1_024;
 /// How long a node counts as hanging after a call to it timed out.
-const HANGS: Duration = Duration::from_secs(10);
+const TIMEOUT_PENALTY: Duration = Duration::from_secs(10);
 /// The most roles whose round-robin position is remembered.
 const ROUND_ROBIN_MAX: usize = 4_096;
 
@@ -294,18 +295,18 @@ fn weight(key: &[u8], node: &NodeId) -> u64 {
 #[derive(Debug, Default)]
 pub(crate) struct PendingRequests {
     /// The delivered requests, by caller. None of the inner maps is empty.
-    open: BTreeMap<Origin, BTreeMap<CallId, Keeper>>,
+    open: BTreeMap<Origin, BTreeMap<CallId, RequestLocation>>,
     /// Callers for which an answer was refused because their session was full.
     full: BTreeSet<NodeId>,
     /// Requests that were cancelled before delivery, because they are held back or have not arrived yet.
-    withdrawn: BTreeSet<ReplyTo>,
+    cancelled_early: BTreeSet<ReplyTo>,
     /// Callers that are not known to be alive, each with the time at which a tick first noticed that.
-    doubted: BTreeMap<Origin, Option<Time>>,
+    unconfirmed_callers: BTreeMap<Origin, Option<Time>>,
 }
 
 /// Where a delivered request is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Keeper {
+pub(crate) enum RequestLocation {
     /// The request waits in an inbox.
     Inbox,
     /// The application has taken the request, or may have.
@@ -320,7 +321,7 @@ const OPEN_WITHOUT_ROOM_MAX: usize = 256;
 
 impl PendingRequests {
     /// Records a delivered request.
-    pub(crate) fn insert(&mut self, to: ReplyTo, keeper: Keeper) {
+    pub(crate) fn insert(&mut self, to: ReplyTo, keeper: RequestLocation) {
         let calls = self.open.entry(to.origin).or_default();
         calls.insert(to.call, keeper);
     }
@@ -329,37 +330,39 @@ impl PendingRequests {
     pub(crate) fn on_taken(&mut self, to: &ReplyTo) {
         let calls = self.open.get_mut(&to.origin);
         if let Some(keeper) = calls.and_then(|calls| calls.get_mut(&to.call)) {
-            *keeper = Keeper::Application;
+            *keeper = RequestLocation::Application;
         }
     }
 
     /// The calls that wait in their inboxes.
     pub(crate) fn waiting(&self) -> impl Iterator<Item = ReplyTo> {
         self.open.iter().flat_map(|(&origin, calls)| {
-            let waiting = calls.iter().filter(|(_, keeper)| **keeper == Keeper::Inbox);
+            let waiting = calls
+                .iter()
+                .filter(|(_, keeper)| **keeper == RequestLocation::Inbox);
             waiting.map(move |(&call, _)| ReplyTo { origin, call })
         })
     }
 
     /// Records a caller that may be gone, in which case nothing else would ever cancel its requests.
-    fn doubt(&mut self, asker: Origin) {
-        self.doubted.entry(asker).or_default();
+    fn note_unconfirmed_caller(&mut self, asker: Origin) {
+        self.unconfirmed_callers.entry(asker).or_default();
     }
 
     /// Whether any caller may be gone.
-    pub(crate) fn has_doubts(&self) -> bool {
-        !self.doubted.is_empty()
+    pub(crate) fn has_unconfirmed_callers(&self) -> bool {
+        !self.unconfirmed_callers.is_empty()
     }
 
     /// Stops tracking the callers that are known to be alive, and those that have been in doubt for `after`. Returns the latter.
-    fn take_given_up(
+    fn take_expired_callers(
         &mut self,
         now: Time,
         after: Duration,
         goes_on: impl Fn(Origin) -> bool,
     ) -> Vec<Origin> {
         let mut given_up = Vec::new();
-        self.doubted.retain(|&asker, since| {
+        self.unconfirmed_callers.retain(|&asker, since| {
             let over = *since.get_or_insert(now) + after <= now;
             let goes_on = goes_on(asker);
             if over && !goes_on {
@@ -372,15 +375,15 @@ impl PendingRequests {
 
     /// Records the cancellation of a request that has not been delivered yet.
     pub(crate) fn withdraw(&mut self, to: ReplyTo) {
-        self.withdrawn.insert(to);
-        if self.withdrawn.len() > WITHDRAWN_MAX {
-            self.withdrawn.pop_first();
+        self.cancelled_early.insert(to);
+        if self.cancelled_early.len() > WITHDRAWN_MAX {
+            self.cancelled_early.pop_first();
         }
     }
 
     /// Whether a request was cancelled before its delivery. Removes the record of the cancellation.
-    fn take_withdrawn(&mut self, to: &ReplyTo) -> bool {
-        self.withdrawn.remove(to)
+    fn take_cancelled_early(&mut self, to: &ReplyTo) -> bool {
+        self.cancelled_early.remove(to)
     }
 
     /// Whether an answer is awaited.
@@ -418,7 +421,7 @@ impl PendingRequests {
             epoch: Epoch(0),
         };
         let incarnations = first..Origin { node, epoch };
-        self.withdrawn
+        self.cancelled_early
             .retain(|to| !incarnations.contains(&to.origin));
         let over = self.open.range(incarnations).map(|(&origin, _)| origin);
         let over: Vec<Origin> = over.collect();
@@ -486,7 +489,7 @@ mod calls_tests {
     }
 
     #[test]
-    fn the_one_with_the_least_to_do_is_chosen_and_equals_in_turn() {
+    fn least_outstanding_breaks_ties_round_robin() {
         let (mut calls, role) = (Calls::default(), "r".parse().expect("a role"));
         let three = holders(3);
         let choose_at = |calls: &mut Calls, now| {
@@ -497,20 +500,20 @@ mod calls_tests {
         let choose = |calls: &mut Calls| choose_at(calls, Time::ZERO);
         let [a, b, c] = [0, 1, 2].map(|number| three[number].0);
         assert_eq!([(); 4].map(|()| choose(&mut calls)), [a, b, c, a]);
-        calls.note_undelivered(b, 2);
-        calls.note_undelivered(c, 1);
+        calls.add_outstanding(b, 2);
+        calls.add_outstanding(c, 1);
         assert_eq!([(); 2].map(|()| choose(&mut calls)), [a, a]);
         // The first holder hangs: its timed-out calls count as load.
-        (0..2).for_each(|_| calls.on_silence(Time::ZERO, three[0]));
+        (0..2).for_each(|_| calls.on_timed_out(Time::ZERO, three[0]));
         assert_eq!([(); 2].map(|()| choose(&mut calls)), [c, c]);
-        let later = Time::ZERO + HANGS;
+        let later = Time::ZERO + TIMEOUT_PENALTY;
         assert_eq!(choose_at(&mut calls, later), a, "it may have come round");
-        calls.on_silence(later, three[0]);
-        calls.on_silence(later, three[0]);
+        calls.on_timed_out(later, three[0]);
+        calls.on_timed_out(later, three[0]);
         assert_eq!(choose_at(&mut calls, later), c);
         calls.clear_timeouts(a);
         assert_eq!(choose_at(&mut calls, later), a);
-        calls.on_silence(later, (a, Epoch(0)));
+        calls.on_timed_out(later, (a, Epoch(0)));
         assert_eq!(choose_at(&mut calls, later), a, "that incarnation is over");
     }
 
@@ -539,7 +542,7 @@ mod calls_tests {
 }
 
 #[cfg(test)]
-mod questions_tests {
+mod pending_requests_tests {
     use super::*;
 
     fn asked(node: u8, epoch: u64, call: u64) -> ReplyTo {
@@ -552,12 +555,12 @@ mod questions_tests {
     }
 
     #[test]
-    fn who_leaves_answers_lying_may_not_ask_without_end() {
+    fn requests_are_limited_while_the_callers_session_is_full() {
         let mut questions = PendingRequests::default();
         let asker = asked(1, 1, 0).origin;
         for call in 0..OPEN_WITHOUT_ROOM_MAX as u64 {
             assert!(!questions.are_too_many(asker), "{call} are few");
-            questions.insert(asked(1, 1, call), Keeper::Application);
+            questions.insert(asked(1, 1, call), RequestLocation::Application);
             questions.note_full(asker.node);
         }
         assert!(questions.are_too_many(asker));
@@ -566,7 +569,7 @@ mod questions_tests {
     }
 
     #[test]
-    fn what_a_incarnation_asked_ends_with_it() {
+    fn requests_end_with_the_callers_incarnation() {
         let mut questions = PendingRequests::default();
         let all = [
             asked(1, 9, 1),
@@ -576,7 +579,7 @@ mod questions_tests {
             asked(3, 1, 1),
         ];
         for to in all {
-            questions.insert(to, Keeper::Inbox);
+            questions.insert(to, RequestLocation::Inbox);
         }
         let two = NodeId::from_bytes([2; 32]);
         assert!(questions.waiting().eq(all));
@@ -591,15 +594,16 @@ mod questions_tests {
     }
 
     #[test]
-    fn only_an_asker_of_whom_there_is_no_sign_is_given_up() {
+    fn only_unconfirmed_callers_expire() {
         let mut questions = PendingRequests::default();
         let [gone, there] = [asked(1, 1, 1).origin, asked(2, 1, 1).origin];
-        questions.doubt(gone);
-        questions.doubt(there);
+        questions.note_unconfirmed_caller(gone);
+        questions.note_unconfirmed_caller(there);
         let patience = Duration::from_secs(1);
-        let mut look = |now: Time| questions.take_given_up(now, patience, |asker| asker == there);
+        let mut look =
+            |now: Time| questions.take_expired_callers(now, patience, |asker| asker == there);
         assert_eq!(look(Time::ZERO), []);
         assert_eq!(look(Time::ZERO + patience), [gone]);
-        assert!(!questions.has_doubts());
+        assert!(!questions.has_unconfirmed_callers());
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct Context {
     pub(crate) me: Identity,
     pub(crate) limits: Limits,
     pub(crate) rng: ChaCha8Rng,
-    pub(crate) lifecycle: Lifecycle,
+    pub(crate) lifecycle: FinishedRanges,
     pub(crate) group: Group,
     pub(crate) links: Links,
     /// What the driver has to carry out.
@@ -70,7 +70,7 @@ pub(crate) enum Notice {
 
 /// The time of the next tick, and the progress of a shutdown.
 #[derive(Debug)]
-pub(crate) struct Lifecycle {
+pub(crate) struct FinishedRanges {
     /// When the next tick runs the periodic work that has no deadline of its own.
     pub(crate) tick_at: Time,
     pub(crate) draining: bool,
@@ -95,7 +95,7 @@ impl Context {
             links: Links::new(limits.link_bytes_max),
             limits,
             rng,
-            lifecycle: Lifecycle {
+            lifecycle: FinishedRanges {
                 tick_at: now + TICK,
                 draining: false,
                 stopping: false,
@@ -132,7 +132,7 @@ impl Context {
             origin, ref batch, ..
         } = &delivery
         {
-            let requests = batch.questions().map(|call| ReplyTo { origin, call });
+            let requests = batch.requests().map(|call| ReplyTo { origin, call });
             self.notices.extend(requests.map(Notice::Requested));
         }
         self.out.push_back(Output::Deliver { inbox, delivery });

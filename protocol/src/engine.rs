@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A part's signatures name the parts that it borrows.
-//! No part calls upwards or sideways: it returns a value, or leaves a `Notice`, which `follow_notices` passes on.
+//! No part calls upwards or sideways: it returns a value, or leaves a `Notice`, which `route_notices` passes on.
 //!
 //! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `stop` the shutdown, and `view` the queries.
 
@@ -30,7 +30,7 @@ use rolecast_membership::{Config as MembershipConfig, Membership, Time};
 
 use crate::api::config::Config;
 use crate::api::{Input, Output, Ticket, TicketKind};
-use crate::calls::{Calls, Keeper};
+use crate::calls::{Calls, RequestLocation};
 use crate::context::{Context, Notice, TICK};
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
@@ -38,7 +38,7 @@ use crate::repair::Repair;
 use crate::repair::missing::cut_short_orphans;
 use crate::repair::missing::forget_dead_flows;
 use crate::repair::missing::give_up_missing;
-use crate::repair::missing::tell_those_that_lag;
+use crate::repair::missing::notify_lagging;
 use crate::sender::Sender;
 
 /// What one node does with messages.
@@ -57,7 +57,7 @@ pub struct Engine {
 }
 
 /// The largest capacity that the output queue keeps while it is empty.
-const OUTPUTS_ROOM: usize = 256;
+const OUTPUT_CAPACITY_MAX: usize = 256;
 
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -94,7 +94,7 @@ impl Engine {
             ordering: Ordering::default(),
             repair: Repair::default(),
         };
-        engine.follow_membership(now);
+        engine.finish_step(now);
         engine
     }
 
@@ -106,7 +106,7 @@ impl Engine {
         self.cx.links.now = now;
         match input {
             Input::LinkUp { link, peer, addr } => {
-                self.cx.link_layer().on_link_up(now, (link, addr), peer)
+                self.cx.link_layer().on_link_up(now, (link, addr), peer);
             }
             Input::LinkDown { link } => self.cx.link_layer().on_link_down(now, link),
             Input::DialFailed { addr } => {
@@ -128,10 +128,10 @@ impl Engine {
             Input::Consumed { ticket } => self.on_consumed(now, ticket),
             Input::Timeout => self.on_timeout(now),
         }
-        self.follow_membership(now);
-        self.cx.links.called = None;
-        if self.receiver.may_release_quarantined(&mut self.cx) {
-            self.take_up_known(now);
+        self.finish_step(now);
+        self.cx.links.non_member_source = None;
+        if self.receiver.may_release_quarantined(&self.cx) {
+            self.release_known(now);
         }
         self.check_drained();
     }
@@ -146,7 +146,7 @@ impl Engine {
         if output.is_none() {
             // Rewind the ring buffer, so that the next outputs reuse memory that is still in the processor's caches.
             self.cx.out.clear();
-            if self.cx.out.capacity() > OUTPUTS_ROOM {
+            if self.cx.out.capacity() > OUTPUT_CAPACITY_MAX {
                 // Release the memory of a burst, such as when many members join at once.
                 self.cx.out = VecDeque::new();
             }
@@ -168,9 +168,9 @@ impl Engine {
             self.cx.group.membership.poll_timeout(),
             self.receiver.acks.at(),
             self.repair.digests.at(),
-            self.ordering.tells.at(),
-            self.sender.closings.at(),
-            self.sender.evictions.at(),
+            self.ordering.due_reports.at(),
+            self.sender.watermark_timers.at(),
+            self.sender.eviction_timers.at(),
             self.calls.next_deadline(),
             self.cx.links.next_dial(),
         ])
@@ -181,7 +181,7 @@ impl Engine {
         match ticket.kind {
             TicketKind::Own { flow, upto } => self.sender.on_own_taken(&mut self.cx, flow, upto),
             TicketKind::Flow { key, upto, bytes } => {
-                self.receiver.on_taken(&mut self.cx, now, key, upto, bytes)
+                self.receiver.on_taken(&mut self.cx, now, key, upto, bytes);
             }
             TicketKind::Call { inbox, bytes, from } => {
                 self.calls.pending.on_taken(&from);
@@ -204,20 +204,20 @@ impl Engine {
                 .group
                 .membership
                 .handle(now, rolecast_membership::Input::Timeout);
-            self.follow_membership(now);
+            self.finish_step(now);
         }
         self.calls.expire_calls(&mut self.cx, now);
-        self.follow_notices(now);
+        self.route_notices(now);
         self.receiver.send_due_acks(&mut self.cx, now);
         if self.repair.digests.at().is_some_and(|at| at <= now) {
             self.repair
                 .send_due_digests(&mut self.cx, &mut self.sender, &mut self.receiver, now);
         }
         self.ordering
-            .send_due_tells(&mut self.cx, &mut self.sender, &mut self.receiver, now);
-        self.sender.close_due_bursts(&mut self.cx, now);
+            .send_due_reports(&mut self.cx, &mut self.sender, &mut self.receiver, now);
+        self.sender.send_due_watermarks(&mut self.cx, now);
         self.sender.evict_slow(&mut self.cx, now);
-        self.follow_notices(now);
+        self.route_notices(now);
         if self.cx.lifecycle.tick_at <= now && self.needs_tick() {
             self.cx.lifecycle.tick_at = now + TICK;
             self.tick(now);
@@ -231,25 +231,25 @@ impl Engine {
         !self.receiver.flows.is_empty()
             || !self.sender.flows.is_empty()
             || !self.cx.links.are_all_linked()
-            || self.cx.links.are_any_waking()
+            || self.cx.links.are_any_reopening()
             || self.cx.links.surplus(self.cx.limits.links_max) > 0
-            || !self.receiver.words.quarantined.is_empty()
+            || !self.receiver.admission.quarantined.is_empty()
             || !self.record().unreachable.is_empty()
-            || self.calls.pending.has_doubts()
+            || self.calls.pending.has_unconfirmed_callers()
     }
 
     /// Runs the periodic work that has no deadline of its own.
     fn tick(&mut self, now: Time) {
-        self.cx.link_layer().look_after_routes(now);
+        self.cx.link_layer().maintain_routes(now);
         self.cx.link_layer().release_stuck_relays();
-        self.follow_notices(now);
-        self.take_up_known(now);
-        self.receiver.look_after_unknown(&mut self.cx, now);
-        self.follow_notices(now);
+        self.route_notices(now);
+        self.release_known(now);
+        self.receiver.tick_quarantine(&mut self.cx, now);
+        self.route_notices(now);
         self.ordering
-            .look_after_safety(&mut self.cx, &mut self.sender, &mut self.receiver, now);
+            .tick_safety(&mut self.cx, &mut self.sender, &mut self.receiver, now);
         self.ordering
-            .look_after_causality(&mut self.cx, &mut self.sender, &mut self.receiver, now);
+            .tick_causality(&mut self.cx, &self.sender, &mut self.receiver, now);
         give_up_missing(
             &mut self.cx,
             &mut self.sender,
@@ -266,38 +266,36 @@ impl Engine {
             now,
         );
         self.sender.end_leaving(&mut self.cx, now);
-        tell_those_that_lag(&mut self.cx, &mut self.receiver);
+        notify_lagging(&mut self.cx, &mut self.receiver);
         self.receiver.report_unreported(&mut self.cx);
         self.receiver.forget_finished(&mut self.cx, now);
         self.receiver.bound_flows();
         self.receiver.count_announced();
-        self.forget_doubtful_peers(now);
+        self.expire_unconfirmed_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
-        self.follow_membership(now);
+        self.finish_step(now);
         self.cx
             .link_layer()
-            .close_idle_links(now, |node| self.receiver.acks.owes(node));
+            .close_idle_links(now, |node| self.receiver.acks.is_pending(node));
     }
 
     /// Passes the notices that parts have left to the parts that they concern.
-    fn follow_notices(&mut self, now: Time) {
+    fn route_notices(&mut self, now: Time) {
         while let Some(notice) = self.cx.notices.pop_front() {
             match notice {
-                Notice::Queued(node) => self.receiver.acknowledge_along(&mut self.cx, node),
-                Notice::Acked(peer, cargo) => self.on_cargo_arrived(now, peer, cargo),
+                Notice::Queued(node) => self.receiver.piggyback_acks(&mut self.cx, node),
+                Notice::Acked(peer, cargo) => self.on_frames_acked(now, peer, cargo),
                 Notice::Released { key, upto } => {
-                    self.receiver.on_relayed(&mut self.cx, now, key, upto)
+                    self.receiver.on_relayed(&mut self.cx, now, key, upto);
                 }
-                Notice::Dropped(frame) => self.repair.on_dropped(
-                    &mut self.cx,
-                    &mut self.sender,
-                    &mut self.receiver,
-                    frame,
-                ),
+                Notice::Dropped(frame) => {
+                    self.repair
+                        .on_dropped(&self.cx, &mut self.sender, &mut self.receiver, frame)
+                }
                 Notice::Resumed(node, epoch) => {
                     self.receiver.repeat_acks(&mut self.cx, node, epoch);
                     self.repair.digest_to(
-                        &mut self.cx,
+                        &self.cx,
                         &mut self.sender,
                         &mut self.receiver,
                         now,
@@ -312,7 +310,7 @@ impl Engine {
                 // The engine is not told when the application takes part of a batch, so these requests count as taken.
                 Notice::Requested(to) => {
                     self.calls
-                        .on_question(&mut self.cx, to, Keeper::Application)
+                        .on_request_delivered(&mut self.cx, to, RequestLocation::Application);
                 }
                 Notice::Readmitted(key) => {
                     self.ordering.follow_safety(
@@ -324,7 +322,7 @@ impl Engine {
                     );
                     self.ordering.follow_causality(
                         &mut self.cx,
-                        &mut self.sender,
+                        &self.sender,
                         &mut self.receiver,
                         now,
                         key,

@@ -77,7 +77,7 @@ impl Group {
             return self.holders_of_any(role);
         }
         if role.is_narrowed() {
-            return self.holders_there(role);
+            return self.holders_in_scope(role);
         }
         let holders = self.holders.get(role).into_iter().flatten();
         holders

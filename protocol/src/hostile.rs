@@ -5,8 +5,8 @@ pub(crate) mod lies;
 pub(crate) mod random;
 pub(crate) mod silence;
 pub(crate) mod strangers;
+pub(crate) mod violations;
 pub(crate) mod windows;
-pub(crate) mod words;
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, RoleName, Time};
@@ -152,7 +152,7 @@ impl Linked {
             version: 1,
             role: role(),
             mode: mode.into(),
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             members: vec![member],
             sources: Vec::new(),
             evicted: Vec::new(),

@@ -23,12 +23,12 @@ use crate::api::Event;
 use crate::api::config::Limits;
 use crate::api::{LinkId, Output, StreamKind};
 use crate::canary::planted;
-use crate::context::{Lifecycle, Notice};
-use crate::link::bulk::Small;
-use crate::link::connection::{Gone, Hearing, Link, Path};
+use crate::context::{FinishedRanges, Notice};
+use crate::link::bulk::SmallTraffic;
+use crate::link::connection::{Contact, Link, Path, Tombstone};
 use crate::link::dialling::Dial;
-use crate::link::idle::Use;
-use crate::link::route::{Carrier, HeardRoute};
+use crate::link::idle::Activity;
+use crate::link::route::{Carrier, InboundRoute};
 use crate::link::routing::Avoided;
 use crate::link::session::Session;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
@@ -42,27 +42,27 @@ pub(crate) struct Links {
     /// Peers are boxed, so that a lookup touches little memory.
     by_node: BTreeMap<NodeId, Box<Peer>>,
     by_link: BTreeMap<LinkId, NodeId>,
-    gone: BTreeMap<NodeId, Gone>,
+    gone: BTreeMap<NodeId, Tombstone>,
     link_bytes_max: usize,
     /// The time of the input or command that is being handled.
     pub(crate) now: Time,
     /// When small traffic (a message or a call) was last sent or received.
-    small: Small,
+    small: SmallTraffic,
     /// When each peer may be due for a dial. Entries can be stale: the peer's own `dial.at` decides.
     dials: BinaryHeap<Reverse<(Time, NodeId)>>,
     /// The number of the route that was opened last.
     last_route: u64,
     /// How many peers are reached over a route or have a link on trial.
-    detours: usize,
+    routed_peers: usize,
     /// Peers whose links are idle-closed and not needed.
-    asleep: BTreeSet<NodeId>,
+    idle_closed_peers: BTreeSet<NodeId>,
     /// Peers whose links are idle-closed and are being reopened.
-    waking: BTreeSet<NodeId>,
+    reopening: BTreeSet<NodeId>,
     /// Links that recently failed as part of a route.
     pub(crate) avoided: Avoided,
     /// The source of a relayed datagram and the route back to it, if the source is not a member.
     /// Set only while that datagram is handled.
-    pub(crate) called: Option<(NodeId, Vec<NodeId>)>,
+    pub(crate) non_member_source: Option<(NodeId, Vec<NodeId>)>,
     pub(crate) heads: Heads,
     /// How many messages of other nodes were forwarded, counted for each peer.
     pub(crate) forwarded: u64,
@@ -80,7 +80,7 @@ pub(crate) struct Peer {
     /// The current inbound generation of each stream and its carrier, in the order of [`StreamName::ALL`].
     incoming: [Option<Box<Incoming>>; 2],
     /// The peer's route to this node, if it has one.
-    pub(crate) heard: Option<Box<HeardRoute>>,
+    pub(crate) inbound_route: Option<Box<InboundRoute>>,
     /// How many routes to the peer failed in a row. This determines `next_route_at`, the earliest time to open another one.
     failed_routes: u32,
     /// How many links to the peer in a row were lost soon after they came up.
@@ -100,19 +100,19 @@ pub(crate) struct Peer {
     /// When this node last learned that an incarnation of the peer had ended.
     ended_at: Option<Time>,
     /// The incarnation in which the peer is a member, and since when.
-    present: Option<(Epoch, Time)>,
+    member_since: Option<(Epoch, Time)>,
     /// The latest few datagrams that wait for a link, each with the time at which it was queued.
     waiting: VecDeque<(Time, Bytes)>,
     /// When the latest link to the peer came up. `linked_addr` is the peer's address on that link.
     linked_at: Option<Time>,
     linked_addr: Option<SocketAddr>,
     /// When the peer last became reachable after having been unreachable.
-    met_at: Option<Time>,
-    hearing: Hearing,
+    reachable_at: Option<Time>,
+    contact: Contact,
     /// Since when the peer has been neither a member nor linked, so that only a session suggests that it exists.
     pub(crate) doubted_since: Option<Time>,
     dial: Dial,
-    usage: Use,
+    activity: Activity,
 }
 
 /// A link on trial: it has to stay up for a while before it replaces a route.
@@ -137,7 +137,7 @@ pub(crate) enum NewLink {
     /// The peer had no link before.
     First,
     /// The link replaces another link.
-    Instead,
+    Replacement,
     /// The peer is reached over a route until this link has stayed up for a while.
     OnTrial,
 }
@@ -146,7 +146,7 @@ pub(crate) enum NewLink {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum LostLink {
     /// The link carried the traffic to the peer.
-    ReliedOn,
+    InUse,
     /// The link was on trial: the peer is reached over a route, or not at all.
     OnTrial,
     /// The peer closed the link as idle, at this node's request.
@@ -154,22 +154,22 @@ pub(crate) enum LostLink {
 }
 
 /// A peer that reconnects within this time has missed nothing that is not repeated, and does not count as having been unreachable.
-const BLINK: Duration = Duration::from_millis(500);
+const RECONNECT_GRACE: Duration = Duration::from_millis(500);
 /// The most datagrams that are queued for a peer without a link.
 const WAITING_DATAGRAMS_MAX: usize = 4;
 /// How long a datagram stays queued. What it says about the mesh goes stale.
-const WAITING_MAX: Duration = Duration::from_secs(2);
+const WAITING_DATAGRAM_TTL: Duration = Duration::from_secs(2);
 /// The most peers with which this node has sessions.
 const PEERS_MAX: usize = 16_384;
 /// The first link to a member that has just joined comes up within this time, unless something blocks it.
-const MEETING: Duration = Duration::from_secs(1);
+const FIRST_LINK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The links with what managing them needs of the `Context`: hellos, sessions, routes and idle links are its methods.
 pub(crate) struct LinkLayer<'a> {
     pub(crate) links: &'a mut Links,
     pub(crate) me: Identity,
     pub(crate) limits: &'a Limits,
-    pub(crate) lifecycle: &'a Lifecycle,
+    pub(crate) lifecycle: &'a FinishedRanges,
     pub(crate) rng: &'a mut ChaCha8Rng,
     pub(crate) membership: &'a mut Membership,
     pub(crate) out: &'a mut VecDeque<Output>,
@@ -194,9 +194,9 @@ impl Peer {
 
     /// Whether the peer joined a moment ago, so that the first link to it is probably about to come up.
     fn is_expected(&self, now: Time) -> bool {
-        let lately = |(_, since): (Epoch, Time)| now < since + MEETING;
+        let lately = |(_, since): (Epoch, Time)| now < since + FIRST_LINK_TIMEOUT;
         let unmet = self.linked_at.is_none() && self.dial.addr.is_some();
-        unmet && self.present.is_some_and(lately)
+        unmet && self.member_since.is_some_and(lately)
     }
 }
 
@@ -208,14 +208,14 @@ impl Links {
             gone: BTreeMap::new(),
             link_bytes_max,
             now: Time::ZERO,
-            small: Small::default(),
+            small: SmallTraffic::default(),
             dials: BinaryHeap::new(),
             last_route: 0,
-            detours: 0,
-            asleep: BTreeSet::new(),
-            waking: BTreeSet::new(),
+            routed_peers: 0,
+            idle_closed_peers: BTreeSet::new(),
+            reopening: BTreeSet::new(),
             avoided: Avoided::default(),
-            called: None,
+            non_member_source: None,
             heads: Heads::default(),
             forwarded: 0,
         }
@@ -246,13 +246,13 @@ impl Links {
 
     /// Whether every known peer has a link that is in use or idle-closed.
     pub(crate) fn are_all_linked(&self) -> bool {
-        let linked = self.by_link.len() + self.asleep.len() + self.waking.len();
-        linked == self.by_node.len() && self.detours == 0
+        let linked = self.by_link.len() + self.idle_closed_peers.len() + self.reopening.len();
+        linked == self.by_node.len() && self.routed_peers == 0
     }
 
     /// Whether any idle-closed link is being reopened.
-    pub(crate) fn are_any_waking(&self) -> bool {
-        !self.waking.is_empty()
+    pub(crate) fn are_any_reopening(&self) -> bool {
+        !self.reopening.is_empty()
     }
 
     /// The peers that have said hello over their link or route. Idle-closed links count.
@@ -274,7 +274,7 @@ impl Links {
     pub(crate) fn is_linked_at(&self, addr: SocketAddr) -> bool {
         let mut there = self.by_node.values();
         // A peer that is reached over a route may have changed its address.
-        let is_there = |peer: &Peer| peer.link.is_some() && !peer.is_detoured();
+        let is_there = |peer: &Peer| peer.link.is_some() && !peer.is_routed();
         there.any(|peer| peer.linked_addr == Some(addr) && is_there(peer))
     }
 
@@ -289,16 +289,16 @@ impl Links {
     pub(crate) fn changed_at(&self, but: NodeId) -> Option<Time> {
         let others = self.iter().filter(|&(node, _)| node != but);
         others
-            .filter_map(|(_, peer)| peer.met_at.max(peer.ended_at))
+            .filter_map(|(_, peer)| peer.reachable_at.max(peer.ended_at))
             .max()
     }
 
     /// Records a link that has come up, and returns how it is used.
     fn link_up(&mut self, now: Time, (id, addr): (LinkId, SocketAddr), node: NodeId) -> NewLink {
-        let peer = self.make(node);
+        let peer = self.get_or_create(node);
         peer.linked_addr = Some(addr);
         let lost_at = peer.linked_at.replace(now).and(peer.unlinked_since);
-        let blinked = lost_at.is_some_and(|at| now < at + BLINK);
+        let blinked = lost_at.is_some_and(|at| now < at + RECONNECT_GRACE);
         peer.doubted_since = None;
         peer.dial.at = None;
         let before = peer.direct();
@@ -308,7 +308,7 @@ impl Links {
         }
         self.by_link.insert(id, node);
         let peer = self.by_node.get_mut(&node).expect("it was just there");
-        if peer.is_detoured() {
+        if peer.is_routed() {
             let hello = None;
             let since = now;
             peer.trial = Some(Box::new(Trial { id, since, hello }));
@@ -317,16 +317,16 @@ impl Links {
         peer.trial = None;
         // A peer whose link was idle-closed, or is being replaced, was reachable all along.
         if peer.link.is_none() && !blinked {
-            peer.met_at = Some(now);
+            peer.reachable_at = Some(now);
         }
         peer.unlinked_since = None;
-        peer.usage.woken = peer.is_idle_closed();
-        peer.usage.asked_at = None;
+        peer.activity.reopened = peer.is_idle_closed();
+        peer.activity.asked_at = None;
         peer.link = Some(Link::new(Path::Direct(id)));
-        self.asleep.remove(&node);
-        self.waking.remove(&node);
+        self.idle_closed_peers.remove(&node);
+        self.reopening.remove(&node);
         match before {
-            Some(_) => NewLink::Instead,
+            Some(_) => NewLink::Replacement,
             None => NewLink::First,
         }
     }
@@ -336,7 +336,7 @@ impl Links {
         let node = *self.by_link.get(&id)?;
         let now = self.now;
         let peer = self.by_node.get_mut(&node)?;
-        if peer.awaits_idle_close(now) && self.rest(now, node).is_some() {
+        if peer.awaits_idle_close(now) && self.mark_idle_closed(now, node).is_some() {
             return Some((node, LostLink::Idle));
         }
         self.by_link.remove(&id);
@@ -347,20 +347,21 @@ impl Links {
             return Some((node, LostLink::OnTrial));
         }
         peer.link = None;
-        Some((node, LostLink::ReliedOn))
+        Some((node, LostLink::InUse))
     }
 
     /// Takes the datagrams that were queued for this peer and have not expired.
-    pub(crate) fn take_waiting(&mut self, now: Time, node: NodeId) -> Vec<Bytes> {
+    pub(crate) fn take_queued_datagrams(&mut self, now: Time, node: NodeId) -> Vec<Bytes> {
         let peer = self.get_mut(node);
         let waiting = peer.map(|peer| std::mem::take(&mut peer.waiting));
-        let fresh = |(since, datagram)| (now.since(since) <= WAITING_MAX).then_some(datagram);
+        let fresh =
+            |(since, datagram)| (now.since(since) <= WAITING_DATAGRAM_TTL).then_some(datagram);
         waiting.into_iter().flatten().filter_map(fresh).collect()
     }
 
     /// Queues a datagram until there is a link.
-    fn wait_with(&mut self, now: Time, node: NodeId, datagram: Bytes) {
-        let waiting = &mut self.make(node).waiting;
+    fn queue_datagram(&mut self, now: Time, node: NodeId, datagram: Bytes) {
+        let waiting = &mut self.get_or_create(node).waiting;
         if waiting.len() == WAITING_DATAGRAMS_MAX {
             waiting.pop_front();
         }
@@ -376,7 +377,7 @@ impl Links {
         if self.dead_epoch(node) >= Some(epoch) && !planted!(DeadSessionKept) {
             return None;
         }
-        let peer = self.make(node);
+        let peer = self.get_or_create(node);
         let session = peer.session.get_or_insert_with(|| Session::new(epoch));
         (session.peer_epoch == epoch).then_some(session)
     }
@@ -399,7 +400,7 @@ impl Links {
     /// Hands frames of a session to its link, as long as the transport has room.
     pub(crate) fn pump(&mut self, own_epoch: Epoch, node: NodeId, out: &mut VecDeque<Output>) {
         let Some((first, waiting)) = self.first_link(node) else {
-            self.wake_for_session(node);
+            self.reopen_for_session(node);
             return;
         };
         let now = self.now;
@@ -423,7 +424,7 @@ impl Links {
             }
             let stream = session.stream_mut(name);
             let mut bytes = 0;
-            if link.stream_mut(name).sending != Some(incarnations) || stream.has_jumped() {
+            if link.stream_mut(name).sending != Some(incarnations) || stream.needs_resume() {
                 link.stream_mut(name).sending = Some(incarnations);
                 let (first_frame, generation) = stream.rewind();
                 let head = encode_head(&DataHead::Resume {
@@ -443,7 +444,7 @@ impl Links {
             {
                 room = room.saturating_sub(frame.len_bytes());
                 if name == StreamName::Bulk {
-                    link.load().bulk.on_sent(now, number);
+                    link.send_state().bulk.on_sent(now, number);
                 }
                 let parts = (frame.head.clone(), frame.body.clone());
                 bytes += link.hand_over((own_epoch, first), name, parts, out);
@@ -454,18 +455,18 @@ impl Links {
     }
 
     /// Reopens the idle-closed link to a peer if the session has frames to send.
-    fn wake_for_session(&mut self, node: NodeId) {
-        let Some(peer) = self.get(node).filter(|peer| peer.is_asleep()) else {
+    fn reopen_for_session(&mut self, node: NodeId) {
+        let Some(peer) = self.get(node).filter(|peer| peer.is_dormant()) else {
             return;
         };
         let session = peer.session.as_ref();
         if session.is_some_and(|session| !session.is_settled()) {
-            self.wake(node, true);
+            self.reopen(node, true);
         }
     }
 
     /// Records that a message or call was sent or received, so that bulk traffic yields to further ones.
-    pub(crate) fn on_small(&mut self, now: Time) {
+    pub(crate) fn on_small_traffic(&mut self, now: Time) {
         self.small.on_small(now);
     }
 
@@ -473,7 +474,7 @@ impl Links {
     fn on_bulk_acknowledged(&mut self, node: NodeId, received: u64) {
         let (now, small) = (self.now, self.small);
         let link = self.get_mut(node).and_then(|peer| peer.link.as_mut());
-        if let Some(load) = link.and_then(|link| link.load.as_mut()) {
+        if let Some(load) = link.and_then(|link| link.send_state.as_mut()) {
             load.bulk.on_acknowledged(now, received, small);
         }
     }
@@ -495,7 +496,7 @@ impl Links {
     /// Ends this incarnation of a peer and all earlier ones. Returns the session's unacknowledged frames.
     pub(crate) fn end_incarnation(&mut self, node: NodeId, epoch: Epoch) -> Vec<(Cargo, bool)> {
         let now = self.now;
-        let peer = self.make(node);
+        let peer = self.get_or_create(node);
         if peer.dead_epoch < Some(epoch) {
             peer.dead_epoch = Some(epoch);
             peer.ended_at = Some(now);
@@ -523,11 +524,11 @@ impl Links {
     }
 
     /// Records that the peer is a member in this incarnation. Frames of earlier incarnations are ignored from here on.
-    pub(crate) fn outlive(&mut self, node: NodeId, epoch: Epoch) {
+    pub(crate) fn note_member_incarnation(&mut self, node: NodeId, epoch: Epoch) {
         let now = self.now;
-        let peer = self.make(node);
-        if peer.present.is_none_or(|(present, _)| present < epoch) {
-            peer.present = Some((epoch, now));
+        let peer = self.get_or_create(node);
+        if peer.member_since.is_none_or(|(present, _)| present < epoch) {
+            peer.member_since = Some((epoch, now));
         }
         let before = epoch.0.checked_sub(1).map(Epoch);
         // This incarnation may have been considered ended while it was silent, but it is alive.
@@ -537,7 +538,7 @@ impl Links {
 
     /// Ends every session because this node starts another incarnation. Returns the unacknowledged frames of each session.
     pub(crate) fn end_own_incarnation(&mut self) -> Vec<(NodeId, Vec<(Cargo, bool)>)> {
-        self.recall();
+        self.restore_tombstones();
         let ended = self.by_node.iter_mut().filter_map(|(&node, peer)| {
             peer.incoming = [None, None];
             // Two parts of a mesh may have declared each other down.

@@ -36,7 +36,7 @@ use crate::wire::digest::{Claim, FORWARDED_MAX, FlowDigest, Forwarded, Span};
 pub(crate) struct Ordering {
     pub(crate) causality: Causality,
     /// The flows for which a safety report is scheduled.
-    pub(crate) tells: Due<FlowKey>,
+    pub(crate) due_reports: Due<FlowKey>,
 }
 
 /// Tracks which members hold the messages of one flow, at a member or at the origin.
@@ -58,12 +58,12 @@ pub(crate) struct Safety {
     deliverable: u64,
     /// The held batches that are neither delivered nor given up, in order and without holes.
     pending: VecDeque<Pending>,
-    said: BTreeMap<NodeId, Said>,
+    reports: BTreeMap<NodeId, Report>,
     /// Whether any batch had a destination set of fewer than 2k − 1 members, in which members wait for each other's claims.
-    to_few: bool,
-    /// The values of `held` and `safe` in the last report, as `news` gives them.
-    told: (u64, u64),
-    told_at: Option<Time>,
+    has_small_set: bool,
+    /// The values of `held` and `safe` in the last report, as `reportable` gives them.
+    last_reported: (u64, u64),
+    reported_at: Option<Time>,
     /// When `hopeless` last checked which batches can still become safe.
     looked_at: Option<Time>,
 }
@@ -88,12 +88,12 @@ impl Pending {
 }
 
 /// What this node knows of other nodes apart from their reports on the flow.
-pub(crate) trait Others {
+pub(crate) trait PeerView {
     /// Whether an incarnation is a live member.
     fn is_alive(&self, node: NodeId, epoch: Epoch) -> bool;
 
     /// Whether an incarnation is not known to have ended.
-    fn may_live(&self, node: NodeId, epoch: Epoch) -> bool;
+    fn may_be_alive(&self, node: NodeId, epoch: Epoch) -> bool;
 
     /// Whether to keep waiting for an incarnation's claim, which has been awaited since `since`.
     /// That is so if the incarnation is alive, or if this node may not have heard of it yet.
@@ -108,7 +108,7 @@ pub(crate) trait Others {
 
 /// The latest report of another node.
 #[derive(Clone, Copy, Debug)]
-struct Said {
+struct Report {
     epoch: Epoch,
     held: u64,
     claim: Claim,
@@ -116,9 +116,9 @@ struct Said {
 }
 
 /// The minimum interval between two safety reports for a flow, which lets several changes share one report.
-pub(crate) const TELL_PERIOD: Duration = Duration::from_millis(1);
+pub(crate) const REPORT_PERIOD: Duration = Duration::from_millis(1);
 
-impl Said {
+impl Report {
     fn holds(&self, pending: &Pending) -> bool {
         let counts = self.claim.from <= pending.first || planted!(HolderOfAnotherIncarnation);
         counts && pending.last <= self.held
@@ -142,10 +142,10 @@ impl Safety {
             safe: from - 1,
             deliverable: from - 1,
             pending: VecDeque::new(),
-            said: BTreeMap::new(),
-            to_few: false,
-            told: (0, 0),
-            told_at: None,
+            reports: BTreeMap::new(),
+            has_small_set: false,
+            last_reported: (0, 0),
+            reported_at: None,
             looked_at: None,
         }
     }
@@ -172,10 +172,10 @@ impl Safety {
             version,
             upto,
             aged: 0,
-            beyond: Vec::new(),
+            sack_ranges: Vec::new(),
             stability,
             claim: Some(self.claim()),
-            heard: Vec::new(),
+            forwarded_claims: Vec::new(),
         }
     }
 
@@ -196,7 +196,7 @@ impl Safety {
     /// Marks as held the batch that directly follows the held ones.
     pub(crate) fn hold(&mut self, first: u64, last: u64, set: Arc<DestSet>) {
         self.held = last;
-        self.to_few |= self.is_few(&set);
+        self.has_small_set |= self.is_small_set(&set);
         self.pending.push_back(Pending {
             first,
             last,
@@ -215,7 +215,7 @@ impl Safety {
 
     /// Gives up the messages up to `upto` that are not deliverable yet; this node's claim stops covering them.
     pub(crate) fn give_up(&mut self, upto: u64) {
-        self.know_for_good(self.deliverable.min(upto));
+        self.remember_safe(self.deliverable.min(upto));
         self.done(upto);
         self.from = self.from.max(upto + 1);
         self.held = self.held.max(upto);
@@ -225,7 +225,7 @@ impl Safety {
 
     /// Skips to message `from`, because the earlier messages that this node does not hold are not addressed to it.
     /// Its claim for the messages that it held stays valid.
-    pub(crate) fn pass_over(&mut self, from: u64) {
+    pub(crate) fn skip_to(&mut self, from: u64) {
         self.done(from - 1);
         self.held = self.held.max(from - 1);
         self.safe = self.safe.max(from - 1);
@@ -233,7 +233,7 @@ impl Safety {
     }
 
     /// Records in `known` that the messages up to `upto` are safe, so that the claim still says so after later ones are given up.
-    fn know_for_good(&mut self, upto: u64) {
+    fn remember_safe(&mut self, upto: u64) {
         let (first, last) = (self.from, upto);
         if first <= last {
             let known = Span { first, last };
@@ -245,7 +245,7 @@ impl Safety {
     /// Restarts at message `from`, for another registration of the role or another incarnation.
     pub(crate) fn restart(&mut self, from: u64) {
         // Other members may be waiting to learn that this node knew these messages to be safe.
-        self.know_for_good(self.safe.min(from - 1));
+        self.remember_safe(self.safe.min(from - 1));
         self.give_up(from - 1);
         self.pending.clear();
         self.held = from - 1;
@@ -254,20 +254,20 @@ impl Safety {
     }
 
     /// Records another node's report: how far it holds the flow, and its claim.
-    pub(crate) fn on_said(
+    pub(crate) fn on_report(
         &mut self,
         now: Time,
         (node, epoch): (NodeId, Epoch),
         held: u64,
         claim: Claim,
     ) {
-        let said = Said {
+        let said = Report {
             epoch,
             held,
             claim,
             at: now,
         };
-        let known = self.said.entry(node).or_insert(said);
+        let known = self.reports.entry(node).or_insert(said);
         if known.epoch < epoch {
             *known = said;
         } else if known.epoch == epoch {
@@ -278,7 +278,7 @@ impl Safety {
     }
 
     /// Records the claims of other members that a peer has forwarded.
-    pub(crate) fn on_heard(&mut self, heard: &[Forwarded]) {
+    pub(crate) fn on_forwarded_claims(&mut self, heard: &[Forwarded]) {
         for &Forwarded {
             node,
             epoch,
@@ -288,8 +288,8 @@ impl Safety {
         {
             let meant = |p: &Pending| p.set.member(node).is_some_and(|m| m.epoch == epoch);
             if node != self.me && self.ends().any(meant) {
-                let at = self.said.get(&node).map_or(Time::ZERO, |said| said.at);
-                self.on_said(at, (node, epoch), held, claim);
+                let at = self.reports.get(&node).map_or(Time::ZERO, |said| said.at);
+                self.on_report(at, (node, epoch), held, claim);
             }
         }
     }
@@ -298,14 +298,11 @@ impl Safety {
     ///
     /// Where knowing that a message is safe suffices for delivery, this node omits the claims that its own claim implies, provided that its own claim `counts`.
     pub(crate) fn forwarded_claims(&self, counts: bool) -> Vec<Forwarded> {
-        let own_word_is_enough = |said: &Said| {
+        let is_implied = |said: &Report| {
             let same_start = said.claim.from == self.from;
-            counts && !self.to_few && same_start && said.held <= self.safe
+            counts && !self.has_small_set && same_start && said.held <= self.safe
         };
-        let said = self
-            .said
-            .iter()
-            .filter(|(_, said)| !own_word_is_enough(said));
+        let said = self.reports.iter().filter(|(_, said)| !is_implied(said));
         let said = said.map(|(&node, said)| Forwarded {
             node,
             epoch: said.epoch,
@@ -324,22 +321,22 @@ impl Safety {
 
     /// The message up to which this incarnation of a node has reported the flow to be safe.
     pub(crate) fn safe_by(&self, node: NodeId, epoch: Epoch) -> u64 {
-        let said = self.said.get(&node).filter(|said| said.epoch == epoch);
+        let said = self.reports.get(&node).filter(|said| said.epoch == epoch);
         said.map_or(0, |said| said.claim.safe)
     }
 
     /// Drops all reports except those of the origin, of current members, and of the addressees of pending batches.
-    pub(crate) fn retain_said(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        let mut said = std::mem::take(&mut self.said);
+    pub(crate) fn retain_reports(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        let mut said = std::mem::take(&mut self.reports);
         said.retain(|&node, _| {
             let meant = self.ends().any(|p| p.set.member(node).is_some());
             node == self.origin || meant || is_member(node)
         });
-        self.said = said;
+        self.reports = said;
     }
 
     /// Recomputes `safe` and `deliverable`; returns whether more messages may be delivered than before.
-    pub(crate) fn advance(&mut self, others: &impl Others) -> bool {
+    pub(crate) fn advance(&mut self, others: &impl PeerView) -> bool {
         let before = self.deliverable;
         let mut next = self.pending.partition_point(|p| p.last <= self.safe);
         while let Some(pending) = self.pending.get(next)
@@ -362,7 +359,7 @@ impl Safety {
 
     fn is_safe(&self, pending: &Pending) -> bool {
         self.holders_of(pending) + usize::from(planted!(SafeOneShort)) >= self.k
-            || self.said.iter().any(|(&node, said)| {
+            || self.reports.iter().any(|(&node, said)| {
                 // A node's claim does not cover messages that were sent while it was evicted.
                 let member = pending.set.member(node);
                 let meant = member.is_some_and(|member| member.epoch == said.epoch);
@@ -374,7 +371,7 @@ impl Safety {
     fn holders_of(&self, pending: &Pending) -> usize {
         // Iterate over the reports, since a set may name many members that never report.
         let certain = [self.me, self.origin];
-        let said = self.said.keys().filter(|node| !certain.contains(node));
+        let said = self.reports.keys().filter(|node| !certain.contains(node));
         let certain = &certain[..if self.me == self.origin { 1 } else { 2 }];
         let members = certain.iter().chain(said);
         let members = members.filter_map(|&node| pending.set.member(node));
@@ -383,17 +380,17 @@ impl Safety {
     }
 
     /// Whether the set is too small for k members to be left after k − 1 crashes.
-    fn is_few(&self, set: &DestSet) -> bool {
+    fn is_small_set(&self, set: &DestSet) -> bool {
         set.members.len() + 1 < 2 * self.k
     }
 
-    fn is_deliverable(&self, pending: &Pending, others: &impl Others) -> bool {
+    fn is_deliverable(&self, pending: &Pending, others: &impl PeerView) -> bool {
         let members = &pending.set.members;
-        if !self.is_few(&pending.set) || planted!(SafetyUnknown) {
+        if !self.is_small_set(&pending.set) || planted!(SafetyUnknown) {
             return true;
         }
         let knows = |member: &&DestMember| {
-            let said = self.said_by(member);
+            let said = self.report_of(member);
             member.node == self.me || said.is_some_and(|said| said.knows(pending))
         };
         let since = pending.safe_since.unwrap_or_default();
@@ -406,48 +403,54 @@ impl Safety {
     }
 
     /// A member's report, if it comes from the incarnation that `member` names.
-    fn said_by(&self, member: &DestMember) -> Option<&Said> {
-        let said = self.said.get(&member.node);
+    fn report_of(&self, member: &DestMember) -> Option<&Report> {
+        let said = self.reports.get(&member.node);
         said.filter(|said| said.epoch == member.epoch || planted!(HolderOfAnotherIncarnation))
     }
 
     fn holds(&self, member: &DestMember, pending: &Pending) -> bool {
         // A pending batch is held by this node and by its origin.
         [self.me, self.origin].contains(&member.node)
-            || self.said_by(member).is_some_and(|said| said.holds(pending))
+            || self
+                .report_of(member)
+                .is_some_and(|said| said.holds(pending))
     }
 
     /// When the next safety report is due, if there is anything to report.
-    fn tell_at(&self, now: Time) -> Option<Time> {
-        let soonest = self.told_at.map_or(now, |at| at + TELL_PERIOD);
+    fn report_at(&self, now: Time) -> Option<Time> {
+        let soonest = self.reported_at.map_or(now, |at| at + REPORT_PERIOD);
         // With k = 1 no reports are needed, since a node that has a message is its one holder.
-        (self.k > 1 && self.told != self.news()).then(|| soonest.max(now))
+        (self.k > 1 && self.last_reported != self.reportable()).then(|| soonest.max(now))
     }
 
     /// Marks the current state as reported.
-    pub(crate) fn on_told(&mut self, now: Time) {
-        self.told = self.news();
-        self.told_at = Some(now);
+    pub(crate) fn on_reported(&mut self, now: Time) {
+        self.last_reported = self.reportable();
+        self.reported_at = Some(now);
     }
 
     /// The values of `held` and `safe` whose change needs a report; 0 for one that the other nodes can infer.
     /// They know that the origin holds what it sent.
     /// Where counting holders suffices, each member counts for itself, and only the origin reports `safe`.
-    fn news(&self) -> (u64, u64) {
+    fn reportable(&self) -> (u64, u64) {
         let origin = self.me == self.origin;
         let held = if origin { 0 } else { self.held };
-        let safe = if origin || self.to_few { self.safe } else { 0 };
+        let safe = if origin || self.has_small_set {
+            self.safe
+        } else {
+            0
+        };
         (held, safe)
     }
 
     /// Whether this node or another one may be waiting for claims.
-    pub(crate) fn needs_words(&self) -> bool {
-        self.k > 1 && (self.to_few || !self.is_done())
+    pub(crate) fn needs_claims(&self) -> bool {
+        self.k > 1 && (self.has_small_set || !self.is_done())
     }
 
     /// The number of members that get each report; enough for most members to hear of k holders even if some are slow.
-    fn told_at_once(&self) -> usize {
-        match self.to_few {
+    fn report_fanout(&self) -> usize {
+        match self.has_small_set {
             true => ROUND_MAX,
             false => (2 * self.k).min(ROUND_MAX),
         }
@@ -473,7 +476,7 @@ impl Safety {
         &mut self,
         now: Time,
         (gap_after, forget_after): (Duration, Duration),
-        others: &impl Others,
+        others: &impl PeerView,
     ) -> Option<u64> {
         // A repeated call at the same time follows a batch that was given up; the later batches were checked a moment ago.
         let all = self.looked_at.replace(now) != Some(now);
@@ -500,9 +503,9 @@ impl Safety {
         let pending = self.pending.front()?;
         let (since, last) = (pending.hopeless_since?, pending.last);
         let silent = |member: &DestMember| {
-            let said = self.said_by(member);
+            let said = self.report_of(member);
             member.node != self.me
-                && others.may_live(member.node, member.epoch)
+                && others.may_be_alive(member.node, member.epoch)
                 && said.is_none_or(|said| said.at < since + gap_after / 2)
         };
         // A batch in flight to a member that has dropped the role may still arrive, and counts if it does.
@@ -524,7 +527,7 @@ impl Safety {
         Arc::ptr_eq(&a.set, &b.set) && waits_for(a) == waits_for(b)
     }
 
-    fn hopeless_since(&self, now: Time, pending: &Pending, others: &impl Others) -> Option<Time> {
+    fn hopeless_since(&self, now: Time, pending: &Pending, others: &impl PeerView) -> Option<Time> {
         let hopeless = match pending.last > self.safe {
             true => !self.may_become_safe(pending, others),
             // A safe batch waits in vain for the claim of a member that has given it up.
@@ -535,7 +538,7 @@ impl Safety {
 
     /// Whether k members hold a batch, or are alive and sure to get it.
     /// A member that has dropped the role gets only what is already in flight.
-    fn may_become_safe(&self, pending: &Pending, others: &impl Others) -> bool {
+    fn may_become_safe(&self, pending: &Pending, others: &impl PeerView) -> bool {
         let may_get = |member: &DestMember| {
             others.is_alive(member.node, member.epoch)
                 && !self.gave_up(member, pending)
@@ -547,7 +550,7 @@ impl Safety {
     }
 
     /// Whether a live member that still holds the role has given the batch up.
-    fn is_given_up(&self, pending: &Pending, others: &impl Others) -> bool {
+    fn is_given_up(&self, pending: &Pending, others: &impl PeerView) -> bool {
         let mut members = pending.set.members.iter();
         members.any(|member| {
             self.gave_up(member, pending)
@@ -557,8 +560,8 @@ impl Safety {
     }
 
     fn gave_up(&self, member: &DestMember, pending: &Pending) -> bool {
-        let said = self.said_by(member);
-        said.is_some_and(|said| said.claim.is_without(pending.span()))
+        let said = self.report_of(member);
+        said.is_some_and(|said| said.claim.has_skipped(pending.span()))
     }
 }
 
@@ -580,12 +583,12 @@ mod tests {
     /// All nodes are alive, and the listed ones have dropped the role.
     struct Dropped(&'static [u8]);
 
-    impl Others for Dropped {
+    impl PeerView for Dropped {
         fn is_alive(&self, _: NodeId, _: Epoch) -> bool {
             true
         }
 
-        fn may_live(&self, _: NodeId, _: Epoch) -> bool {
+        fn may_be_alive(&self, _: NodeId, _: Epoch) -> bool {
             true
         }
 
@@ -605,12 +608,12 @@ mod tests {
     /// No other node is known as a member; the field is the current time.
     struct Unheard(Time);
 
-    impl Others for Unheard {
+    impl PeerView for Unheard {
         fn is_alive(&self, _: NodeId, _: Epoch) -> bool {
             false
         }
 
-        fn may_live(&self, _: NodeId, _: Epoch) -> bool {
+        fn may_be_alive(&self, _: NodeId, _: Epoch) -> bool {
             true
         }
 
@@ -628,7 +631,7 @@ mod tests {
     }
 
     /// Node 2's state for a flow from node 1 to `members` members.
-    /// Node 2 holds message 1, and so do the nodes in `said`, each given with the `from` of its claim.
+    /// Node 2 holds message 1, and so do the nodes in `reports`, each given with the `from` of its claim.
     fn safety(k_safe: u8, members: u8, said: &[(u8, u64)]) -> Safety {
         let mut safety = Safety::new(k_safe, node(2), node(1), 1);
         let members = (1..=members).map(|number| DestMember {
@@ -648,7 +651,7 @@ mod tests {
             version: 1,
             role: RoleName::everyone(),
             mode: Mode::default(),
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             members: members.collect(),
             evicted: Vec::new(),
             large: None,
@@ -660,32 +663,35 @@ mod tests {
                 from,
                 ..Claim::default()
             };
-            safety.on_said(Time::ZERO, (node(number), Epoch(1)), 1, claim);
+            safety.on_report(Time::ZERO, (node(number), Epoch(1)), 1, claim);
         }
         safety.advance(&Dropped(&[]));
         safety
     }
 
     #[track_caller]
-    fn check(safety: &Safety, safe: u64, passed_on: &[u8]) {
+    fn check(safety: &Safety, safe: u64, forwarded_version: &[u8]) {
         assert_eq!(safety.safe, safe);
         let heard = safety
             .forwarded_claims(true)
             .into_iter()
             .map(|heard| heard.node);
-        let expected: Vec<NodeId> = passed_on.iter().map(|&number| node(number)).collect();
+        let expected: Vec<NodeId> = forwarded_version
+            .iter()
+            .map(|&number| node(number))
+            .collect();
         assert_eq!(heard.collect::<Vec<_>>(), expected);
     }
 
     #[test]
-    fn who_was_left_out_goes_on_speaking_for_what_it_held_and_for_nothing_else() {
+    fn an_evicted_members_claim_covers_only_what_it_held() {
         // Node 3 holds message 1, is evicted for message 2, and is readmitted at message 3.
         let mut back = safety(2, 4, &[(4, 1)]);
         assert_eq!((back.claim().from, back.claim().safe), (1, 1));
-        back.pass_over(3);
+        back.skip_to(3);
         assert_eq!((back.claim().from, back.claim().safe), (1, 2));
         let mut other = safety(4, 4, &[]);
-        other.on_said(Time::ZERO, (node(3), Epoch(1)), 2, back.claim());
+        other.on_report(Time::ZERO, (node(3), Epoch(1)), 2, back.claim());
         other.advance(&Dropped(&[]));
         assert_eq!(other.safe, 1, "it is taken at its word");
         let mut meant = DestSet::clone(other.first_set().expect("one is pending"));
@@ -699,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_safe_stays_so_though_more_is_given_up_or_the_holding_ends() {
+    fn safe_messages_stay_safe_after_a_give_up_or_restart() {
         let first = Span { first: 1, last: 1 };
         let second = Span { first: 2, last: 2 };
         let known = || safety(2, 4, &[(4, 1)]);
@@ -713,16 +719,16 @@ mod tests {
             let mut ended = held();
             end(&mut ended);
             let claim = ended.claim();
-            assert!(claim.from == 3 && claim.knows(first) && !claim.is_without(first));
-            assert!(!claim.knows(second) && claim.is_without(second));
+            assert!(claim.from == 3 && claim.knows(first) && !claim.has_skipped(first));
+            assert!(!claim.knows(second) && claim.has_skipped(second));
         }
         let mut unknown = safety(4, 7, &[]);
         unknown.give_up(1);
-        assert!(unknown.claim().is_without(first));
+        assert!(unknown.claim().has_skipped(first));
     }
 
     #[test]
-    fn what_somebody_said_earlier_and_is_passed_on_late_changes_nothing() {
+    fn a_stale_forwarded_claim_changes_nothing() {
         let now = Claim {
             from: 9,
             safe: 12,
@@ -742,7 +748,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_knows_that_a_message_is_safe_need_not_say_who_holds_it() {
+    fn implied_claims_are_not_forwarded() {
         check(&safety(4, 7, &[(3, 1)]), 0, &[3]);
         check(&safety(4, 7, &[(3, 1), (4, 1)]), 1, &[]);
         // A node whose own claim does not count forwards the claims that do.
@@ -755,7 +761,7 @@ mod tests {
     }
 
     #[test]
-    fn a_incarnation_of_which_nobody_has_spoken_yet_is_waited_for_though_not_for_ever() {
+    fn an_unknown_incarnation_is_awaited_until_forget_after() {
         let mut two = safety(2, 2, &[]);
         assert_eq!((two.safe, two.deliverable()), (1, 0));
         let almost = Time::ZERO + (PATIENCE.1 - Duration::from_micros(1));
@@ -765,7 +771,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_dropped_the_role_before_it_got_a_message_is_not_waited_for() {
+    fn a_member_that_dropped_the_role_is_not_waited_for() {
         let later = Time::ZERO + Duration::from_secs(100);
         let mut waits = safety(3, 3, &[]);
         assert_eq!(waits.hopeless(Time::ZERO, PATIENCE, &Dropped(&[])), None);
@@ -775,7 +781,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_dropped_the_role_before_it_got_a_message_keeps_nobody_from_getting_it() {
+    fn a_member_that_dropped_the_role_does_not_block_delivery() {
         let later = Time::ZERO + Duration::from_secs(100);
         let known = |from, safe| Claim {
             from,
@@ -786,8 +792,8 @@ mod tests {
         // Node 4 has registered the role again since the message was sent.
         let of_four = || {
             let mut safety = safety(3, 4, &[]);
-            safety.on_said(Time::ZERO, (node(1), Epoch(1)), 1, known(1, 1));
-            safety.on_said(Time::ZERO, (node(4), Epoch(1)), 1, known(2, 1));
+            safety.on_report(Time::ZERO, (node(1), Epoch(1)), 1, known(1, 1));
+            safety.on_report(Time::ZERO, (node(4), Epoch(1)), 1, known(2, 1));
             safety
         };
         let mut given_up = of_four();

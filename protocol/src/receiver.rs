@@ -15,7 +15,7 @@ pub(crate) mod missing;
 pub(crate) mod quarantine;
 pub(crate) mod receive;
 
-use crate::receiver::quarantine::Words;
+use crate::receiver::quarantine::Admission;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -34,8 +34,8 @@ use crate::receiver::large::Incoming;
 use crate::receiver::large::Stage;
 use crate::repair::Retained;
 use crate::repair::progress::{Progress, RoundRobin};
-use crate::repair::rounds::Pace;
 use crate::repair::spread::{self, Audience};
+use crate::repair::timer::Pace;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestMember, DestSet};
@@ -49,7 +49,7 @@ pub(crate) struct Receiver {
     /// Large payloads that have ended.
     pub(crate) finished: Finished,
     pub(crate) acks: DueAcks,
-    pub(crate) words: Words,
+    pub(crate) admission: Admission,
 }
 
 /// The maximum number of flows that a node receives.
@@ -79,7 +79,7 @@ pub(crate) struct FlowIn {
     /// In an unordered flow, also the ranges that were delivered ahead of the watermark.
     early: Early,
     /// In an unordered flow, the first message of the batch that has just arrived and may be delivered at once.
-    fresh: Option<u64>,
+    just_arrived: Option<u64>,
     /// Since when the first missing message has been missing.
     missing_since: Option<Time>,
     /// The first range that other members gave up and that is missing here too.
@@ -90,7 +90,7 @@ pub(crate) struct FlowIn {
     /// The progress that the other members have reported.
     pub(crate) others: Progress,
     /// Selects the members that get this node's next digest.
-    pub(crate) turns: RoundRobin,
+    pub(crate) digest_targets: RoundRobin,
     /// The batches retained for other members, if the flow spreads by digests.
     pub(crate) retained: Retained,
     /// Whether the flow has fallen back to digests, because some member had no room to forward every batch.
@@ -98,13 +98,13 @@ pub(crate) struct FlowIn {
     /// Which members hold which messages, if delivery waits for that.
     pub(crate) safety: Option<Box<Safety>>,
     /// Whether the final acknowledgement for this registration was sent.
-    has_said_final: bool,
+    final_ack_sent: bool,
     /// Bytes taken since the last acknowledgement.
     pub(crate) unacked_bytes: usize,
     /// Since when the origin's incarnation counts as ended.
     pub(crate) dead_since: Option<Time>,
     /// The values of `newest_version` and `known_upto` when the addressees were last computed.
-    looked_up: Option<(u32, u64)>,
+    addressees_computed_at: Option<(u32, u64)>,
     /// Set while the origin has evicted this node.
     evicted: Option<EvictedIn>,
     /// Set if the flow's messages are the chunks of a large payload.
@@ -119,22 +119,22 @@ struct Marks {
     /// Every message up to this one was delivered, refused, or given up.
     watermark: u64,
     /// In causal order, the dependencies of all messages up to this one have been delivered.
-    allowed: u64,
+    deps_satisfied_upto: u64,
     /// The highest message that is known to exist.
     known_upto: u64,
     /// The highest existing message whose destination set is known.
     addressed_upto: u64,
     /// The version of the destination set that is needed to know the destinations of the messages above `addressed_upto`.
-    addressed_in: u32,
+    dest_set_needed: u32,
     /// The last message that was acknowledged to the origin.
     acked: u64,
     /// The last message reported to the origin as received, whether or not the application has taken it.
-    told_held: u64,
+    reported_held: u64,
     /// No message above this one is acknowledged, because there is no inbox to take it.
     /// The origin learns of that from this node's record.
     ack_limit: u64,
     /// The last message reported to lagging members since the origin died.
-    told_lagging: u64,
+    reported_to_lagging: u64,
 }
 
 impl Marks {
@@ -147,14 +147,14 @@ impl Marks {
         Marks {
             start,
             watermark: start - 1,
-            allowed,
+            deps_satisfied_upto: allowed,
             known_upto: 0,
             addressed_upto: 0,
-            addressed_in: 0,
+            dest_set_needed: 0,
             acked: start - 1,
-            told_held: start - 1,
+            reported_held: start - 1,
             ack_limit: start - 1,
-            told_lagging: 0,
+            reported_to_lagging: 0,
         }
     }
 
@@ -169,7 +169,7 @@ impl Marks {
         self.known_upto = 0;
         self.addressed_upto = 0;
         self.acked = self.watermark;
-        self.told_held = self.watermark;
+        self.reported_held = self.watermark;
         self.ack_limit = self.watermark;
     }
 }
@@ -224,14 +224,14 @@ impl FlowIn {
             dest_sets: DestSets::default(),
             marks: Marks::new(start, mode.order),
             early: Early::default(),
-            fresh: None,
+            just_arrived: None,
 
             missing_since: None,
             given_up_by_others: None,
             untaken: Untaken::default(),
             relays: BTreeMap::new(),
             others: Progress::default(),
-            turns: RoundRobin::default(),
+            digest_targets: RoundRobin::default(),
             retained: Retained::new(match spread::of(mode).on_origination() {
                 _ if key.flow.is_large() => Pace::Slow,
                 Audience::All => Pace::Calm,
@@ -239,10 +239,10 @@ impl FlowIn {
             }),
             fell_back: false,
             safety: waits.then(|| Safety::new(mode.k_safe, node, key.origin, start).into()),
-            has_said_final: false,
+            final_ack_sent: false,
             unacked_bytes: 0,
             dead_since: None,
-            looked_up: None,
+            addressees_computed_at: None,
             evicted: None,
             large: None,
         }
@@ -262,14 +262,14 @@ impl FlowIn {
         let version = set.version;
         if version > self.newest_version {
             self.newest_version = version;
-            if version >= self.marks.addressed_in {
+            if version >= self.marks.dest_set_needed {
                 self.marks.addressed_upto = self.marks.known_upto;
             }
             let is_member = |node| set.member(node).is_some();
             self.others.retain(is_member);
             self.retained.retain_sent(is_member);
             if let Some(safety) = &mut self.safety {
-                safety.retain_said(is_member);
+                safety.retain_reports(is_member);
             }
             if let Some(member) = own
                 && (member.epoch, member.registration) > (self.own_epoch, self.registration)
@@ -306,7 +306,7 @@ impl FlowIn {
 
     /// Restarts the flow at `first` for the registration in `member`, if that is later than the current one.
     /// The messages from `first` on are undelivered to that registration, which may have begun after the flow's last destination set.
-    fn pass_to(&mut self, member: &DestMember, first: u64) {
+    fn restart_for(&mut self, member: &DestMember, first: u64) {
         if (member.epoch, member.registration) > (self.own_epoch, self.registration) {
             self.restart(member.epoch, member.registration, (first, 0));
         }
@@ -317,7 +317,7 @@ impl FlowIn {
         self.registration = registration;
         self.marks.restart(start, replayed);
         self.early.clear();
-        self.fresh = None;
+        self.just_arrived = None;
         if let Some(safety) = &mut self.safety {
             safety.restart(self.marks.watermark + 1);
         }
@@ -325,7 +325,7 @@ impl FlowIn {
         self.evicted = None;
         self.untaken.clear();
         self.relays.clear();
-        self.has_said_final = false;
+        self.final_ack_sent = false;
         self.unacked_bytes = 0;
         self.inbox = None;
     }
@@ -333,7 +333,7 @@ impl FlowIn {
     /// Notes that lagging members are told how far this node holds the flow; returns whether that is further than before.
     pub(crate) fn report_to_lagging(&mut self) -> bool {
         let held = self.held();
-        std::mem::replace(&mut self.marks.told_lagging, held) < held
+        std::mem::replace(&mut self.marks.reported_to_lagging, held) < held
     }
 
     /// The destination set of this version, if it is still kept.
@@ -351,8 +351,8 @@ impl FlowIn {
 
     /// Whether this version of the destination set has to accompany a batch that is about to be forwarded.
     /// True for the first batch that refers to the version.
-    pub(crate) fn pass_on_set(&mut self, version: u32) -> bool {
-        self.dest_sets.pass_on(version)
+    pub(crate) fn should_forward_set(&mut self, version: u32) -> bool {
+        self.dest_sets.should_forward(version)
     }
 
     /// The oldest version of the destination set that is kept.
@@ -364,7 +364,7 @@ impl FlowIn {
     /// The addressees of the messages received so far; empty if nothing has changed since the last call.
     pub(crate) fn take_addressees(&mut self) -> Vec<Addressee> {
         let present = (self.newest_version, self.marks.known_upto);
-        match self.looked_up.replace(present) == Some(present) {
+        match self.addressees_computed_at.replace(present) == Some(present) {
             true => Vec::new(),
             false => self.dest_sets.addressees(),
         }
@@ -372,7 +372,7 @@ impl FlowIn {
 
     /// Makes `take_addressees` compute its result again, because an incarnation of this node or of another one has ended.
     pub(crate) fn on_incarnation_over(&mut self) {
-        self.looked_up = None;
+        self.addressees_computed_at = None;
     }
 
     /// The newest destination set.
@@ -401,7 +401,7 @@ impl FlowIn {
     }
 
     /// Drops all buffered batches and stops waiting for the missing ones.
-    fn give_up_early(&mut self) {
+    fn clear_early(&mut self) {
         self.early.clear();
         self.missing_since = None;
     }
@@ -414,7 +414,7 @@ impl FlowIn {
     /// Falls back to digests, because some batch was not forwarded to every member.
     /// From here on members retain batches for each other, if the dissemination promises agreement.
     pub(crate) fn fall_back(&mut self) {
-        self.fell_back |= spread::of(self.mode).agrees();
+        self.fell_back |= spread::of(self.mode).guarantees_agreement();
     }
 
     /// Ends the fallback to digests once no batch is retained and none is missing.
@@ -423,7 +423,7 @@ impl FlowIn {
     }
 
     /// Whether no batch is waiting to be taken, waiting for a peer's acknowledgement, or retained.
-    fn is_at_rest(&self) -> bool {
+    fn is_idle(&self) -> bool {
         self.untaken.is_empty() && self.relays.is_empty() && self.retained.is_empty()
     }
 
@@ -439,10 +439,10 @@ impl FlowIn {
             version: self.newest_version,
             upto: self.held(),
             aged: 0,
-            beyond: Vec::new(),
+            sack_ranges: Vec::new(),
             stability: self.retained.agreed(),
             claim: self.claim(),
-            heard: self.forwarded_claims(),
+            forwarded_claims: self.forwarded_claims(),
         }
     }
 
@@ -466,7 +466,7 @@ impl FlowIn {
         match self.inbox() {
             Some(_) => self.marks.watermark,
             None => {
-                let behind_holes = !self.beyond().is_empty();
+                let behind_holes = !self.sack_ranges().is_empty();
                 let last = self.early.last_upto(u64::MAX).filter(|_| behind_holes);
                 last.map_or(self.held(), |(_, early)| early.last)
             }
@@ -474,16 +474,16 @@ impl FlowIn {
     }
 
     /// The ranges that this member has beyond its holes, if it has holes but no inbox that waits for them.
-    pub(crate) fn kept_behind_holes(&self) -> Option<Vec<Span>> {
+    pub(crate) fn ranges_beyond_holes(&self) -> Option<Vec<Span>> {
         let misses = self.inbox().is_none() && self.awaits_nothing_upto() > self.held();
-        misses.then(|| self.beyond())
+        misses.then(|| self.sack_ranges())
     }
 
     /// Whether another member has reported every message that this one has, including the ranges `behind_holes`.
     /// The holes do not matter, since this member cannot supply them.
-    pub(crate) fn has_as_much(&self, node: NodeId, epoch: Epoch, behind_holes: &[Span]) -> bool {
-        let has = |span: &Span| self.others.has_beyond(node, epoch, span);
-        self.others.told_by(node, epoch) >= self.held() && behind_holes.iter().all(has)
+    pub(crate) fn peer_has_all(&self, node: NodeId, epoch: Epoch, behind_holes: &[Span]) -> bool {
+        let has = |span: &Span| self.others.has_range(node, epoch, span);
+        self.others.reported_by(node, epoch) >= self.held() && behind_holes.iter().all(has)
     }
 
     /// Every message up to this one was delivered, refused, or given up.
@@ -497,7 +497,7 @@ impl FlowIn {
     }
 
     /// The watermark, if it has reached the first message addressed to this node.
-    pub(crate) fn given(&self) -> Option<u64> {
+    pub(crate) fn delivered_upto(&self) -> Option<u64> {
         (self.marks.watermark >= self.marks.start).then_some(self.marks.watermark)
     }
 
@@ -528,7 +528,7 @@ mod tests {
 
     use super::*;
     use crate::api::FlowId;
-    use crate::wire::digest::{BEYOND_MAX, Span};
+    use crate::wire::digest::{SACK_RANGES_MAX, Span};
 
     const NOW: Time = Time::ZERO;
 
@@ -570,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn the_origin_hears_what_is_here_before_it_is_taken() {
+    fn received_messages_are_reported_before_they_are_taken() {
         let mut flow = flow();
         flow.mode = crate::api::mode::Dissemination::Digest.into();
         arrive(&mut flow, 1, 3);
@@ -587,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_takes_is_not_acknowledged() {
+    fn untaken_messages_are_not_acknowledged() {
         let mut flow = flow();
         arrive(&mut flow, 1, 2);
         arrive(&mut flow, 3, 4);
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_was_delivered_early_counts_once_what_was_missing_has_come() {
+    fn early_deliveries_are_acknowledged_once_the_hole_is_filled() {
         let mut flow = unordered_flow();
         let mut take = |first: u64, last: u64| {
             arrive(&mut flow, first, last);
@@ -656,7 +656,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_holes_is_named_in_runs() {
+    fn batches_beyond_holes_form_sack_ranges() {
         let mut flow = flow();
         arrive(&mut flow, 1, 1);
         ready(&mut flow);
@@ -664,21 +664,21 @@ mod tests {
             arrive(&mut flow, first, last);
         }
         let run = |first, last| Span { first, last };
-        assert_eq!(flow.beyond(), [run(3, 6), run(8, 8)]);
+        assert_eq!(flow.sack_ranges(), [run(3, 6), run(8, 8)]);
         for first in (10..30).step_by(2) {
             arrive(&mut flow, first, first);
         }
-        assert_eq!(flow.beyond().len(), BEYOND_MAX);
-        assert_eq!(flow.beyond().last(), Some(&run(20, 20)));
+        assert_eq!(flow.sack_ranges().len(), SACK_RANGES_MAX);
+        assert_eq!(flow.sack_ranges().last(), Some(&run(20, 20)));
         arrive(&mut flow, 2, 2);
         ready(&mut flow);
-        assert_eq!(flow.beyond()[0], run(8, 8));
+        assert_eq!(flow.sack_ranges()[0], run(8, 8));
     }
 
     #[test]
-    fn who_has_no_inbox_waits_for_none_of_its_holes_however_many() {
+    fn a_member_without_an_inbox_waits_for_no_hole() {
         let mut flow = unordered_flow();
-        let last = 4 * BEYOND_MAX as u64;
+        let last = 4 * SACK_RANGES_MAX as u64;
         for first in (2..=last).step_by(2) {
             arrive(&mut flow, first, first);
             ready(&mut flow);
@@ -686,12 +686,12 @@ mod tests {
         assert_eq!(flow.awaits_nothing_upto(), 0);
         flow.close_inbox();
         assert_eq!(flow.awaits_nothing_upto(), last);
-        let behind = flow.kept_behind_holes().expect("it has holes");
-        assert_eq!(behind.len(), BEYOND_MAX);
+        let behind = flow.ranges_beyond_holes().expect("it has holes");
+        assert_eq!(behind.len(), SACK_RANGES_MAX);
     }
 
     #[test]
-    fn what_never_comes_is_given_up_and_nothing_else() {
+    fn only_missing_messages_are_given_up() {
         let mut flow = flow();
         arrive(&mut flow, 3, 3);
         arrive(&mut flow, 6, 7);
@@ -735,7 +735,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_batch_depends_on_takes_room_as_long_as_it_waits() {
+    fn dependencies_count_as_buffered_bytes() {
         let mut flow = flow();
         let deps = vec![(flow.key, 1); 1_000];
         flow.arrive(NOW, 2, 2, (1, deps), batch(1), 100_000);
@@ -746,7 +746,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_let_go_is_missed() {
+    fn a_dropped_batch_counts_as_missing() {
         let mut flow = flow();
         for number in [2, 3, 4] {
             arrive(&mut flow, number, number);
@@ -760,7 +760,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_was_taken_and_passed_on_is_acknowledged() {
+    fn only_taken_and_forwarded_messages_are_acknowledged() {
         let mut flow = flow();
         flow.mode = crate::api::mode::Dissemination::Eager.into();
         arrive(&mut flow, 1, 2);

@@ -13,12 +13,12 @@
 
 pub(crate) mod digest;
 pub(crate) mod fetch;
+pub(crate) mod forward;
 pub(crate) mod missing;
 pub(crate) mod origin;
 pub(crate) mod progress;
-pub(crate) mod relay;
-pub(crate) mod rounds;
 pub(crate) mod spread;
+pub(crate) mod timer;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -31,7 +31,7 @@ use rolecast_membership::{Epoch, NodeId, Time};
 use crate::canary::planted;
 use crate::receiver::dest_sets::KnownDestSet;
 use crate::repair::digest::DueDigests;
-use crate::repair::rounds::{Pace, Rounds};
+use crate::repair::timer::{AntiEntropyTimer, Pace};
 use crate::wire::batch::BATCH_OVERHEAD_BYTES;
 use crate::wire::dest_set::DestSet;
 use crate::wire::digest::Pull;
@@ -46,7 +46,7 @@ pub(crate) struct Repair {
 #[derive(Debug, Default)]
 pub(crate) struct Retained {
     /// The anti-entropy timer: when this node sends its next digest.
-    pub(crate) rounds: Rounds,
+    pub(crate) timer: AntiEntropyTimer,
     /// Keyed by their first message.
     batches: BTreeMap<u64, RetainedBatch>,
     /// How many batches refer to each destination set, by version.
@@ -76,7 +76,7 @@ pub(crate) struct RetainedBatch {
 
 impl RetainedBatch {
     /// Whether any message of the batch is addressed to this incarnation of a node.
-    fn is_meant_for(&self, node: NodeId, epoch: Epoch) -> bool {
+    fn is_addressed_to(&self, node: NodeId, epoch: Epoch) -> bool {
         let member = self.known.set.member(node);
         member.is_some_and(|m| m.epoch == epoch && m.start <= self.last)
     }
@@ -88,19 +88,19 @@ impl RetainedBatch {
 
 /// The batches that answer a pull for `first..=last`, a range that excludes messages already in flight to the member.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct PullAnswer {
     pub(crate) first: u64,
     pub(crate) last: u64,
     pub(crate) batches: Vec<RetainedBatch>,
 }
 
 /// Whether a batch shares this very instance of a destination set.
-fn is_of(set: &Arc<DestSet>, batch: &RetainedBatch) -> bool {
+fn shares_set(set: &Arc<DestSet>, batch: &RetainedBatch) -> bool {
     Arc::ptr_eq(set, &batch.known.set)
 }
 
 /// After this time, messages sent in answer to a pull are sent again if the member pulls them again.
-const SEND_PATIENCE: Duration = Duration::from_secs(5);
+const RESEND_AFTER: Duration = Duration::from_secs(5);
 /// The answer to one pull ends after this many bytes; the member pulls the rest again.
 const PULL_BYTES: usize = 1 << 20;
 /// The maximum number of batches examined for one pull; the member pulls the rest again.
@@ -110,7 +110,7 @@ impl Retained {
     /// Creates an empty store whose digests are sent at this pace.
     pub(crate) fn new(pace: Pace) -> Self {
         Retained {
-            rounds: Rounds::new(pace),
+            timer: AntiEntropyTimer::new(pace),
             ..Retained::default()
         }
     }
@@ -125,7 +125,7 @@ impl Retained {
             self.count_out(&before);
         }
         self.shrink_to(bytes_max);
-        self.rounds.on_batch(now);
+        self.timer.on_batch(now);
     }
 
     /// Drops the oldest batches until at most `bytes_max` remain.
@@ -139,7 +139,7 @@ impl Retained {
 
     fn count_in(&mut self, batch: &RetainedBatch) {
         let sets = self.versions.entry(batch.known.set.version).or_default();
-        match sets.iter_mut().find(|(set, _)| is_of(set, batch)) {
+        match sets.iter_mut().find(|(set, _)| shares_set(set, batch)) {
             Some((_, references)) => *references += 1,
             None => {
                 sets.push((Arc::clone(&batch.known.set), 1));
@@ -155,7 +155,7 @@ impl Retained {
             return;
         };
         let sets = version.get_mut();
-        if let Some(place) = sets.iter().position(|(set, _)| is_of(set, batch)) {
+        if let Some(place) = sets.iter().position(|(set, _)| shares_set(set, batch)) {
             sets[place].1 -= 1;
             if sets[place].1 == 0 {
                 sets.swap_remove(place);
@@ -170,18 +170,18 @@ impl Retained {
     /// Schedules a digest soon, if any batch is retained.
     fn on_news(&mut self, now: Time) {
         if !self.batches.is_empty() {
-            self.rounds.on_news(now);
+            self.timer.on_change(now);
         }
     }
 
     /// Raises the agreed stability watermark, which does not depend on any node's view of which members are down.
-    pub(crate) fn agree(&mut self, stability: u64) {
+    pub(crate) fn raise_agreed(&mut self, stability: u64) {
         self.agreed = self.agreed.max(stability);
-        self.rise(stability);
+        self.raise_stability(stability);
     }
 
     /// Raises the local stability watermark and drops the batches at or below it.
-    pub(crate) fn rise(&mut self, stability: u64) {
+    pub(crate) fn raise_stability(&mut self, stability: u64) {
         self.stability = self.stability.max(stability);
         while let Some(entry) = self.batches.first_entry()
             && entry.get().last <= self.stability
@@ -190,19 +190,19 @@ impl Retained {
             self.count_out(&gone);
         }
         if self.batches.is_empty() {
-            self.rounds.stop();
+            self.timer.stop();
         }
     }
 
     /// Whether `agree(stability)` would change nothing.
     fn has_agreed(&self, stability: u64) -> bool {
-        let at_rest = !self.batches.is_empty() || self.rounds.is_stopped();
-        stability <= self.agreed && at_rest
+        let idle_closed = !self.batches.is_empty() || self.timer.is_stopped();
+        stability <= self.agreed && idle_closed
     }
 
     /// Whether a digest would be useless at this point, because all members have every message that it would offer.
     fn has_no_offer(&self) -> bool {
-        self.rounds.has_no_offer(self.agreed)
+        self.timer.has_no_offer(self.agreed)
     }
 
     /// Drops the records of answered pulls for nodes that are not members.
@@ -214,13 +214,13 @@ impl Retained {
     /// Returns `None` if all requested messages are already in flight.
     ///
     /// This node has every message up to `held`.
-    fn take_wanted(
+    fn answer_pull(
         &mut self,
         now: Time,
         (node, epoch): (NodeId, Epoch),
         pull: &Pull,
         held: u64,
-    ) -> Option<Wanted> {
+    ) -> Option<PullAnswer> {
         // Messages that were sent before are in flight in a reliable session.
         let first = match pull.lacks_set {
             true => pull.first,
@@ -238,7 +238,7 @@ impl Retained {
         let mut bytes = 0;
         let batches: Vec<RetainedBatch> = self
             .range(from, last)
-            .filter(|batch| batch.is_meant_for(node, epoch))
+            .filter(|batch| batch.is_addressed_to(node, epoch))
             .take_while(|batch| {
                 let more = bytes < PULL_BYTES;
                 bytes += batch.head.len() + batch.body.len();
@@ -250,7 +250,7 @@ impl Retained {
         let sent = batches.last().map(|batch| batch.last.min(held));
         self.on_sent(now, (node, epoch), sent);
         self.on_news(now);
-        Some(Wanted {
+        Some(PullAnswer {
             first,
             last,
             batches,
@@ -262,7 +262,7 @@ impl Retained {
     fn first_to_send(&self, now: Time, (node, epoch): (NodeId, Epoch), first: u64) -> u64 {
         match self.sent.get(&node) {
             Some(&(incarnation, upto, at)) if incarnation == epoch => {
-                let on_its_way = now < at + SEND_PATIENCE || planted!(PullAnsweredOnce);
+                let on_its_way = now < at + RESEND_AFTER || planted!(PullAnsweredOnce);
                 if on_its_way {
                     first.max(upto + 1)
                 } else {
@@ -348,7 +348,7 @@ mod tests {
             version: 1,
             role: "r".parse().expect("a role"),
             mode: Mode::default(),
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             members: Vec::new(),
             evicted: Vec::new(),
             large: None,
@@ -380,7 +380,7 @@ mod tests {
         range.map(|batch| batch.last).collect()
     }
     #[test]
-    fn what_the_floor_has_passed_goes_and_nothing_else() {
+    fn only_stable_batches_are_dropped() {
         let mut retained = Retained::default();
         for (first, last) in [(1, 3), (4, 4), (5, 9)] {
             retained.keep(Time::ZERO, batch(first, last, 10), 1_000);
@@ -388,27 +388,27 @@ mod tests {
         assert_eq!(lasts(&retained, 1, 9), [3, 4, 9]);
         assert_eq!(lasts(&retained, 3, 4), [3, 4]);
         assert_eq!(lasts(&retained, 6, 6), [9]);
-        retained.rise(2);
+        retained.raise_stability(2);
         assert_eq!(lasts(&retained, 1, 9), [3, 4, 9]);
-        retained.rise(8);
+        retained.raise_stability(8);
         assert_eq!(lasts(&retained, 1, 9), [9]);
-        retained.rise(3);
+        retained.raise_stability(3);
         retained.keep(Time::ZERO, batch(1, 3, 10), 1_000);
         assert_eq!(lasts(&retained, 1, 9), [9]);
-        assert!(!retained.rounds.is_stopped());
-        retained.rise(9);
+        assert!(!retained.timer.is_stopped());
+        retained.raise_stability(9);
         assert!(retained.is_empty() && retained.bytes() == 0);
-        assert!(retained.rounds.is_stopped());
+        assert!(retained.timer.is_stopped());
     }
 
     #[test]
-    fn that_somebody_is_dead_is_no_agreement() {
+    fn the_local_watermark_does_not_raise_the_agreed_one() {
         let mut retained = Retained::default();
         retained.keep(Time::ZERO, batch(1, 3, 10), 1_000);
-        retained.rise(3);
+        retained.raise_stability(3);
         assert!(retained.is_empty());
         assert_eq!((retained.stability(), retained.agreed()), (3, 0));
-        retained.agree(5);
+        retained.raise_agreed(5);
         assert_eq!((retained.stability(), retained.agreed()), (5, 5));
     }
 
@@ -437,9 +437,9 @@ mod tests {
         let (set, each) = (one.len_bytes(), referring(1, &one).len_bytes());
         assert!(set >= 100 && each >= 10);
         assert_eq!(retained.bytes(), 3 * each + 2 * set);
-        retained.rise(1);
+        retained.raise_stability(1);
         assert_eq!(retained.bytes(), 2 * each + 2 * set);
-        retained.rise(2);
+        retained.raise_stability(2);
         assert_eq!(retained.bytes(), each + set);
         retained.shrink_to(0);
         assert_eq!(retained.bytes(), 0);
@@ -460,16 +460,16 @@ mod tests {
                 retained.keep(Time::ZERO, batch, 10_000);
             }
             assert_eq!(retained.bytes(), 3 * each + 400);
-            retained.rise(2);
+            retained.raise_stability(2);
             assert_eq!(retained.bytes(), each + order[2].len_bytes());
-            retained.rise(3);
+            retained.raise_stability(3);
             assert_eq!(retained.bytes(), 0);
             assert!(retained.versions.is_empty());
         }
     }
 
     #[test]
-    fn what_was_sent_with_a_hole_before_it_is_sent_again_with_what_fills_the_hole() {
+    fn a_batch_beyond_a_hole_is_resent_when_the_hole_is_filled() {
         let mut retained = Retained::default();
         let node = node(2);
         let known = |mut batch: RetainedBatch| {
@@ -493,7 +493,7 @@ mod tests {
             lacks_set: false,
         };
         let sent = |retained: &mut Retained, held| {
-            let wanted = retained.take_wanted(Time::ZERO, (node, Epoch(1)), &pull, held);
+            let wanted = retained.answer_pull(Time::ZERO, (node, Epoch(1)), &pull, held);
             let wanted = wanted.map_or(Vec::new(), |wanted| wanted.batches);
             wanted.iter().map(|batch| batch.first).collect::<Vec<_>>()
         };
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn of_much_that_is_not_meant_for_whoever_asks_a_part_is_looked_at() {
+    fn a_pull_examines_a_bounded_number_of_batches() {
         let mut retained = Retained::default();
         let last = 2 * PULL_BATCHES as u64;
         for number in 1..=last {
@@ -517,13 +517,13 @@ mod tests {
             last,
             lacks_set: false,
         };
-        let wanted = retained.take_wanted(Time::ZERO, (node(2), Epoch(1)), &pull, last);
+        let wanted = retained.answer_pull(Time::ZERO, (node(2), Epoch(1)), &pull, last);
         let wanted = wanted.expect("nothing was sent before");
         assert_eq!((wanted.last, wanted.batches.len()), (last / 2, 0));
     }
 
     #[test]
-    fn what_is_on_its_route_to_a_member_is_not_sent_again_at_once() {
+    fn messages_in_flight_are_not_resent_at_once() {
         let mut retained = Retained::default();
         let incarnation = (node(2), Epoch(1));
         assert_eq!(retained.first_to_send(Time::ZERO, incarnation, 3), 3);
@@ -531,7 +531,7 @@ mod tests {
         retained.on_sent(Time::ZERO, incarnation, None);
         assert_eq!(retained.first_to_send(Time::ZERO, incarnation, 3), 10);
         assert_eq!(retained.first_to_send(Time::ZERO, incarnation, 12), 12);
-        let later = Time::ZERO + SEND_PATIENCE;
+        let later = Time::ZERO + RESEND_AFTER;
         assert_eq!(retained.first_to_send(later, incarnation, 3), 3);
         assert_eq!(
             retained.first_to_send(Time::ZERO, (node(2), Epoch(2)), 3),

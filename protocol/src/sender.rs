@@ -25,11 +25,11 @@ use crate::ordering::Safety;
 use crate::repair::Retained;
 use crate::repair::progress::RoundRobin;
 use crate::sender::history::History;
+use crate::sender::large::EvictionNotices;
 use crate::sender::large::Outgoing;
-use crate::sender::large::Untold;
 use crate::sender::progress::{Holder, LostMember, Members, Progress, State};
 use crate::sender::slow::Eviction;
-use crate::sender::stability::Told;
+use crate::sender::stability::Advertised;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::DestSet;
@@ -40,12 +40,12 @@ pub(crate) struct Sender {
     pub(crate) flows: BTreeMap<FlowId, FlowOut>,
     pub(crate) by_role: BTreeMap<(RoleName, Mode, SlowMembers), FlowId>,
     /// Deadlines at which a flow may have to send its final stability watermark to its members.
-    pub(crate) closings: Due<FlowId>,
+    pub(crate) watermark_timers: Due<FlowId>,
     /// Deadlines at which a flow may have to evict slow members.
-    pub(crate) evictions: Due<FlowId>,
+    pub(crate) eviction_timers: Due<FlowId>,
     /// The number of the most recent large payload.
     pub(crate) last_large: u32,
-    pub(crate) untold: Untold,
+    pub(crate) eviction_notices: EvictionNotices,
 }
 
 /// The maximum number of flows that a node sends.
@@ -62,7 +62,7 @@ pub(crate) struct FlowOut {
     /// The current incarnation of this node.
     epoch: Epoch,
     /// The incarnation in which message 1 was, or will be, sent.
-    born: Epoch,
+    first_epoch: Epoch,
     /// The first message of the current incarnation.
     first: u64,
     version: u32,
@@ -90,11 +90,11 @@ pub(crate) struct FlowOut {
     /// Each has its index in the destination set and the position that the last batch named as its dependency.
     sources: BTreeMap<FlowKey, (u32, u64)>,
     /// What the members were last told about the stability watermark.
-    told: Told,
+    advertised: Advertised,
     /// Batches retained for members that did not get them directly, if the dissemination sends to only some members.
     pub(crate) retained: Retained,
     /// Selects the members that get the next digest.
-    pub(crate) turns: RoundRobin,
+    pub(crate) digest_targets: RoundRobin,
     /// Whether a batch was refused for lack of room since the flow was last writable.
     pub(crate) refused: bool,
     /// The policy for slow members, and its timers.
@@ -141,7 +141,7 @@ impl FlowOut {
             mode,
             next: 1,
             epoch,
-            born: epoch,
+            first_epoch: epoch,
             first: 1,
             version: 0,
             members: Members::default(),
@@ -156,9 +156,9 @@ impl FlowOut {
             arrived: 0,
             ahead: false,
             sources: BTreeMap::new(),
-            told: Told::default(),
+            advertised: Advertised::default(),
             retained: Retained::default(),
-            turns: RoundRobin::default(),
+            digest_targets: RoundRobin::default(),
             refused: false,
             eviction: Eviction::default(),
             history: History::default(),
@@ -194,7 +194,7 @@ impl FlowOut {
             .retain_sent(|node| members.active_of(node).is_some());
         let upto = self.next - 1;
         // A member that leaves in the middle of a large payload misses the rest, even if it has acknowledged every chunk so far.
-        let begun = self.is_under_way();
+        let begun = self.is_unfinished_large();
         for (holder, mut member) in left {
             let (node, after) = (holder.node, member.acked_live());
             if after < upto || begun {
@@ -227,13 +227,13 @@ impl FlowOut {
     }
 
     /// Whether this flow carries a large payload that has not ended.
-    fn is_under_way(&self) -> bool {
+    fn is_unfinished_large(&self) -> bool {
         self.large.as_ref().is_some_and(|large| !large.ended)
     }
 
     /// Removes a member from the destination set; returns whether it was in it.
     fn remove_member(&mut self, node: NodeId, epoch: Epoch, registration: Registration) -> bool {
-        if !self.names(node, epoch, registration) {
+        if !self.has_member(node, epoch, registration) {
             return false;
         }
         self.members.remove(&Holder {
@@ -257,7 +257,12 @@ impl FlowOut {
     }
 
     /// Whether the destination set contains this registration.
-    pub(crate) fn names(&self, node: NodeId, epoch: Epoch, registration: Registration) -> bool {
+    pub(crate) fn has_member(
+        &self,
+        node: NodeId,
+        epoch: Epoch,
+        registration: Registration,
+    ) -> bool {
         let member = self.members.get(&Holder {
             node,
             epoch,
@@ -276,10 +281,10 @@ impl FlowOut {
         self.in_flight.clear();
         self.in_flight_bytes = 0;
         self.retained = Retained::default();
-        self.turns = RoundRobin::default();
+        self.digest_targets = RoundRobin::default();
         self.history = History::default();
         let mut lost = self.end_leaving(None);
-        let begun = self.is_under_way();
+        let begun = self.is_unfinished_large();
         self.eviction.reset();
         for (mut holder, mut member) in self.members.remove_if(|_, _| true) {
             let (node, after) = (holder.node, member.acked_live());
@@ -353,7 +358,7 @@ impl FlowOut {
     }
 
     /// Extends an acknowledgement of the last chunk of an ended large payload to cover its `End` note.
-    fn with_end(&self, upto: u64) -> u64 {
+    fn extend_ack_to_end(&self, upto: u64) -> u64 {
         let ended = self.large.as_ref().is_some_and(|large| large.ended);
         if ended && upto.checked_add(2) == Some(self.next) {
             upto + 1
@@ -382,7 +387,7 @@ impl FlowOut {
             self.in_flight_bytes -= bytes;
         }
         self.settled = self.settled.max(stability);
-        self.let_go();
+        self.release_retained();
         let taken = self.members.lagging().map(|(_, member)| member.acked);
         let taken = taken.min().map_or(stability, |acked| acked.min(stability));
         (taken > self.taken).then(|| {
@@ -393,7 +398,7 @@ impl FlowOut {
 
     /// Marks the first delivery to a member; returns `None` on later calls.
     /// Returns the first message addressed to the member, and how many messages from there on are replayed.
-    fn begin_at(&mut self, node: NodeId) -> Option<(u64, u64)> {
+    fn mark_first_delivery(&mut self, node: NodeId) -> Option<(u64, u64)> {
         // The first delivery may come after the member was evicted.
         let (_, member) = self.members.of_mut(node)?;
         let begins = !std::mem::replace(&mut member.begun, true);
@@ -451,7 +456,7 @@ impl FlowOut {
     }
 
     /// Whether any message up to `upto` is addressed to this incarnation of a node.
-    pub(crate) fn is_meant(&self, (node, epoch): (NodeId, Epoch), upto: u64) -> bool {
+    pub(crate) fn is_addressed_to(&self, (node, epoch): (NodeId, Epoch), upto: u64) -> bool {
         let member = self.members.of(node);
         member.is_some_and(|(holder, member)| holder.epoch == epoch && member.start <= upto)
     }
@@ -481,7 +486,7 @@ impl FlowOut {
     }
 
     /// Whether the destination set is empty and no final acknowledgement is awaited.
-    fn is_deserted(&self) -> bool {
+    fn has_no_receivers(&self) -> bool {
         let counts = |(_, m): (_, &Progress)| m.is_active() || m.is_leaving() && m.holds_window();
         !self.members.iter().any(counts)
     }
@@ -540,13 +545,16 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_to_be_evicted_at_once_is_evicted_later_all_the_same() {
+    fn a_zero_eviction_delay_still_lets_time_pass() {
         let mut flow = flow(&[holder(1)]);
-        flow.treat_slow(SlowMembers::Evict {
+        flow.set_slow_policy(SlowMembers::Evict {
             after: std::time::Duration::ZERO,
         });
         let now = Time::ZERO;
-        assert!(flow.shut(now) > Some(now) && flow.shut_to_larges(now) > Some(now));
+        assert!(
+            flow.start_eviction_timer(now) > Some(now)
+                && flow.start_large_eviction_timer(now) > Some(now)
+        );
     }
 
     #[test]
@@ -562,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_that_went_those_are_forgotten_that_went_first() {
+    fn the_oldest_former_members_are_forgotten_first() {
         let mut flow = flow(&[]);
         let one = |number: u32| {
             let mut id = [0; 32];
@@ -587,14 +595,14 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_settled_as_long_as_somebody_lags() {
+    fn a_flow_is_not_settled_while_a_member_lags() {
         let mut flow = flow(&[holder(1)]);
-        flow.treat_slow(crate::api::mode::SlowMembers::KeepLast);
+        flow.set_slow_policy(crate::api::mode::SlowMembers::KeepLast);
         flow.push(1, 100);
         flow.evict(node(1));
         flow.settle();
         assert!(flow.has_room(1) && !flow.is_settled());
-        flow.bring_back(node(1));
+        flow.readmit_lagging(node(1));
         assert!(flow.is_settled());
     }
 
@@ -664,7 +672,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_sent_before_a_member_came_is_not_lost_with_it() {
+    fn replayed_messages_are_not_reported_as_lost() {
         let mut flow = flow(&[holder(1)]);
         let batch = Batch::single(Bytes::from_static(b"x"), None);
         for _ in 0..3 {
@@ -710,7 +718,7 @@ mod tests {
     }
 
     #[test]
-    fn who_comes_later_is_undelivered_only_what_is_sent_later() {
+    fn a_late_member_need_not_acknowledge_earlier_messages() {
         let mut flow = flow(&[holder(1)]);
         flow.push(5, 50);
         flow.acknowledge(node(1), Epoch(1), Registration(1), 5);

@@ -36,7 +36,7 @@ pub(crate) enum Control<'a> {
     /// Acknowledges what the sender has received and forwarded.
     Acks(Acks),
     /// A frame of the membership layer.
-    #[serde(borrow, serialize_with = "bytes_at_once")]
+    #[serde(borrow, serialize_with = "serialize_bytes")]
     Membership(&'a [u8]),
     /// The sender's progress in flows that are repaired by digests.
     Digest(Vec<FlowDigest>),
@@ -99,20 +99,20 @@ pub(crate) struct FlowAck {
     pub(crate) registration: Registration,
     pub(crate) upto: u64,
     /// How many further messages the member has that its program has not taken; other nodes need not retain them for it.
-    /// [`FlowAck::LAST`] marks the final acknowledgement: the member has dropped the role and takes nothing more.
+    /// [`FlowAck::FINAL`] marks the final acknowledgement: the member has dropped the role and takes nothing more.
     pub(crate) waiting: u64,
 }
 
 impl FlowAck {
-    pub(crate) const LAST: u64 = u64::MAX;
+    pub(crate) const FINAL: u64 = u64::MAX;
 
-    pub(crate) fn is_last(&self) -> bool {
-        self.waiting == FlowAck::LAST
+    pub(crate) fn is_final(&self) -> bool {
+        self.waiting == FlowAck::FINAL
     }
 
     /// The member is known to have all messages up to here.
     pub(crate) fn held(&self) -> u64 {
-        match self.is_last() {
+        match self.is_final() {
             true => self.upto,
             false => self.upto.saturating_add(self.waiting),
         }
@@ -159,7 +159,7 @@ pub(crate) enum DataHead {
         /// The stability watermark: every member has all messages up to here, as far as the origin knew when it sent the batch.
         stability: u64,
         /// In causal order, how far other flows had been delivered to the origin; only the entries that changed since the previous batch.
-        #[serde(deserialize_with = "few::<SOURCES_MAX, _, _>")]
+        #[serde(deserialize_with = "bounded_vec::<SOURCES_MAX, _, _>")]
         deps: Vec<Dep>,
     },
     /// Replaces `count` frames that the sender dropped for lack of room, and says up to which message each flow is affected.
@@ -226,14 +226,14 @@ pub(crate) struct Dep {
 }
 
 /// Deserializes a list of at most `MAX` elements, without allocating for more.
-pub(crate) fn few<'de, const MAX: usize, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+pub(crate) fn bounded_vec<'de, const MAX: usize, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
 {
-    struct Few<const MAX: usize, T>(PhantomData<T>);
+    struct BoundedVec<const MAX: usize, T>(PhantomData<T>);
 
-    impl<'de, const MAX: usize, T: Deserialize<'de>> Visitor<'de> for Few<MAX, T> {
+    impl<'de, const MAX: usize, T: Deserialize<'de>> Visitor<'de> for BoundedVec<MAX, T> {
         type Value = Vec<T>;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -252,14 +252,14 @@ where
         }
     }
 
-    deserializer.deserialize_seq(Few::<MAX, T>(PhantomData))
+    deserializer.deserialize_seq(BoundedVec::<MAX, T>(PhantomData))
 }
 
 /// The highest valid sequence number.
 pub(crate) const SEQ_MAX: u64 = 1 << 62;
 
 /// Serializes a byte slice in one step; the encoding is the same as byte by byte.
-fn bytes_at_once<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.serialize_bytes(bytes)
 }
 
@@ -270,7 +270,7 @@ pub(crate) fn encode_control(control: &Control<'_>) -> Bytes {
 
 /// Encodes the head of a data frame, with its length before it.
 pub(crate) fn encode_head(head: &DataHead) -> Bytes {
-    let mut usual = [0; USUAL_BYTES];
+    let mut usual = [0; STACK_BUFFER_BYTES];
     match write_head(head, &mut usual) {
         Some(bytes) => Bytes::copy_from_slice(bytes),
         None => {
@@ -283,7 +283,7 @@ pub(crate) fn encode_head(head: &DataHead) -> Bytes {
 }
 
 /// Encodes a head whose length fits into one byte; `None` if it is longer.
-fn write_head<'a>(head: &DataHead, usual: &'a mut [u8; USUAL_BYTES]) -> Option<&'a [u8]> {
+fn write_head<'a>(head: &DataHead, usual: &'a mut [u8; STACK_BUFFER_BYTES]) -> Option<&'a [u8]> {
     let (length, rest) = usual.split_first_mut()?;
     let bytes = postcard::to_slice(head, rest).ok()?.len();
     *length = u8::try_from(bytes).ok().filter(|&bytes| bytes < 0x80)?;
@@ -298,12 +298,12 @@ pub(crate) struct Heads(BytesMut);
 
 impl Heads {
     pub(crate) fn encode(&mut self, head: &DataHead) -> Bytes {
-        let mut usual = [0; USUAL_BYTES];
+        let mut usual = [0; STACK_BUFFER_BYTES];
         let Some(encoded) = write_head(head, &mut usual) else {
             return encode_head(head);
         };
         if self.0.capacity() < encoded.len() {
-            self.0 = BytesMut::with_capacity(2 * USUAL_BYTES);
+            self.0 = BytesMut::with_capacity(2 * STACK_BUFFER_BYTES);
         }
         self.0.extend_from_slice(encoded);
         self.0.split().freeze()
@@ -362,11 +362,11 @@ pub(crate) fn decode_data(frame: &Bytes) -> Option<(DataHead, Bytes)> {
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {
-    let mut usual = [0; USUAL_BYTES];
+    let mut usual = [0; STACK_BUFFER_BYTES];
     match postcard::to_slice(value, &mut usual) {
         Ok(bytes) => Bytes::copy_from_slice(bytes),
         // The value does not fit into the stack buffer.
-        Err(_) => postcard::to_extend(value, Vec::with_capacity(2 * USUAL_BYTES))
+        Err(_) => postcard::to_extend(value, Vec::with_capacity(2 * STACK_BUFFER_BYTES))
             .expect("these types always encode")
             .into(),
     }
@@ -375,7 +375,7 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
 /// The maximum size of the varint that precedes a head.
 const LENGTH_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
-const USUAL_BYTES: usize = 256;
+const STACK_BUFFER_BYTES: usize = 256;
 
 #[cfg(test)]
 mod tests {
@@ -389,7 +389,7 @@ mod tests {
 
     /// A change of format needs another major version, so that other versions refuse the link instead of misreading its frames.
     #[test]
-    fn the_format_is_that_of_the_version() {
+    fn the_wire_format_matches_the_major_version() {
         let mut runner = TestRunner::deterministic();
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for _ in 0..400 {
@@ -411,7 +411,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_head_comes_back_with_its_body(head in data_head(), body in vec(any::<u8>(), 0..100)) {
+        fn data_frames_round_trip(head in data_head(), body in vec(any::<u8>(), 0..100)) {
             let encoded = encode_head(&head);
             let tag = data_tag(&encoded);
             prop_assert_eq!(tag == Some(BATCH_TAG), matches!(head, DataHead::Batch { .. }));
@@ -424,7 +424,7 @@ mod tests {
         }
 
         #[test]
-        fn every_control_frame_comes_back(control in control(), tail in any::<u8>()) {
+        fn control_frames_round_trip(control in control(), tail in any::<u8>()) {
             let encoded = encode_control(&control);
             for end in 0..encoded.len() {
                 prop_assert_eq!(decode_control(&encoded[..end]), None, "cut at {}", end);
@@ -436,14 +436,14 @@ mod tests {
         }
 
         #[test]
-        fn news_of_the_membership_layer_comes_back(news in vec(any::<u8>(), 0..400)) {
+        fn membership_frames_round_trip(news in vec(any::<u8>(), 0..400)) {
             let control = Control::Membership(&news);
             let encoded = encode_control(&control);
             prop_assert_eq!(decode_control(&encoded), Some(control));
         }
 
         #[test]
-        fn whatever_is_understood_can_be_said(
+        fn every_decoded_frame_can_be_encoded_again(
             (_, bytes) in frame(),
             damage in vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
         ) {
@@ -481,7 +481,7 @@ mod tests {
 
     /// Fields and frames that a later version adds are skipped, not rejected as malformed.
     #[test]
-    fn later_versions_are_understood_as_far_as_they_say_the_same() {
+    fn additions_of_later_versions_are_skipped() {
         let head = DataHead::Cancel { call: 7 };
         let known = encode_head(&head);
         let longer = [&[known[0] + 3], &known[1..], b"new", b"body"].concat();

@@ -182,9 +182,9 @@ impl Mode {
     #[must_use]
     pub fn is_possible(self) -> bool {
         let strategy = spread::of(self);
-        let kept = strategy.agrees() || !self.holds_back();
+        let kept = strategy.guarantees_agreement() || !self.holds_back();
         let ordered = strategy.allows_causal() || self.order != Order::Causal;
-        self.k_safe > 0 && strategy.is_possible() && kept && ordered
+        self.k_safe > 0 && strategy.is_valid() && kept && ordered
     }
 }
 
@@ -235,7 +235,7 @@ impl SlowMembers {
     /// Whether this policy can be combined with `mode`.
     ///
     /// If messages may be skipped, no message may depend on them or be delivered out of order.
-    pub(crate) fn goes_with(self, mode: Mode) -> bool {
+    pub(crate) fn is_compatible_with(self, mode: Mode) -> bool {
         self != SlowMembers::KeepLast || mode.is_plain()
     }
 }

@@ -12,7 +12,7 @@ use crate::api::{
     TicketKind,
 };
 use crate::calls::Calls;
-use crate::calls::{Keeper, Kind, One};
+use crate::calls::{Kind, RequestLocation, SingleCall};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::link::Links;
@@ -26,7 +26,7 @@ const CALL_OVERHEAD: usize = 64;
 // The caller's side.
 impl Links {
     /// Withdraws a call if it was never handed to a link. Returns whether it did.
-    fn withdraw(&mut self, one: &One) -> bool {
+    fn withdraw(&mut self, one: &SingleCall) -> bool {
         let (node, epoch) = one.at;
         let session = self.get_mut(node).and_then(|peer| peer.session.as_mut());
         match (
@@ -40,7 +40,7 @@ impl Links {
 }
 
 impl Calls {
-    pub(crate) fn ask_one(
+    pub(crate) fn call_one(
         &mut self,
         cx: &mut Context,
         number: Option<CallId>,
@@ -73,7 +73,7 @@ impl Calls {
         self.place(
             cx,
             call,
-            One {
+            SingleCall {
                 target,
                 kind,
                 payload,
@@ -141,7 +141,13 @@ impl Calls {
     }
 
     /// Sends a call to the chosen holder and records it as outstanding.
-    pub(crate) fn place(&mut self, cx: &mut Context, call: CallId, mut one: One, deadline: Time) {
+    pub(crate) fn place(
+        &mut self,
+        cx: &mut Context,
+        call: CallId,
+        mut one: SingleCall,
+        deadline: Time,
+    ) {
         let role = match &one.target {
             Target::Any(role, _) | Target::Node(_, role) | Target::Near { role, .. } => {
                 role.clone()
@@ -186,10 +192,10 @@ impl Calls {
                         one.frame = None;
                         self.place(cx, call, one, deadline);
                     }
-                    None => answered(cx, call, node, answer, true),
+                    None => report_answer(cx, call, node, answer, true),
                 }
             }
-            Target::Node(..) => answered(cx, call, node, answer, true),
+            Target::Node(..) => report_answer(cx, call, node, answer, true),
         }
     }
 
@@ -198,15 +204,15 @@ impl Calls {
             return;
         }
         match self.remove(call).map(|call| call.kind) {
-            Some(Kind::One(one)) => {
+            Some(Kind::SingleCall(one)) => {
                 let withdrawn = cx.links.withdraw(&one);
                 if !withdrawn {
-                    self.say_cancelled(cx, call, one.at);
+                    self.send_cancel(cx, call, one.at);
                 }
             }
             Some(Kind::All { waiting }) => {
                 for at in waiting {
-                    self.say_cancelled(cx, call, at);
+                    self.send_cancel(cx, call, at);
                 }
             }
             None => {}
@@ -214,7 +220,7 @@ impl Calls {
     }
 
     /// Tells a holder that a call is cancelled.
-    fn say_cancelled(&mut self, cx: &mut Context, call: CallId, (node, epoch): (NodeId, Epoch)) {
+    fn send_cancel(&mut self, cx: &mut Context, call: CallId, (node, epoch): (NodeId, Epoch)) {
         if node == cx.me.id {
             let origin = Origin { node, epoch };
             self.on_cancel(cx, ReplyTo { origin, call });
@@ -231,23 +237,23 @@ impl Calls {
                 continue;
             }
             match expired.kind {
-                Kind::One(one) => {
+                Kind::SingleCall(one) => {
                     if cx.links.withdraw(&one) {
-                        answered(cx, call, one.at.0, Answer::NotSent, true);
+                        report_answer(cx, call, one.at.0, Answer::NotSent, true);
                     } else {
-                        self.on_silence(now, one.at);
-                        answered(cx, call, one.at.0, Answer::TimedOut, true);
-                        self.say_cancelled(cx, call, one.at);
+                        self.on_timed_out(now, one.at);
+                        report_answer(cx, call, one.at.0, Answer::TimedOut, true);
+                        self.send_cancel(cx, call, one.at);
                     }
                 }
                 Kind::All { waiting } => {
                     let count = waiting.len();
                     for (index, &node) in waiting.keys().enumerate() {
-                        answered(cx, call, node, Answer::TimedOut, index + 1 == count);
+                        report_answer(cx, call, node, Answer::TimedOut, index + 1 == count);
                     }
                     // This node may be one of the holders, so the cancellations come after the events that end the call.
                     for at in waiting {
-                        self.say_cancelled(cx, call, at);
+                        self.send_cancel(cx, call, at);
                     }
                 }
             }
@@ -263,14 +269,14 @@ impl Calls {
         unsent: &BTreeSet<CallId>,
     ) {
         for call in self.awaiting_before(node, epoch) {
-            if let Some(last) = self.answer_of_many(call, node) {
-                answered(cx, call, node, Answer::Unknown, last);
+            if let Some(last) = self.on_answer_to_all(call, node) {
+                report_answer(cx, call, node, Answer::Unknown, last);
             } else if unsent.contains(&call) {
                 continue;
             } else if planted!(UnknownRetried) {
                 self.retry(cx, call, node, Answer::Unknown);
             } else if self.remove_one_at(call, node).is_some() {
-                answered(cx, call, node, Answer::Unknown, true);
+                report_answer(cx, call, node, Answer::Unknown, true);
             }
         }
     }
@@ -294,12 +300,12 @@ impl Calls {
             WireAnswer::Refused(refusal) => Answer::Refused(refusal),
         };
         let elsewhere = matches!(answer, Answer::Refused(Refusal::NotHolder | Refusal::Busy));
-        if let Some(last) = self.answer_of_many(call, from.node) {
-            answered(cx, call, from.node, answer, last);
+        if let Some(last) = self.on_answer_to_all(call, from.node) {
+            report_answer(cx, call, from.node, answer, last);
         } else if elsewhere {
             self.retry(cx, call, from.node, answer);
         } else if self.remove_one_at(call, from.node).is_some() {
-            answered(cx, call, from.node, answer, true);
+            report_answer(cx, call, from.node, answer, true);
         }
     }
 
@@ -357,34 +363,45 @@ impl Calls {
             },
         );
         if wants_reply {
-            self.on_question(cx, reply_to, Keeper::Inbox);
+            self.on_request_delivered(cx, reply_to, RequestLocation::Inbox);
         } else {
             self.send_answer(cx, from, call, WireAnswer::Taken, Bytes::new());
         }
     }
 
     /// Records a request that is being delivered as pending, or reports it as cancelled.
-    pub(crate) fn on_question(&mut self, cx: &mut Context, to: ReplyTo, keeper: Keeper) {
+    pub(crate) fn on_request_delivered(
+        &mut self,
+        cx: &mut Context,
+        to: ReplyTo,
+        keeper: RequestLocation,
+    ) {
         let Origin { node, epoch } = to.origin;
         let over = node != cx.me.id && cx.links.is_over(node, epoch);
-        if over || self.pending.take_withdrawn(&to) {
+        if over || self.pending.take_cancelled_early(&to) {
             // The request was forwarded by a third node after its caller had gone, or was held back until the caller cancelled it.
             cx.event(Event::Cancelled(to));
         } else {
             self.pending.insert(to, keeper);
-            if !goes_on_asking(cx, to.origin) {
-                self.pending.doubt(to.origin);
+            if !is_caller_alive(cx, to.origin) {
+                self.pending.note_unconfirmed_caller(to.origin);
             }
         }
     }
 
     /// Cancels the requests of callers that have not been known to be alive for `after`. Their incarnations had ended before the requests arrived.
-    pub(crate) fn end_doubted_questions(&mut self, cx: &mut Context, now: Time, after: Duration) {
+    pub(crate) fn cancel_unconfirmed_requests(
+        &mut self,
+        cx: &mut Context,
+        now: Time,
+        after: Duration,
+    ) {
         let mut questions = std::mem::take(&mut self.pending);
-        let given_up = questions.take_given_up(now, after, |asker| goes_on_asking(cx, asker));
+        let given_up =
+            questions.take_expired_callers(now, after, |asker| is_caller_alive(cx, asker));
         self.pending = questions;
         for Origin { node, epoch } in given_up {
-            self.end_questions_of(cx, node, Epoch(epoch.0.saturating_add(1)));
+            self.cancel_requests_from(cx, node, Epoch(epoch.0.saturating_add(1)));
         }
     }
 
@@ -399,7 +416,7 @@ impl Calls {
     }
 
     /// Cancels the pending requests from incarnations of `node` before `epoch`, which have ended.
-    pub(crate) fn end_questions_of(&mut self, cx: &mut Context, node: NodeId, epoch: Epoch) {
+    pub(crate) fn cancel_requests_from(&mut self, cx: &mut Context, node: NodeId, epoch: Epoch) {
         for to in self.pending.take_before(node, epoch) {
             cx.event(Event::Cancelled(to));
         }
@@ -407,7 +424,7 @@ impl Calls {
 
     /// Cancels the pending requests of other nodes, because this node's incarnation has ended.
     /// Its requests to itself stay, since they never left the node.
-    pub(crate) fn end_questions_of_others(&mut self, cx: &mut Context) {
+    pub(crate) fn cancel_remote_requests(&mut self, cx: &mut Context) {
         for to in self.pending.take_all_but(cx.me.id) {
             cx.event(Event::Cancelled(to));
         }
@@ -486,14 +503,20 @@ impl Calls {
 }
 
 /// Whether the caller is this node or a live member. The end of such a caller is noticed.
-fn goes_on_asking(cx: &Context, Origin { node, epoch }: Origin) -> bool {
+fn is_caller_alive(cx: &Context, Origin { node, epoch }: Origin) -> bool {
     let member = cx.group.membership.member(node);
     let alive = member.is_some_and(|member| member.record.identity.epoch == epoch);
     node == cx.me.id || alive
 }
 
 /// Reports one answer to a call.
-pub(crate) fn answered(cx: &mut Context, call: CallId, node: NodeId, answer: Answer, last: bool) {
+pub(crate) fn report_answer(
+    cx: &mut Context,
+    call: CallId,
+    node: NodeId,
+    answer: Answer,
+    last: bool,
+) {
     let node = Some(node);
     let answered = Event::Answered {
         call,

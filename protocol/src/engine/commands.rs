@@ -13,7 +13,7 @@ use crate::api::mode::{Mode, SlowMembers};
 use crate::api::{CallId, CallKind, FlowId, InboxId, Refusal, ReplyTo, Target};
 use crate::engine::Engine;
 use crate::group::{Inbox, OwnRole};
-use crate::ordering::causal::depend_on_given;
+use crate::ordering::causal::next_dependencies;
 use crate::sender::FlowOut;
 use crate::wire::batch::Batch;
 use crate::wire::batch::Note;
@@ -67,8 +67,8 @@ impl Engine {
                 registration,
             },
         );
-        self.hold(self.cx.me.id, (self.cx.me.epoch, registration), &role);
-        self.follow_membership(now);
+        self.add_holder(self.cx.me.id, (self.cx.me.epoch, registration), &role);
+        self.finish_step(now);
         Ok(inbox)
     }
 
@@ -80,8 +80,8 @@ impl Engine {
         self.cx.group.roles.remove(&role);
         self.receiver.close_flows_into(&mut self.cx, now, inbox);
         self.cx.group.membership.drop_role(now, &role);
-        self.unhold(self.cx.me.id, &role);
-        self.follow_membership(now);
+        self.remove_holder(self.cx.me.id, &role);
+        self.finish_step(now);
     }
 
     /// Opens a flow of multicasts to the holders of a role; the same role and mode give the same flow.
@@ -109,7 +109,7 @@ impl Engine {
         slow: SlowMembers,
     ) -> Result<FlowId, OpenFlowError> {
         let opened = self.sender.open(&mut self.cx, role, mode.into(), slow);
-        self.follow_membership(now);
+        self.finish_step(now);
         opened
     }
 
@@ -124,7 +124,7 @@ impl Engine {
         batch: Batch,
     ) -> Result<Accepted, MulticastError> {
         let accepted = self.send_batch(now, flow, batch);
-        self.follow_membership(now);
+        self.finish_step(now);
         accepted
     }
 
@@ -155,7 +155,7 @@ impl Engine {
         length: Option<u64>,
     ) -> Result<(FlowId, Accepted), MulticastError> {
         let opened = self.begin_large(now, flow, length);
-        self.follow_membership(now);
+        self.finish_step(now);
         opened
     }
 
@@ -165,14 +165,14 @@ impl Engine {
     /// A flow that evicts slow members then does so unless one of the payloads finishes in time.
     pub fn await_large(&mut self, now: Time, flow: FlowId) {
         if self.sender.is_full_of_larges(flow) {
-            self.sender.note_shut_to_larges(now, flow);
+            self.sender.on_larges_full(now, flow);
         }
     }
 
     /// Tells the engine that the program has stopped waiting to begin a large payload in a flow, so that no member is evicted for it.
     pub fn await_no_large(&mut self, flow: FlowId) {
         if let Some(flow) = self.sender.flows.get_mut(&flow) {
-            flow.reopen_to_larges();
+            flow.stop_large_eviction_timer();
         }
     }
 
@@ -184,7 +184,7 @@ impl Engine {
         self.cx.links.now = now;
         let sent = self.sender.push_chunk(&mut self.cx, now, large, chunk);
         self.schedule_digest(large);
-        self.follow_membership(now);
+        self.finish_step(now);
         sent
     }
 
@@ -202,7 +202,7 @@ impl Engine {
         self.sender
             .finish_large(&mut self.cx, now, large, complete)?;
         self.schedule_digest(large);
-        self.follow_membership(now);
+        self.finish_step(now);
         self.check_drained();
         Ok(())
     }
@@ -219,8 +219,8 @@ impl Engine {
         payload: Bytes,
         deadline: Time,
     ) -> Result<(CallId, Accepted), MulticastError> {
-        let asked = self.ask_all(now, flow, payload, deadline);
-        self.follow_membership(now);
+        let asked = self.request_all(now, flow, payload, deadline);
+        self.finish_step(now);
         asked
     }
 
@@ -239,8 +239,8 @@ impl Engine {
         self.cx.links.now = now;
         let call = self
             .calls
-            .ask_one(&mut self.cx, None, target, kind, payload, deadline);
-        self.follow_membership(now);
+            .call_one(&mut self.cx, None, target, kind, payload, deadline);
+        self.finish_step(now);
         call
     }
 
@@ -262,15 +262,15 @@ impl Engine {
     ) -> Result<(), CallError> {
         self.cx.links.now = now;
         self.calls
-            .ask_one(&mut self.cx, Some(call), target, kind, payload, deadline)?;
-        self.follow_membership(now);
+            .call_one(&mut self.cx, Some(call), target, kind, payload, deadline)?;
+        self.finish_step(now);
         Ok(())
     }
 
     /// Cancels a call: no answer will be reported.
     pub fn cancel(&mut self, now: Time, call: CallId) {
         self.calls.cancel_call(&mut self.cx, call);
-        self.follow_membership(now);
+        self.finish_step(now);
     }
 
     /// Answers a request, with a payload or with a refusal; this can be done once.
@@ -285,7 +285,7 @@ impl Engine {
     ) -> Result<(), ReplyError> {
         self.cx.links.now = now;
         let answered = self.calls.answer_call(&mut self.cx, to, answer);
-        self.follow_membership(now);
+        self.finish_step(now);
         answered
     }
 
@@ -304,7 +304,7 @@ impl Engine {
     /// Replaces the seed addresses at which the node looks for the mesh; at most `SEEDS_MAX` of them are used.
     pub fn set_seeds(&mut self, now: Time, seeds: Vec<SocketAddr>) {
         self.cx.group.membership.set_seeds(now, seeds);
-        self.follow_membership(now);
+        self.finish_step(now);
     }
 
     /// Checks that the flow can take a batch, then numbers it and queues it in the members' sessions.
@@ -317,7 +317,7 @@ impl Engine {
         self.sender
             .check_room(&mut self.cx, now, id, batch.len_bytes())?;
         self.sender.check_holders(id)?;
-        let deps = depend_on_given(&mut self.cx, &mut self.sender, &mut self.receiver, id);
+        let deps = next_dependencies(&self.cx, &mut self.sender, &self.receiver, id);
         let sent = self.sender.spread(&mut self.cx, now, id, batch, deps);
         if sent.is_retained {
             self.schedule_digest(id);
@@ -350,7 +350,7 @@ impl Engine {
     }
 
     /// Sends a request to all members.
-    pub(crate) fn ask_all(
+    pub(crate) fn request_all(
         &mut self,
         now: Time,
         id: FlowId,

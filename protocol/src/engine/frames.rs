@@ -16,13 +16,13 @@ use crate::link::stream::Cargo;
 use crate::link::stream::StreamName;
 use crate::receiver::receive::Acceptance;
 use crate::receiver::receive::BatchNumbers;
-use crate::receiver::receive::TOO_MUCH;
-use crate::repair::digest::FEW;
+use crate::receiver::receive::WINDOW_EXCEEDED;
+use crate::repair::digest::DEDUP_THRESHOLD;
 use crate::repair::fetch::on_gone;
 use crate::repair::missing::on_given_up;
 use crate::repair::origin::answer_as_origin;
 use crate::repair::origin::is_beyond_what_was_sent;
-use crate::repair::origin::say_who_is_meant_now;
+use crate::repair::origin::send_current_set;
 use crate::sender::progress::Holder;
 use crate::wire::Acks;
 use crate::wire::Control;
@@ -93,7 +93,7 @@ impl Engine {
     ) -> Result<(), &'static str> {
         let control = decode_control(frame).ok_or("a malformed control frame")?;
         if let Control::Idle { from, to } = control {
-            let owes_acks = self.receiver.acks.owes(node);
+            let owes_acks = self.receiver.acks.is_pending(node);
             self.cx
                 .link_layer()
                 .on_asked_to_close(now, (node, carrier), (from, to), owes_acks);
@@ -107,7 +107,7 @@ impl Engine {
                     .link_layer()
                     .on_hello(now, (node, carrier), &hello)?
                 {
-                    self.follow_notices(now);
+                    self.route_notices(now);
                     self.calls.wake_refused_answers(&mut self.cx, node);
                     self.sender.wake_refused_flows(&mut self.cx);
                 }
@@ -131,7 +131,7 @@ impl Engine {
             )?,
             Control::Gone(pull) => on_gone(
                 &mut self.cx,
-                &mut self.sender,
+                &self.sender,
                 &mut self.receiver,
                 &mut self.ordering,
                 now,
@@ -178,7 +178,7 @@ impl Engine {
                         .link_layer()
                         .on_relay(now, (node, stream_kind), head, &body)?
                 {
-                    self.follow_notices(now);
+                    self.route_notices(now);
                     self.on_routed(now, &routed, &body);
                 }
                 Ok(())
@@ -199,16 +199,16 @@ impl Engine {
         let Some(admitted) = self.cx.links.admit(now, from, &head, frame.len())? else {
             return Ok(());
         };
-        self.receiver.acks.tell_soon(now, node);
+        self.receiver.acks.schedule(now, node);
         let handled = self.on_head(now, (admitted.from, stream), head, body, frame);
-        if handled == Err(TOO_MUCH)
+        if handled == Err(WINDOW_EXCEEDED)
             && let Some(session) = self.cx.links.session(node, admitted.from.epoch)
         {
             // The sender retransmits the frame over the next link, when there may be room.
             session.stream_mut(stream).on_refused(admitted.count);
         }
         handled?;
-        self.follow_notices(now);
+        self.route_notices(now);
         if admitted.ack_now {
             self.receiver.send_acks_to(&mut self.cx, node);
         }
@@ -242,7 +242,7 @@ impl Engine {
             DataHead::Batch {
                 key, first, count, ..
             } if self.receiver.quarantines(
-                &mut self.cx,
+                &self.cx,
                 (from, stream),
                 (key, last_of(first, count)),
                 frame,
@@ -250,7 +250,7 @@ impl Engine {
             DataHead::GivenUp { key, upto, .. }
                 if self
                     .receiver
-                    .quarantines(&mut self.cx, (from, stream), (key, upto), frame) => {}
+                    .quarantines(&self.cx, (from, stream), (key, upto), frame) => {}
             DataHead::Batch {
                 key,
                 version,
@@ -273,7 +273,7 @@ impl Engine {
                 self.receiver.quarantines_skipped(from, &flows);
                 self.receiver.on_skipped(&mut self.cx, now, &flows);
             }
-            DataHead::Call { .. } if self.cx.owes_acknowledgements(from.node) => {
+            DataHead::Call { .. } if self.cx.has_too_many_unacked_answers(from.node) => {
                 return Err("it calls and does not acknowledge the answers");
             }
             DataHead::Call {
@@ -281,12 +281,12 @@ impl Engine {
                 role,
                 wants_reply,
             } => {
-                self.cx.links.on_small(now);
+                self.cx.links.on_small_traffic(now);
                 self.calls
                     .on_call(&mut self.cx, from, CallId(call), &role, wants_reply, body);
             }
             DataHead::Answer { call, answer } => {
-                self.cx.links.on_small(now);
+                self.cx.links.on_small_traffic(now);
                 self.calls
                     .on_answer(&mut self.cx, from, CallId(call), answer, body);
             }
@@ -297,13 +297,13 @@ impl Engine {
                     call: CallId(call),
                 },
             ),
-            head => self.on_flow_word(now, from, head)?,
+            head => self.on_flow_control(now, from, head)?,
         }
         Ok(())
     }
 
     /// Handles a flow's control message, from a member to the origin or to other members, or from the origin to a member.
-    fn on_flow_word(
+    fn on_flow_control(
         &mut self,
         now: Time,
         from: Origin,
@@ -364,7 +364,7 @@ impl Engine {
     ) -> Result<(), &'static str> {
         let (key, last) = (numbers.key, numbers.check()?);
         self.repair.on_stability(
-            &mut self.cx,
+            &self.cx,
             &mut self.sender,
             &mut self.receiver,
             key,
@@ -378,10 +378,10 @@ impl Engine {
             Acceptance::Ignored => {}
             Acceptance::LacksSet => {
                 self.repair
-                    .ask_for_set(&mut self.cx, &mut self.receiver, now, from, key, last)
+                    .ask_for_set(&mut self.cx, &self.receiver, now, from, key, last);
             }
             Acceptance::First => {
-                self.repair.pass_on(
+                self.repair.disseminate(
                     &mut self.cx,
                     &mut self.sender,
                     &mut self.receiver,
@@ -390,7 +390,7 @@ impl Engine {
                     &numbers,
                     (head, body),
                 );
-                self.follow_notices(now);
+                self.route_notices(now);
                 if planted!(OrderIgnored) {
                     let flow = self.receiver.flows.get_mut(&key);
                     flow.and_then(|flow| flow.give_up(now, u64::MAX));
@@ -410,7 +410,7 @@ impl Engine {
 
     fn on_acks(&mut self, now: Time, node: NodeId, acks: &Acks) -> Result<(), &'static str> {
         if let Some(cargo) = self.cx.link_layer().on_session_acks(node, acks)? {
-            self.on_cargo_arrived(now, (node, acks.from), cargo);
+            self.on_frames_acked(now, (node, acks.from), cargo);
             self.on_flow_acks(now, node, acks.from, &acks.flows);
         }
         self.sender.wake_refused_flows(&mut self.cx);
@@ -423,7 +423,7 @@ impl Engine {
         let mut seen = BTreeSet::new();
         for ack in acks {
             // A correct peer names each flow and registration only once.
-            if acks.len() > FEW && !seen.insert((ack.flow, ack.registration)) {
+            if acks.len() > DEDUP_THRESHOLD && !seen.insert((ack.flow, ack.registration)) {
                 continue;
             }
             let Some(flow) = self.sender.flows.get_mut(&ack.flow) else {
@@ -441,7 +441,7 @@ impl Engine {
                     ack.flow,
                 );
             }
-            if ack.is_last() {
+            if ack.is_final() {
                 let registration = ack.registration;
                 let holder = Holder {
                     node,
@@ -451,17 +451,17 @@ impl Engine {
                 self.sender.on_final_ack(&mut self.cx, ack.flow, holder);
             }
             if has_all {
-                self.sender.close_burst(&mut self.cx, ack.flow);
+                self.sender.send_final_watermark(&mut self.cx, ack.flow);
             }
         }
     }
 
     /// Handles the cargo of frames that a peer has acknowledged.
-    pub(super) fn on_cargo_arrived(&mut self, now: Time, to: (NodeId, Epoch), arrived: Vec<Cargo>) {
+    pub(super) fn on_frames_acked(&mut self, now: Time, to: (NodeId, Epoch), arrived: Vec<Cargo>) {
         let mut own: Vec<(FlowId, u64)> = Vec::new();
         for cargo in arrived {
             match cargo {
-                Cargo::Relay {
+                Cargo::Forwarded {
                     key,
                     upto,
                     awaited: true,
@@ -505,7 +505,7 @@ impl Engine {
                 return Err("a digest of impossible messages");
             }
             // A correct peer names each flow only once.
-            if digests.len() > FEW && !seen.insert(digest.key) {
+            if digests.len() > DEDUP_THRESHOLD && !seen.insert(digest.key) {
                 continue;
             }
             let answer;
@@ -521,7 +521,7 @@ impl Engine {
                     (node, epoch),
                     digest,
                 );
-                say_who_is_meant_now(&mut self.cx, &mut self.sender, (node, epoch), digest);
+                send_current_set(&mut self.cx, &mut self.sender, (node, epoch), digest);
                 answer = answer_as_origin(&self.cx, &self.sender, digest);
             } else {
                 answer = self.repair.compare_digest(
@@ -552,22 +552,24 @@ impl Engine {
     }
 
     /// Handles the quarantined frames of incarnations that have become known.
-    pub(super) fn take_up_known(&mut self, now: Time) {
+    pub(super) fn release_known(&mut self, now: Time) {
         let membership = &self.cx.group.membership;
         let knows =
             |incarnation: Origin| membership.knows_incarnation(incarnation.node, incarnation.epoch);
-        for (from, said) in self.receiver.words.quarantined.take_known(knows) {
+        for (from, said) in self.receiver.admission.quarantined.take_known(knows) {
             let (frames, missed) = said.into_parts();
             for (stream, frame) in frames {
                 let (head, body) = decode_data(&frame).expect("it was read before");
                 if let Err(what) = self.on_head(now, (from, stream), head, body, &frame) {
-                    self.cx.link_layer().cut_off(now, from.node, what);
+                    self.cx
+                        .link_layer()
+                        .disconnect_for_violation(now, from.node, what);
                     break;
                 }
             }
             self.receiver.on_skipped(&mut self.cx, now, &missed);
         }
-        self.follow_notices(now);
+        self.route_notices(now);
     }
 }
 

@@ -11,7 +11,7 @@ use crate::engine::Engine;
 use crate::link::stream::Cargo;
 use crate::receiver::FlowIn;
 use crate::receiver::acknowledge::DueAcks;
-use crate::repair::missing::tell_the_unaware;
+use crate::repair::missing::notify_unaware;
 use crate::wire::Control;
 use rolecast_membership::Description;
 use rolecast_membership::Epoch;
@@ -29,19 +29,19 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// How long the node with the greater id leaves the dialling to the other.
-const DIAL_COURTESY: Duration = Duration::from_millis(300);
+const DIAL_DELAY: Duration = Duration::from_millis(300);
 
 /// How long batches are kept, and requests stay pending, for a node that is neither a member nor linked.
-const DOUBT_MAX: Duration = Duration::from_secs(30);
+const UNCONFIRMED_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Engine {
     /// Ends every step: passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
-    pub(super) fn follow_membership(&mut self, now: Time) {
-        self.follow_notices(now);
+    pub(super) fn finish_step(&mut self, now: Time) {
+        self.route_notices(now);
         while let Some(output) = self.cx.group.membership.poll_output() {
             match output {
                 MembershipOutput::Datagram { to, bytes } => {
-                    self.cx.link_layer().on_swim_packet(now, to, bytes)
+                    self.cx.link_layer().on_swim_packet(now, to, bytes);
                 }
                 MembershipOutput::Frame { to, bytes } => {
                     self.cx.send_control_to(to, &Control::Membership(&bytes));
@@ -54,7 +54,7 @@ impl Engine {
                 MembershipOutput::Event(event) => {
                     self.cx.event(Event::Membership(event.clone()));
                     self.on_membership_event(now, *event);
-                    self.follow_notices(now);
+                    self.route_notices(now);
                 }
             }
         }
@@ -65,11 +65,11 @@ impl Engine {
         match event {
             MembershipEvent::Joined(record) => {
                 self.on_alive(now, record.identity);
-                self.hold_all(&record);
+                self.add_holder_of_all(&record);
             }
             MembershipEvent::Updated { before, after } => {
                 self.change_registrations(&before, &after);
-                self.follow_place(&before, &after);
+                self.on_description_changed(&before, &after);
                 // A change of roles is no reason to dial the peer sooner.
                 if before.identity != after.identity {
                     self.on_alive(now, after.identity);
@@ -87,10 +87,10 @@ impl Engine {
                 let flows = self.receiver.flows.values_mut();
                 flows.for_each(FlowIn::on_incarnation_over);
                 if !planted!(DownHoldsRoles) {
-                    self.unhold_all(identity.id);
+                    self.remove_holder_of_all(identity.id);
                 }
                 self.cx.link_layer().end_idle(now, identity.id);
-                self.cx.links.unwant(identity.id);
+                self.cx.links.stop_dialling(identity.id);
             }
             MembershipEvent::Renewed(identity) => self.on_renewed(now, identity),
             MembershipEvent::Suspected(_)
@@ -102,8 +102,10 @@ impl Engine {
     fn on_alive(&mut self, now: Time, identity: Identity) {
         let ended = self.cx.links.enter_incarnation(identity.id, identity.epoch);
         self.on_incarnation_ended(now, identity.id, identity.epoch, ended);
-        self.cx.links.outlive(identity.id, identity.epoch);
-        self.receiver.forgotten.outlive(identity.id, identity.epoch);
+        self.cx
+            .links
+            .note_member_incarnation(identity.id, identity.epoch);
+        self.receiver.forgotten.revive(identity.id, identity.epoch);
         let link = self
             .cx
             .links
@@ -115,7 +117,7 @@ impl Engine {
         let courtesy = if self.cx.me.id < identity.id {
             Duration::ZERO
         } else {
-            DIAL_COURTESY
+            DIAL_DELAY
         };
         self.cx
             .links
@@ -123,7 +125,7 @@ impl Engine {
         self.cx
             .links
             .pump(self.cx.me.epoch, identity.id, &mut self.cx.out);
-        tell_the_unaware(&mut self.cx, &mut self.receiver, now);
+        notify_unaware(&mut self.cx, &mut self.receiver, now);
     }
 
     /// Ends this incarnation of a peer and all earlier ones.
@@ -144,7 +146,7 @@ impl Engine {
         let mut unsent = BTreeSet::new();
         for (cargo, handed) in undelivered {
             match cargo {
-                Cargo::Relay {
+                Cargo::Forwarded {
                     key,
                     upto,
                     awaited: true,
@@ -157,7 +159,7 @@ impl Engine {
         }
         self.calls
             .end_sent_calls_to(&mut self.cx, node, epoch, &unsent);
-        self.calls.end_questions_of(&mut self.cx, node, epoch);
+        self.calls.cancel_requests_from(&mut self.cx, node, epoch);
         for call in unsent {
             self.calls.retry(&mut self.cx, call, node, Answer::NotSent);
         }
@@ -168,10 +170,10 @@ impl Engine {
     fn on_renewed(&mut self, now: Time, identity: Identity) {
         self.cx.link_layer().lose_all_routes(now);
         self.cx.link_layer().end_all_idle(now);
-        self.follow_notices(now);
+        self.route_notices(now);
         let former = std::mem::replace(&mut self.cx.me, identity).epoch;
         let ended = self.cx.links.end_own_incarnation();
-        self.calls.end_questions_of_others(&mut self.cx);
+        self.calls.cancel_remote_requests(&mut self.cx);
         let mut unsent = BTreeMap::new();
         for (node, undelivered) in &ended {
             for (cargo, handed) in undelivered {
@@ -187,12 +189,12 @@ impl Engine {
         }
         for member in self.cx.group.membership.members() {
             let Identity { id, epoch, .. } = member.record.identity;
-            self.cx.links.outlive(id, epoch);
+            self.cx.links.note_member_incarnation(id, epoch);
         }
         self.receiver.acks = DueAcks::default();
-        self.sender.untold = crate::sender::large::Untold::default();
-        self.receiver.forget_unknown(&mut self.cx);
-        self.receiver.forgotten.unaware.tell_again();
+        self.sender.eviction_notices = crate::sender::large::EvictionNotices::default();
+        self.receiver.clear_quarantine(&mut self.cx);
+        self.receiver.forgotten.unaware.reset_notified();
         self.receiver.cut_all_short(&mut self.cx);
         for flow in self.receiver.flows.values_mut() {
             flow.on_incarnation_over();
@@ -210,7 +212,7 @@ impl Engine {
                     .deliver(inbox, Delivery::Gap(Gap::DeclaredDown { epoch: former }));
             }
         }
-        self.cx.link_layer().say_hello_everywhere();
+        self.cx.link_layer().send_hello_to_all();
         let linked = self.cx.links.linked();
         let incarnations: Vec<_> = linked
             .filter_map(|(node, link)| Some((node, link.hello?)))
@@ -224,7 +226,7 @@ impl Engine {
         for (call, node) in unsent {
             self.calls.retry(&mut self.cx, call, node, Answer::NotSent);
         }
-        tell_the_unaware(&mut self.cx, &mut self.receiver, now);
+        notify_unaware(&mut self.cx, &mut self.receiver, now);
         self.sender.wake_refused_flows(&mut self.cx);
     }
 
@@ -236,21 +238,22 @@ impl Engine {
     /// [`RecordError`]: nothing has changed.
     pub fn describe(&mut self, now: Time, description: Description) -> Result<(), RecordError> {
         let before = self.record().clone();
-        let read = self.sender.own_larges_read_here(&self.cx);
+        let read = self.sender.locally_read_payloads(&self.cx);
         if self.cx.group.membership.describe(now, description)? {
-            self.receiver.close_flows_elsewhere(&mut self.cx, now);
-            self.sender.end_own_elsewhere(&mut self.cx, read);
+            self.receiver.close_flows_out_of_scope(&mut self.cx, now);
+            self.sender
+                .cut_own_payloads_out_of_scope(&mut self.cx, read);
             let after = self.record().clone();
-            self.follow_place(&before, &after);
+            self.on_description_changed(&before, &after);
         }
-        self.follow_membership(now);
+        self.finish_step(now);
         Ok(())
     }
 
     /// Updates the holders of scoped roles after a node's description has changed.
     ///
     /// A node that moved away and back has the same description, but other registrations.
-    fn follow_place(&mut self, before: &Record, after: &Record) {
+    fn on_description_changed(&mut self, before: &Record, after: &Record) {
         let same = before.placed == after.placed;
         if same && Description::of(before) == Description::of(after) || planted!(MoveUnnoticed) {
             return;
@@ -260,14 +263,14 @@ impl Engine {
         }
     }
 
-    fn hold_all(&mut self, record: &Record) {
+    fn add_holder_of_all(&mut self, record: &Record) {
         let Identity { id, epoch, .. } = record.identity;
         for (role, &registration) in &record.roles {
-            self.hold(id, (epoch, registration), role);
+            self.add_holder(id, (epoch, registration), role);
         }
     }
 
-    fn unhold_all(&mut self, node: NodeId) {
+    fn remove_holder_of_all(&mut self, node: NodeId) {
         let held = self
             .cx
             .group
@@ -275,7 +278,7 @@ impl Engine {
             .iter()
             .filter(|(_, holders)| holders.contains_key(&node));
         for role in held.map(|(role, _)| role.clone()).collect::<Vec<_>>() {
-            self.unhold(node, &role);
+            self.remove_holder(node, &role);
         }
     }
 
@@ -285,13 +288,13 @@ impl Engine {
             .keys()
             .filter(|role| !after.roles.contains_key(role) && !planted!(DroppedRoleKept))
         {
-            self.unhold(before.identity.id, role);
+            self.remove_holder(before.identity.id, role);
         }
-        self.hold_all(after);
+        self.add_holder_of_all(after);
     }
 
     /// Records that a node holds a role.
-    pub(crate) fn hold(
+    pub(crate) fn add_holder(
         &mut self,
         node: NodeId,
         registration: (Epoch, Registration),
@@ -303,7 +306,7 @@ impl Engine {
     }
 
     /// Records that a node has ceased to hold a role.
-    pub(super) fn unhold(&mut self, node: NodeId, role: &RoleName) {
+    pub(super) fn remove_holder(&mut self, node: NodeId, role: &RoleName) {
         if self.cx.group.delete_holder(role, node) {
             self.on_holders_changed(role);
         }
@@ -315,9 +318,9 @@ impl Engine {
     }
 
     /// Drops as much as possible of what is kept for nodes that are neither members nor linked, and removes unused peers.
-    pub(super) fn forget_doubtful_peers(&mut self, now: Time) {
+    pub(super) fn expire_unconfirmed_peers(&mut self, now: Time) {
         self.calls
-            .end_doubted_questions(&mut self.cx, now, DOUBT_MAX);
+            .cancel_unconfirmed_requests(&mut self.cx, now, UNCONFIRMED_PEER_TIMEOUT);
         let unlinked = self.cx.links.iter().filter(|(_, peer)| peer.link.is_none());
         let nodes: Vec<NodeId> = unlinked.map(|(node, _)| node).collect();
         for node in nodes {
@@ -328,10 +331,10 @@ impl Engine {
             if member {
                 peer.doubted_since = None;
                 peer.doubtful_epoch = None;
-            } else if *peer.doubted_since.get_or_insert(now) + DOUBT_MAX <= now {
+            } else if *peer.doubted_since.get_or_insert(now) + UNCONFIRMED_PEER_TIMEOUT <= now {
                 let over = peer.doubtful_epoch.take();
                 self.sender.bound_session(&mut self.cx, node, 0);
-                self.follow_notices(now);
+                self.route_notices(now);
                 if let Some(epoch) = over {
                     self.end_incarnation(now, node, epoch);
                 }

@@ -31,7 +31,7 @@ impl Engine {
                 .iter()
                 .filter(|(_, peer)| !peer.is_idle_closed());
             for node in awake.map(|(node, _)| node).collect::<Vec<_>>() {
-                self.cx.send_written_to(node, &frame);
+                self.cx.send_encoded_to(node, &frame);
             }
         }
     }
@@ -68,7 +68,7 @@ impl Engine {
                 .refuse(&mut self.cx, to.origin, to.call, Refusal::NotHolder);
         }
         self.cx.lifecycle.drained = false;
-        self.follow_membership(now);
+        self.finish_step(now);
         self.check_drained();
         refused
     }
@@ -79,7 +79,7 @@ impl Engine {
         if !std::mem::replace(&mut self.cx.lifecycle.draining, true) {
             self.begin_stop();
         }
-        self.follow_membership(now);
+        self.finish_step(now);
         self.check_drained();
     }
 
@@ -94,7 +94,7 @@ impl Engine {
         self.cx.lifecycle.draining = true;
         self.receiver.send_all_acks(&mut self.cx);
         self.cx.group.membership.leave(now);
-        self.follow_membership(now);
+        self.finish_step(now);
     }
 
     /// Marks the messages that are retained or being forwarded at this moment as those that the node waits for.

@@ -66,7 +66,7 @@ impl Engine {
     /// The current destination set of a flow, lagging members included, sorted by node id.
     #[must_use]
     pub fn destinations(&self, flow: FlowId) -> Vec<NodeId> {
-        let meant = self.sender.flows.get(&flow).map(FlowOut::meant);
+        let meant = self.sender.flows.get(&flow).map(FlowOut::addressees);
         let meant = meant.into_iter().flatten();
         meant.map(|(node, _)| node).collect()
     }
@@ -218,7 +218,7 @@ impl Engine {
             calls: self.calls.len(),
             questions: self.calls.pending.len(),
             flows: self.receiver.flows.len(),
-            quarantined_bytes_max: self.receiver.words.quarantined.bytes_max(),
+            quarantined_bytes_max: self.receiver.admission.quarantined.bytes_max(),
             ..Usage::default()
         };
         for session in self.cx.links.sessions() {

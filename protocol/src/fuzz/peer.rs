@@ -126,7 +126,7 @@ impl Talk {
             version: 1,
             role: role(),
             mode: self.mode,
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             evicted: Vec::new(),
             members: vec![member(1), member(3)],
             large: self.key.flow.is_large().then_some(LargeHead {

@@ -8,7 +8,7 @@ use crate::api::{FlowId, Refusal, StreamKind};
 use crate::link::stream::StreamName;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet, LargeHead, Undelivered};
-use crate::wire::digest::{Claim, FlowDigest, Forwarded, Gone, Pull, Span, Why};
+use crate::wire::digest::{Claim, FlowDigest, Forwarded, Gone, GoneReason, Pull, Span};
 use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
 use crate::wire::{
@@ -202,7 +202,11 @@ impl<'a> Script<'a> {
 
     fn gone(&mut self) -> Gone {
         let pull = self.pull();
-        let why = [Why::NotKept, Why::NotMeant, Why::LeftOut][usize::from(self.byte()) % 3];
+        let why = [
+            GoneReason::NotKept,
+            GoneReason::NotAddressed,
+            GoneReason::LeftOut,
+        ][usize::from(self.byte()) % 3];
         Gone { pull, why }
     }
 
@@ -223,13 +227,13 @@ impl<'a> Script<'a> {
             version: u32::from(self.below(4)),
             upto: self.number(),
             aged: self.number(),
-            beyond: self.many(|s| Span {
+            sack_ranges: self.many(|s| Span {
                 first: s.number(),
                 last: s.number(),
             }),
             stability: self.number(),
             claim: self.maybe(Self::claim),
-            heard: self.many(|s| Forwarded {
+            forwarded_claims: self.many(|s| Forwarded {
                 node: s.node(),
                 epoch: s.epoch(),
                 held: s.number(),
@@ -336,7 +340,14 @@ impl<'a> Script<'a> {
             1 => {
                 let (to, route) = (self.node(), self.number());
                 let beyond = self.maybe(Self::node);
-                (Relayed::Failed(Failed { to, route, beyond }), Bytes::new())
+                (
+                    Relayed::Failed(Failed {
+                        to,
+                        route,
+                        unreachable: beyond,
+                    }),
+                    Bytes::new(),
+                )
             }
             _ => {
                 let (stream_kind, inner) = match self.below(3) {
@@ -424,7 +435,7 @@ impl<'a> Script<'a> {
             version: u32::from(self.below(3)),
             role: role(),
             mode,
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             evicted: Vec::new(),
             members,
             large: described.then(|| LargeHead {

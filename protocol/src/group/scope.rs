@@ -40,7 +40,7 @@ impl Group {
     }
 
     /// The holders of a scoped role.
-    pub(super) fn holders_there(&self, role: &RoleName) -> Vec<Holder> {
+    pub(super) fn holders_in_scope(&self, role: &RoleName) -> Vec<Holder> {
         let place = role.place();
         let holders = self.holders.get(&role.base()).into_iter().flatten();
         let there = holders.filter_map(|(&node, &(epoch, held))| {
@@ -60,7 +60,7 @@ impl Group {
             return vec![pattern.clone()];
         };
         let place = pattern.place();
-        let known = self.roles_known_from(prefix);
+        let known = self.roles_with_prefix(prefix);
         let known = known.filter_map(|role| role.narrowed(&place).ok());
         known
             .filter(|role| !self.holders_of(role).is_empty())
@@ -68,7 +68,7 @@ impl Group {
     }
 
     /// The roles that have holders and whose names start with `prefix`.
-    fn roles_known_from<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a RoleName> {
+    fn roles_with_prefix<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a RoleName> {
         let begin = move |role: &&RoleName| role.as_str().starts_with(prefix);
         let first = RoleName::new(prefix).expect("a pattern was checked");
         self.holders

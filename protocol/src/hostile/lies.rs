@@ -9,7 +9,7 @@ use crate::api::{FlowId, Output, StreamKind};
 use crate::hostile::{Linked, batch_frame, deliveries, key};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestMember, DestSet};
-use crate::wire::digest::{FlowDigest, Gone, Pull, Why};
+use crate::wire::digest::{FlowDigest, Gone, GoneReason, Pull};
 use crate::wire::strategies::id;
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, FlowKey, SEQ_MAX, decode_control, encode_control,
@@ -53,10 +53,10 @@ impl Linked {
             version: 1,
             upto,
             aged,
-            beyond: Vec::new(),
+            sack_ranges: Vec::new(),
             stability,
             claim: None,
-            heard: Vec::new(),
+            forwarded_claims: Vec::new(),
         };
         self.tell(&Control::Digest(vec![digest]))
     }
@@ -181,7 +181,7 @@ fn whoever_acknowledges_what_was_not_sent_loses_its_link() {
 fn whoever_acknowledges_more_of_a_flow_than_was_sent_is_taken_at_what_was() {
     // Another member may have told it of messages in this node's name.
     for upto in [2, SEQ_MAX, u64::MAX] {
-        for waiting in [0, u64::MAX - 1, FlowAck::LAST] {
+        for waiting in [0, u64::MAX - 1, FlowAck::FINAL] {
             let mut peer = Linked::with_flow();
             assert_eq!(peer.acknowledge([0, 0], upto, waiting), None);
         }
@@ -239,10 +239,10 @@ fn a_digest_that_claims_too_much_of_a_third_nodes_flow_is_asked_for_and_reaches_
             version: u32::MAX,
             upto: SEQ_MAX,
             aged: SEQ_MAX,
-            beyond: Vec::new(),
+            sack_ranges: Vec::new(),
             stability: SEQ_MAX,
             claim: None,
-            heard: Vec::new(),
+            forwarded_claims: Vec::new(),
         };
         let digest = encode_control(&Control::Digest(vec![digest]));
         for _ in 0..100 {
@@ -386,7 +386,11 @@ fn a_pull_for_what_is_gone_harms_nobody() {
     ] {
         let pull = pull_of(key, first, last);
         // It is told so, or left without an answer; and nobody had asked it for what it says is gone.
-        let gone = [Why::NotKept, Why::NotMeant, Why::LeftOut];
+        let gone = [
+            GoneReason::NotKept,
+            GoneReason::NotAddressed,
+            GoneReason::LeftOut,
+        ];
         let gone = gone.map(|why| Control::Gone(Gone { pull, why }));
         for control in std::iter::once(Control::Pull(pull)).chain(gone) {
             for output in peer.hear(StreamKind::Control, encode_control(&control)) {

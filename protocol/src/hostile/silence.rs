@@ -9,7 +9,7 @@ use crate::api::mode::Dissemination;
 use crate::api::{FlowId, StreamKind};
 use crate::hostile::{Linked, role};
 use crate::receiver::FlowIn;
-use crate::repair::missing::is_unheard;
+use crate::repair::missing::is_silent;
 use crate::wire::strategies::id;
 use crate::wire::{Control, FlowKey, encode_control};
 
@@ -28,16 +28,16 @@ fn whoever_has_spoken_while_something_was_missing_is_heard_for_good() {
     let died = Time::from_millis(60_000);
     flow.know_upto(died, 2);
     flow.dead_since = Some(died);
-    assert!(is_unheard(&peer.engine.cx, &flow, id(2)));
+    assert!(is_silent(&peer.engine.cx, &flow, id(2)));
     peer.now = died + Limits::default().gap_after;
     peer.hear(
         StreamKind::Control,
         encode_control(&Control::Digest(Vec::new())),
     );
-    assert!(!is_unheard(&peer.engine.cx, &flow, id(2)));
+    assert!(!is_silent(&peer.engine.cx, &flow, id(2)));
     peer.handle(
         peer.now + Duration::from_secs(30),
         crate::api::Input::Timeout,
     );
-    assert!(!is_unheard(&peer.engine.cx, &flow, id(2)));
+    assert!(!is_silent(&peer.engine.cx, &flow, id(2)));
 }

@@ -22,9 +22,9 @@ pub(crate) struct BulkWindow {
     /// The frame whose round trip is being timed: its number, and when it was sent.
     probe: Option<(u64, Time)>,
     /// Slow start: no acknowledgement has been late so far, so the path's capacity is unknown.
-    unknown: bool,
+    slow_start: bool,
     /// The minimum round-trip time, and when it was measured.
-    shortest: Option<(Duration, Time)>,
+    min_rtt: Option<(Duration, Time)>,
     /// On a long path, the last round-trip time, if it was late and the one before was not.
     late: Option<Duration>,
 }
@@ -39,12 +39,12 @@ const WINDOW_BYTES_ALONE: usize = 512 << 10;
 const WINDOW_BYTES_MIN_ALONE: usize = 256 << 10;
 /// The peer's QUIC receive window.
 const WINDOW_BYTES_MAX: usize = 8 << 20;
-/// The window grows by 1/`STEP` of its size for each timely acknowledgement.
-const STEP: usize = 16;
-/// As [`STEP`], on a long path, where acknowledgements are few.
-const STEP_LONG: usize = 4;
-/// On a long path, an acknowledgement may exceed the minimum round-trip time by 1/`DELAY_PART` of it.
-const DELAY_PART: u32 = 4;
+/// The window grows by 1/`GROWTH_DIVISOR` of its size for each timely acknowledgement.
+const GROWTH_DIVISOR: usize = 16;
+/// As [`GROWTH_DIVISOR`], on a long path, where acknowledgements are few.
+const GROWTH_DIVISOR_LONG: usize = 4;
+/// On a long path, an acknowledgement may exceed the minimum round-trip time by 1/`DELAY_DIVISOR` of it.
+const DELAY_DIVISOR: u32 = 4;
 /// The target queueing delay: by how much a round trip may exceed the minimum, and so how long a small message may have to wait.
 /// On a short path the target is the minimum round-trip time, so that nothing takes more than twice as long as on an empty path.
 const DELAY_MAX: Duration = Duration::from_millis(3);
@@ -53,15 +53,15 @@ const DELAY_MAX_ALONE: Duration = Duration::from_millis(10);
 /// Bulk traffic counts as alone after this time without small traffic. A program that sends small messages now and then thus finds the path free.
 const ALONE_AFTER: Duration = Duration::from_secs(1);
 /// The minimum round-trip time expires after this time, because paths change.
-const SHORTEST_FOR: Duration = Duration::from_secs(10);
+const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 
 impl Default for BulkWindow {
     fn default() -> Self {
         BulkWindow {
             bytes: WINDOW_BYTES_MIN,
             probe: None,
-            unknown: true,
-            shortest: None,
+            slow_start: true,
+            min_rtt: None,
             late: None,
         }
     }
@@ -69,9 +69,9 @@ impl Default for BulkWindow {
 
 /// When any link last carried small traffic, which bulk traffic must not delay.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Small(Option<Time>);
+pub(crate) struct SmallTraffic(Option<Time>);
 
-impl Small {
+impl SmallTraffic {
     /// Records that small traffic was sent or received.
     pub(crate) fn on_small(&mut self, now: Time) {
         self.0 = Some(now);
@@ -95,17 +95,17 @@ impl BulkWindow {
     }
 
     /// Adjusts the window when the peer has acknowledged `received` frames.
-    pub(super) fn on_acknowledged(&mut self, now: Time, received: u64, small: Small) {
+    pub(super) fn on_acknowledged(&mut self, now: Time, received: u64, small: SmallTraffic) {
         let Some((_, sent_at)) = self.probe.take_if(|(number, _)| *number <= received) else {
             return;
         };
         let took = now.since(sent_at);
-        let shortest = match self.shortest {
-            Some((shortest, since)) if shortest <= took && now.since(since) < SHORTEST_FOR => {
+        let shortest = match self.min_rtt {
+            Some((shortest, since)) if shortest <= took && now.since(since) < MIN_RTT_LIFETIME => {
                 shortest
             }
             _ => {
-                self.shortest = Some((took, now));
+                self.min_rtt = Some((took, now));
                 took
             }
         };
@@ -114,10 +114,10 @@ impl BulkWindow {
                 true => DELAY_MAX_ALONE,
                 false => DELAY_MAX,
             };
-            self.follow_long(took, shortest, delay.max(shortest / DELAY_PART));
+            self.adjust_on_long_path(took, shortest, delay.max(shortest / DELAY_DIVISOR));
             return;
         }
-        let grown = self.bytes + self.bytes / STEP;
+        let grown = self.bytes + self.bytes / GROWTH_DIVISOR;
         self.bytes = if took <= 2 * shortest {
             grown.min(WINDOW_BYTES_MAX)
         } else if took <= shortest + DELAY_MAX_ALONE && small.is_over(now) {
@@ -131,15 +131,15 @@ impl BulkWindow {
     }
 
     /// Adjusts the window on a long path, where a round trip may exceed the minimum by `delay`.
-    fn follow_long(&mut self, took: Duration, shortest: Duration, delay: Duration) {
+    fn adjust_on_long_path(&mut self, took: Duration, shortest: Duration, delay: Duration) {
         let in_time = shortest + delay;
         // Slow start finds the path's capacity in few steps, as in TCP (RFC 5681, 3.1).
         // It ends early, because its last step would fill the path's queues (RFC 9406).
-        self.unknown &= took <= shortest + delay / 2;
+        self.slow_start &= took <= shortest + delay / 2;
         if took <= in_time {
-            let step = match self.unknown {
+            let step = match self.slow_start {
                 true => self.bytes,
-                false => self.bytes / STEP_LONG,
+                false => self.bytes / GROWTH_DIVISOR_LONG,
             };
             self.bytes = (self.bytes + step).min(WINDOW_BYTES_MAX);
             self.late = None;
@@ -161,12 +161,12 @@ mod tests {
 
     /// A window, and a function that sends one frame and acknowledges it after the given microseconds, while there is small traffic.
     fn rounds() -> (BulkWindow, impl FnMut(&mut BulkWindow, u64)) {
-        rounds_beside(|now| Small(Some(now)))
+        rounds_beside(|now| SmallTraffic(Some(now)))
     }
 
     /// As `rounds`, with `small` giving the state of small traffic at each time.
     fn rounds_beside(
-        small: impl Fn(Time) -> Small,
+        small: impl Fn(Time) -> SmallTraffic,
     ) -> (BulkWindow, impl FnMut(&mut BulkWindow, u64)) {
         let mut now = Time::ZERO;
         let mut number = 0;
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn the_window_grows_while_nothing_waits_and_yields_when_something_does() {
+    fn window_grows_without_queueing_delay_and_shrinks_with_it() {
         let (mut window, mut round) = rounds();
         for _ in 0..3 {
             round(&mut window, 50_000);
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn over_a_long_route_few_rounds_are_enough_until_something_waits() {
+    fn slow_start_on_a_long_path_ends_when_delay_rises() {
         let (mut window, mut round) = rounds();
         for _ in 0..5 {
             round(&mut window, 200_000);
@@ -217,14 +217,14 @@ mod tests {
         let doubled = WINDOW_BYTES_MIN << 5;
         assert_eq!(window.bytes(), doubled);
         round(&mut window, 230_000);
-        let grown = doubled + doubled / STEP_LONG;
+        let grown = doubled + doubled / GROWTH_DIVISOR_LONG;
         assert_eq!(window.bytes(), grown);
         round(&mut window, 200_000);
-        assert_eq!(window.bytes(), grown + grown / STEP_LONG);
+        assert_eq!(window.bytes(), grown + grown / GROWTH_DIVISOR_LONG);
     }
 
     #[test]
-    fn over_a_long_route_whose_delays_differ_the_window_grows() {
+    fn window_grows_on_a_long_path_with_jitter() {
         let (mut window, mut round) = rounds();
         for _ in 0..100 {
             for took_us in [60_000, 85_000, 70_000, 95_000] {
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn over_a_short_route_little_is_late() {
+    fn small_delay_halves_the_window_on_a_short_path() {
         let (mut window, mut round) = rounds();
         for _ in 0..20 {
             round(&mut window, 200);
@@ -249,9 +249,9 @@ mod tests {
     }
 
     #[test]
-    fn alone_a_few_chunks_may_be_on_a_short_route_until_something_small_comes() {
+    fn short_path_allows_a_few_chunks_until_there_is_small_traffic() {
         let small = std::cell::Cell::new(None);
-        let (mut window, mut round) = rounds_beside(|_| Small(small.get()));
+        let (mut window, mut round) = rounds_beside(|_| SmallTraffic(small.get()));
         round(&mut window, 200);
         for _ in 0..100 {
             round(&mut window, 2_000);
@@ -282,8 +282,8 @@ mod tests {
     }
 
     #[test]
-    fn alone_on_a_long_route_what_is_late_makes_the_window_smaller_too() {
-        let (mut window, mut round) = rounds_beside(|_| Small::default());
+    fn delay_shrinks_the_window_on_a_long_path_without_small_traffic() {
+        let (mut window, mut round) = rounds_beside(|_| SmallTraffic::default());
         for took_us in [20_000, 25_000, 60_000, 60_000] {
             round(&mut window, took_us);
         }

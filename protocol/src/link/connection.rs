@@ -15,7 +15,7 @@ use rolecast_membership::{Epoch, NodeId, Time};
 use crate::api::{LinkId, Output};
 use crate::link::bulk::BulkWindow;
 use crate::link::dialling::Waiting;
-use crate::link::idle::Rest;
+use crate::link::idle::IdleClosed;
 use crate::link::route::Route;
 use crate::link::stream::{Stream, StreamName};
 use crate::link::{Links, Peer};
@@ -27,12 +27,12 @@ pub(crate) struct Link {
     /// The peer's incarnation, once its hello has arrived.
     pub(crate) hello: Option<Epoch>,
     /// The link's send state for the session, allocated on first use.
-    pub(crate) load: Option<Box<Load>>,
+    pub(crate) send_state: Option<Box<SendState>>,
 }
 
 /// A link's send state for a session.
 #[derive(Debug, Default)]
-pub(crate) struct Load {
+pub(crate) struct SendState {
     /// In the order of [`StreamName::ALL`].
     pub(crate) streams: [LinkStream; 2],
     pub(crate) bulk: BulkWindow,
@@ -46,7 +46,7 @@ pub(crate) enum Path {
     /// Over a route through other members.
     Over(Box<Route>),
     /// The link is closed until there is something to send.
-    IdleClosed(Rest),
+    IdleClosed(IdleClosed),
 }
 
 /// A link's send state for one stream of a session.
@@ -66,29 +66,29 @@ impl Link {
         Link {
             path,
             hello: None,
-            load: None,
+            send_state: None,
         }
     }
 
-    pub(crate) fn load(&mut self) -> &mut Load {
-        self.load.get_or_insert_default()
+    pub(crate) fn send_state(&mut self) -> &mut SendState {
+        self.send_state.get_or_insert_default()
     }
 
     /// This node's own bytes that wait in each stream.
     pub(crate) fn waiting(&self) -> [usize; 2] {
-        let streams = self.load.as_ref().map(|load| load.streams.each_ref());
+        let streams = self.send_state.as_ref().map(|load| load.streams.each_ref());
         streams.map_or([0; 2], |streams| streams.map(|stream| stream.waiting.own()))
     }
 
     /// Whether the transport has accepted all bytes that were handed to it.
     pub(crate) fn is_empty(&self) -> bool {
-        let streams = self.load.iter().flat_map(|load| &load.streams);
+        let streams = self.send_state.iter().flat_map(|load| &load.streams);
         streams.into_iter().all(|stream| stream.waiting.is_empty())
     }
 
     /// The link's send state for a stream.
     pub(crate) fn stream_mut(&mut self, name: StreamName) -> &mut LinkStream {
-        &mut self.load().streams[name as usize]
+        &mut self.send_state().streams[name as usize]
     }
 
     /// How many more bytes of a stream may be sent before the peer acknowledges some.
@@ -96,11 +96,13 @@ impl Link {
         let window = match (name, &self.path) {
             (StreamName::Data, Path::Direct(_)) => return usize::MAX,
             (StreamName::Data, Path::Over(_)) => ROUTE_WINDOW_BYTES,
-            (StreamName::Bulk, Path::Direct(_)) => self.load().bulk.bytes(),
-            (StreamName::Bulk, Path::Over(_)) => self.load().bulk.bytes().min(ROUTE_WINDOW_BYTES),
+            (StreamName::Bulk, Path::Direct(_)) => self.send_state().bulk.bytes(),
+            (StreamName::Bulk, Path::Over(_)) => {
+                self.send_state().bulk.bytes().min(ROUTE_WINDOW_BYTES)
+            }
             (_, Path::IdleClosed(_)) => 0,
         };
-        window.saturating_sub(stream.on_the_way_bytes())
+        window.saturating_sub(stream.in_flight_bytes())
     }
 
     /// Sends a frame of a stream over `first`, which is this link or the first link of the route.
@@ -137,32 +139,32 @@ impl Link {
 
 /// When a peer was last heard, and the state of its rate limits.
 #[derive(Debug, Default)]
-pub(crate) struct Hearing {
+pub(crate) struct Contact {
     /// When traffic outside the session last arrived from the peer.
     at: Time,
     /// The start of the current one-second interval, and the number of hellos received in it.
-    greeted: (Time, u32),
+    hellos: (Time, u32),
     /// When the peer was last probed because it was silent.
-    roused_at: Option<Time>,
+    probed_at: Option<Time>,
 }
 
 /// The most hellos that a peer may send in a second.
 /// A peer sends one on each link and route, and another when it starts an incarnation. Each makes this node resend its state for that peer.
 const HELLOS_MAX: u32 = 100;
 /// A silent peer is probed at most once in this time, however many flows miss messages: any answer will do.
-const ROUSED: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Peer {
     /// When anything last arrived from the peer, outside the session or in its data stream.
     pub(crate) fn heard_at(&self) -> Time {
         let session = self.session.as_ref();
         let messages = session.and_then(|session| session.stream(StreamName::Data).received_at());
-        messages.map_or(self.hearing.at, |at| at.max(self.hearing.at))
+        messages.map_or(self.contact.at, |at| at.max(self.contact.at))
     }
 
     /// Counts a hello and returns whether the peer is within its rate limit, which keeps hellos from taking all of this node's time.
-    pub(super) fn may_greet(&mut self, now: Time) -> bool {
-        let (since, count) = &mut self.hearing.greeted;
+    pub(super) fn admit_hello(&mut self, now: Time) -> bool {
+        let (since, count) = &mut self.contact.hellos;
         if *since + Duration::from_secs(1) <= now {
             (*since, *count) = (now, 0);
         }
@@ -177,20 +179,20 @@ impl Links {
         self.on_used(node);
         let now = self.now;
         if let Some(peer) = self.get_mut(node) {
-            peer.hearing.at = now;
+            peer.contact.at = now;
         }
     }
 
     /// Returns whether a silent peer may be probed, and if so records the probe.
-    pub(crate) fn rouse(&mut self, node: NodeId) -> bool {
+    pub(crate) fn try_probe(&mut self, node: NodeId) -> bool {
         let now = self.now;
         let Some(peer) = self.get_mut(node) else {
             return false;
         };
-        let roused_at = &mut peer.hearing.roused_at;
-        let lately = roused_at.is_some_and(|at| now < at + ROUSED);
+        let probed_at = &mut peer.contact.probed_at;
+        let lately = probed_at.is_some_and(|at| now < at + PROBE_INTERVAL);
         if !lately {
-            *roused_at = Some(now);
+            *probed_at = Some(now);
         }
         !lately
     }
@@ -198,7 +200,7 @@ impl Links {
 
 /// The tombstone of a departed peer.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Gone {
+pub(crate) struct Tombstone {
     dead_epoch: Epoch,
     /// The last incarnation in which the peer was a member, and since when.
     present: Option<(Epoch, Time)>,
@@ -207,16 +209,16 @@ pub(crate) struct Gone {
 }
 
 /// How many tombstones are kept. They are pruned when there are an eighth more.
-const REMEMBERED_MAX: usize = 65_536;
+const TOMBSTONES_MAX: usize = 65_536;
 /// How many tombstones become peers again when this node starts another incarnation, since those peers may be alive.
 /// Any other departed peer is accepted again once it is known as a member.
-const RECALLED_MAX: usize = 4_096;
+const RESTORED_TOMBSTONES_MAX: usize = 4_096;
 
-impl From<Gone> for Box<Peer> {
-    fn from(gone: Gone) -> Self {
+impl From<Tombstone> for Box<Peer> {
+    fn from(gone: Tombstone) -> Self {
         Box::new(Peer {
             dead_epoch: Some(gone.dead_epoch),
-            present: gone.present,
+            member_since: gone.present,
             ..Peer::default()
         })
     }
@@ -224,7 +226,7 @@ impl From<Gone> for Box<Peer> {
 
 impl Links {
     /// The entry for a peer. A missing entry is created, from the peer's tombstone if there is one.
-    pub(super) fn make(&mut self, node: NodeId) -> &mut Peer {
+    pub(super) fn get_or_create(&mut self, node: NodeId) -> &mut Peer {
         let Links { by_node, gone, .. } = self;
         let before = || gone.remove(&node).map_or_else(Box::default, Box::from);
         by_node.entry(node).or_insert_with(before)
@@ -246,18 +248,18 @@ impl Links {
     }
 
     /// Whether the peer has been a member in an incarnation after `epoch` for at least `time`.
-    pub(crate) fn has_outlived(&self, node: NodeId, epoch: Epoch, time: Duration) -> bool {
+    pub(crate) fn is_superseded_for(&self, node: NodeId, epoch: Epoch, time: Duration) -> bool {
         let present = match self.get(node) {
-            Some(peer) => peer.present,
+            Some(peer) => peer.member_since,
             None => self.gone.get(&node).and_then(|gone| gone.present),
         };
         present.is_some_and(|(present, since)| epoch < present && since + time <= self.now)
     }
 
     /// Turns tombstones into peers again: this node starts another incarnation, in which peers that it had declared down may be alive.
-    pub(super) fn recall(&mut self) {
+    pub(super) fn restore_tombstones(&mut self) {
         let gone = std::mem::take(&mut self.gone).into_iter();
-        let recalled = gone.take(RECALLED_MAX);
+        let recalled = gone.take(RESTORED_TOMBSTONES_MAX);
         self.by_node
             .extend(recalled.map(|(node, gone)| (node, gone.into())));
     }
@@ -270,15 +272,15 @@ impl Links {
         self.by_node.retain(|&node, peer| {
             let linked = peer.link.is_some() || peer.trial.is_some();
             let used = linked || peer.session.is_some() || peer.dial.addr.is_some();
-            let happened = matters(peer.ended_at) || matters(peer.met_at);
+            let happened = matters(peer.ended_at) || matters(peer.reachable_at);
             if used || peer.doubtful_epoch.is_some() || (happened && peer.dead_epoch.is_some()) {
                 return true;
             }
             if let Some(dead_epoch) = peer.dead_epoch {
-                let present = peer.present;
+                let present = peer.member_since;
                 gone.insert(
                     node,
-                    Gone {
+                    Tombstone {
                         dead_epoch,
                         present,
                         since: now,
@@ -287,12 +289,12 @@ impl Links {
             }
             false
         });
-        if gone.len() > REMEMBERED_MAX + REMEMBERED_MAX / 8 {
+        if gone.len() > TOMBSTONES_MAX + TOMBSTONES_MAX / 8 {
             let mut ages: Vec<_> = gone
                 .iter()
                 .map(|(&node, gone)| (gone.since, node))
                 .collect();
-            let kept_from = ages.len() - REMEMBERED_MAX;
+            let kept_from = ages.len() - TOMBSTONES_MAX;
             let (_, &mut oldest_kept, _) = ages.select_nth_unstable(kept_from);
             gone.retain(|&node, gone| (gone.since, node) >= oldest_kept);
         }
@@ -311,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_too_many_that_are_gone_the_latest_are_remembered() {
+    fn pruning_keeps_the_latest_tombstones() {
         let mut peers = Links::new(1);
         let node = |number: usize| {
             let mut id = [0; 32];
@@ -319,17 +321,17 @@ mod tests {
             id[..8].copy_from_slice(&(u64::MAX - number as u64).to_be_bytes());
             NodeId::from_bytes(id)
         };
-        let all = 2 * REMEMBERED_MAX;
+        let all = 2 * TOMBSTONES_MAX;
         for number in 0..all {
             peers.now = Time::from_millis(number as u64);
-            peers.make(node(number)).dead_epoch = Some(Epoch(1));
+            peers.get_or_create(node(number)).dead_epoch = Some(Epoch(1));
             if number % 1_000 == 999 {
                 peers.forget(Duration::ZERO);
             }
         }
         peers.forget(Duration::ZERO);
-        assert!(peers.gone.len() <= REMEMBERED_MAX + REMEMBERED_MAX / 8);
-        let latest = all - REMEMBERED_MAX..all;
+        assert!(peers.gone.len() <= TOMBSTONES_MAX + TOMBSTONES_MAX / 8);
+        let latest = all - TOMBSTONES_MAX..all;
         for number in latest {
             assert!(peers.is_over(node(number), Epoch(1)), "{number}");
         }

@@ -35,7 +35,7 @@ const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// The minimum time between one-off dials of a peer.
 const DIAL_ONCE_PERIOD: Duration = Duration::from_secs(1);
 /// Losing a link that stayed up this long resets the backoff.
-const LIVED: Duration = Duration::from_secs(5);
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(5);
 /// How long a dial may take before it counts as failed.
 /// The transport gives up earlier unless the peer answers very slowly, and it never dials a peer twice at once.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,14 +43,14 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(15);
 impl Links {
     /// Keeps a link to this peer at `addr` from here on, and dials no later than `at` if there is none.
     pub(crate) fn want(&mut self, node: NodeId, addr: SocketAddr, at: Time) {
-        let peer = self.make(node);
+        let peer = self.get_or_create(node);
         if peer.dial.addr != Some(addr) {
             peer.dial = Dial {
                 addr: Some(addr),
                 ..Dial::default()
             };
         }
-        if peer.direct().is_none() && !peer.is_asleep() {
+        if peer.direct().is_none() && !peer.is_dormant() {
             let at = peer.dial.at.map_or(at, |before| before.min(at));
             peer.dial.at = Some(at);
             self.dials.push(Reverse((at, node)));
@@ -58,7 +58,7 @@ impl Links {
     }
 
     /// Stops dialling this peer, and drops the datagrams that are queued for it.
-    pub(crate) fn unwant(&mut self, node: NodeId) {
+    pub(crate) fn stop_dialling(&mut self, node: NodeId) {
         if let Some(peer) = self.by_node.get_mut(&node) {
             peer.dial.addr = None;
             peer.dial.at = None;
@@ -74,7 +74,7 @@ impl Links {
         addr: SocketAddr,
         out: &mut VecDeque<Output>,
     ) {
-        let peer = self.make(node);
+        let peer = self.get_or_create(node);
         let lately = |at: Time| now < at + DIAL_ONCE_PERIOD;
         if peer.dial.addr.is_none() && !peer.dial.once_at.is_some_and(lately) {
             peer.dial.once_at = Some(now);
@@ -94,7 +94,7 @@ impl Links {
     ) -> Vec<NodeId> {
         let mut awaited = Vec::new();
         for (&node, peer) in &mut self.by_node {
-            if peer.dial.addr == Some(addr) && peer.direct().is_none() && !peer.is_asleep() {
+            if peer.dial.addr == Some(addr) && peer.direct().is_none() && !peer.is_dormant() {
                 awaited.extend(peer.is_idle_closed().then_some(node));
                 peer.unlinked_since.get_or_insert(now);
                 let at = now + peer.dial.backoff().mul_f64(rng.random_range(0.5..1.0));
@@ -138,7 +138,10 @@ impl Links {
             && peer.dial.addr.is_some()
             && !planted!(RedialForgotten)
         {
-            if peer.linked_at.is_some_and(|at| at + LIVED <= now) {
+            if peer
+                .linked_at
+                .is_some_and(|at| at + BACKOFF_RESET_AFTER <= now)
+            {
                 peer.dial.failures = 0;
             }
             let at = now + peer.dial.backoff().mul_f64(rng.random_range(0.1..1.0));
@@ -162,7 +165,7 @@ impl Dial {
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
     own: usize,
-    for_others: usize,
+    relayed: usize,
     /// Runs of bytes in sending order: whether they are relayed, and how many they are.
     runs: VecDeque<(bool, usize)>,
 }
@@ -179,8 +182,8 @@ impl Waiting {
     }
 
     /// Bytes that this node relays for other nodes.
-    pub(super) fn for_others(&self) -> usize {
-        self.for_others
+    pub(super) fn relayed(&self) -> usize {
+        self.relayed
     }
 
     /// Counts own bytes that were handed to the transport.
@@ -189,37 +192,37 @@ impl Waiting {
     }
 
     /// Counts relayed bytes that were handed to the transport.
-    pub(super) fn add_for_others(&mut self, bytes: usize) {
+    pub(super) fn add_relayed(&mut self, bytes: usize) {
         self.add(true, bytes);
     }
 
-    fn add(&mut self, for_others: bool, bytes: usize) {
-        *self.count_mut(for_others) += bytes;
+    fn add(&mut self, relayed: bool, bytes: usize) {
+        *self.count_mut(relayed) += bytes;
         match self.runs.back_mut() {
-            Some((kind, run)) if *kind == for_others => *run += bytes,
-            _ => self.runs.push_back((for_others, bytes)),
+            Some((kind, run)) if *kind == relayed => *run += bytes,
+            _ => self.runs.push_back((relayed, bytes)),
         }
     }
 
     /// Removes the oldest `bytes` bytes, which the transport has accepted.
     pub(crate) fn take(&mut self, mut bytes: usize) {
         while bytes > 0
-            && let Some((for_others, run)) = self.runs.front_mut()
+            && let Some((relayed, run)) = self.runs.front_mut()
         {
-            let for_others = *for_others;
+            let relayed = *relayed;
             let taken = bytes.min(*run);
             *run -= taken;
             if *run == 0 {
                 self.runs.pop_front();
             }
             bytes -= taken;
-            *self.count_mut(for_others) -= taken;
+            *self.count_mut(relayed) -= taken;
         }
     }
 
-    fn count_mut(&mut self, for_others: bool) -> &mut usize {
-        match for_others {
-            true => &mut self.for_others,
+    fn count_mut(&mut self, relayed: bool) -> &mut usize {
+        match relayed {
+            true => &mut self.relayed,
             false => &mut self.own,
         }
     }
@@ -233,16 +236,16 @@ mod tests {
     fn what_was_handed_over_first_is_taken_first() {
         let mut waiting = Waiting::default();
         waiting.add_own(100);
-        waiting.add_for_others(50);
-        waiting.add_for_others(10);
+        waiting.add_relayed(50);
+        waiting.add_relayed(10);
         waiting.add_own(7);
-        assert_eq!((waiting.own(), waiting.for_others()), (107, 60));
+        assert_eq!((waiting.own(), waiting.relayed()), (107, 60));
         waiting.take(99);
-        assert_eq!((waiting.own(), waiting.for_others()), (8, 60));
+        assert_eq!((waiting.own(), waiting.relayed()), (8, 60));
         waiting.take(31);
-        assert_eq!((waiting.own(), waiting.for_others()), (7, 30));
+        assert_eq!((waiting.own(), waiting.relayed()), (7, 30));
         waiting.take(1_000);
-        assert_eq!((waiting.own(), waiting.for_others()), (0, 0));
+        assert_eq!((waiting.own(), waiting.relayed()), (0, 0));
         assert!(waiting.runs.is_empty());
     }
 }

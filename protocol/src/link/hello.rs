@@ -13,7 +13,7 @@ use crate::context::Notice;
 use crate::link::LinkLayer;
 use crate::link::Peer;
 use crate::link::connection::Path;
-use crate::link::route::{Carrier, HeardRoute};
+use crate::link::route::{Carrier, InboundRoute};
 use crate::link::{LostLink, NewLink};
 use crate::wire::{Control, Hello, encode_control};
 
@@ -29,10 +29,10 @@ impl LinkLayer<'_> {
             self.out.push_back(Output::Close { link, reason });
             return;
         }
-        if self.links.link_up(now, (link, addr), node) == NewLink::Instead {
+        if self.links.link_up(now, (link, addr), node) == NewLink::Replacement {
             self.on_link_lost(now, node);
         }
-        self.say_hello_over(link, node);
+        self.send_hello_over(link, node);
     }
 
     pub(crate) fn on_link_down(&mut self, now: Time, link: LinkId) {
@@ -44,7 +44,7 @@ impl LinkLayer<'_> {
                 self.on_idle_closed(now, node);
                 return;
             }
-            LostLink::ReliedOn => {
+            LostLink::InUse => {
                 self.on_link_lost(now, node);
                 self.lose_routes_over(now, node);
             }
@@ -61,21 +61,21 @@ impl LinkLayer<'_> {
     }
 
     /// Sends a hello over every link.
-    pub(crate) fn say_hello_everywhere(&mut self) {
+    pub(crate) fn send_hello_to_all(&mut self) {
         let peers = self.links.iter();
         let links = peers.filter_map(|(node, peer)| Some((peer.direct()?, node)));
         for (link, node) in links.collect::<Vec<_>>() {
-            self.say_hello_over(link, node);
+            self.send_hello_over(link, node);
         }
     }
 
     /// Sends a hello over the link or route to a peer.
-    pub(super) fn say_hello(&mut self, node: NodeId) {
+    pub(super) fn send_hello(&mut self, node: NodeId) {
         let hello = self.hello_for(node);
         self.send_control(node, &Control::Hello(hello));
     }
 
-    pub(super) fn say_hello_over(&mut self, link: LinkId, node: NodeId) {
+    pub(super) fn send_hello_over(&mut self, link: LinkId, node: NodeId) {
         let hello = self.hello_for(node);
         self.send_control_over(link, &Control::Hello(hello));
         if self.lifecycle.stopping {
@@ -98,13 +98,13 @@ impl LinkLayer<'_> {
     }
 
     pub(super) fn send_control(&mut self, node: NodeId, control: &Control<'_>) {
-        self.send_written(node, || encode_control(control));
+        self.send_encoded(node, || encode_control(control));
     }
 
     /// Sends a control frame. `frame` encodes it, and is called only if there is an open link or a route.
-    pub(super) fn send_written(&mut self, node: NodeId, frame: impl FnOnce() -> Bytes) {
+    pub(super) fn send_encoded(&mut self, node: NodeId, frame: impl FnOnce() -> Bytes) {
         match self.links.use_path(node) {
-            Some(&Path::Direct(link)) => self.send_written_over(link, frame()),
+            Some(&Path::Direct(link)) => self.send_encoded_over(link, frame()),
             Some(Path::Over(_)) => {
                 let frame = (StreamKind::Control, frame());
                 let incarnation = self.me.epoch;
@@ -112,16 +112,16 @@ impl LinkLayer<'_> {
                     .send_over_route(incarnation, node, frame, self.out);
             }
             // The frame is dropped: the hello on the reopened link, and the frames that follow it, carry the same information.
-            Some(Path::IdleClosed(_)) => self.links.wake(node, false),
+            Some(Path::IdleClosed(_)) => self.links.reopen(node, false),
             None => {}
         }
     }
 
     pub(super) fn send_control_over(&mut self, link: LinkId, control: &Control<'_>) {
-        self.send_written_over(link, encode_control(control));
+        self.send_encoded_over(link, encode_control(control));
     }
 
-    fn send_written_over(&mut self, link: LinkId, head: Bytes) {
+    fn send_encoded_over(&mut self, link: LinkId, head: Bytes) {
         self.out.push_back(Output::Frame {
             link,
             stream_kind: StreamKind::Control,
@@ -170,7 +170,7 @@ impl LinkLayer<'_> {
             return Ok(false);
         }
         let peer = self.links.get_mut(node).expect("a frame came from it");
-        if !peer.may_greet(now) {
+        if !peer.admit_hello(now) {
             return Err("a hello over and over");
         }
         if peer
@@ -182,7 +182,11 @@ impl LinkLayer<'_> {
             return Ok(false);
         }
         peer.on_hello(carrier, hello.epoch);
-        HeardRoute::end(&mut peer.heard, now, (hello.epoch, hello.routes_over));
+        InboundRoute::end(
+            &mut peer.inbound_route,
+            now,
+            (hello.epoch, hello.routes_over),
+        );
         peer.window_bytes = usize::try_from(hello.window_bytes).ok();
         if hello.payload_bytes < self.limits.payload_bytes_max as u64 {
             self.event(Event::SmallPayloads {
@@ -190,12 +194,12 @@ impl LinkLayer<'_> {
                 bytes_max: hello.payload_bytes,
             });
         }
-        self.meet(now, node, hello);
+        self.resume_after_hello(now, node, hello);
         Ok(true)
     }
 
     /// Resumes the session and the membership traffic with a peer after its hello.
-    fn meet(&mut self, now: Time, node: NodeId, hello: &Hello) {
+    fn resume_after_hello(&mut self, now: Time, node: NodeId, hello: &Hello) {
         self.enter_incarnation(node, hello.epoch);
         if let Some(session) = self.links.session(node, hello.epoch) {
             let acked = match hello.known {
@@ -211,11 +215,11 @@ impl LinkLayer<'_> {
         };
         self.membership
             .handle(now, MembershipInput::PeerConnected(identity));
-        for datagram in self.links.take_waiting(now, node) {
+        for datagram in self.links.take_queued_datagrams(now, node) {
             self.send_datagram(node, datagram);
         }
         if self.links.get(node).is_some_and(|peer| peer.link.is_none()) {
-            self.rely_on_link(now, node);
+            self.switch_to_trial_link(now, node);
         }
         self.links.pump(self.me.epoch, node, self.out);
         self.notify(Notice::Resumed(node, hello.epoch));
@@ -227,7 +231,7 @@ impl LinkLayer<'_> {
             self.links.on_used(node);
             self.out.push_back(Output::Datagram { link, bytes });
         } else {
-            self.send_datagram_over_others(node, &bytes);
+            self.send_datagram_over_route(node, &bytes);
         }
     }
 
@@ -241,7 +245,7 @@ impl LinkLayer<'_> {
         self.event(Event::Violation { peer: node, what });
         let reason = CloseReason::Violation(what);
         self.out.push_back(Output::Close { link, reason });
-        self.links.on_misused(node);
+        self.links.cancel_idle_close(node);
         self.on_link_down(now, link);
     }
 
@@ -253,11 +257,11 @@ impl LinkLayer<'_> {
         what: &'static str,
     ) {
         self.event(Event::Violation { peer: node, what });
-        self.shut_route(now, node);
+        self.close_both_routes(now, node);
     }
 
     /// Closes the link or the route to a peer because of a protocol violation.
-    pub(crate) fn cut_off(&mut self, now: Time, node: NodeId, what: &'static str) {
+    pub(crate) fn disconnect_for_violation(&mut self, now: Time, node: NodeId, what: &'static str) {
         match self.links.direct(node) {
             Some(link) => self.close_for_violation(now, (node, link), what),
             None => self.close_route_for_violation(now, node, what),
@@ -270,21 +274,21 @@ impl LinkLayer<'_> {
             return;
         }
         let peer = self.links.get(to.id);
-        if peer.is_some_and(Peer::is_coming_back) {
-            self.links.wait_with(now, to.id, bytes);
-            self.links.wake(to.id, false);
+        if peer.is_some_and(Peer::awaits_reopening) {
+            self.links.queue_datagram(now, to.id, bytes);
+            self.links.reopen(to.id, false);
             return;
         }
         if peer.is_some_and(|peer| peer.is_expected(now)) {
-            self.links.wait_with(now, to.id, bytes);
+            self.links.queue_datagram(now, to.id, bytes);
             return;
         }
-        let is_sent = self.send_datagram_over_others(to.id, &bytes);
+        let is_sent = self.send_datagram_over_route(to.id, &bytes);
         // A node that is declared down is dialled even if a route exists, because nothing else would dial it.
         if is_sent && self.membership.member(to.id).is_some() {
             return;
         }
-        self.links.wait_with(now, to.id, bytes);
+        self.links.queue_datagram(now, to.id, bytes);
         self.links.dial_once(now, to.id, to.addr, self.out);
     }
 }

@@ -22,25 +22,25 @@ use crate::link::{Links, Peer};
 use crate::wire::Control;
 
 /// How often the required idle time may double when messages keep reopening a link.
-const DOUBLED_MAX: u32 = 4;
+const IDLE_DOUBLINGS_MAX: u32 = 4;
 /// If messages reopen a link within this time after it was closed, it was closed too early.
-const SOON: Duration = Duration::from_secs(30);
+const EARLY_REOPEN: Duration = Duration::from_secs(30);
 /// How long this node waits for the peer to close a link on request, before it asks again.
-const ANSWER: Duration = Duration::from_secs(5);
+const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A link that is being reopened counts as dead if it does not come up within this time.
-const WAKING: Duration = Duration::from_secs(1);
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of an idle-closed link.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Rest {
+pub(crate) struct IdleClosed {
     since: Time,
     /// Since when the link is being reopened.
-    waking: Option<Time>,
+    reopening: Option<Time>,
 }
 
 /// The activity on a link, which decides when the link is closed as idle.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Use {
+pub(crate) struct Activity {
     /// When the link last carried traffic outside the session, or session traffic was last noticed.
     at: Time,
     /// The session's frame count when it was last sampled.
@@ -48,14 +48,14 @@ pub(crate) struct Use {
     /// How often the required idle time has doubled.
     doubled: u32,
     /// Whether the latest link replaced an idle-closed one.
-    pub(crate) woken: bool,
+    pub(crate) reopened: bool,
     /// When this node asked the peer to close the link as idle.
     pub(crate) asked_at: Option<Time>,
 }
 
-impl Use {
+impl Activity {
     /// Samples the session's frame count; a change since the last sample counts as activity.
-    fn look(&mut self, now: Time, session: Option<&Session>) {
+    fn sample(&mut self, now: Time, session: Option<&Session>) {
         let frames = session.map_or(0, Session::frames);
         if frames != self.frames {
             self.frames = frames;
@@ -65,7 +65,7 @@ impl Use {
 }
 
 impl Peer {
-    fn rest(&self) -> Option<Rest> {
+    fn idle_closed(&self) -> Option<IdleClosed> {
         match &self.link {
             Some(Link {
                 path: Path::IdleClosed(rest),
@@ -77,26 +77,27 @@ impl Peer {
 
     /// Whether the peer's link is idle-closed. A link that is being reopened counts.
     pub(crate) fn is_idle_closed(&self) -> bool {
-        self.rest().is_some()
+        self.idle_closed().is_some()
     }
 
     /// Whether the peer's link is idle-closed, or has been reopened and the peer's hello has not arrived.
-    pub(crate) fn is_coming_back(&self) -> bool {
+    pub(crate) fn awaits_reopening(&self) -> bool {
         let greeted = |link: &Link| link.hello.is_some();
         self.is_idle_closed()
-            || self.usage.woken && self.link.as_ref().is_some_and(|link| !greeted(link))
+            || self.activity.reopened && self.link.as_ref().is_some_and(|link| !greeted(link))
     }
 
     /// Whether the peer's link is idle-closed and is not being reopened.
-    pub(super) fn is_asleep(&self) -> bool {
-        self.rest().is_some_and(|rest| rest.waking.is_none())
+    pub(super) fn is_dormant(&self) -> bool {
+        self.idle_closed()
+            .is_some_and(|rest| rest.reopening.is_none())
     }
 
     /// Whether this node recently asked the peer to close the link as idle, and so expects the link to go down.
     pub(super) fn awaits_idle_close(&self, now: Time) -> bool {
-        let lately = |at: Time| now < at + ANSWER;
+        let lately = |at: Time| now < at + IDLE_CLOSE_TIMEOUT;
         // A peer that has ceased to be a member is not dialled, so its link could never be reopened.
-        self.dial.addr.is_some() && self.usage.asked_at.is_some_and(lately)
+        self.dial.addr.is_some() && self.activity.asked_at.is_some_and(lately)
     }
 
     /// The peer's incarnation, if the peer has a direct link on which nothing is queued or unacknowledged.
@@ -106,16 +107,19 @@ impl Peer {
         let incarnation = link.hello.filter(|_| direct && link.is_empty())?;
         let session = self.session.as_ref();
         let settled = session.is_none_or(|session| {
-            session.peer_epoch == incarnation && session.is_settled() && session.owes_nothing()
+            session.peer_epoch == incarnation && session.is_settled() && session.has_acked_all()
         });
         settled.then_some(incarnation)
     }
 }
 
 impl Link {
-    fn at_rest(since: Time, hello: Option<Epoch>) -> Self {
+    fn idle_closed(since: Time, hello: Option<Epoch>) -> Self {
         let waking = None;
-        let path = Path::IdleClosed(Rest { since, waking });
+        let path = Path::IdleClosed(IdleClosed {
+            since,
+            reopening: waking,
+        });
         Link {
             hello,
             ..Link::new(path)
@@ -133,7 +137,7 @@ impl Links {
     pub(super) fn on_used(&mut self, node: NodeId) {
         let now = self.now;
         if let Some(peer) = self.get_mut(node) {
-            peer.usage.at = now;
+            peer.activity.at = now;
         }
     }
 
@@ -143,7 +147,7 @@ impl Links {
         let peer = self.get_mut(node)?;
         let path = &peer.link.as_ref()?.path;
         if matches!(path, Path::Direct(_)) {
-            peer.usage.at = now;
+            peer.activity.at = now;
         }
         Some(path)
     }
@@ -158,10 +162,10 @@ impl Links {
             if peer.direct().is_none() {
                 continue;
             }
-            peer.usage.look(now, peer.session.as_ref());
-            let long_enough = long_enough * 2u32.pow(peer.usage.doubled);
-            if peer.usage.at + long_enough <= now && !peer.awaits_idle_close(now) {
-                idle.push((peer.usage.at, *node));
+            peer.activity.sample(now, peer.session.as_ref());
+            let long_enough = long_enough * 2u32.pow(peer.activity.doubled);
+            if peer.activity.at + long_enough <= now && !peer.awaits_idle_close(now) {
+                idle.push((peer.activity.at, *node));
             }
         }
         idle.sort_unstable();
@@ -176,34 +180,34 @@ impl Links {
     /// Whether the link to a peer has carried nothing for `long_enough`.
     pub(crate) fn is_quiet(&mut self, now: Time, node: NodeId, long_enough: Duration) -> bool {
         self.get_mut(node).is_some_and(|peer| {
-            peer.usage.look(now, peer.session.as_ref());
-            peer.usage.at + long_enough <= now
+            peer.activity.sample(now, peer.session.as_ref());
+            peer.activity.at + long_enough <= now
         })
     }
 
     /// Records that this node has asked the peer to close their link as idle.
     pub(crate) fn on_asked_to_close(&mut self, now: Time, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
-            peer.usage.asked_at = Some(now);
+            peer.activity.asked_at = Some(now);
         }
     }
 
     /// Records that the link to a peer is closed for a protocol violation, so that this is not mistaken for an idle close.
-    pub(super) fn on_misused(&mut self, node: NodeId) {
+    pub(super) fn cancel_idle_close(&mut self, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
-            peer.usage.asked_at = None;
+            peer.activity.asked_at = None;
         }
     }
 
     /// Marks the link to a peer as idle-closed, and returns its id.
-    pub(crate) fn rest(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
+    pub(crate) fn mark_idle_closed(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
         let peer = self.by_node.get_mut(&node)?;
         let link = peer.link.as_mut()?;
         let Path::Direct(id) = link.path else {
             return None;
         };
-        *link = Link::at_rest(now, link.hello);
-        peer.usage.asked_at = None;
+        *link = Link::idle_closed(now, link.hello);
+        peer.activity.asked_at = None;
         peer.dial = Dial {
             addr: peer.dial.addr,
             ..Dial::default()
@@ -212,19 +216,24 @@ impl Links {
         if planted!(IdleLinkTakenForDeath) {
             peer.unlinked_since = Some(now);
         } else {
-            self.asleep.insert(node);
+            self.idle_closed_peers.insert(node);
         }
         Some(id)
     }
 
     /// Dials a peer if its link is idle-closed. `for_messages` says whether session frames need the link.
-    pub(super) fn wake(&mut self, node: NodeId, for_messages: bool) {
+    pub(super) fn reopen(&mut self, node: NodeId, for_messages: bool) {
         let now = self.now;
         let Some(peer) = self.by_node.get_mut(&node) else {
             return;
         };
         let Some(Link {
-            path: Path::IdleClosed(rest @ Rest { waking: None, .. }),
+            path:
+                Path::IdleClosed(
+                    rest @ IdleClosed {
+                        reopening: None, ..
+                    },
+                ),
             ..
         }) = &mut peer.link
         else {
@@ -233,44 +242,47 @@ impl Links {
         if planted!(IdleLinkNotWoken) {
             return;
         }
-        rest.waking = Some(now);
+        rest.reopening = Some(now);
         if for_messages {
-            let soon = now.since(rest.since) < SOON;
-            let doubled = if soon { peer.usage.doubled + 1 } else { 0 };
-            peer.usage.doubled = doubled.min(DOUBLED_MAX);
+            let soon = now.since(rest.since) < EARLY_REOPEN;
+            let doubled = if soon { peer.activity.doubled + 1 } else { 0 };
+            peer.activity.doubled = doubled.min(IDLE_DOUBLINGS_MAX);
         }
         peer.dial.at = Some(now);
         self.dials.push(Reverse((now, node)));
-        self.asleep.remove(&node);
-        self.waking.insert(node);
+        self.idle_closed_peers.remove(&node);
+        self.reopening.insert(node);
     }
 
     /// Ends the idle-closed state and leaves the peer without a link.
     /// Returns `None` if the link was not idle-closed, and otherwise the time since which it was being reopened, if it was.
     pub(crate) fn end_idle(&mut self, node: NodeId) -> Option<Option<Time>> {
         let peer = self.by_node.get_mut(&node)?;
-        let waking = peer.rest()?.waking;
+        let waking = peer.idle_closed()?.reopening;
         if let Some(since) = waking {
             peer.unlinked_since.get_or_insert(since);
         }
         peer.link = None;
-        self.asleep.remove(&node);
-        self.waking.remove(&node);
+        self.idle_closed_peers.remove(&node);
+        self.reopening.remove(&node);
         Some(waking)
     }
 
     /// The peers whose links are idle-closed, including those that are being reopened.
     pub(crate) fn idle_closed(&self) -> Vec<NodeId> {
-        self.asleep.union(&self.waking).copied().collect()
+        self.idle_closed_peers
+            .union(&self.reopening)
+            .copied()
+            .collect()
     }
 
     /// The peers whose links are being reopened and did not come up in time.
-    pub(super) fn overslept(&self, now: Time) -> Vec<NodeId> {
-        let waking = self.waking.iter().copied();
+    pub(super) fn reopen_timed_out(&self, now: Time) -> Vec<NodeId> {
+        let waking = self.reopening.iter().copied();
         let late = |&node: &NodeId| {
-            let rest = self.get(node).and_then(Peer::rest);
-            let since = rest.and_then(|rest| rest.waking);
-            since.is_some_and(|since| since + WAKING <= now)
+            let rest = self.get(node).and_then(Peer::idle_closed);
+            let since = rest.and_then(|rest| rest.reopening);
+            since.is_some_and(|since| since + REOPEN_TIMEOUT <= now)
         };
         waking.filter(late).collect()
     }
@@ -286,7 +298,7 @@ impl LinkLayer<'_> {
         let idle = self.links.idle(now, self.limits.link_idle);
         let asked = idle.into_iter().filter_map(|node| {
             let incarnation = self
-                .incarnation_without_use(node)
+                .incarnation_if_unused(node)
                 .filter(|_| !owes_acks(node))?;
             Some((node, incarnation))
         });
@@ -313,9 +325,9 @@ impl LinkLayer<'_> {
         let agreed = self.links.direct(node) == Some(link)
             && to == self.me.epoch
             && !owes_acks
-            && self.incarnation_without_use(node) == Some(from)
+            && self.incarnation_if_unused(node) == Some(from)
             && self.links.is_quiet(now, node, self.limits.link_idle / 2);
-        if agreed && self.links.rest(now, node).is_some() {
+        if agreed && self.links.mark_idle_closed(now, node).is_some() {
             let reason = CloseReason::Idle;
             self.out.push_back(Output::Close { link, reason });
             self.on_idle_closed(now, node);
@@ -352,7 +364,7 @@ impl LinkLayer<'_> {
     }
 
     /// The incarnation of a peer, if this node has no use for the link to it: nothing is in flight, no acknowledgement is due, and no route starts with the link.
-    fn incarnation_without_use(&self, node: NodeId) -> Option<Epoch> {
+    fn incarnation_if_unused(&self, node: NodeId) -> Option<Epoch> {
         let incarnation = self.links.idle_incarnation(node)?;
         let member = self.membership.member(node)?;
         let well =
@@ -369,7 +381,7 @@ mod tests {
     use crate::link::LostLink;
 
     #[test]
-    fn a_link_that_ends_within_the_question_rests_unless_something_wrong_came_over_it() {
+    fn link_down_after_idle_request_is_idle_closed_unless_protocol_was_violated() {
         let node = NodeId::from_bytes([7; 32]);
         let lost_after = |misused: bool| {
             let mut peers = Links::new(1 << 20);
@@ -378,11 +390,11 @@ mod tests {
             peers.link_up(Time::ZERO, (LinkId(1), addr), node);
             peers.on_asked_to_close(Time::ZERO, node);
             if misused {
-                peers.on_misused(node);
+                peers.cancel_idle_close(node);
             }
             peers.link_down(LinkId(1)).map(|(_, lost)| lost)
         };
         assert!(matches!(lost_after(false), Some(LostLink::Idle)));
-        assert!(matches!(lost_after(true), Some(LostLink::ReliedOn)));
+        assert!(matches!(lost_after(true), Some(LostLink::InUse)));
     }
 }

@@ -22,13 +22,13 @@ use crate::link::{Incoming, Links, Peer, Trial};
 use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
 
 /// A route counts as dead when the peer has been silent for this long.
-pub(crate) const SILENCE: Duration = Duration::from_secs(4);
+pub(crate) const ROUTE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A frame of more bytes is announced by a keep-alive.
 ///
 /// Nodes relay whole frames, so keep-alives wait behind a long frame for as long as it takes.
 const LONG_BYTES: usize = 64 << 10;
 /// A route has to carry at least this many bytes of a long frame per second, or it counts as dead.
-const SLOWEST_BYTES: u32 = 64 << 10;
+const BYTES_PER_SECOND_MIN: u32 = 64 << 10;
 
 /// An outbound route: the source's state of a route to a peer.
 #[derive(Debug)]
@@ -40,7 +40,7 @@ pub(crate) struct Route {
     pub(crate) answers: u64,
     pub(crate) opened_at: Time,
     /// When the next keep-alive is due.
-    pub(crate) sign_at: Time,
+    pub(crate) keep_alive_at: Time,
     /// How many frames of each stream were sent over the route.
     sent: [u64; 3],
 }
@@ -52,7 +52,7 @@ impl Route {
             number,
             answers,
             opened_at: now,
-            sign_at: now,
+            keep_alive_at: now,
             sent: [0; 3],
         }
     }
@@ -193,7 +193,7 @@ impl Envelope {
 
 /// An inbound route: the destination's state of a peer's route to this node.
 #[derive(Debug)]
-pub(crate) struct HeardRoute {
+pub(crate) struct InboundRoute {
     pub(crate) incarnation: Epoch,
     pub(crate) number: u64,
     /// The route's nodes in reverse, from this node to the peer.
@@ -219,16 +219,16 @@ pub(crate) enum Heard {
     Stale,
 }
 
-impl HeardRoute {
+impl InboundRoute {
     /// Classifies and counts an arriving frame. `heard` is the peer's latest inbound route.
-    pub(crate) fn hear(
-        heard: &mut Option<Box<HeardRoute>>,
+    pub(crate) fn on_frame(
+        heard: &mut Option<Box<InboundRoute>>,
         now: Time,
         head: &RelayHead,
         frame: &RouteFrame,
     ) -> Heard {
         let which = (head.incarnation, frame.route);
-        let is_old = |route: &HeardRoute| {
+        let is_old = |route: &InboundRoute| {
             route.which() >= which || planted!(RouteTakenForOld) && route.number >= frame.route
         };
         if let Some(route) = heard.as_mut().filter(|route| is_old(route)) {
@@ -238,7 +238,7 @@ impl HeardRoute {
             };
         }
         let first = frame.number == 0 && frame.stream_kind == RouteStream::Control;
-        *heard = Some(Box::new(HeardRoute {
+        *heard = Some(Box::new(InboundRoute {
             incarnation: head.incarnation,
             number: frame.route,
             back: head.route_back(),
@@ -254,7 +254,7 @@ impl HeardRoute {
 
     /// Records that this incarnation of the peer has given up its routes up to `number`.
     pub(crate) fn end(
-        heard: &mut Option<Box<HeardRoute>>,
+        heard: &mut Option<Box<InboundRoute>>,
         now: Time,
         (incarnation, number): (Epoch, u64),
     ) {
@@ -263,7 +263,7 @@ impl HeardRoute {
             Some(route) if route.which() == (incarnation, number) => route.close(),
             _ if number == 0 => {}
             _ => {
-                *heard = Some(Box::new(HeardRoute {
+                *heard = Some(Box::new(InboundRoute {
                     incarnation,
                     number,
                     back: Vec::new(),
@@ -293,7 +293,7 @@ impl HeardRoute {
         self.awaited
             .take_if(|(stream_kind, _)| *stream_kind == frame.stream_kind);
         if frame.ahead > 0 {
-            let patience = Duration::from_secs(1) * (frame.ahead / SLOWEST_BYTES);
+            let patience = Duration::from_secs(1) * (frame.ahead / BYTES_PER_SECOND_MIN);
             self.awaited = Some((frame.stream_kind, now + patience));
         }
         Heard::Next
@@ -303,7 +303,7 @@ impl HeardRoute {
     /// Silence before `since` does not count.
     pub(super) fn is_heard(&self, now: Time, since: Time) -> bool {
         let long = self.awaited.is_some_and(|(_, until)| now < until);
-        self.is_whole() && (long || now.since(self.at.max(since)) < SILENCE)
+        self.is_open() && (long || now.since(self.at.max(since)) < ROUTE_TIMEOUT)
     }
 
     /// Ignores all further frames of the route.
@@ -312,7 +312,7 @@ impl HeardRoute {
     }
 
     /// Whether frames of the route are still accepted.
-    fn is_whole(&self) -> bool {
+    fn is_open(&self) -> bool {
         self.next.is_some()
     }
 }
@@ -325,23 +325,23 @@ pub(crate) enum Carrier {
 }
 
 /// How long a link on trial has to stay up before it replaces the route to its peer.
-pub(crate) const HOLD: Duration = Duration::from_secs(1);
+pub(crate) const TRIAL_PERIOD: Duration = Duration::from_secs(1);
 /// How long a member has to be without a link before this node reports it as unreachable, and how long a link has to stay up before the report is withdrawn.
-const UNLINKED: Duration = Duration::from_secs(1);
+const REACHABILITY_DELAY: Duration = Duration::from_secs(1);
 /// The longest time that a flapping link has to stay up before the report is withdrawn.
-const UNLINKED_MAX: Duration = Duration::from_secs(16);
+const REACHABILITY_DELAY_MAX: Duration = Duration::from_secs(16);
 /// A link that stayed up this long resets the count of losses.
-const LASTED: Duration = Duration::from_secs(60);
+const LOSSES_RESET_AFTER: Duration = Duration::from_secs(60);
 /// The interval between keep-alives on a route.
-const SIGN_EVERY: Duration = Duration::from_secs(1);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The base of the backoff before another route is opened; the backoff doubles with every failed route.
-const REOPEN_MIN: Duration = Duration::from_millis(100);
+const ROUTE_BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The longest backoff before another route is opened.
-const REOPEN_MAX: Duration = Duration::from_secs(5);
+const ROUTE_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Why a frame was not relayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Unpassed {
+pub(crate) enum RelayError {
     /// There is no link to the next node.
     NoLink,
     /// The link to the next node is idle-closed, and is being reopened.
@@ -383,7 +383,7 @@ impl Peer {
         }
     }
 
-    pub(super) fn is_detoured(&self) -> bool {
+    pub(super) fn is_routed(&self) -> bool {
         self.route().is_some()
     }
 
@@ -405,20 +405,23 @@ impl Peer {
 
     /// Whether the peer has been without a link for long enough to be reported as unreachable.
     fn is_unlinked(&self, now: Time) -> bool {
-        self.unlinked_since.is_some_and(|at| at + UNLINKED <= now)
+        self.unlinked_since
+            .is_some_and(|at| at + REACHABILITY_DELAY <= now)
     }
 
     /// Whether the peer's link has stayed up for a while, or is idle-closed.
     /// The required time doubles each time that a link is lost soon after it came up.
     fn is_steady(&self, now: Time) -> bool {
-        let hold = UNLINKED * 2u32.saturating_pow(self.losses.saturating_sub(1));
-        let hold = hold.min(UNLINKED_MAX);
+        let hold = REACHABILITY_DELAY * 2u32.saturating_pow(self.losses.saturating_sub(1));
+        let hold = hold.min(REACHABILITY_DELAY_MAX);
         self.is_idle_closed() || self.direct_since().is_some_and(|at| at + hold <= now)
     }
 
     /// Counts the loss of the peer's link.
     pub(super) fn count_loss(&mut self, now: Time) {
-        let lasted = self.linked_at.is_some_and(|at| at + LASTED <= now);
+        let lasted = self
+            .linked_at
+            .is_some_and(|at| at + LOSSES_RESET_AFTER <= now);
         self.losses = match lasted {
             true => 1,
             false => self.losses.saturating_add(1),
@@ -431,17 +434,17 @@ impl Peer {
     }
 
     /// The number of the peer's inbound route and the route back, if the inbound route is alive.
-    pub(super) fn heard_lately(&self, now: Time) -> Option<(u64, &[NodeId])> {
-        let heard = self.heard.as_ref()?;
+    pub(super) fn live_inbound_route(&self, now: Time) -> Option<(u64, &[NodeId])> {
+        let heard = self.inbound_route.as_ref()?;
         let over = self.dead_epoch >= Some(heard.incarnation);
         let lately = !over && heard.is_heard(now, Time::ZERO);
         lately.then_some((heard.number, &heard.back))
     }
 
     /// The incarnation of the peer's inbound route, if that route is alive.
-    fn heard_incarnation(&self, now: Time) -> Option<Epoch> {
-        self.heard_lately(now)?;
-        self.heard.as_ref().map(|heard| heard.incarnation)
+    fn inbound_route_incarnation(&self, now: Time) -> Option<Epoch> {
+        self.live_inbound_route(now)?;
+        self.inbound_route.as_ref().map(|heard| heard.incarnation)
     }
 
     /// Records the peer's hello on the link or route that corresponds to `carrier`.
@@ -487,7 +490,7 @@ impl Peer {
 
 impl Links {
     /// Records that traffic waits for a link to a peer. Returns whether the peer has no link and this was not recorded before.
-    pub(super) fn miss_link(&mut self, now: Time, node: NodeId) -> bool {
+    pub(super) fn note_link_needed(&mut self, now: Time, node: NodeId) -> bool {
         let peer = self.get_mut(node).filter(|peer| peer.link.is_none());
         let since = peer.map(|peer| &mut peer.unlinked_since);
         since.is_some_and(|since| since.replace(since.unwrap_or(now)).is_none())
@@ -522,7 +525,7 @@ impl Links {
     pub(super) fn count_relayed(&mut self, first: LinkId, bytes: [usize; 2]) {
         let relay = self.node_of(first).filter(|_| bytes != [0; 2]);
         if let Some(link) = relay.and_then(|node| self.get_mut(node)?.link.as_mut()) {
-            for (stream, bytes) in link.load().streams.iter_mut().zip(bytes) {
+            for (stream, bytes) in link.send_state().streams.iter_mut().zip(bytes) {
                 stream.waiting.add_own(bytes);
             }
         }
@@ -538,21 +541,21 @@ impl Links {
         next: NodeId,
         envelope: Envelope,
         out: &mut VecDeque<Output>,
-    ) -> Result<(), Unpassed> {
+    ) -> Result<(), RelayError> {
         let room = self.link_bytes_max;
         if self.get(next).is_some_and(Peer::is_idle_closed) {
-            self.wake(next, false);
-            return Err(Unpassed::IdleClosed);
+            self.reopen(next, false);
+            return Err(RelayError::IdleClosed);
         }
-        let link = self.direct(next).ok_or(Unpassed::NoLink)?;
+        let link = self.direct(next).ok_or(RelayError::NoLink)?;
         self.on_used(next);
         let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
         let entry = self.get_mut(next).and_then(|peer| peer.link.as_mut());
-        let waiting = &mut entry.ok_or(Unpassed::NoLink)?.stream_mut(stream).waiting;
-        if waiting.for_others() >= room {
-            return Err(Unpassed::NoRoom);
+        let waiting = &mut entry.ok_or(RelayError::NoLink)?.stream_mut(stream).waiting;
+        if waiting.relayed() >= room {
+            return Err(RelayError::NoRoom);
         }
-        waiting.add_for_others(envelope.len_bytes());
+        waiting.add_relayed(envelope.len_bytes());
         out.push_back(envelope.over(link));
         Ok(())
     }
@@ -587,20 +590,20 @@ impl Links {
     pub(super) fn open_route(&mut self, now: Time, node: NodeId, hops: Vec<NodeId>) {
         self.last_route += 1;
         let number = self.last_route;
-        let peer = self.make(node);
-        let answers = peer.heard_lately(now).map_or(0, |(number, _)| number);
+        let peer = self.get_or_create(node);
+        let answers = peer.live_inbound_route(now).map_or(0, |(number, _)| number);
         let route = Route::new(hops, (number, answers), now);
         let mut link = Link::new(Path::Over(route.into()));
         // The peer does not repeat its hello on an inbound route that is still alive.
-        link.hello = peer.heard_incarnation(now);
-        peer.met_at = Some(now);
+        link.hello = peer.inbound_route_incarnation(now);
+        peer.reachable_at = Some(now);
         peer.link = Some(link);
         peer.unlinked_since.get_or_insert(now);
-        self.count_detours();
+        self.count_routed_peers();
     }
 
     /// Clears the backoff, so that the next route to a peer may be opened at once.
-    pub(super) fn open_route_at_once(&mut self, node: NodeId) {
+    pub(super) fn clear_route_backoff(&mut self, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
             peer.next_route_at = Time::ZERO;
         }
@@ -621,25 +624,25 @@ impl Links {
         let Some(route) = peer.route() else {
             return false;
         };
-        if now.since(route.opened_at) > REOPEN_MAX {
+        if now.since(route.opened_at) > ROUTE_BACKOFF_MAX {
             peer.failed_routes = 0;
         }
         if failed {
             let wait = match peer.failed_routes {
                 0 => Duration::ZERO,
-                failures => REOPEN_MIN * 2u32.saturating_pow(failures.min(10)),
+                failures => ROUTE_BACKOFF_MIN * 2u32.saturating_pow(failures.min(10)),
             };
-            peer.next_route_at = now + wait.min(REOPEN_MAX);
+            peer.next_route_at = now + wait.min(ROUTE_BACKOFF_MAX);
             peer.failed_routes += 1;
         }
         peer.link = None;
-        self.count_detours();
+        self.count_routed_peers();
         true
     }
 
     /// Puts the direct link to a peer on trial, and returns it.
     /// The peer has opened a route, so the link may be dead. It is not used until the peer says hello over it.
-    pub(super) fn distrust(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
+    pub(super) fn put_on_trial(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
         let peer = self.by_node.get_mut(&node)?;
         let Some(Link {
             path: Path::Direct(id),
@@ -655,7 +658,7 @@ impl Links {
         }));
         peer.link = None;
         peer.unlinked_since.get_or_insert(now);
-        self.count_detours();
+        self.count_routed_peers();
         Some(id)
     }
 
@@ -668,7 +671,12 @@ impl Links {
         if planted!(SwitchNotResumed)
             && let Some(before) = &mut peer.link
         {
-            for (stream, before) in link.load().streams.iter_mut().zip(&before.load().streams) {
+            for (stream, before) in link
+                .send_state()
+                .streams
+                .iter_mut()
+                .zip(&before.send_state().streams)
+            {
                 stream.sending = before.sending;
             }
         }
@@ -677,53 +685,53 @@ impl Links {
         peer.unlinked_since = None;
         peer.failed_routes = 0;
         peer.next_route_at = Time::ZERO;
-        self.count_detours();
+        self.count_routed_peers();
         Some(trial.id)
     }
 
-    fn count_detours(&mut self) {
-        let detoured = |(_, peer): &(NodeId, &Peer)| peer.is_detoured() || peer.trial.is_some();
-        self.detours = self.iter().filter(detoured).count();
+    fn count_routed_peers(&mut self) {
+        let detoured = |(_, peer): &(NodeId, &Peer)| peer.is_routed() || peer.trial.is_some();
+        self.routed_peers = self.iter().filter(detoured).count();
     }
 
     /// Whether any peer is reached over a route or has a link on trial.
-    pub(super) fn has_detours(&self) -> bool {
-        self.detours > 0
+    pub(super) fn has_routed_peers(&self) -> bool {
+        self.routed_peers > 0
     }
 
     /// A superset of the peers with a route or a link on trial: all peers if there is such a peer, and none otherwise.
-    fn detoured(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
-        let any = self.has_detours().then(|| self.iter());
+    fn maybe_routed(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
+        let any = self.has_routed_peers().then(|| self.iter());
         any.into_iter().flatten()
     }
 
     /// The peers whose link has been on trial for long enough.
-    pub(super) fn proven(&self, now: Time) -> Vec<NodeId> {
-        let held = |trial: &Trial| trial.hello.is_some() && trial.since + HOLD <= now;
+    pub(super) fn passed_trials(&self, now: Time) -> Vec<NodeId> {
+        let held = |trial: &Trial| trial.hello.is_some() && trial.since + TRIAL_PERIOD <= now;
         let proven = self
-            .detoured()
+            .maybe_routed()
             .filter(|(_, peer)| peer.trial.as_deref().is_some_and(held));
         proven.map(|(node, _)| node).collect()
     }
 
     /// The peers that are reached over routes, with their routes.
     pub(crate) fn routes(&self) -> impl Iterator<Item = (NodeId, &Route)> {
-        self.detoured()
+        self.maybe_routed()
             .filter_map(|(node, peer)| Some((node, peer.route()?)))
     }
 
     /// The peers whose routes are due for a keep-alive, each with the streams that need one: control, and those with frames in flight.
-    pub(super) fn due_signs(&mut self, now: Time) -> Vec<(NodeId, Vec<StreamKind>)> {
+    pub(super) fn due_keep_alives(&mut self, now: Time) -> Vec<(NodeId, Vec<StreamKind>)> {
         let mut due = Vec::new();
         for (&node, peer) in &mut self.by_node {
-            let Some(route) = peer.route_mut().filter(|route| route.sign_at <= now) else {
+            let Some(route) = peer.route_mut().filter(|route| route.keep_alive_at <= now) else {
                 continue;
             };
-            route.sign_at = now + SIGN_EVERY;
+            route.keep_alive_at = now + KEEP_ALIVE_INTERVAL;
             let mut stream_kinds = vec![StreamKind::Control];
             if let Some(session) = &peer.session {
                 let streams = StreamName::ALL.into_iter();
-                let open = streams.filter(|&name| session.stream(name).on_the_way_bytes() > 0);
+                let open = streams.filter(|&name| session.stream(name).in_flight_bytes() > 0);
                 stream_kinds.extend(open.map(StreamName::stream_kind));
             }
             due.push((node, stream_kinds));
@@ -756,7 +764,7 @@ mod tests {
     use crate::wire::strategies::id;
 
     #[test]
-    fn a_route_on_which_a_frame_is_missing_is_heard_no_more() {
+    fn route_is_ignored_after_a_lost_frame() {
         let mut heard = None;
         let mut hear = |incarnation, stream_kind, route, number| {
             let frame = RouteFrame {
@@ -772,7 +780,7 @@ mod tests {
                 incarnation: Epoch(incarnation),
                 what: Relayed::Frame(frame),
             };
-            HeardRoute::hear(&mut heard, Time::ZERO, &head, &frame)
+            InboundRoute::on_frame(&mut heard, Time::ZERO, &head, &frame)
         };
         use RouteStream::{Bulk, Control, Data};
         assert_eq!(hear(1, Control, 4, 0), Heard::First);
@@ -791,7 +799,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_its_peer_has_left_is_not_heard_whenever_it_comes() {
+    fn route_that_the_peer_gave_up_is_ignored_even_if_it_arrives_late() {
         let route = |incarnation, number| RouteFrame {
             stream_kind: RouteStream::Control,
             route: number,
@@ -799,7 +807,7 @@ mod tests {
             number: 0,
             ahead: 0,
         };
-        let hear = |heard: &mut Option<Box<HeardRoute>>, incarnation, number| {
+        let hear = |heard: &mut Option<Box<InboundRoute>>, incarnation, number| {
             let frame = route(incarnation, number);
             let head = RelayHead {
                 hops: vec![id(1), id(2), id(3)],
@@ -807,10 +815,10 @@ mod tests {
                 incarnation: Epoch(incarnation),
                 what: Relayed::Frame(frame),
             };
-            HeardRoute::hear(heard, Time::ZERO, &head, &frame)
+            InboundRoute::on_frame(heard, Time::ZERO, &head, &frame)
         };
-        let end = |heard: &mut Option<Box<HeardRoute>>, incarnation, number| {
-            HeardRoute::end(heard, Time::ZERO, (Epoch(incarnation), number));
+        let end = |heard: &mut Option<Box<InboundRoute>>, incarnation, number| {
+            InboundRoute::end(heard, Time::ZERO, (Epoch(incarnation), number));
         };
         let mut heard = None;
         end(&mut heard, 1, 0);
@@ -819,11 +827,11 @@ mod tests {
         assert_eq!(hear(&mut heard, 1, 4), Heard::Stale);
         assert_eq!(hear(&mut heard, 1, 5), Heard::First);
         end(&mut heard, 1, 4);
-        assert!(heard.as_deref().is_some_and(HeardRoute::is_whole));
+        assert!(heard.as_deref().is_some_and(InboundRoute::is_open));
         end(&mut heard, 1, 5);
-        assert!(!heard.as_deref().is_some_and(HeardRoute::is_whole));
+        assert!(!heard.as_deref().is_some_and(InboundRoute::is_open));
         assert_eq!(hear(&mut heard, 2, 1), Heard::First);
         end(&mut heard, 1, 9);
-        assert!(heard.is_some_and(|heard| heard.is_whole()));
+        assert!(heard.is_some_and(|heard| heard.is_open()));
     }
 }

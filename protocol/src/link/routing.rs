@@ -22,8 +22,8 @@ use crate::canary::planted;
 use crate::context::Notice;
 use crate::group::is_over;
 use crate::link::LinkLayer;
-use crate::link::route::{Carrier, Envelope, Heard, HeardRoute, SILENCE, Unpassed};
-use crate::link::send::LINK_PATIENCE;
+use crate::link::route::{Carrier, Envelope, Heard, InboundRoute, ROUTE_TIMEOUT, RelayError};
+use crate::link::send::ROUTE_AFTER;
 use crate::link::{Links, Peer};
 use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame};
 
@@ -59,7 +59,7 @@ impl Avoided {
 }
 
 /// This node's view of the mesh's topology.
-pub(crate) struct Map<'a> {
+pub(crate) struct Topology<'a> {
     pub(crate) me: NodeId,
     /// The members that this node has a link to.
     pub(crate) linked: BTreeSet<NodeId>,
@@ -69,15 +69,15 @@ pub(crate) struct Map<'a> {
 
 /// The result of one search: the shortest routes from this node to all members that have one.
 pub(crate) struct Routes<'a> {
-    map: &'a Map<'a>,
+    map: &'a Topology<'a>,
     avoided: &'a Avoided,
     /// The distance to each of these members, in links.
     links: BTreeMap<NodeId, usize>,
     /// The candidates for relaying, grouped by distance, starting at one link.
-    between: Vec<Vec<NodeId>>,
+    relays_by_distance: Vec<Vec<NodeId>>,
 }
 
-impl<'a> Map<'a> {
+impl<'a> Topology<'a> {
     /// Searches for the shortest routes to all members.
     ///
     /// A member that has been reached is not examined again, so the time is linear in the number of members and of links that are reported as dead.
@@ -108,7 +108,7 @@ impl<'a> Map<'a> {
             map: self,
             avoided,
             links,
-            between,
+            relays_by_distance: between,
         }
     }
 
@@ -130,7 +130,7 @@ impl Routes<'_> {
         let me = self.map.me;
         let links = *self.links.get(&to)?;
         let mut hops = vec![to];
-        for nodes in self.between[..links - 1].iter().rev() {
+        for nodes in self.relays_by_distance[..links - 1].iter().rev() {
             let last = hops[hops.len() - 1];
             let before = nodes.iter().copied();
             let before = before.filter(|&node| self.map.works(self.avoided, node, last));
@@ -166,7 +166,7 @@ const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
 /// Two routes between the same ends cross if one comes in this soon after the other was opened.
 const CROSSING: Duration = Duration::from_secs(1);
 /// How long a failed link is used only as a last resort. This is longer than the longest backoff between routes.
-const AVOID: Duration = Duration::from_secs(10);
+const AVOID_FOR: Duration = Duration::from_secs(10);
 
 /// Where a frame that has reached this node over a route comes from.
 pub(crate) struct Routed {
@@ -178,7 +178,7 @@ pub(crate) struct Routed {
 impl Links {
     /// The reverse of a peer's inbound route, if that route is alive and this node has a link to the first hop back.
     fn route_back(&self, now: Time, node: NodeId) -> Option<Vec<NodeId>> {
-        let (_, back) = self.get(node)?.heard_lately(now)?;
+        let (_, back) = self.get(node)?.live_inbound_route(now)?;
         self.direct(back[1])?;
         Some(back.to_vec())
     }
@@ -190,7 +190,7 @@ impl Links {
         };
         let hops = route.hops.clone();
         for link in hops.windows(2) {
-            self.avoided.add(now, (link[0], link[1]), now + AVOID);
+            self.avoided.add(now, (link[0], link[1]), now + AVOID_FOR);
         }
     }
 }
@@ -209,15 +209,16 @@ impl LinkLayer<'_> {
         head.check(peer, self.me.id, stream, body)?;
         self.links.on_heard(peer);
         let Some(next) = head.next() else {
-            return Ok(self.on_relayed_here(now, &head, body));
+            return Ok(self.on_relay_at_destination(now, &head, body));
         };
-        let routed = planted!(RelayDelivers).then(|| self.on_relayed_here(now, &head, body));
-        self.pass_along(head, next, body.clone());
+        let routed =
+            planted!(RelayDelivers).then(|| self.on_relay_at_destination(now, &head, body));
+        self.relay_to_next_hop(head, next, body.clone());
         Ok(routed.flatten())
     }
 
     /// Relays a frame to the next node of its route, or reports the failure to its source.
-    fn pass_along(&mut self, head: RelayHead, next: NodeId, body: Bytes) {
+    fn relay_to_next_hop(&mut self, head: RelayHead, next: NodeId, body: Bytes) {
         let (back, to) = (head.route_back(), head.destination());
         let route = match &head.what {
             Relayed::Datagram => Some(0),
@@ -229,8 +230,15 @@ impl LinkLayer<'_> {
         let passed = self.links.forward(next, envelope, self.out);
         if let (Some(route), Err(why)) = (route, passed) {
             // A busy link must not be reported as dead.
-            let beyond = (why == Unpassed::NoLink).then_some(next);
-            self.report_failure(back, Failed { to, route, beyond });
+            let beyond = (why == RelayError::NoLink).then_some(next);
+            self.report_failure(
+                back,
+                Failed {
+                    to,
+                    route,
+                    unreachable: beyond,
+                },
+            );
         }
     }
 
@@ -242,7 +250,12 @@ impl LinkLayer<'_> {
         let _ = self.links.forward(next, envelope, self.out);
     }
 
-    fn on_relayed_here(&mut self, now: Time, head: &RelayHead, body: &Bytes) -> Option<Routed> {
+    fn on_relay_at_destination(
+        &mut self,
+        now: Time,
+        head: &RelayHead,
+        body: &Bytes,
+    ) -> Option<Routed> {
         let source = head.source();
         let member = self.membership.member(source);
         let incarnation = member.map(|member| member.record.identity.epoch);
@@ -251,7 +264,7 @@ impl LinkLayer<'_> {
             // The source has to be a known incarnation, so that an unknown node cannot join over a route.
             Relayed::Datagram if self.membership.knows_incarnation(source, head.incarnation) => {
                 if member.is_none() {
-                    self.links.called = Some((source, head.route_back()));
+                    self.links.non_member_source = Some((source, head.route_back()));
                 }
                 let (from, bytes) = (source, body.clone());
                 self.membership
@@ -277,11 +290,18 @@ impl LinkLayer<'_> {
             return None;
         }
         let peer = self.links.get_mut(source)?;
-        match HeardRoute::hear(&mut peer.heard, now, head, &frame) {
+        match InboundRoute::on_frame(&mut peer.inbound_route, now, head, &frame) {
             Heard::Stale => return None,
             Heard::Missing => {
                 let (to, route, beyond) = (self.me.id, frame.route, None);
-                self.report_failure(head.route_back(), Failed { to, route, beyond });
+                self.report_failure(
+                    head.route_back(),
+                    Failed {
+                        to,
+                        route,
+                        unreachable: beyond,
+                    },
+                );
                 return None;
             }
             Heard::First => self.answer_route(now, source, frame.answers),
@@ -295,8 +315,12 @@ impl LinkLayer<'_> {
     }
 
     /// Closes the routes to and from a peer.
-    pub(super) fn shut_route(&mut self, now: Time, node: NodeId) {
-        if let Some(heard) = self.links.get_mut(node).and_then(|p| p.heard.as_mut()) {
+    pub(super) fn close_both_routes(&mut self, now: Time, node: NodeId) {
+        if let Some(heard) = self
+            .links
+            .get_mut(node)
+            .and_then(|p| p.inbound_route.as_mut())
+        {
             heard.close();
         }
         self.lose_route(now, node, true);
@@ -323,16 +347,16 @@ impl LinkLayer<'_> {
             (Some(_), _) => self.lose_route(now, node, true),
             (None, Some(_)) => {
                 // The link may be dead at the peer's end only, or may have come up there a moment later. A hello over the link settles that.
-                if let Some(link) = self.links.distrust(now, node) {
+                if let Some(link) = self.links.put_on_trial(now, node) {
                     self.on_link_lost(now, node);
-                    self.say_hello_over(link, node);
+                    self.send_hello_over(link, node);
                     self.lose_routes_over(now, node);
                 }
             }
             // Skip the backoff: two ends that back off in turn would never meet, and the route back has just been shown to work.
-            (None, None) => self.links.open_route_at_once(node),
+            (None, None) => self.links.clear_route_backoff(node),
         }
-        self.detour(now, node, true);
+        self.try_open_route(now, node, true);
     }
 
     fn on_route_failed(&mut self, now: Time, reporter: NodeId, failed: Failed) {
@@ -348,18 +372,20 @@ impl LinkLayer<'_> {
         let onward = route
             .filter(|_| mine)
             .and_then(|route| route.after(reporter));
-        if let Some(beyond) = failed.beyond.or(onward).filter(|_| believed) {
-            self.links.avoided.add(now, (reporter, beyond), now + AVOID);
+        if let Some(beyond) = failed.unreachable.or(onward).filter(|_| believed) {
+            self.links
+                .avoided
+                .add(now, (reporter, beyond), now + AVOID_FOR);
         }
         if mine {
             self.lose_route(now, failed.to, true);
-            self.detour(now, failed.to, false);
+            self.try_open_route(now, failed.to, false);
         }
     }
 
     /// Opens a route to a peer that has neither link nor route, if one is known.
     /// When `answering` a route of the peer, the reverse of that route is preferred.
-    fn detour(&mut self, now: Time, node: NodeId, answering: bool) {
+    fn try_open_route(&mut self, now: Time, node: NodeId, answering: bool) {
         let peer = self.links.get(node);
         let may = |peer: &&Peer| peer.link.is_none() && peer.may_open_route(now);
         if !peer.as_ref().is_some_and(may) {
@@ -370,11 +396,11 @@ impl LinkLayer<'_> {
             Some(back) if answering => Some(back),
             back => self.routes_to(&[node]).remove(&node).or(back),
         };
-        self.reach_over(now, node, hops);
+        self.start_route(now, node, hops);
     }
 
     /// Opens routes to all members that have been without a link for too long, with a single search.
-    fn detour_around_dead_links(&mut self, now: Time) {
+    fn route_around_dead_links(&mut self, now: Time) {
         let members = self.membership.members();
         let members = members.map(|member| member.record.identity.id);
         // Suspected members are included. Such a member may only have missed a probe, or answer over a link that is dead at this end only; a route tells it so.
@@ -382,7 +408,7 @@ impl LinkLayer<'_> {
             .filter(|&node| {
                 let peer = self.links.get(node);
                 peer.is_some_and(|peer| {
-                    peer.lacks_link_since(now, LINK_PATIENCE) && peer.may_open_route(now)
+                    peer.lacks_link_since(now, ROUTE_AFTER) && peer.may_open_route(now)
                 })
             })
             .collect();
@@ -393,15 +419,15 @@ impl LinkLayer<'_> {
         for node in lacking {
             let hops = all_hops.remove(&node);
             let hops = hops.or_else(|| self.links.route_back(now, node));
-            self.reach_over(now, node, hops);
+            self.start_route(now, node, hops);
         }
     }
 
-    fn reach_over(&mut self, now: Time, node: NodeId, hops: Option<Vec<NodeId>>) {
+    fn start_route(&mut self, now: Time, node: NodeId, hops: Option<Vec<NodeId>>) {
         if let Some(hops) = hops {
             self.links.open_route(now, node, hops);
-            self.say_hello(node);
-            self.go_on_with(now, node);
+            self.send_hello(node);
+            self.resume_traffic(now, node);
         }
     }
 
@@ -424,7 +450,7 @@ impl LinkLayer<'_> {
         let linked = self.links.linked().map(|(node, _)| node);
         let members = self.membership.members();
         let members = members.map(|m| (m.record.identity.id, &m.record.unreachable));
-        let map = Map {
+        let map = Topology {
             me: self.me.id,
             linked: linked
                 .filter(|&node| self.links.direct(node).is_some())
@@ -458,7 +484,7 @@ impl LinkLayer<'_> {
     fn lose_route(&mut self, now: Time, node: NodeId, failed: bool) {
         if self.links.close_route(now, node, failed) {
             self.on_link_lost(now, node);
-            self.rely_on_link(now, node);
+            self.switch_to_trial_link(now, node);
         }
     }
 
@@ -470,13 +496,13 @@ impl LinkLayer<'_> {
             .filter(|(_, route)| route.relay() == relay);
         for node in over.map(|(node, _)| node).collect::<Vec<_>>() {
             self.lose_route(now, node, false);
-            self.detour(now, node, false);
+            self.try_open_route(now, node, false);
         }
     }
 
     /// Sends more over the routes that start with the link to `relay`, because that link has room again.
     pub(super) fn pump_over(&mut self, relay: NodeId) {
-        if !self.links.has_detours() {
+        if !self.links.has_routed_peers() {
             return;
         }
         let over = self
@@ -497,17 +523,17 @@ impl LinkLayer<'_> {
     }
 
     /// Switches the traffic to a peer to the link on trial, if there is one.
-    pub(super) fn rely_on_link(&mut self, now: Time, node: NodeId) {
+    pub(super) fn switch_to_trial_link(&mut self, now: Time, node: NodeId) {
         if self.links.promote(node).is_none() {
             return;
         }
         // Frames that were sent over the route may be lost.
-        self.say_hello(node);
-        self.go_on_with(now, node);
+        self.send_hello(node);
+        self.resume_traffic(now, node);
     }
 
     /// Resumes traffic to a peer over a fresh link or route, if the peer's incarnation is known and so no hello has to be awaited.
-    fn go_on_with(&mut self, now: Time, node: NodeId) {
+    fn resume_traffic(&mut self, now: Time, node: NodeId) {
         let link = self.links.get(node).and_then(|peer| peer.link.as_ref());
         let incarnation = link.and_then(|link| link.hello);
         let view = (self.links.dead_epoch(node), &*self.membership);
@@ -525,32 +551,32 @@ impl LinkLayer<'_> {
     }
 
     /// Periodic maintenance of links and routes.
-    pub(crate) fn look_after_routes(&mut self, now: Time) {
-        for node in self.links.overslept(now) {
+    pub(crate) fn maintain_routes(&mut self, now: Time) {
+        for node in self.links.reopen_timed_out(now) {
             self.end_idle(now, node);
         }
         self.links.avoided.expire(now);
         if self.links.are_all_linked() && self.membership.record().unreachable.is_empty() {
             return;
         }
-        for node in self.links.proven(now) {
+        for node in self.links.passed_trials(now) {
             if !planted!(LinkNeverTakenBack) {
-                self.rely_on_link(now, node);
+                self.switch_to_trial_link(now, node);
             }
         }
         self.give_up_routes(now);
         let members = self.membership.members();
         let alive = members.filter(|member| member.liveness == Liveness::Alive);
         let alive: BTreeSet<NodeId> = alive.map(|member| member.record.identity.id).collect();
-        self.detour_around_dead_links(now);
-        for (node, stream_kinds) in self.links.due_signs(now) {
+        self.route_around_dead_links(now);
+        for (node, stream_kinds) in self.links.due_keep_alives(now) {
             for stream_kind in stream_kinds {
                 let sign = (stream_kind, Bytes::new());
                 self.links
                     .send_over_route(self.me.epoch, node, sign, self.out);
             }
         }
-        self.tell_links(now, &alive);
+        self.publish_unreachable(now, &alive);
     }
 
     /// Closes the routes to peers that are silent or have ceased to be members.
@@ -561,9 +587,12 @@ impl LinkLayer<'_> {
             .map(|(node, route)| (node, route.opened_at))
             .collect();
         for (node, opened_at) in routes {
-            let heard = self.links.get(node).and_then(|peer| peer.heard.as_ref());
+            let heard = self
+                .links
+                .get(node)
+                .and_then(|peer| peer.inbound_route.as_ref());
             let is_heard = heard.is_some_and(|heard| heard.is_heard(now, opened_at));
-            let silent = !is_heard && now.since(opened_at) > SILENCE;
+            let silent = !is_heard && now.since(opened_at) > ROUTE_TIMEOUT;
             if silent {
                 self.links.avoid_route(now, node);
             }
@@ -574,7 +603,7 @@ impl LinkLayer<'_> {
     }
 
     /// Publishes in this node's record which members it has been unable to reach directly for a while.
-    fn tell_links(&mut self, now: Time, alive: &BTreeSet<NodeId>) {
+    fn publish_unreachable(&mut self, now: Time, alive: &BTreeSet<NodeId>) {
         let before = &self.membership.record().unreachable;
         // Suspected members are not added: it is unknown whether the link or the node is dead.
         let mut unreachable = self
@@ -594,7 +623,7 @@ impl LinkLayer<'_> {
         if self.membership.member(node).is_none()
             && let Some((_, back)) = self
                 .links
-                .called
+                .non_member_source
                 .as_ref()
                 .filter(|(caller, _)| *caller == node)
         {
@@ -604,7 +633,7 @@ impl LinkLayer<'_> {
     }
 
     /// Sends a membership datagram over a route, and returns whether it was sent.
-    pub(super) fn send_datagram_over_others(&mut self, node: NodeId, bytes: &Bytes) -> bool {
+    pub(super) fn send_datagram_over_route(&mut self, node: NodeId, bytes: &Bytes) -> bool {
         let Some(hops) = self.route_of_datagram(node) else {
             return false;
         };
@@ -641,7 +670,7 @@ mod tests {
         for &(from, to) in avoided {
             tried.add(Time::ZERO, (id(from), id(to)), Time::from_millis(1));
         }
-        let map = Map {
+        let map = Topology {
             me: id(0),
             linked: (1..nodes).filter(|&node| linked(0, node)).map(id).collect(),
             members: (1..nodes)
@@ -723,7 +752,7 @@ mod tests {
             }
             let mut linked = halves[0].clone();
             linked.remove(&node(0));
-            let map = Map {
+            let map = Topology {
                 me: node(0),
                 linked,
                 members,
@@ -744,7 +773,7 @@ mod tests {
     }
 
     #[test]
-    fn the_load_is_spread_over_those_between() {
+    fn load_is_spread_over_relays() {
         let to = 1;
         let links: Vec<(u8, u8)> = (2..8).flat_map(|n| [(0, n), (1, n)]).collect();
         let first = route(8, &links, to, &[]).expect("six of them")[1];

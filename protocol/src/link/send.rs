@@ -27,7 +27,7 @@ use std::time::Duration;
 const ANSWERS_MAX: usize = 1 << 20;
 
 /// How long this node waits for a link before it opens a route, after a link broke or when a call needs one.
-pub(crate) const LINK_PATIENCE: Duration = Duration::from_millis(300);
+pub(crate) const ROUTE_AFTER: Duration = Duration::from_millis(300);
 
 impl Context {
     /// Appends a frame to a session's data stream and sends as much as possible. Returns the frame's number.
@@ -40,7 +40,7 @@ impl Context {
     ) -> Option<u64> {
         let is_call = matches!(head, DataHead::Call { .. } | DataHead::Answer { .. });
         if is_call {
-            self.links.on_small(self.links.now);
+            self.links.on_small_traffic(self.links.now);
         }
         let frame = OutFrame {
             head: self.links.heads.encode(head),
@@ -107,7 +107,7 @@ impl Context {
         key: FlowKey,
         batch: RetainedBatch,
     ) {
-        let cargo = Cargo::Relay {
+        let cargo = Cargo::Forwarded {
             key,
             upto: batch.last,
             awaited: false,
@@ -131,9 +131,9 @@ impl Context {
     }
 
     /// Sends an encoded control frame to a peer if it is linked. A frame for several peers is thus encoded only once.
-    pub(crate) fn send_written_to(&mut self, node: NodeId, frame: &Bytes) {
+    pub(crate) fn send_encoded_to(&mut self, node: NodeId, frame: &Bytes) {
         if self.links.is_linked(node) {
-            self.link_layer().send_written(node, || frame.clone());
+            self.link_layer().send_encoded(node, || frame.clone());
         }
     }
 
@@ -150,7 +150,7 @@ impl Context {
                 Some((before, frame)) if same(before) => frame,
                 _ => encode_control(&Control::Digest(said().cloned().collect())),
             };
-            self.send_written_to(of_one[0].0, &frame);
+            self.send_encoded_to(of_one[0].0, &frame);
             written = Some((of_one, frame));
         }
     }
@@ -175,8 +175,8 @@ impl Context {
     /// Waiting for a dial to fail takes seconds when packets are dropped, and a node that has just joined has no link to most members.
     fn await_link(&mut self, node: NodeId) {
         let now = self.links.now;
-        if self.links.miss_link(now, node) {
-            let at = now + LINK_PATIENCE;
+        if self.links.note_link_needed(now, node) {
+            let at = now + ROUTE_AFTER;
             self.lifecycle.tick_at = match self.lifecycle.tick_at > now {
                 true => self.lifecycle.tick_at.min(at),
                 false => at,
@@ -187,7 +187,7 @@ impl Context {
     /// Whether a linked peer leaves far more answers unacknowledged than there is room for.
     ///
     /// This node's own calls do not count: calls that other holders did not get may be retried at a peer that has done nothing wrong.
-    pub(crate) fn owes_acknowledgements(&self, node: NodeId) -> bool {
+    pub(crate) fn has_too_many_unacked_answers(&self, node: NodeId) -> bool {
         let session = self.links.get(node).and_then(|peer| peer.session.as_ref());
         session.is_some_and(|session| {
             let (answers, bytes) = session.stream(StreamName::Data).plain();

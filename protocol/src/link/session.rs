@@ -61,9 +61,9 @@ impl Session {
     }
 
     /// Whether the peer can have received this many frames of each stream.
-    pub(crate) fn may_have(&self, received: Received) -> bool {
+    pub(crate) fn is_valid_ack(&self, received: Received) -> bool {
         let mut streams = StreamName::ALL.into_iter().zip(received);
-        streams.all(|(name, received)| self.stream(name).may_have(received))
+        streams.all(|(name, received)| self.stream(name).is_valid_ack(received))
     }
 
     /// Records how many frames of each stream the peer has received. Returns the cargo of the frames that this acknowledges for the first time.
@@ -159,7 +159,7 @@ impl Session {
     }
 
     /// Whether this node has acknowledged every frame that it received.
-    pub(super) fn owes_nothing(&self) -> bool {
+    pub(super) fn has_acked_all(&self) -> bool {
         self.used().all(|stream| stream.unacknowledged_bytes() == 0)
     }
 
@@ -175,7 +175,7 @@ impl Session {
     }
 
     /// Checks progress: returns whether the session is stuck, and starts the next interval.
-    pub(crate) fn look(&mut self) -> bool {
+    pub(crate) fn check_progress(&mut self) -> bool {
         let stuck = self.is_stuck();
         self.looked_at = (!self.is_settled()).then(|| self.arrived());
         stuck
@@ -326,7 +326,7 @@ impl LinkLayer<'_> {
             return Ok(None);
         };
         // Only frame counts are checked. A peer may in good faith acknowledge more of a flow than was sent, if a third member gave it that number.
-        if !session.may_have(acks.received) {
+        if !session.is_valid_ack(acks.received) {
             return Err("an acknowledgement of more than was sent");
         }
         let cargo = session.acknowledge(acks.received);
@@ -365,7 +365,7 @@ impl LinkLayer<'_> {
         for node in linked {
             let peer = self.links.get_mut(node);
             let session = peer.and_then(|peer| peer.session.as_mut());
-            if session.is_some_and(Session::look) {
+            if session.is_some_and(Session::check_progress) {
                 self.release_relays(node);
             }
         }

@@ -55,7 +55,7 @@ pub(crate) struct Stream {
     /// Frames that the peer has not acknowledged, in order.
     queue: VecDeque<Queued>,
     /// How many frames at the front of the queue were handed to the current link.
-    handed_now: usize,
+    handed_to_link: usize,
     /// The number of the next frame to be appended.
     next: u64,
     /// The number after the highest frame that was ever handed to a link.
@@ -73,14 +73,14 @@ pub(crate) struct Stream {
     /// Bytes received since the last acknowledgement.
     unacknowledged_bytes: usize,
     /// Whether the peer acknowledged frames that were still to be retransmitted. The current link then needs another `Resume`.
-    jumped: bool,
+    needs_resume: bool,
     /// The number of the last frame that has to be acknowledged before this node stops.
     /// Frames that it forwards for other nodes after it began to stop do not count.
     stops_after: u64,
     /// The outbound generation: how often the stream was resumed on a link or route.
     generation: u64,
     /// The latest generation that was received from the peer.
-    heard_generation: u64,
+    peer_generation: u64,
 }
 
 /// A queued frame with its position in the stream.
@@ -116,7 +116,7 @@ pub(crate) enum Cargo {
         announces: bool,
     },
     /// A forwarded batch of another node's flow.
-    Relay {
+    Forwarded {
         key: FlowKey,
         upto: u64,
         /// Whether this node's acknowledgement of the flow waits until the peer has this batch.
@@ -132,9 +132,9 @@ pub(crate) enum Cargo {
 
 impl Cargo {
     /// Whether this node only forwards the frame for another origin.
-    fn is_for_others(&self) -> bool {
+    fn is_forwarded(&self) -> bool {
         match self {
-            Cargo::Relay { .. } | Cargo::Set { .. } | Cargo::Skipped => true,
+            Cargo::Forwarded { .. } | Cargo::Set { .. } | Cargo::Skipped => true,
             Cargo::Plain | Cargo::Own { .. } | Cargo::Call(_) => false,
         }
     }
@@ -151,7 +151,7 @@ impl Stream {
     pub(crate) const fn new() -> Self {
         Stream {
             queue: VecDeque::new(),
-            handed_now: 0,
+            handed_to_link: 0,
             next: 1,
             handed: 1,
             bytes: 0,
@@ -160,10 +160,10 @@ impl Stream {
             received: 0,
             received_at: None,
             unacknowledged_bytes: 0,
-            jumped: false,
+            needs_resume: false,
             stops_after: 0,
             generation: 0,
-            heard_generation: 0,
+            peer_generation: 0,
         }
     }
 
@@ -171,7 +171,7 @@ impl Stream {
     pub(crate) fn push(&mut self, frame: OutFrame) -> u64 {
         let number = self.next;
         self.next += 1;
-        if !frame.cargo.is_for_others() {
+        if !frame.cargo.is_forwarded() {
             self.stops_after = number;
         }
         self.count_in(&frame);
@@ -219,28 +219,30 @@ impl Stream {
 
     /// Takes the next frame to hand to the current link, if there is one.
     pub(super) fn next_frame(&mut self) -> Option<&OutFrame> {
-        let queued = self.queue.get(self.handed_now)?;
-        self.handed_now += 1;
+        let queued = self.queue.get(self.handed_to_link)?;
+        self.handed_to_link += 1;
         self.handed = self.handed.max(queued.number + queued.count);
         Some(&queued.frame)
     }
 
     /// Bytes in flight: handed to the current link and not acknowledged.
-    pub(super) fn on_the_way_bytes(&self) -> usize {
-        let handed = self.queue.iter().take(self.handed_now);
+    pub(super) fn in_flight_bytes(&self) -> usize {
+        let handed = self.queue.iter().take(self.handed_to_link);
         handed.map(|queued| queued.frame.len_bytes()).sum()
     }
 
     /// The number of the frame that would be handed over next, if there is one.
     pub(super) fn next_number(&self) -> Option<u64> {
-        self.queue.get(self.handed_now).map(|queued| queued.number)
+        self.queue
+            .get(self.handed_to_link)
+            .map(|queued| queued.number)
     }
 
     /// Starts the next generation, in which all unacknowledged frames are retransmitted.
     /// Returns the number of its first frame, and the generation.
     pub(super) fn rewind(&mut self) -> (u64, u64) {
         self.generation += 1;
-        self.jumped = false;
+        self.needs_resume = false;
         (self.rewind_queue(), self.generation)
     }
 
@@ -249,7 +251,7 @@ impl Stream {
         if planted!(ResendForgotten) || planted!(ResumeOneLate) {
             return self.forget_unacknowledged();
         }
-        self.handed_now = 0;
+        self.handed_to_link = 0;
         self.queue.front().map_or(self.next, |queued| queued.number)
     }
 
@@ -263,13 +265,13 @@ impl Stream {
         } else {
             usize::MAX
         };
-        self.handed_now = lost.take(forgotten).count();
-        let first = self.queue.get(self.handed_now);
+        self.handed_to_link = lost.take(forgotten).count();
+        let first = self.queue.get(self.handed_to_link);
         first.map_or(self.next, |queued| queued.number)
     }
 
     /// Whether the peer can have received this many frames: all of them must have been handed to a link.
-    pub(crate) fn may_have(&self, received: u64) -> bool {
+    pub(crate) fn is_valid_ack(&self, received: u64) -> bool {
         received < self.handed
     }
 
@@ -284,17 +286,17 @@ impl Stream {
         {
             self.count_out(&queued.frame);
             arrived.push(queued.frame.cargo);
-            match self.handed_now.checked_sub(1) {
-                Some(left) => self.handed_now = left,
-                None => self.jumped = true,
+            match self.handed_to_link.checked_sub(1) {
+                Some(left) => self.handed_to_link = left,
+                None => self.needs_resume = true,
             }
         }
         arrived
     }
 
     /// Whether the next frame does not directly follow the last one that was handed to the current link.
-    pub(super) fn has_jumped(&self) -> bool {
-        self.jumped && !planted!(JumpUntold)
+    pub(super) fn needs_resume(&self) -> bool {
+        self.needs_resume && !planted!(JumpUntold)
     }
 
     /// Replaces a frame with a no-op if it was never handed to a link. Returns whether it did.
@@ -328,7 +330,7 @@ impl Stream {
     pub(super) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
         let mut released = Vec::new();
         for queued in &mut self.queue {
-            if let Cargo::Relay { key, upto, awaited } = &mut queued.frame.cargo
+            if let Cargo::Forwarded { key, upto, awaited } = &mut queued.frame.cargo
                 && std::mem::take(awaited)
             {
                 released.push((*key, *upto));
@@ -351,16 +353,16 @@ impl Stream {
         let mut without_set: BTreeSet<FlowKey> = BTreeSet::new();
         let mut runs = Runs::default();
         // A run must not mix frames that were handed to the current link with frames that were not.
-        let waiting = self.queue.split_off(self.handed_now);
+        let waiting = self.queue.split_off(self.handed_to_link);
         for part in [std::mem::take(&mut self.queue), waiting] {
-            self.handed_now = runs.queue.len();
+            self.handed_to_link = runs.queue.len();
             for queued in part {
                 let bytes = queued.frame.len_bytes();
                 let drops = match queued.frame.cargo {
                     Cargo::Skipped => true,
-                    Cargo::Relay { key, .. } if without_set.contains(&key) => true,
+                    Cargo::Forwarded { key, .. } if without_set.contains(&key) => true,
                     _ if self.bytes + runs.bytes <= bytes_max => false,
-                    Cargo::Relay { .. } | Cargo::Set { .. } => true,
+                    Cargo::Forwarded { .. } | Cargo::Set { .. } => true,
                     Cargo::Own {
                         announces: true, ..
                     } => false,
@@ -380,7 +382,7 @@ impl Stream {
                     continue;
                 }
                 match queued.frame.cargo {
-                    Cargo::Relay { .. } => dropped.relays.push(queued.frame.clone()),
+                    Cargo::Forwarded { .. } => dropped.relays.push(queued.frame.clone()),
                     Cargo::Set { key, version } => dropped.sets.push((key, version)),
                     _ => {}
                 }
@@ -405,10 +407,10 @@ impl Stream {
     /// Handles the peer's `Resume` at frame `first`, and returns how many duplicate frames will follow.
     /// Returns `None` if the peer has already resumed with a later generation.
     pub(super) fn resume_received(&mut self, first: u64, generation: u64) -> Option<u64> {
-        if generation < self.heard_generation {
+        if generation < self.peer_generation {
             return None;
         }
-        self.heard_generation = generation;
+        self.peer_generation = generation;
         self.received = self.received.max(first - 1);
         Some(self.received + 1 - first)
     }
@@ -516,7 +518,7 @@ impl Runs {
         });
         run.count += count;
         let relayed = match frame.cargo {
-            Cargo::Relay { key, upto, .. } => Some((key, upto)),
+            Cargo::Forwarded { key, upto, .. } => Some((key, upto)),
             _ => None,
         };
         for (key, upto) in skipped.into_iter().chain(relayed) {
@@ -588,7 +590,7 @@ mod tests {
     }
 
     #[test]
-    fn what_arrived_over_the_link_before_and_is_acknowledged_late_is_jumped() {
+    fn late_ack_skips_retransmission_and_needs_a_resume() {
         let mut stream = Stream::new();
         for body in ["a", "b", "c", "d"] {
             stream.push(frame(body));
@@ -597,14 +599,14 @@ mod tests {
         assert_eq!(stream.rewind(), (1, 1));
         assert_eq!(stream.next_frame().expect("four frames").body, "a");
         assert_eq!(stream.acknowledge(1).len(), 1);
-        assert!(!stream.has_jumped());
+        assert!(!stream.needs_resume());
         assert_eq!(stream.acknowledge(3).len(), 2);
         assert!(
-            stream.has_jumped(),
+            stream.needs_resume(),
             "the other end takes the next frame for the second"
         );
         assert_eq!(stream.rewind(), (4, 2));
-        assert!(!stream.has_jumped());
+        assert!(!stream.needs_resume());
         assert_eq!(drain(&mut stream), ["d"]);
     }
 
@@ -652,7 +654,7 @@ mod tests {
         OutFrame {
             head: Bytes::new(),
             body,
-            cargo: Cargo::Relay {
+            cargo: Cargo::Forwarded {
                 key,
                 upto,
                 awaited: true,
@@ -661,7 +663,7 @@ mod tests {
     }
 
     #[test]
-    fn skipping_keeps_numbers_and_leaves_one_word_for_a_run() {
+    fn skipping_keeps_numbers_and_leaves_one_frame_for_a_run() {
         let mut stream = Stream::new();
         for upto in 1..=4 {
             stream.push(relay(upto));
@@ -685,7 +687,7 @@ mod tests {
     #[test]
     fn a_destination_set_goes_with_the_batches_that_refer_to_it() {
         let mut stream = Stream::new();
-        let Cargo::Relay { key, .. } = relay(1).cargo else {
+        let Cargo::Forwarded { key, .. } = relay(1).cargo else {
             unreachable!("it is relayed");
         };
         let version = 1;

@@ -35,12 +35,12 @@ pub(crate) struct Causality {
     /// The waiting flows, keyed by the flow that they wait for.
     waiting: BTreeMap<FlowKey, BTreeSet<FlowKey>>,
     /// For each flow, the pulled range of which a peer has answered that it is not addressed to this node.
-    strangers: BTreeMap<FlowKey, Span>,
+    not_addressed: BTreeMap<FlowKey, Span>,
     /// Flows that no member knew, each with the last message that was given up.
     given_up: BTreeMap<FlowKey, u64>,
     asked: BTreeMap<FlowKey, Asked>,
     /// Blocked flows, each with the last message of its blocked batch; their dependencies have not advanced since the last check.
-    held_up: BTreeMap<FlowKey, u64>,
+    blocked: BTreeMap<FlowKey, u64>,
 }
 
 /// The pulls for one dependency: when the last one was sent, how many were sent, since when it is awaited, and up to which message.
@@ -57,25 +57,25 @@ const ASK_AGAIN: Duration = Duration::from_millis(400);
 /// The maximum number of a batch's missing dependencies that are pulled at a time.
 const MISSING_MAX: usize = 64;
 /// The range of all possible messages of a flow.
-const FROM_THE_FIRST: Span = Span {
+const ALL_MESSAGES: Span = Span {
     first: 1,
     last: SEQ_MAX,
 };
-/// The maximum number of flows in each of `Causality::strangers` and `Causality::given_up`.
-const STRANGERS_MAX: usize = 16_384;
+/// The maximum number of flows in each of `Causality::not_addressed` and `Causality::given_up`.
+const REMEMBERED_FLOWS_MAX: usize = 16_384;
 
 impl Ordering {
     /// Takes and unblocks the flows that wait for `key`, which has advanced.
     fn take_waiting(&mut self, key: FlowKey) -> BTreeSet<FlowKey> {
         let waiting = self.causality.waiting.remove(&key).unwrap_or_default();
         for key in &waiting {
-            self.causality.held_up.remove(key);
+            self.causality.blocked.remove(key);
         }
         waiting
     }
 
     /// Restarts the timeout for an unknown flow, because a peer has reported messages of it.
-    pub(crate) fn hear_of_unknown(&mut self, now: Time, key: FlowKey) {
+    pub(crate) fn restart_unknown_timeout(&mut self, now: Time, key: FlowKey) {
         if let Some(asked) = self.causality.asked.get_mut(&key) {
             asked.since = now;
         }
@@ -112,7 +112,7 @@ impl Ordering {
     pub(crate) fn follow_causality(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
+        sender: &Sender,
         receiver: &mut Receiver,
         now: Time,
         key: FlowKey,
@@ -135,7 +135,7 @@ impl Ordering {
     fn release(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
+        sender: &Sender,
         receiver: &mut Receiver,
         now: Time,
         key: FlowKey,
@@ -143,24 +143,24 @@ impl Ordering {
         let Some(flow) = receiver.flows.get(&key) else {
             return false;
         };
-        let Some((last, deps)) = flow.next_held() else {
+        let Some((last, deps)) = flow.next_blocked() else {
             return false;
         };
-        if self.causality.held_up.get(&key) == Some(&last) {
+        if self.causality.blocked.get(&key) == Some(&last) {
             return false;
         }
         let missing = deps
             .iter()
-            .filter(|&&dep| !self.is_given(cx, sender, receiver, dep));
+            .filter(|&&dep| !self.is_satisfied(cx, sender, receiver, dep));
         let missing: Vec<(FlowKey, u64)> = missing.take(MISSING_MAX).copied().collect();
         if !missing.is_empty() && !planted!(DependenciesIgnored) {
-            self.causality.held_up.insert(key, last);
+            self.causality.blocked.insert(key, last);
             // Pull many dependencies at once, since each may be unknown to all members and take a timeout to give up.
             let mut helpers = None;
             for (dep, upto) in missing {
                 self.causality.waiting.entry(dep).or_default().insert(key);
                 receiver.miss_dependency(now, (dep, upto));
-                self.ask_for(cx, receiver, now, (key, &mut helpers), (dep, upto));
+                self.pull_dependency(cx, receiver, now, (key, &mut helpers), (dep, upto));
             }
             return false;
         }
@@ -170,7 +170,7 @@ impl Ordering {
     }
 
     /// Whether a dependency is satisfied: its messages were delivered to this node, or are not addressed to it.
-    fn is_given(
+    fn is_satisfied(
         &self,
         cx: &Context,
         sender: &Sender,
@@ -180,10 +180,10 @@ impl Ordering {
         if key.origin == cx.me.id {
             let present = key.epoch == cx.me.epoch;
             let flow = sender.flows.get(&key.flow).filter(|_| present);
-            return flow.is_none_or(|flow| flow.delivered_to_itself() >= upto);
+            return flow.is_none_or(|flow| flow.delivered_locally() >= upto);
         }
         let given = receiver.flows.get(&key).map_or(0, FlowIn::watermark);
-        let strange = self.causality.strangers.get(&key);
+        let strange = self.causality.not_addressed.get(&key);
         // Messages that were held before the unaddressed range still have to be delivered first.
         let strange = strange.filter(|strange| strange.first <= given + 1);
         given.max(strange.map_or(0, |strange| strange.last)) >= upto
@@ -192,10 +192,10 @@ impl Ordering {
 
     /// Pulls a dependency from a member of the waiting flow, starting with that flow's origin.
     /// Each retry asks another member, since one may be dead or not know the flow.
-    fn ask_for(
+    fn pull_dependency(
         &mut self,
         cx: &mut Context,
-        receiver: &mut Receiver,
+        receiver: &Receiver,
         now: Time,
         (waiting, helpers): (FlowKey, &mut Option<Vec<NodeId>>),
         (key, upto): (FlowKey, u64),
@@ -231,7 +231,7 @@ impl Ordering {
             last,
             lacks_set: false,
         });
-        let helpers = helpers.get_or_insert_with(|| helpers_of(cx, receiver, waiting));
+        let helpers = helpers.get_or_insert_with(|| linked_members_of(cx, receiver, waiting));
         let turn = times.checked_rem(helpers.len());
         let helper = turn.map(|turn| helpers[turn]);
         // The dependency's origin knows best whether it is addressed to this node.
@@ -245,10 +245,10 @@ impl Ordering {
     }
 
     /// Handles a peer's answer that it has the flow that far, and that none of the pulled messages are addressed to this node.
-    pub(crate) fn on_stranger(
+    pub(crate) fn on_not_addressed(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
+        sender: &Sender,
         receiver: &mut Receiver,
         now: Time,
         key: FlowKey,
@@ -257,7 +257,7 @@ impl Ordering {
         if !self.causality.waiting.contains_key(&key) {
             return;
         }
-        let strangers = &mut self.causality.strangers;
+        let strangers = &mut self.causality.not_addressed;
         let known = strangers.entry(key).or_insert(strange);
         // The requester has, or will be given, every message before the pulled range.
         known.first = match strange.first > known.last + 1 {
@@ -265,7 +265,7 @@ impl Ordering {
             false => known.first.min(strange.first),
         };
         known.last = known.last.max(strange.last);
-        while strangers.len() > STRANGERS_MAX {
+        while strangers.len() > REMEMBERED_FLOWS_MAX {
             strangers.pop_first();
         }
         self.wake_waiting(cx, sender, receiver, now, key);
@@ -275,7 +275,7 @@ impl Ordering {
     fn give_up_unknown(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
+        sender: &Sender,
         receiver: &mut Receiver,
         now: Time,
         key: FlowKey,
@@ -284,10 +284,10 @@ impl Ordering {
         let mut inboxes = waiting.filter_map(|waiting| receiver.flows.get(waiting)?.inbox());
         let asked = self.causality.asked.get(&key);
         let (Some(inbox), Some(&Asked { upto, .. })) = (inboxes.next(), asked) else {
-            self.on_stranger(cx, sender, receiver, now, key, FROM_THE_FIRST);
+            self.on_not_addressed(cx, sender, receiver, now, key, ALL_MESSAGES);
             return;
         };
-        let strange = self.causality.strangers.get(&key);
+        let strange = self.causality.not_addressed.get(&key);
         let strange = strange.map_or(0, |strange| strange.last);
         let first = strange.max(self.given_up_unknown(key)) + 1;
         raise(&mut self.causality.given_up, key, upto);
@@ -304,7 +304,7 @@ impl Ordering {
             cx.deliver(inbox, Delivery::Gap(gap));
         }
         let last = upto;
-        self.on_stranger(
+        self.on_not_addressed(
             cx,
             sender,
             receiver,
@@ -312,7 +312,7 @@ impl Ordering {
             key,
             Span {
                 last,
-                ..FROM_THE_FIRST
+                ..ALL_MESSAGES
             },
         );
     }
@@ -321,7 +321,7 @@ impl Ordering {
     pub(super) fn wake_waiting(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
+        sender: &Sender,
         receiver: &mut Receiver,
         now: Time,
         key: FlowKey,
@@ -335,10 +335,10 @@ impl Ordering {
     ///
     /// While a dependency's origin is alive, the messages arrive eventually, or the origin answers that they are not addressed to this node.
     /// A flow of which this node is a member advances, or is forgotten, without help from here.
-    pub(crate) fn look_after_causality(
+    pub(crate) fn tick_causality(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
+        sender: &Sender,
         receiver: &mut Receiver,
         now: Time,
     ) {
@@ -356,13 +356,13 @@ impl Ordering {
                 }
                 asked.since
             });
-            if key.origin != cx.me.id && !comes && is_out_of_patience(cx, now, key, since) {
+            if key.origin != cx.me.id && !comes && has_timed_out(cx, now, key, since) {
                 self.give_up_unknown(cx, sender, receiver, now, key);
             }
         }
         // Recheck each flow once, however many flows it waits for.
         let waiting = std::mem::take(&mut self.causality.waiting);
-        self.causality.held_up.clear();
+        self.causality.blocked.clear();
         let waiting: BTreeSet<FlowKey> = waiting.into_values().flatten().collect();
         for key in waiting {
             self.follow_causality(cx, sender, receiver, now, key);
@@ -378,19 +378,19 @@ impl Ordering {
 ///
 /// Flows that address none of the members are omitted, since no member has to wait for them.
 /// A member that joined after all their addressees had died could not even find that out.
-pub(crate) fn depend_on_given(
-    cx: &mut Context,
+pub(crate) fn next_dependencies(
+    cx: &Context,
     sender: &mut Sender,
-    receiver: &mut Receiver,
+    receiver: &Receiver,
     id: FlowId,
 ) -> Vec<Dep> {
     if sender.flows[&id].mode.order != Order::Causal || planted!(DependenciesForgotten) {
         return Vec::new();
     }
-    let mut given = given_before(cx, sender, receiver, id);
+    let mut given = delivered_vector(cx, sender, receiver, id);
     let flow = &sender.flows[&id];
     given.retain(|&(key, upto)| {
-        flow.has_named(key, upto) || concerns_members(cx, receiver, flow, key)
+        flow.has_named_dependency(key, upto) || concerns_members(cx, receiver, flow, key)
     });
     let flow = sender.flows.get_mut(&id).expect("it was just found");
     flow.depend_on(given)
@@ -398,13 +398,13 @@ pub(crate) fn depend_on_given(
 
 /// Whether the flow `key` may address any other member of `flow`.
 fn concerns_members(cx: &Context, receiver: &Receiver, flow: &FlowOut, key: FlowKey) -> bool {
-    let is_member = |node, epoch| node != cx.me.id && flow.is_meant((node, epoch), SEQ_MAX);
+    let is_member = |node, epoch| node != cx.me.id && flow.is_addressed_to((node, epoch), SEQ_MAX);
     let other = receiver.flows.get(&key);
     other.is_none_or(|other| other.concerns(is_member))
 }
 
 /// How far each other causal flow to the same role has been delivered to this node, its own flows included.
-fn given_before(
+fn delivered_vector(
     cx: &Context,
     sender: &Sender,
     receiver: &Receiver,
@@ -424,8 +424,8 @@ fn given_before(
         let causal = own.mode.order == Order::Causal && own.role == flow.role;
         causal && own.id != id && inbox.is_some()
     });
-    let others = others.filter_map(|other| Some((other.key, other.given()?)));
-    let own = own.filter_map(|own| Some((cx.own_key(own.id), own.given_to_itself()?)));
+    let others = others.filter_map(|other| Some((other.key, other.delivered_upto()?)));
+    let own = own.filter_map(|own| Some((cx.own_key(own.id), own.last_delivered_locally()?)));
     others.chain(own).collect()
 }
 
@@ -434,15 +434,16 @@ fn given_before(
 /// The timeout is longer if a live member may still have the flow: one that is or just was unreachable, or that got it from a node which has just died.
 /// It is also longer if the origin may have come back together with this node.
 /// An origin that this node has never heard of died before this node joined, since a live one would have become known during the wait.
-fn is_out_of_patience(cx: &Context, now: Time, key: FlowKey, since: Option<Time>) -> bool {
+fn has_timed_out(cx: &Context, now: Time, key: FlowKey, since: Option<Time>) -> bool {
     let gap_after = cx.limits.gap_after;
     let mut members = cx.group.membership.members();
-    let cut_off = members.any(|member| !cx.links.is_linked(member.record.identity.id));
+    let disconnect_for_violation =
+        members.any(|member| !cx.links.is_linked(member.record.identity.id));
     let changed_at = cx.links.changed_at(key.origin);
     let just_changed = changed_at.is_some_and(|at| now < at + gap_after);
     let doubtful = cx.links.get(key.origin).and_then(|p| p.doubtful_epoch);
     let may_live = doubtful >= Some(key.epoch) && !cx.is_over(key.origin, key.epoch);
-    let patience = match cut_off || just_changed || may_live {
+    let patience = match disconnect_for_violation || just_changed || may_live {
         true => cx.limits.forget_after,
         false => gap_after,
     };
@@ -450,7 +451,12 @@ fn is_out_of_patience(cx: &Context, now: Time, key: FlowKey, since: Option<Time>
 }
 
 /// Delivers a flow's held-back batches in FIFO order, ignoring their dependencies.
-pub(crate) fn let_go(cx: &mut Context, receiver: &mut Receiver, now: Time, key: FlowKey) {
+pub(crate) fn deliver_ignoring_dependencies(
+    cx: &mut Context,
+    receiver: &mut Receiver,
+    now: Time,
+    key: FlowKey,
+) {
     if let Some(flow) = receiver.flows.get_mut(&key) {
         flow.allow(u64::MAX);
         receiver.deliver_ready(cx, now, key);
@@ -458,7 +464,7 @@ pub(crate) fn let_go(cx: &mut Context, receiver: &mut Receiver, now: Time, key: 
 }
 
 /// The linked members of a flow, its origin first.
-fn helpers_of(cx: &Context, receiver: &Receiver, key: FlowKey) -> Vec<NodeId> {
+fn linked_members_of(cx: &Context, receiver: &Receiver, key: FlowKey) -> Vec<NodeId> {
     let flow = receiver.flows.get(&key);
     let Some(known) = flow.and_then(FlowIn::newest_dest_set) else {
         return Vec::new();
@@ -474,7 +480,7 @@ fn helpers_of(cx: &Context, receiver: &Receiver, key: FlowKey) -> Vec<NodeId> {
 fn raise(known: &mut BTreeMap<FlowKey, u64>, key: FlowKey, upto: u64) {
     let before = known.entry(key).or_default();
     *before = upto.max(*before);
-    while known.len() > STRANGERS_MAX {
+    while known.len() > REMEMBERED_FLOWS_MAX {
         known.pop_first();
     }
 }

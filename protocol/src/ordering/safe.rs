@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::group::is_over;
 use crate::link::Links;
 use crate::ordering::Ordering;
-use crate::ordering::{Others, Safety};
+use crate::ordering::{PeerView, Safety};
 use crate::receiver::FlowIn;
 use crate::receiver::Receiver;
 use crate::sender::Sender;
@@ -25,9 +25,9 @@ use crate::wire::digest::FlowDigest;
 use crate::wire::{Control, FlowKey};
 
 /// Other nodes as the membership and the links show them; the limits say how long to wait for a node that neither knows.
-struct Seen<'a>(&'a Membership, &'a Links, &'a Limits);
+struct LiveView<'a>(&'a Membership, &'a Links, &'a Limits);
 
-impl Seen<'_> {
+impl LiveView<'_> {
     /// The record of another node's incarnation, if that is alive.
     fn record(&self, node: NodeId, epoch: Epoch) -> Option<&Record> {
         let record = &self.0.member(node)?.record;
@@ -35,18 +35,18 @@ impl Seen<'_> {
     }
 }
 
-impl Others for Seen<'_> {
+impl PeerView for LiveView<'_> {
     fn is_alive(&self, node: NodeId, epoch: Epoch) -> bool {
         self.record(node, epoch).is_some()
     }
 
-    fn may_live(&self, node: NodeId, epoch: Epoch) -> bool {
+    fn may_be_alive(&self, node: NodeId, epoch: Epoch) -> bool {
         !is_over((self.1.dead_epoch(node), self.0), node, epoch)
     }
 
     fn is_awaited(&self, node: NodeId, epoch: Epoch, since: Time) -> bool {
         // A node that was partitioned or paused may get an incarnation's messages before it learns that this is a member.
-        let unheard = || self.may_live(node, epoch) && self.now() < since + self.2.forget_after;
+        let unheard = || self.may_be_alive(node, epoch) && self.now() < since + self.2.forget_after;
         self.is_alive(node, epoch) || unheard()
     }
 
@@ -63,7 +63,7 @@ impl Others for Seen<'_> {
 }
 
 /// The maximum number of members examined in one pass over a flow's hopeless batches.
-const LOOKS_MAX: usize = 1 << 20;
+const MEMBERS_EXAMINED_MAX: usize = 1 << 20;
 
 impl Ordering {
     /// Delivers the messages of a received flow that have become deliverable, and reports any change to the other members.
@@ -78,10 +78,10 @@ impl Ordering {
         let Some(safety) = receiver.flows.get_mut(&key).and_then(|f| f.safety.as_mut()) else {
             return;
         };
-        if safety.advance(&Seen(&cx.group.membership, &cx.links, &cx.limits)) {
+        if safety.advance(&LiveView(&cx.group.membership, &cx.links, &cx.limits)) {
             receiver.deliver_ready(cx, now, key);
         }
-        self.tell_later(cx, sender, receiver, now, key);
+        self.schedule_report(cx, sender, receiver, now, key);
         if receiver.flows[&key].mode.order == Order::Causal {
             self.follow_causality(cx, sender, receiver, now, key);
         }
@@ -101,19 +101,19 @@ impl Ordering {
         };
         if let Some(own) = &mut flow.safety {
             own.safety
-                .advance(&Seen(&cx.group.membership, &cx.links, &cx.limits));
+                .advance(&LiveView(&cx.group.membership, &cx.links, &cx.limits));
         }
-        sender.tell_stable(cx, id);
+        sender.report_stable(cx, id);
         while let Some(flow) = sender.flows.get_mut(&id)
             && let Some((first, last, batch)) = flow.take_deliverable(cx.me.id)
         {
             sender.deliver_own(cx, id, first, last, batch);
         }
         self.wake_waiting(cx, sender, receiver, now, cx.own_key(id));
-        self.tell_later(cx, sender, receiver, now, cx.own_key(id));
+        self.schedule_report(cx, sender, receiver, now, cx.own_key(id));
     }
 
-    fn tell_later(
+    fn schedule_report(
         &mut self,
         cx: &mut Context,
         sender: &mut Sender,
@@ -121,23 +121,23 @@ impl Ordering {
         now: Time,
         key: FlowKey,
     ) {
-        match safety_of(cx, sender, receiver, key).and_then(|safety| safety.tell_at(now)) {
-            Some(at) if at <= now => tell(cx, sender, receiver, now, key),
-            Some(at) => self.tells.add(at, key),
+        match safety_of(cx, sender, receiver, key).and_then(|safety| safety.report_at(now)) {
+            Some(at) if at <= now => send_report(cx, sender, receiver, now, key),
+            Some(at) => self.due_reports.add(at, key),
             None => {}
         }
     }
 
     /// Sends the safety reports that are due.
-    pub(crate) fn send_due_tells(
+    pub(crate) fn send_due_reports(
         &mut self,
         cx: &mut Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
     ) {
-        while let Some((_, key)) = self.tells.take(now) {
-            self.tell_later(cx, sender, receiver, now, key);
+        while let Some((_, key)) = self.due_reports.take(now) {
+            self.schedule_report(cx, sender, receiver, now, key);
         }
     }
 
@@ -156,8 +156,8 @@ impl Ordering {
             && let Some(claim) = digest.claim
             && let Some(flow) = sender.flows.get_mut(&id)
         {
-            flow.on_said(now, from, digest.upto, claim);
-            flow.on_heard(&digest.heard);
+            flow.on_claim(now, from, digest.upto, claim);
+            flow.on_forwarded_claims(&digest.forwarded_claims);
             self.follow_own_safety(cx, sender, receiver, now, id);
         }
     }
@@ -181,7 +181,7 @@ impl Ordering {
     }
 
     /// Periodically rechecks the batches that wait to become safe, since members may have died, and gives up the hopeless ones.
-    pub(crate) fn look_after_safety(
+    pub(crate) fn tick_safety(
         &mut self,
         cx: &mut Context,
         sender: &mut Sender,
@@ -197,7 +197,7 @@ impl Ordering {
             .collect();
         for key in keys {
             self.follow_safety(cx, sender, receiver, now, key);
-            let mut looks = LOOKS_MAX;
+            let mut looks = MEMBERS_EXAMINED_MAX;
             while let Some(last) = hopeless(cx, sender, receiver, now, key).filter(|_| looks > 0) {
                 let safety =
                     safety_of(cx, sender, receiver, key).and_then(|safety| safety.first_set());
@@ -234,7 +234,7 @@ impl Ordering {
         };
         receiver.report_missed(cx, key, Some(missed));
         if let Some(Note::Large { flow, length }) = noted {
-            receiver.leave_unread(cx, now, key, FlowKey { flow, ..key }, length);
+            receiver.on_announcement_lost(cx, now, key, FlowKey { flow, ..key }, length);
         }
         receiver.deliver_ready(cx, now, key);
         self.follow_safety(cx, sender, receiver, now, key);
@@ -261,14 +261,14 @@ fn safety_of<'a>(
         .map(|own| &own.safety)
 }
 
-pub(crate) fn tell(
+pub(crate) fn send_report(
     cx: &mut Context,
     sender: &mut Sender,
     receiver: &mut Receiver,
     now: Time,
     key: FlowKey,
 ) {
-    let Some((digest, targets)) = tale(cx, sender, receiver, now, key) else {
+    let Some((digest, targets)) = build_report(cx, sender, receiver, now, key) else {
         return;
     };
     let digests = targets.into_iter();
@@ -287,7 +287,7 @@ fn ask_members(
     if safety_of(cx, sender, receiver, key).is_none_or(|safety| safety.is_done()) {
         return;
     }
-    let Some((mut digest, targets)) = tale(cx, sender, receiver, now, key) else {
+    let Some((mut digest, targets)) = build_report(cx, sender, receiver, now, key) else {
         return;
     };
     digest.upto = sender.flows[&key.flow].next() - 1;
@@ -298,8 +298,8 @@ fn ask_members(
 }
 
 /// Builds a flow's safety report and selects its recipients, each with the first message addressed to it.
-fn tale(
-    cx: &mut Context,
+fn build_report(
+    cx: &Context,
     sender: &mut Sender,
     receiver: &mut Receiver,
     now: Time,
@@ -322,7 +322,7 @@ fn tale(
         let present = flow.dest_set(key);
         let settled = flow.settled();
         let safety = &mut flow.safety.as_mut()?.safety;
-        safety.on_told(now);
+        safety.on_reported(now);
         let digest = safety.digest((key, present.version), 0, settled);
         let first = safety.first_set().map(|set| &**set);
         return Some((digest, linked([Some(&present), first])));
@@ -330,20 +330,20 @@ fn tale(
     let flow = receiver.flows.get_mut(&key)?;
     let newest = flow.newest_dest_set().map(|known| known.set.clone());
     let safety = flow.safety.as_mut()?;
-    safety.on_told(now);
+    safety.on_reported(now);
     let first = safety.first_set().map(|set| &**set);
     let reachable = linked([newest.as_deref(), first]);
     let version = newest.as_ref().map_or(0, |set| set.version);
     let digest = safety.digest((key, version), safety.held(), flow.retained.agreed());
     let own = reachable.partition_point(|&(node, _)| node < me);
-    let count = safety.told_at_once();
-    let mut targets = flow.turns.take(own, &reachable, count);
+    let count = safety.report_fanout();
+    let mut targets = flow.digest_targets.take(own, &reachable, count);
     targets.extend(peers.is_linked(key.origin).then_some((key.origin, 1)));
     Some((digest, targets))
 }
 
 pub(super) fn hopeless(
-    cx: &mut Context,
+    cx: &Context,
     sender: &mut Sender,
     receiver: &mut Receiver,
     now: Time,
@@ -357,7 +357,7 @@ pub(super) fn hopeless(
     safety.hopeless(
         now,
         patience,
-        &Seen(&cx.group.membership, &cx.links, &cx.limits),
+        &LiveView(&cx.group.membership, &cx.links, &cx.limits),
     )
 }
 

@@ -123,25 +123,25 @@ impl FlowIn {
 
     /// Returns the acknowledgement for the origin if it differs from the last one, and marks it as sent.
     pub(super) fn take_acknowledgement(&mut self) -> Option<FlowAck> {
-        let (upto, held) = (self.acknowledgeable(), self.held_for_good());
-        let (taken, held_more) = (upto > self.marks.acked, held > self.marks.told_held);
-        let (has_said_final, is_last) = (self.has_said_final, self.takes_no_more());
-        self.has_said_final = is_last;
+        let (upto, held) = (self.acknowledgeable(), self.reportable_held());
+        let (taken, held_more) = (upto > self.marks.acked, held > self.marks.reported_held);
+        let (final_ack_sent, is_final) = (self.final_ack_sent, self.is_final_ack_due());
+        self.final_ack_sent = is_final;
         if taken {
             self.marks.acked = upto;
             self.unacked_bytes = 0;
         }
-        self.marks.told_held = self.marks.told_held.max(held);
-        (taken || held_more || is_last && !has_said_final).then(|| self.acknowledgement())
+        self.marks.reported_held = self.marks.reported_held.max(held);
+        (taken || held_more || is_final && !final_ack_sent).then(|| self.acknowledgement())
     }
 
     /// Whether the final acknowledgement is due: the flow has no inbox, and no forwarded batch is outstanding.
-    fn takes_no_more(&self) -> bool {
+    fn is_final_ack_due(&self) -> bool {
         self.inbox.is_none() && self.relays.is_empty()
     }
 
     /// The message up to which no node has to retain batches for this member; 0 where that is not reported.
-    fn held_for_good(&self) -> u64 {
+    fn reportable_held(&self) -> u64 {
         // In a k-safe flow, members that wait for k holders need to hear from those that retain the batch.
         let counts = spread::keeps(self.mode) && self.mode.k_safe <= 1 && self.inbox.is_some();
         if counts { self.marks.watermark } else { 0 }
@@ -153,9 +153,9 @@ impl FlowIn {
             flow: self.key.flow,
             registration: self.registration,
             upto: self.marks.acked,
-            waiting: match self.has_said_final {
-                true => FlowAck::LAST,
-                false => self.marks.told_held.saturating_sub(self.marks.acked),
+            waiting: match self.final_ack_sent {
+                true => FlowAck::FINAL,
+                false => self.marks.reported_held.saturating_sub(self.marks.acked),
             },
         }
     }
@@ -190,12 +190,12 @@ impl DueAcks {
     }
 
     /// Whether an acknowledgement to this peer is pending.
-    pub(crate) fn owes(&self, node: NodeId) -> bool {
+    pub(crate) fn is_pending(&self, node: NodeId) -> bool {
         self.peers.contains_key(&node)
     }
 
     /// Schedules an acknowledgement to a peer within `DELAY`.
-    pub(crate) fn tell_soon(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn schedule(&mut self, now: Time, node: NodeId) {
         let due = now + DELAY;
         let waiting = self.peers.get(&node);
         if waiting.is_none_or(|waiting| due < waiting.due) {
@@ -205,7 +205,7 @@ impl DueAcks {
     }
 
     /// Postpones the acknowledgement to a peer that keeps sending, and thus is not waiting for it.
-    pub(crate) fn put_off(&mut self, now: Time, node: NodeId) {
+    pub(crate) fn postpone(&mut self, now: Time, node: NodeId) {
         if let Some(&Waiting { due, latest }) = self.peers.get(&node) {
             let later = latest.min(now + DELAY);
             // Avoids rescheduling by a tiny amount for each message of a burst.
@@ -216,20 +216,20 @@ impl DueAcks {
     }
 
     /// Prevents any further postponement of the acknowledgement to a peer.
-    pub(crate) fn hold_to(&mut self, node: NodeId) {
+    pub(crate) fn fix_deadline(&mut self, node: NodeId) {
         if let Some(waiting) = self.peers.get_mut(&node) {
             waiting.latest = waiting.due;
         }
     }
 
     fn set(&mut self, node: NodeId, waiting: Waiting) {
-        self.told(node);
+        self.on_sent(node);
         self.peers.insert(node, waiting);
         self.order.add(waiting.due, node);
     }
 
     /// Clears the pending acknowledgement to a peer, because it is being sent.
-    pub(crate) fn told(&mut self, node: NodeId) {
+    pub(crate) fn on_sent(&mut self, node: NodeId) {
         if let Some(waiting) = self.peers.remove(&node) {
             self.order.change(node, (Some(waiting.due), None));
         }
@@ -239,7 +239,7 @@ impl DueAcks {
 impl Receiver {
     pub(crate) fn ack_later(&mut self, now: Time, key: FlowKey) {
         self.acks.flows.insert(key);
-        self.acks.tell_soon(now, key.origin);
+        self.acks.schedule(now, key.origin);
     }
 
     fn due_flows_of(&self, origin: NodeId) -> impl Iterator<Item = FlowKey> + '_ {
@@ -255,9 +255,9 @@ impl Receiver {
 
 impl Receiver {
     /// Like `Receiver::ack_later`, but waits for the next tick; for acknowledgements that only free memory at the origin.
-    pub(crate) fn ack_at_leisure(&mut self, cx: &mut Context, key: FlowKey) {
+    pub(crate) fn ack_at_next_tick(&mut self, cx: &Context, key: FlowKey) {
         self.acks.flows.insert(key);
-        if !self.acks.owes(key.origin) {
+        if !self.acks.is_pending(key.origin) {
             let (due, latest) = (cx.lifecycle.tick_at, cx.lifecycle.tick_at);
             self.acks.set(key.origin, Waiting { due, latest });
         }
@@ -281,7 +281,7 @@ impl Receiver {
     }
 
     /// Piggybacks an acknowledgement that is due soon on a frame to the same peer, which saves both ends a packet.
-    pub(crate) fn acknowledge_along(&mut self, cx: &mut Context, node: NodeId) {
+    pub(crate) fn piggyback_acks(&mut self, cx: &mut Context, node: NodeId) {
         let soon = cx.links.now + DELAY / 2;
         let waiting = self.acks.peers.get(&node);
         if waiting.is_some_and(|waiting| waiting.due <= soon) {
@@ -341,7 +341,7 @@ impl Receiver {
     /// Sends a peer the session and flow acknowledgements that are due to it.
     pub(crate) fn send_acks_to(&mut self, cx: &mut Context, node: NodeId) {
         let flows = self.take_flow_acks(cx, node);
-        self.acks.told(node);
+        self.acks.on_sent(node);
         cx.send_acks(node, flows);
     }
 
@@ -368,38 +368,38 @@ mod tests {
     }
 
     #[test]
-    fn who_sends_on_is_told_when_it_pauses_or_after_twenty_five_milliseconds() {
+    fn a_stream_is_acknowledged_when_it_pauses_or_after_25_ms() {
         let mut acks = DueAcks::default();
         for at in 100..104 {
-            acks.tell_soon(ms(at), node(1));
-            acks.put_off(ms(at), node(1));
+            acks.schedule(ms(at), node(1));
+            acks.postpone(ms(at), node(1));
         }
         assert_eq!(acks.at(), Some(ms(108)));
         for at in 104..124 {
-            acks.tell_soon(ms(at), node(1));
-            acks.put_off(ms(at), node(1));
+            acks.schedule(ms(at), node(1));
+            acks.postpone(ms(at), node(1));
         }
         assert_eq!(acks.at(), Some(ms(125)));
-        acks.told(node(1));
+        acks.on_sent(node(1));
         assert_eq!(acks.at(), None);
     }
 
     #[test]
-    fn what_stands_alone_is_told_of_after_five_milliseconds() {
+    fn an_isolated_message_is_acknowledged_after_5_ms() {
         let mut acks = DueAcks::default();
-        acks.tell_soon(ms(100), node(1));
-        acks.hold_to(node(1));
-        acks.tell_soon(ms(104), node(1));
-        acks.put_off(ms(104), node(1));
+        acks.schedule(ms(100), node(1));
+        acks.fix_deadline(node(1));
+        acks.schedule(ms(104), node(1));
+        acks.postpone(ms(104), node(1));
         assert_eq!(acks.at(), Some(ms(105)));
     }
 
     #[test]
-    fn what_can_wait_is_told_along_with_what_cannot() {
+    fn a_lazy_acknowledgement_is_sent_with_an_urgent_one() {
         let mut acks = DueAcks::default();
         let (due, latest) = (ms(500), ms(500));
         acks.set(node(1), Waiting { due, latest });
-        acks.tell_soon(ms(300), node(1));
+        acks.schedule(ms(300), node(1));
         assert_eq!(acks.at(), Some(ms(305)));
     }
 }

@@ -67,7 +67,7 @@ impl FlowIn {
             return Arrival::NoRoom;
         }
         if self.delivers_early() {
-            self.fresh = Some(first);
+            self.just_arrived = Some(first);
         }
         let early = EarlyBatch {
             last,
@@ -105,8 +105,8 @@ impl FlowIn {
     pub(super) fn pop_ready(&mut self, now: Time) -> Option<Ready> {
         let safety = self.safety.as_ref();
         let deliverable = safety.map_or(u64::MAX, |safety| safety.deliverable());
-        let deliverable = deliverable.min(self.marks.allowed);
-        while let Some((first, early)) = self.pop_in_turn(deliverable) {
+        let deliverable = deliverable.min(self.marks.deps_satisfied_upto);
+        while let Some((first, early)) = self.pop_in_order(deliverable) {
             let EarlyBatch { last, batch, .. } = early;
             if last <= self.marks.watermark {
                 continue;
@@ -133,27 +133,27 @@ impl FlowIn {
     }
 
     /// Removes the batch that follows the watermark, if it ends at or before `deliverable`.
-    fn pop_in_turn(&mut self, deliverable: u64) -> Option<(u64, EarlyBatch)> {
+    fn pop_in_order(&mut self, deliverable: u64) -> Option<(u64, EarlyBatch)> {
         let next = self.marks.watermark + 1;
         let in_turn = |first, last| first <= next && last <= deliverable;
         self.early.pop_first_if(in_turn)
     }
 
     /// In causal order, the last message and the dependencies of the next batch, if that batch is still held back.
-    pub(crate) fn next_held(&self) -> Option<(u64, &[(FlowKey, u64)])> {
+    pub(crate) fn next_blocked(&self) -> Option<(u64, &[(FlowKey, u64)])> {
         let (first, early) = self.early.first()?;
-        let next = first <= self.marks.watermark + 1 && early.last > self.marks.allowed;
+        let next = first <= self.marks.watermark + 1 && early.last > self.marks.deps_satisfied_upto;
         next.then_some((early.last, &early.deps))
     }
 
     /// In causal order, records that the dependencies of all messages up to `upto` are satisfied.
     pub(crate) fn allow(&mut self, upto: u64) {
-        self.marks.allowed = self.marks.allowed.max(upto);
+        self.marks.deps_satisfied_upto = self.marks.deps_satisfied_upto.max(upto);
     }
 
     /// In an unordered flow, takes the batch that has just arrived out of order.
     fn pop_early(&mut self) -> Option<Ready> {
-        let first = self.fresh.take()?;
+        let first = self.just_arrived.take()?;
         let (last, batch) = self.early.take_batch(first)?;
         if planted!(EarlyForgotten) {
             self.early.remove(first);
@@ -189,12 +189,12 @@ impl FlowIn {
     }
 
     /// Restarts the timeouts of a dead origin's flow, because a peer is still active in that flow.
-    pub(crate) fn hear_of(&mut self, now: Time) {
+    pub(crate) fn restart_timeouts(&mut self, now: Time) {
         self.dead_since = self.dead_since.map(|since| since.max(now));
     }
 
     /// Skips the messages up to `upto` without reporting them; they are not wanted here.
-    pub(crate) fn pass_over(&mut self, upto: u64) {
+    pub(crate) fn skip_upto(&mut self, upto: u64) {
         self.marks.watermark = self.marks.watermark.max(upto);
     }
 
@@ -240,7 +240,7 @@ impl FlowIn {
         let first = self.marks.watermark + 1;
         self.marks.watermark = last;
         let batch = given_up.and_then(|(_, early)| early.batch);
-        Some(((first, last), batch.and_then(|b| b.noted().copied())))
+        Some(((first, last), batch.and_then(|b| b.as_note().copied())))
     }
 }
 

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_wants_little_gives_up_nothing() {
+    fn demands_below_the_fair_share_are_not_cut() {
         let share = |wanted: &[usize], total| fair_share(wanted.to_vec(), total);
         assert_eq!(share(&[], 10), usize::MAX);
         assert_eq!(share(&[4, 6], 10), usize::MAX);

@@ -56,9 +56,9 @@ impl Receiver {
                             bytes,
                         },
                     };
-                    let announced = batch.noted().copied();
+                    let announced = batch.as_note().copied();
                     let (flow, first) = (key.flow, Seq(first));
-                    let delivery = match batch.noted() {
+                    let delivery = match batch.as_note() {
                         Some(&Note::Large {
                             flow: large,
                             length,
@@ -83,7 +83,7 @@ impl Receiver {
                         self.expect_large(cx, now, key, FlowKey { flow, ..key }, length);
                     }
                 }
-                None => refuse_questions(cx, origin, batch),
+                None => refuse_requests(cx, origin, batch),
             }
             self.ack_later(now, key);
         }
@@ -92,7 +92,7 @@ impl Receiver {
     /// Delivers a batch that was delivered before.
     #[cfg(feature = "canaries")]
     pub(super) fn deliver_duplicate(
-        &mut self,
+        &self,
         cx: &mut Context,
         key: FlowKey,
         first: u64,
@@ -178,8 +178,8 @@ impl Receiver {
 }
 
 /// Refuses the requests in a batch that has no inbox to go to.
-fn refuse_questions(cx: &mut Context, origin: Origin, batch: Batch) {
-    for call in batch.questions() {
+fn refuse_requests(cx: &mut Context, origin: Origin, batch: Batch) {
+    for call in batch.requests() {
         let answer = WireAnswer::Refused(Refusal::NotHolder);
         let head = DataHead::Answer {
             call: call.0,

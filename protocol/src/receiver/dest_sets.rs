@@ -38,7 +38,7 @@ pub(crate) struct DestSets {
     former: FormerSets,
     bytes: usize,
     /// The latest version that was forwarded together with a batch.
-    passed_on: u32,
+    forwarded_version: u32,
 }
 
 /// The maximum number of destination sets kept for one flow; older ones are kept because missing batches may refer to them.
@@ -118,9 +118,9 @@ impl DestSets {
 
     /// Whether this version has to accompany a batch that is about to be forwarded.
     /// True for the first batch that refers to the version.
-    pub(crate) fn pass_on(&mut self, version: u32) -> bool {
-        let goes = version > self.passed_on;
-        self.passed_on = self.passed_on.max(version);
+    pub(crate) fn should_forward(&mut self, version: u32) -> bool {
+        let goes = version > self.forwarded_version;
+        self.forwarded_version = self.forwarded_version.max(version);
         goes
     }
 
@@ -278,7 +278,7 @@ mod dest_sets_tests {
             version,
             role: "r".parse().expect("a role"),
             mode: Dissemination::Eager.into(),
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             members: Vec::new(),
             evicted: Vec::new(),
             large: None,
@@ -296,9 +296,9 @@ mod dest_sets_tests {
     }
 
     #[test]
-    fn a_set_is_passed_on_with_the_first_batch_of_its_version() {
+    fn a_set_is_forwarded_with_the_first_batch_of_its_version() {
         let mut sets = DestSets::default();
-        let goes = [1, 1, 3, 2, 3].map(|version| sets.pass_on(version));
+        let goes = [1, 1, 3, 2, 3].map(|version| sets.should_forward(version));
         assert_eq!(goes, [true, false, true, false, false]);
     }
 }
@@ -336,7 +336,7 @@ mod addressees_tests {
             version,
             role: "r".parse().expect("a role"),
             mode: Dissemination::Digest.into(),
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             members: nodes.iter().map(member).collect(),
             evicted: Vec::new(),
             large: None,
@@ -349,7 +349,7 @@ mod addressees_tests {
     }
 
     #[test]
-    fn whoever_was_meant_is_known_with_the_last_message_for_it() {
+    fn each_addressee_is_listed_with_its_last_message() {
         let sets = [
             (known(1, &[1, 2, 3], 1), 5),
             (known(2, &[1, 2], 1), 7),
@@ -368,7 +368,7 @@ mod addressees_tests {
     }
 
     #[test]
-    fn sets_that_leave_nobody_out_are_not_kept_and_the_others_are_bounded() {
+    fn only_sets_with_a_removed_node_are_kept_and_they_are_bounded() {
         let mut former = FormerSets::default();
         let (two, one) = (known(1, &[1, 2], 1), known(2, &[1], 1));
         former.supersede(one.clone(), 3, &two.set);

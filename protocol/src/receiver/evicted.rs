@@ -54,7 +54,7 @@ impl FlowIn {
     }
 
     /// The evicted members that may still miss a message which was also addressed to this node.
-    pub(crate) fn left_out(&self) -> impl Iterator<Item = &DestEvicted> {
+    pub(crate) fn evicted_members(&self) -> impl Iterator<Item = &DestEvicted> {
         let evicted = self.newest_dest_set().map(|known| &known.set.evicted[..]);
         let evicted = evicted.unwrap_or_default().iter();
         evicted.filter(|evicted| evicted.upto >= self.marks.start || evicted.lags.is_some())
@@ -115,13 +115,13 @@ impl FlowIn {
         if let Some(safety) = &mut self.safety {
             match self.marks.watermark < upto {
                 true => safety.restart(start),
-                false => safety.pass_over(start),
+                false => safety.skip_to(start),
             }
         }
         self.marks.watermark = self.marks.watermark.max(start - 1);
         self.early.clear();
-        self.fresh = None;
-        self.marks.allowed = self.marks.allowed.max(start - 1);
+        self.just_arrived = None;
+        self.marks.deps_satisfied_upto = self.marks.deps_satisfied_upto.max(start - 1);
         self.marks.known_upto = self.marks.known_upto.max(start - 1);
         self.missing_since = None;
         self.marks.acked = self.marks.acked.max(start - 1);

@@ -21,7 +21,7 @@ pub(crate) struct Forgotten {
     /// Members that have yet to be told which messages were addressed to them.
     pub(crate) unaware: Unaware,
     /// This node's registrations that a forgotten flow addressed, according to a member that is about to report the flow's last message.
-    meant: BTreeMap<FlowKey, Meant>,
+    addressed: BTreeMap<FlowKey, Addressed>,
     by_node: BTreeMap<NodeId, Origin>,
     /// The nodes in `by_node`, in order of insertion.
     order: VecDeque<NodeId>,
@@ -29,7 +29,7 @@ pub(crate) struct Forgotten {
 
 /// A registration of a role to which messages of a forgotten flow were addressed.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Meant {
+pub(crate) struct Addressed {
     pub(crate) inbox: InboxId,
     pub(crate) registration: Registration,
     /// The first message addressed to the registration.
@@ -39,7 +39,7 @@ pub(crate) struct Meant {
 #[derive(Debug, Default)]
 struct Origin {
     /// Incarnations before this epoch have ended.
-    over_before: Epoch,
+    ended_before: Epoch,
     /// For each flow: its latest epoch, its watermark in that epoch, and the registration to which the watermark belongs.
     watermarks: BTreeMap<FlowId, (Epoch, u64, Registration)>,
 }
@@ -62,9 +62,9 @@ impl Forgotten {
     }
 
     /// Marks an incarnation as alive again: it was only unreachable for longer than its flows were kept.
-    pub(crate) fn outlive(&mut self, node: NodeId, epoch: Epoch) {
+    pub(crate) fn revive(&mut self, node: NodeId, epoch: Epoch) {
         if let Some(origin) = self.by_node.get_mut(&node) {
-            origin.over_before = origin.over_before.min(epoch);
+            origin.ended_before = origin.ended_before.min(epoch);
         }
     }
 
@@ -84,21 +84,21 @@ impl Forgotten {
     pub(crate) fn contains(&self, key: FlowKey) -> bool {
         self.by_node
             .get(&key.origin)
-            .is_some_and(|origin| key.epoch < origin.over_before)
+            .is_some_and(|origin| key.epoch < origin.ended_before)
     }
 
     /// Records a registration that a forgotten flow addressed, according to another member.
-    pub(super) fn on_meant(&mut self, key: FlowKey, meant: Meant) {
-        self.meant.insert(key, meant);
-        if self.meant.len() > MEANT_MAX {
-            self.meant.pop_first();
+    pub(super) fn on_addressed(&mut self, key: FlowKey, meant: Addressed) {
+        self.addressed.insert(key, meant);
+        if self.addressed.len() > ADDRESSED_MAX {
+            self.addressed.pop_first();
         }
     }
 
     /// Handles another member's report that messages up to `upto` of a forgotten flow exist.
     /// Returns the registration that they addressed, and the first message that was neither delivered nor reported to it.
-    pub(super) fn take_missed(&mut self, key: FlowKey, upto: u64) -> Option<(Meant, u64)> {
-        let meant = self.meant.remove(&key)?;
+    pub(super) fn take_missed(&mut self, key: FlowKey, upto: u64) -> Option<(Addressed, u64)> {
+        let meant = self.addressed.remove(&key)?;
         let origin = self.by_node.get(&key.origin)?;
         let told = match origin.watermarks.get(&key.flow) {
             Some(&(epoch, watermark, _)) if epoch == key.epoch => watermark,
@@ -134,7 +134,7 @@ impl Forgotten {
     }
 
     /// Whether this registration was given any of the flow in a forgotten incarnation from `born` on.
-    pub(super) fn was_told(
+    pub(super) fn was_delivered(
         &self,
         latest: FlowKey,
         born: Epoch,
@@ -151,25 +151,25 @@ impl Forgotten {
 impl Origin {
     fn end(&mut self, epoch: Epoch) {
         let next = Epoch(epoch.0.saturating_add(1));
-        self.over_before = self.over_before.max(next);
+        self.ended_before = self.ended_before.max(next);
     }
 }
 
 /// The maximum number of origins that are remembered.
 const ORIGINS_MAX: usize = 16_384;
-/// The maximum number of entries in `Forgotten::meant`.
-const MEANT_MAX: usize = 1_024;
+/// The maximum number of entries in `Forgotten::addressed`.
+const ADDRESSED_MAX: usize = 1_024;
 /// The maximum number of flows that are remembered for one origin.
 const FLOWS_MAX: usize = 4_096;
 
 /// The addressees that may not know of messages from dead origins.
 #[derive(Debug, Default)]
 pub(crate) struct Unaware {
-    by_flow: BTreeMap<FlowKey, OfFlow>,
+    by_flow: BTreeMap<FlowKey, UnawareOfFlow>,
 }
 
 #[derive(Debug)]
-struct OfFlow {
+struct UnawareOfFlow {
     since: Time,
     /// The members that were alive when the entry was created, and that received the messages too.
     witnesses: Vec<NodeId>,
@@ -206,7 +206,7 @@ impl Unaware {
         if addressees.is_empty() {
             return;
         }
-        let of = self.by_flow.entry(key).or_insert_with(|| OfFlow {
+        let of = self.by_flow.entry(key).or_insert_with(|| UnawareOfFlow {
             since: now,
             witnesses,
             members: BTreeMap::new(),
@@ -225,7 +225,7 @@ impl Unaware {
     /// Drops the flows that were recorded first until the limits are met.
     fn bound(&mut self) {
         let mut members: usize = self.by_flow.values().map(|of| of.members.len()).sum();
-        let mut bytes: usize = self.by_flow.values().map(OfFlow::bytes).sum();
+        let mut bytes: usize = self.by_flow.values().map(UnawareOfFlow::bytes).sum();
         while members > MEMBERS_MAX || bytes > BYTES_MAX {
             let oldest = self.by_flow.iter().min_by_key(|(_, of)| of.since);
             let Some(of) = oldest
@@ -240,7 +240,7 @@ impl Unaware {
     }
 
     /// Marks all members as not notified when this node starts another incarnation, since its earlier frames may not have arrived.
-    pub(crate) fn tell_again(&mut self) {
+    pub(crate) fn reset_notified(&mut self) {
         let flows = self.by_flow.values_mut();
         let members = flows.flat_map(|of| of.members.values_mut());
         members.for_each(|told| told.told = false);
@@ -266,7 +266,7 @@ impl Unaware {
     }
 }
 
-impl OfFlow {
+impl UnawareOfFlow {
     /// The size of the destination sets that this entry keeps.
     fn bytes(&self) -> usize {
         let mut versions: Vec<(u32, usize)> = Vec::new();
@@ -309,7 +309,7 @@ mod forgotten_tests {
     use super::*;
 
     #[test]
-    fn what_was_never_told_of_a_forgotten_flow_is_told_once() {
+    fn unreported_messages_of_a_forgotten_flow_are_reported_once() {
         let key = |flow, epoch| FlowKey {
             origin: NodeId::from_bytes([1; 32]),
             epoch: Epoch(epoch),
@@ -318,12 +318,12 @@ mod forgotten_tests {
         let mut forgotten = Forgotten::default();
         forgotten.insert(key(1, 2), 7, Registration(3));
         let mut missed = |key, upto| {
-            let meant = Meant {
+            let meant = Addressed {
                 inbox: InboxId(1),
                 registration: Registration(3),
                 start: 2,
             };
-            forgotten.on_meant(key, meant);
+            forgotten.on_addressed(key, meant);
             let missed = forgotten.take_missed(key, upto);
             assert!(forgotten.take_missed(key, upto).is_none());
             missed.map(|(_, first)| first)
@@ -358,7 +358,7 @@ mod forgotten_tests {
         assert!(!forgotten.contains(key(0, 2)));
         assert!(forgotten.contains(key(1, 2)) && !forgotten.contains(key(1, 3)));
         let told = |born, registration| {
-            forgotten.was_told(key(1, 2), Epoch(born), Registration(registration))
+            forgotten.was_delivered(key(1, 2), Epoch(born), Registration(registration))
         };
         assert_eq!([told(1, 3), told(3, 3), told(1, 4)], [true, false, false]);
         let upto = |epoch, registration| forgotten.told(key(1, epoch), Registration(registration));
@@ -402,7 +402,7 @@ mod unaware_tests {
             version: 1,
             role: "r".parse().expect("a role"),
             mode: Dissemination::Digest.into(),
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             members: Vec::new(),
             evicted: Vec::new(),
             large: None,
@@ -423,7 +423,7 @@ mod unaware_tests {
     }
 
     #[test]
-    fn whoever_comes_back_in_its_incarnation_is_told_once_in_each_of_this_node() {
+    fn a_returning_member_is_notified_once_per_own_incarnation() {
         let mut unaware = Unaware::default();
         let members = || vec![addressee(1, 5), addressee(2, 7), addressee(3, 7)];
         unaware.note(Time::ZERO, key(1), members(), Vec::new());
@@ -442,7 +442,7 @@ mod unaware_tests {
             [],
             "2 had another incarnation"
         );
-        unaware.tell_again();
+        unaware.reset_notified();
         assert_eq!(due(&mut unaware, &[(1, 2)]), [(node(1), 5)]);
         let more = vec![addressee(1, 5), addressee(3, 9)];
         unaware.note(Time::ZERO, key(1), more, Vec::new());
@@ -452,7 +452,7 @@ mod unaware_tests {
     }
 
     #[test]
-    fn in_a_large_role_a_few_tell_each() {
+    fn in_a_large_role_a_few_witnesses_notify_each_member() {
         let witnesses: Vec<NodeId> = (100..140).map(node).collect();
         let mut times = BTreeMap::new();
         for &witness in &witnesses {

@@ -70,14 +70,14 @@ impl Incoming {
 /// The large payloads of other nodes that are over at this node, so that a late frame is not mistaken for the start of a payload.
 #[derive(Debug, Default)]
 pub(crate) struct Finished {
-    incarnations: BTreeMap<(NodeId, Epoch), Lifecycle>,
+    incarnations: BTreeMap<(NodeId, Epoch), FinishedRanges>,
 }
 
 /// The finished payloads of one incarnation of an origin.
 #[derive(Debug, Default)]
-struct Lifecycle {
+struct FinishedRanges {
     /// All payloads numbered below this are over.
-    stability: u32,
+    finished_below: u32,
     /// The finished ranges above that number, as first and last; no two are adjacent.
     ranges: BTreeMap<u32, u32>,
     dead_since: Option<Time>,
@@ -136,10 +136,10 @@ impl Finished {
     }
 }
 
-impl Lifecycle {
+impl FinishedRanges {
     fn contains(&self, number: u32) -> bool {
         let range = self.ranges.range(..=number).next_back();
-        number < self.stability || range.is_some_and(|(_, &last)| number <= last)
+        number < self.finished_below || range.is_some_and(|(_, &last)| number <= last)
     }
 
     fn insert(&mut self, number: u32) {
@@ -161,14 +161,14 @@ impl Lifecycle {
         while self.ranges.len() > RANGES_MAX
             && let Some((_, last)) = self.ranges.pop_first()
         {
-            self.stability = self.stability.max(last.saturating_add(1));
+            self.finished_below = self.finished_below.max(last.saturating_add(1));
         }
     }
 
     fn raise(&mut self, stability: u32) {
-        self.stability = self.stability.max(stability);
+        self.finished_below = self.finished_below.max(stability);
         while let Some(entry) = self.ranges.first_entry()
-            && *entry.get() < self.stability
+            && *entry.get() < self.finished_below
         {
             entry.remove();
         }
@@ -205,13 +205,13 @@ impl Receiver {
     /// Releases the retained chunks of this origin's large payloads before `oldest`, which all members have.
     ///
     /// A series of short payloads thus retains no more than may be in flight, although members seldom exchange digests about them.
-    pub(super) fn let_go_before(&mut self, key: FlowKey, oldest: FlowId) {
+    pub(super) fn release_larges_before(&mut self, key: FlowKey, oldest: FlowId) {
         let first = FlowId::large(0).expect("it is the first of them");
         let [first, oldest] = [first, oldest].map(|flow| FlowKey { flow, ..key });
         let before = (first < oldest).then(|| self.flows.range_mut(first..oldest));
         let before = before.into_iter().flatten().rev().map(|(_, flow)| flow);
         for flow in before.take_while(|flow| !flow.retained.is_empty()) {
-            flow.retained.agree(flow.watermark());
+            flow.retained.raise_agreed(flow.watermark());
         }
     }
 
@@ -225,7 +225,7 @@ impl Receiver {
     ) -> Result<(), &'static str> {
         let large = self.flows.get(&key).and_then(|flow| flow.large.as_ref());
         let Some(large) = large else {
-            return match batch.noted() {
+            return match batch.as_note() {
                 Some(Note::End { .. }) => Err("the end of a large payload in another flow"),
                 Some(Note::Large { flow, .. }) if !flow.is_large() => {
                     Err("a large payload with an impossible number")
@@ -233,12 +233,12 @@ impl Receiver {
                 _ => Ok(()),
             };
         };
-        if matches!(batch.noted(), Some(Note::Large { .. })) || !batch.is_lone_message() {
+        if matches!(batch.as_note(), Some(Note::Large { .. })) || !batch.is_lone_message() {
             return Err("something other than a chunk in a large payload");
         }
         // Only the origin is blamed for excess bytes: a member that forwards a chunk may not know the earlier ones.
         let next = self.flows[&key].watermark() + 1;
-        let chunk = match batch.noted() {
+        let chunk = match batch.as_note() {
             None => batch.clone().into_chunk().len() as u64,
             Some(_) => 0,
         };
@@ -333,7 +333,7 @@ impl Receiver {
     }
 
     /// Tells the inbox that a large payload's announcement was given up, so that its chunks have no reader.
-    pub(crate) fn leave_unread(
+    pub(crate) fn on_announcement_lost(
         &mut self,
         cx: &mut Context,
         now: Time,
@@ -354,7 +354,7 @@ impl Receiver {
             && flow.large.as_ref().is_some_and(|l| l.stage == Stage::Open)
             && let Some(Ready { last, batch, .. }) = flow.pop_ready(now)
         {
-            match batch.noted() {
+            match batch.as_note() {
                 Some(Note::End { complete }) => self.on_end(cx, key, *complete),
                 _ => self.deliver_chunk(cx, now, key, last, batch),
             }
@@ -438,7 +438,7 @@ impl Receiver {
             LargeEnd::TooLarge => Stage::Refused,
             LargeEnd::Complete | LargeEnd::CutShort | LargeEnd::Lagged => Stage::Ended,
         };
-        flow.give_up_early();
+        flow.clear_early();
         if let Some(inbox) = inbox {
             let (origin, flow) = (origin_of(key), key.flow);
             cx.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
@@ -542,11 +542,11 @@ impl Receiver {
         let mut finished = Vec::new();
         for flow in self.flows.values_mut() {
             // Keep an unreported payload: the origin would wait forever if this node forgot it before there was a session to report in.
-            let at_rest = flow.is_at_rest() && !is_unreported(flow);
+            let idle_closed = flow.is_idle() && !is_unreported(flow);
             let Some(large) = &mut flow.large else {
                 continue;
             };
-            if large.stage == Stage::Open || !at_rest {
+            if large.stage == Stage::Open || !idle_closed {
                 large.idle_since = None;
             } else if *large.idle_since.get_or_insert(now) + linger <= now {
                 finished.push(flow.key);
@@ -594,8 +594,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn ranges_say_what_a_set_would(numbers in proptest::collection::vec(0u32..40, 0..60), stability in 0u32..40) {
-            let mut incarnation = Lifecycle::default();
+        fn ranges_behave_like_a_set(numbers in proptest::collection::vec(0u32..40, 0..60), stability in 0u32..40) {
+            let mut incarnation = FinishedRanges::default();
             let mut set = std::collections::BTreeSet::new();
             for number in numbers {
                 incarnation.insert(number);
@@ -630,7 +630,7 @@ mod tests {
 
     #[test]
     fn what_is_remembered_is_bounded() {
-        let mut incarnation = Lifecycle::default();
+        let mut incarnation = FinishedRanges::default();
         for number in 0..10 * RANGES_MAX as u32 {
             incarnation.insert(2 * number);
         }

@@ -17,7 +17,7 @@ use crate::receiver::Receiver;
 use crate::wire::FlowKey;
 use crate::wire::SEQ_MAX;
 use crate::wire::dest_set::DestMember;
-use crate::wire::digest::{BEYOND_MAX, Span};
+use crate::wire::digest::{SACK_RANGES_MAX, Span};
 
 impl FlowIn {
     /// How long the first missing message has been missing without any progress; `None` if none is known to be missing.
@@ -26,7 +26,7 @@ impl FlowIn {
     }
 
     /// Whether another member has reported that it has part of the first missing range.
-    pub(crate) fn is_told_by(&self, node: NodeId) -> bool {
+    pub(crate) fn is_offered_by(&self, node: NodeId) -> bool {
         let Span { first, last } = self.first_missing();
         self.others.may_have(node, first, last)
     }
@@ -35,22 +35,22 @@ impl FlowIn {
     pub(crate) fn first_missing(&self) -> Span {
         Span {
             first: self.held() + 1,
-            last: self.missing_upto(self.marks.known_upto.min(self.gives_up_to())),
+            last: self.missing_upto(self.marks.known_upto.min(self.give_up_limit())),
         }
     }
 
-    /// The selective acknowledgement (SACK) ranges: the first `BEYOND_MAX` runs that this member has beyond its first hole.
+    /// The selective acknowledgement (SACK) ranges: the first `SACK_RANGES_MAX` runs that this member has beyond its first hole.
     /// Empty for a large payload, where chunks after a hole are of no use.
-    pub(crate) fn beyond(&self) -> Vec<Span> {
+    pub(crate) fn sack_ranges(&self) -> Vec<Span> {
         match self.large {
             Some(_) => Vec::new(),
-            None => self.early.runs_after(self.held(), BEYOND_MAX),
+            None => self.early.runs_after(self.held(), SACK_RANGES_MAX),
         }
     }
 
     /// The last message that this incarnation of a member has reported to have and, in a k-safe flow, to know as safe.
     pub(crate) fn known_to_have(&self, node: NodeId, epoch: Epoch) -> u64 {
-        let told = self.others.told_by(node, epoch);
+        let told = self.others.reported_by(node, epoch);
         let safety = self.safety.as_ref();
         let safe = safety.map_or(u64::MAX, |safety| safety.safe_by(node, epoch));
         told.min(safe)
@@ -87,16 +87,16 @@ impl FlowIn {
     ///
     /// This node may not know the destination set of those messages.
     /// In that case it fetches them but does not give them up, because it could not tell which other members miss them.
-    pub(crate) fn hear_upto(&mut self, now: Time, version: u32, upto: u64) -> bool {
+    pub(crate) fn on_reported_upto(&mut self, now: Time, version: u32, upto: u64) -> bool {
         match version <= self.newest_version {
             true => self.marks.addressed_upto = self.marks.addressed_upto.max(upto),
-            false => self.marks.addressed_in = self.marks.addressed_in.max(version),
+            false => self.marks.dest_set_needed = self.marks.dest_set_needed.max(version),
         }
         self.note_upto(now, upto)
     }
 
     /// Whether messages are known to exist whose destination set is unknown.
-    pub(crate) fn is_unaddressed(&self) -> bool {
+    pub(crate) fn lacks_dest_set(&self) -> bool {
         self.marks.addressed_upto < self.marks.known_upto
     }
 
@@ -106,8 +106,8 @@ impl FlowIn {
     }
 
     /// Whether a member has reported, in the incarnation that `member` names, that it has part of the first missing range.
-    pub(crate) fn is_told_by_member(&self, member: &DestMember) -> bool {
-        self.others.speaks_in(member.node, member.epoch) && self.is_told_by(member.node)
+    pub(crate) fn is_offered_by_member(&self, member: &DestMember) -> bool {
+        self.others.is_latest_reporter(member.node, member.epoch) && self.is_offered_by(member.node)
     }
 
     /// Records that another member has given up the messages `gone`.
@@ -125,7 +125,7 @@ impl FlowIn {
     }
 
     /// The last message that may be given up in one step: a range that other members gave up goes before the rest.
-    pub(crate) fn gives_up_to(&self) -> u64 {
+    pub(crate) fn give_up_limit(&self) -> u64 {
         match self.given_up_by_others {
             Some(gone) if self.is_given_up_by_others() => gone.last,
             _ => u64::MAX,
@@ -151,14 +151,14 @@ impl Receiver {
                     flow.fall_back();
                     flow.know_upto(now, upto);
                 }
-                None => self.miss_forgotten(cx, key, upto),
+                None => self.report_forgotten_gap(cx, key, upto),
             }
         }
     }
 
     /// Handles a report that messages up to `upto` of a forgotten flow exist.
     /// Those that were addressed to a current registration, and neither delivered nor reported to it, are reported as lost.
-    fn miss_forgotten(&mut self, cx: &mut Context, key: FlowKey, upto: u64) {
+    fn report_forgotten_gap(&mut self, cx: &mut Context, key: FlowKey, upto: u64) {
         let missed = self.forgotten.take_missed(key, upto);
         let missed = missed.filter(|(meant, _)| cx.group.inboxes.contains_key(&meant.inbox));
         if let Some((meant, first)) = missed {
@@ -168,12 +168,7 @@ impl Receiver {
     }
 
     /// Tells a flow's inbox which messages will never arrive.
-    pub(crate) fn report_missed(
-        &mut self,
-        cx: &mut Context,
-        key: FlowKey,
-        missed: Option<(u64, u64)>,
-    ) {
+    pub(crate) fn report_missed(&self, cx: &mut Context, key: FlowKey, missed: Option<(u64, u64)>) {
         let inbox = self.flows.get(&key).and_then(FlowIn::inbox);
         if let (Some((first, last)), Some(inbox)) = (missed, inbox) {
             let loss = self.loss(key, (first, last + u64::from(planted!(GapTooLong))));
@@ -247,7 +242,7 @@ mod tests {
             version,
             role: "r".parse().expect("a role"),
             mode: flow.mode,
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             members: vec![member(2)],
             evicted: Vec::new(),
             large: None,
@@ -256,12 +251,12 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_given_up_of_which_it_is_not_known_to_whom_it_goes() {
+    fn messages_with_an_unknown_destination_set_are_not_given_up() {
         let mut flow = flow();
         let me = member(2);
         let first = set(&flow, 1);
         flow.learn(first, Bytes::new(), Some(&me), 0);
-        assert!(flow.hear_upto(NOW, 1, 3) && flow.hear_upto(NOW, 2, 5));
+        assert!(flow.on_reported_upto(NOW, 1, 3) && flow.on_reported_upto(NOW, 2, 5));
         assert!(flow.missing_for(NOW).is_some() && flow.missing_upto(5) == 5);
         assert_eq!(flow.give_up(NOW, u64::MAX), Some((1, 3)));
         assert!(flow.missing_for(NOW).is_some(), "the rest may yet come");
@@ -278,14 +273,15 @@ mod tests {
         flow.dead_since = Some(NOW);
         flow.know_upto(NOW, 5);
         let other = member(3);
-        flow.others.on_told(other.node, other.epoch, 1);
+        flow.others.on_reported(other.node, other.epoch, 1);
         let behind = Span { first: 4, last: 5 };
-        flow.others.on_beyond(other.node, other.epoch, &[behind]);
-        assert!(flow.is_told_by_member(&other), "it has something");
+        flow.others
+            .on_sack_ranges(other.node, other.epoch, &[behind]);
+        assert!(flow.is_offered_by_member(&other), "it has something");
         flow.on_given_up(NOW, other.node, Span { first: 1, last: 3 });
-        assert!(!flow.is_told_by_member(&other), "but nothing of this");
-        assert_eq!(flow.give_up(NOW, flow.gives_up_to()), Some((1, 3)));
-        assert!(flow.is_told_by_member(&other) && flow.gives_up_to() == u64::MAX);
+        assert!(!flow.is_offered_by_member(&other), "but nothing of this");
+        assert_eq!(flow.give_up(NOW, flow.give_up_limit()), Some((1, 3)));
+        assert!(flow.is_offered_by_member(&other) && flow.give_up_limit() == u64::MAX);
         assert!(flow.missing_for(NOW).is_some(), "the rest may yet come");
     }
 
@@ -294,19 +290,19 @@ mod tests {
         let mut flow = flow();
         let patience = Duration::from_secs(9);
         let [other, third] = [member(3), member(4)];
-        flow.others.on_told(other.node, other.epoch, 4);
-        flow.others.on_told(third.node, third.epoch, 4);
+        flow.others.on_reported(other.node, other.epoch, 4);
+        flow.others.on_reported(third.node, third.epoch, 4);
         flow.on_given_up(NOW, other.node, Span { first: 1, last: 4 });
         assert_eq!(flow.gives_up_at(patience), None, "its origin brings it");
         flow.dead_since = Some(NOW);
         assert_eq!(flow.gives_up_at(patience), Some(NOW));
-        assert!(!flow.is_told_by_member(&other) && flow.is_told_by_member(&third));
+        assert!(!flow.is_offered_by_member(&other) && flow.is_offered_by_member(&third));
         let later = DestMember {
             epoch: Epoch(2),
             ..third
         };
         assert!(
-            !flow.is_told_by_member(&later),
+            !flow.is_offered_by_member(&later),
             "another incarnation said so"
         );
         assert_eq!(flow.give_up(NOW, u64::MAX), Some((1, 4)));

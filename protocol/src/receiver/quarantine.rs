@@ -32,7 +32,7 @@ use crate::wire::{FlowKey, SEQ_MAX};
 #[derive(Debug, Default)]
 pub(crate) struct Quarantine {
     /// Keyed by the unknown incarnation, then by the incarnation of the forwarding peer.
-    incarnations: BTreeMap<Origin, BTreeMap<Origin, Said>>,
+    incarnations: BTreeMap<Origin, BTreeMap<Origin, QuarantinedFrames>>,
     /// The quarantined bytes of each peer that has any.
     bytes: BTreeMap<NodeId, usize>,
     total_bytes: usize,
@@ -43,20 +43,20 @@ type Frame = (StreamName, Bytes);
 
 /// The frames that one peer has forwarded for one unknown incarnation.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct QuarantinedFrames {
     since: Time,
     /// The flows that the peer announced, each with the last message that was dropped, or 0.
     flows: BTreeMap<FlowKey, u64>,
     /// In order of arrival.
     frames: Vec<Frame>,
-    /// When to ask again whether the incarnation exists; `pause` is the current retry interval.
+    /// When to ask again whether the incarnation exists; `retry_interval` is the current retry interval.
     ask_at: Time,
-    pause: Duration,
+    retry_interval: Duration,
 }
 
 /// The outcome of quarantining a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Quarantining {
+pub(crate) enum QuarantineOutcome {
     /// The frame is kept, and is this peer's first one for this incarnation.
     First,
     /// The frame is kept behind earlier ones.
@@ -71,7 +71,7 @@ pub(crate) enum Quarantining {
 /// Within this time a broken link is restored or replaced by a route, or the peer is declared down.
 pub(crate) const UNKNOWN_MAX: Duration = Duration::from_secs(30);
 /// The maximum number of unknown incarnations for which one peer may forward frames.
-const LIVES_MAX: usize = 1_024;
+const INCARNATIONS_MAX: usize = 1_024;
 /// The limit on the quarantined bytes of all peers together, apart from each peer's guaranteed share.
 const BYTES_MAX: usize = 256 << 20;
 /// The bytes that each peer may use even when `BYTES_MAX` is exhausted.
@@ -121,7 +121,7 @@ impl Quarantine {
         key: FlowKey,
         frame: Frame,
         bytes_max: usize,
-    ) -> Quarantining {
+    ) -> QuarantineOutcome {
         let cost = cost_bytes(&frame.1);
         let incarnations = self
             .incarnations
@@ -129,25 +129,25 @@ impl Quarantine {
             .filter(|said| said.contains_key(&from));
         let known = self.incarnations.get(&key.origin());
         let first = known.is_none_or(|said| !said.contains_key(&from));
-        let too_many = first && incarnations.count() >= LIVES_MAX;
+        let too_many = first && incarnations.count() >= INCARNATIONS_MAX;
         if too_many || !self.has_room(from.node, cost, bytes_max) {
-            return Quarantining::NoRoom;
+            return QuarantineOutcome::NoRoom;
         }
         let said = self.incarnations.entry(key.origin()).or_default();
-        let said = said.entry(from).or_insert_with(|| Said {
+        let said = said.entry(from).or_insert_with(|| QuarantinedFrames {
             since: now,
             flows: BTreeMap::new(),
             frames: Vec::new(),
             ask_at: now + ASK_AGAIN,
-            pause: ASK_AGAIN,
+            retry_interval: ASK_AGAIN,
         });
         said.flows.entry(key).or_default();
         said.frames.push(frame);
         self.count_in(from, cost);
         if first {
-            Quarantining::First
+            QuarantineOutcome::First
         } else {
-            Quarantining::Kept
+            QuarantineOutcome::Kept
         }
     }
 
@@ -186,7 +186,10 @@ impl Quarantine {
     }
 
     /// Removes and returns the frames of the incarnations that have become known.
-    pub(crate) fn take_known(&mut self, is_known: impl Fn(Origin) -> bool) -> Vec<(Origin, Said)> {
+    pub(crate) fn take_known(
+        &mut self,
+        is_known: impl Fn(Origin) -> bool,
+    ) -> Vec<(Origin, QuarantinedFrames)> {
         let known = self
             .incarnations
             .keys()
@@ -219,7 +222,7 @@ impl Quarantine {
         overdue
     }
 
-    fn count_out(&mut self, said: &[(Origin, Said)]) {
+    fn count_out(&mut self, said: &[(Origin, QuarantinedFrames)]) {
         for (from, said) in said {
             let cost: usize = said.frames.iter().map(|(_, frame)| cost_bytes(frame)).sum();
             if let Some(bytes) = self.bytes.get_mut(&from.node) {
@@ -242,12 +245,12 @@ impl Quarantine {
     }
 
     /// The incarnations for which a retry of the query is due, grouped by the peer that forwarded their frames.
-    fn due_questions(&mut self, now: Time) -> BTreeMap<NodeId, Vec<Origin>> {
+    fn due_queries(&mut self, now: Time) -> BTreeMap<NodeId, Vec<Origin>> {
         let mut due: BTreeMap<NodeId, Vec<Origin>> = BTreeMap::new();
         for (&incarnation, said) in &mut self.incarnations {
             for (from, said) in said.iter_mut().filter(|(_, said)| said.ask_at <= now) {
-                said.pause = (2 * said.pause).min(ASK_AT_LEAST_EVERY);
-                said.ask_at = now + said.pause;
+                said.retry_interval = (2 * said.retry_interval).min(ASK_AT_LEAST_EVERY);
+                said.ask_at = now + said.retry_interval;
                 due.entry(from.node).or_default().push(incarnation);
             }
         }
@@ -255,7 +258,7 @@ impl Quarantine {
     }
 }
 
-impl Said {
+impl QuarantinedFrames {
     /// The frames in order of arrival, and the flows with dropped messages, each with the last message dropped.
     pub(crate) fn into_parts(self) -> (Vec<Frame>, Vec<(FlowKey, u64)>) {
         let missed = self.flows.into_iter().filter(|&(_, upto)| upto > 0);
@@ -268,15 +271,15 @@ fn cost_bytes(frame: &Bytes) -> usize {
 }
 
 /// The quarantine's limit for one peer is `session_bytes_max` divided by this.
-const QUARANTINED_PART: usize = 4;
+const QUARANTINE_DIVISOR: usize = 4;
 /// Announcements for a member's earlier incarnations are ignored once its current one has lasted this many times `forget_after`.
 const OUTLIVED_TIMES: u32 = 2;
 /// The maximum number of flows that one peer may announce; it takes four peers to exhaust `FLOWS_IN_MAX`.
-pub(crate) const FLOWS_OF_ONE_MAX: usize = FLOWS_IN_MAX / 4;
+pub(crate) const FLOWS_PER_PEER_MAX: usize = FLOWS_IN_MAX / 4;
 
 /// Admission of announced flows: the quarantine, and the number of flows that each peer has announced.
 #[derive(Debug, Default)]
-pub(crate) struct Words {
+pub(crate) struct Admission {
     pub(crate) quarantined: Quarantine,
     /// The membership's count of learned incarnations when the quarantine was last checked.
     learned: u64,
@@ -286,7 +289,7 @@ pub(crate) struct Words {
 
 impl Group {
     /// Whether this node knows the origin's incarnation of a flow that `from` announces.
-    fn is_vouched(&self, from: NodeId, key: FlowKey) -> bool {
+    fn is_origin_known(&self, from: NodeId, key: FlowKey) -> bool {
         from == key.origin || self.knows_incarnation(key.origin()) || planted!(StrangersHeard)
     }
 
@@ -301,7 +304,7 @@ impl Receiver {
     pub(crate) fn quarantines_skipped(&mut self, from: Origin, flows: &[(FlowKey, u64)]) {
         for &(key, upto) in flows {
             let upto = (key, upto.min(SEQ_MAX));
-            self.words.quarantined.follow(from, upto, None, 0);
+            self.admission.quarantined.follow(from, upto, None, 0);
         }
     }
 
@@ -314,8 +317,8 @@ impl Receiver {
         announcer: NodeId,
         key: FlowKey,
     ) -> Result<bool, &'static str> {
-        let announced = self.words.announced.entry(announcer).or_default();
-        if *announced >= FLOWS_OF_ONE_MAX {
+        let announced = self.admission.announced.entry(announcer).or_default();
+        if *announced >= FLOWS_PER_PEER_MAX {
             return match key.origin == announcer {
                 true => Err("one flow too many"),
                 false => Ok(false),
@@ -337,9 +340,9 @@ impl Receiver {
             let large = flow.large.as_ref();
             large.is_none_or(|large| !over(large.stage))
         });
-        self.words.announced.clear();
+        self.admission.announced.clear();
         for flow in lasting {
-            *self.words.announced.entry(flow.announcer).or_default() += 1;
+            *self.admission.announced.entry(flow.announcer).or_default() += 1;
         }
     }
 }
@@ -355,10 +358,10 @@ impl Receiver {
         key: FlowKey,
         frame: &Bytes,
     ) -> bool {
-        if cx.group.is_vouched(from.node, key) {
+        if cx.group.is_origin_known(from.node, key) {
             let time = OUTLIVED_TIMES * cx.limits.forget_after;
             let late =
-                from.node != key.origin && cx.links.has_outlived(key.origin, key.epoch, time);
+                from.node != key.origin && cx.links.is_superseded_for(key.origin, key.epoch, time);
             if late {
                 self.forgotten.insert_incarnation(key.origin, key.epoch);
             }
@@ -367,8 +370,8 @@ impl Receiver {
         let stream = StreamName::of_flow(key.flow);
         let frame = (stream, frame.clone());
         let bytes_max = quarantined_bytes_max(cx);
-        let quarantined = &mut self.words.quarantined;
-        if quarantined.announce(now, from, key, frame, bytes_max) == Quarantining::First {
+        let quarantined = &mut self.admission.quarantined;
+        if quarantined.announce(now, from, key, frame, bytes_max) == QuarantineOutcome::First {
             let incarnation = (key.origin, key.epoch);
             cx.group
                 .membership
@@ -380,17 +383,17 @@ impl Receiver {
     /// Quarantines a frame with messages up to `upto` if it follows a quarantined announcement; returns whether it does.
     pub(crate) fn quarantines(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         (from, stream): (Origin, StreamName),
         (key, upto): (FlowKey, u64),
         frame: &Bytes,
     ) -> bool {
-        let quarantines = self.words.quarantined.holds(from, key);
+        let quarantines = self.admission.quarantined.holds(from, key);
         if quarantines {
             let frame = (stream, frame.clone());
             let bytes_max = quarantined_bytes_max(cx);
             let upto = (key, upto.min(SEQ_MAX));
-            self.words
+            self.admission
                 .quarantined
                 .follow(from, upto, Some(frame), bytes_max);
         }
@@ -398,33 +401,33 @@ impl Receiver {
     }
 
     /// Whether the membership has learned of another incarnation since the last call, while frames are quarantined.
-    pub(crate) fn may_release_quarantined(&mut self, cx: &mut Context) -> bool {
+    pub(crate) fn may_release_quarantined(&mut self, cx: &Context) -> bool {
         let learned = cx.group.membership.incarnations_learned();
-        let before = std::mem::replace(&mut self.words.learned, learned);
-        learned != before && !self.words.quarantined.is_empty()
+        let before = std::mem::replace(&mut self.admission.learned, learned);
+        learned != before && !self.admission.quarantined.is_empty()
     }
 
     /// Asks again about the incarnations in quarantine, and disconnects the peers whose frames have been there for too long.
-    pub(crate) fn look_after_unknown(&mut self, cx: &mut Context, now: Time) {
-        if self.words.quarantined.is_empty() {
+    pub(crate) fn tick_quarantine(&mut self, cx: &mut Context, now: Time) {
+        if self.admission.quarantined.is_empty() {
             return;
         }
-        for (incarnation, from) in self.words.quarantined.take_overdue(now) {
-            if !self.words.quarantined.awaits(incarnation) {
+        for (incarnation, from) in self.admission.quarantined.take_overdue(now) {
+            if !self.admission.quarantined.awaits(incarnation) {
                 cx.group
                     .membership
                     .stop_asking(incarnation.node, incarnation.epoch);
             }
             // A peer that is unreachable, or in another incarnation, had no chance to answer.
             if cx.links.incarnation_of_link(from.node) == Some(from.epoch) {
-                cx.link_layer().cut_off(
+                cx.link_layer().disconnect_for_violation(
                     now,
                     from.node,
                     "frames of an incarnation that no member knows",
                 );
             }
         }
-        for (from, incarnations) in self.words.quarantined.due_questions(now) {
+        for (from, incarnations) in self.admission.quarantined.due_queries(now) {
             let incarnations: Vec<_> = incarnations
                 .iter()
                 .map(|incarnation| (incarnation.node, incarnation.epoch))
@@ -439,8 +442,8 @@ impl Receiver {
     }
 
     /// Empties the quarantine when this node starts another incarnation, to which none of the frames are addressed.
-    pub(crate) fn forget_unknown(&mut self, cx: &mut Context) {
-        for incarnation in self.words.quarantined.clear() {
+    pub(crate) fn clear_quarantine(&mut self, cx: &mut Context) {
+        for incarnation in self.admission.quarantined.clear() {
             cx.group
                 .membership
                 .stop_asking(incarnation.node, incarnation.epoch);
@@ -449,7 +452,7 @@ impl Receiver {
 }
 
 pub(crate) fn quarantined_bytes_max(cx: &Context) -> usize {
-    cx.limits.session_bytes_max / QUARANTINED_PART
+    cx.limits.session_bytes_max / QUARANTINE_DIVISOR
 }
 
 #[cfg(test)]
@@ -482,7 +485,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_peer_says_takes_the_room_of_no_other() {
+    fn each_peer_has_its_own_limit() {
         let mut quarantined = Quarantine::default();
         let mut park = |from, node, flow| {
             quarantined.announce(
@@ -493,17 +496,17 @@ mod tests {
                 ROOM,
             )
         };
-        assert_eq!(park(2, 9, 1), Quarantining::First);
+        assert_eq!(park(2, 9, 1), QuarantineOutcome::First);
         for flow in 2..=10 {
-            assert_eq!(park(2, 9, flow), Quarantining::Kept);
+            assert_eq!(park(2, 9, flow), QuarantineOutcome::Kept);
         }
-        assert_eq!(park(2, 9, 11), Quarantining::NoRoom);
+        assert_eq!(park(2, 9, 11), QuarantineOutcome::NoRoom);
         assert_eq!(
             park(2, 8, 1),
-            Quarantining::NoRoom,
+            QuarantineOutcome::NoRoom,
             "of another incarnation neither"
         );
-        assert_eq!(park(3, 9, 1), Quarantining::First);
+        assert_eq!(park(3, 9, 1), QuarantineOutcome::First);
         assert_eq!(quarantined.bytes(), ROOM + ROOM / 10);
         let known = quarantined.take_known(|of| of == incarnation(9, 1));
         assert_eq!(known.len(), 2);
@@ -511,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_comes_last_finds_room_too() {
+    fn every_peer_gets_a_minimum_share() {
         let mut quarantined = Quarantine::default();
         let large = || (StreamName::Data, Bytes::from_static(&[7; 10_000]));
         for from in 1..=200 {
@@ -523,7 +526,7 @@ mod tests {
                     key(0, flow),
                     large(),
                     usize::MAX,
-                ) != Quarantining::NoRoom
+                ) != QuarantineOutcome::NoRoom
             {
                 flow += 1;
             }
@@ -534,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn what_finds_no_room_is_missed_later() {
+    fn dropped_frames_count_as_missing() {
         let mut quarantined = Quarantine::default();
         let from = incarnation(2, 1);
         quarantined.announce(Time::ZERO, from, key(9, 1), frame(), ROOM);
@@ -555,7 +558,7 @@ mod tests {
     }
 
     #[test]
-    fn each_peer_has_its_time_and_is_asked_less_and_less_often() {
+    fn each_peer_has_its_own_deadline_and_queries_back_off() {
         let mut quarantined = Quarantine::default();
         let at = |millis| Time::from_millis(millis);
         let (one, two) = (incarnation(2, 1), incarnation(3, 1));
@@ -563,7 +566,7 @@ mod tests {
         quarantined.announce(at(10_000), two, key(9, 1), frame(), ROOM);
         let mut asked = Vec::new();
         for millis in (0..30_000).step_by(100) {
-            if quarantined.due_questions(at(millis)).contains_key(&id(2)) {
+            if quarantined.due_queries(at(millis)).contains_key(&id(2)) {
                 asked.push(millis);
             }
             assert!(quarantined.take_overdue(at(millis)).is_empty());

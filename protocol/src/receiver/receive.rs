@@ -9,7 +9,7 @@ use crate::canary::planted;
 use crate::context::Context;
 use crate::link::stream::Cargo;
 use crate::receiver::dest_sets::KnownDestSet;
-use crate::receiver::forgotten::Meant;
+use crate::receiver::forgotten::Addressed;
 use crate::receiver::large::Incoming;
 use crate::receiver::large::Stage;
 use crate::receiver::{Arrival, FlowIn, Receiver};
@@ -25,7 +25,7 @@ const UNTAKEN_WINDOWS: usize = 4;
 
 /// The reason for closing the link to an origin that exceeds the window.
 /// The origin is not always at fault: it may have learned of a smaller window too late.
-pub(crate) const TOO_MUCH: &str = "more than the window of a flow";
+pub(crate) const WINDOW_EXCEEDED: &str = "more than the window of a flow";
 
 /// The head of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -58,7 +58,7 @@ impl Receiver {
 
     /// Whether an earlier incarnation of the origin went on sending without this node, because it had declared this node down.
     fn is_passed_over(&self, set: &DestSet, own: &DestMember) -> bool {
-        let had = self.had_of_former_incarnations(set.born, set.key);
+        let had = self.watermark_across_incarnations(set.first_epoch, set.key);
         let undelivered = own
             .undelivered
             .last()
@@ -68,15 +68,15 @@ impl Receiver {
 
     /// Whether this inbox received the flow from an earlier incarnation of the origin.
     fn goes_on(&self, set: &DestSet, inbox: Option<InboxId>) -> bool {
-        let mut former = self.in_incarnations(set.born, set.key);
+        let mut former = self.in_incarnations(set.first_epoch, set.key);
         inbox.is_some() && former.any(|f| f.key != set.key && f.inbox() == inbox)
     }
 
     /// Whether a registration is known to have been given any of the flow, in the origin's incarnations from `born` to `latest`.
-    fn was_told_in(&self, registration: Registration, born: Epoch, latest: FlowKey) -> bool {
+    fn was_delivered_in(&self, registration: Registration, born: Epoch, latest: FlowKey) -> bool {
         let mut known = self.in_incarnations(born, latest);
         known.any(|flow| flow.registration() == registration && flow.watermark() > 0)
-            || self.forgotten.was_told(latest, born, registration)
+            || self.forgotten.was_delivered(latest, born, registration)
     }
 
     /// The states of one flow in the origin's incarnations from `born` to `latest`.
@@ -98,7 +98,7 @@ impl Receiver {
     }
 
     /// The highest watermark of one flow in the origin's incarnations from `born` to `latest`.
-    fn had_of_former_incarnations(&self, born: Epoch, latest: FlowKey) -> u64 {
+    fn watermark_across_incarnations(&self, born: Epoch, latest: FlowKey) -> u64 {
         if born > latest.epoch {
             return 0;
         }
@@ -126,7 +126,7 @@ impl BatchNumbers {
 }
 
 /// What this node knew of a flow before a destination set arrived.
-struct Before {
+struct PriorState {
     /// Whether this node had state for the flow.
     known: bool,
     /// Whether the inbox was already receiving the flow, possibly from an earlier incarnation of the origin.
@@ -137,8 +137,8 @@ struct Before {
     passed_over: bool,
 }
 
-impl Before {
-    fn is_unheard_of(&self) -> bool {
+impl PriorState {
+    fn is_first_contact(&self) -> bool {
         !self.goes_on && !self.told
     }
 }
@@ -157,11 +157,13 @@ impl Receiver {
         set: &DestSet,
         own: Option<&DestMember>,
         (known, inbox): (bool, Option<InboxId>),
-    ) -> Before {
-        Before {
+    ) -> PriorState {
+        PriorState {
             known,
             goes_on: known || self.goes_on(set, inbox),
-            told: own.is_some_and(|own| self.was_told_in(own.registration, set.born, set.key)),
+            told: own.is_some_and(|own| {
+                self.was_delivered_in(own.registration, set.first_epoch, set.key)
+            }),
             passed_over: !known && own.is_some_and(|own| self.is_passed_over(set, own)),
         }
     }
@@ -180,11 +182,11 @@ impl Receiver {
     ) -> Result<(), &'static str> {
         self.check_dest_set(&set)?;
         let (key, large) = (set.key, set.large);
-        if key.origin == cx.me.id || self.is_over_here(cx, from.node, &set) {
+        if key.origin == cx.me.id || self.is_obsolete_set(cx, from.node, &set) {
             return Ok(());
         }
         let evicted = set.evicted(cx.me.id).copied();
-        let own = meant_for(&set, cx.me.id);
+        let own = entry_of(&set, cx.me.id);
         let inbox = inbox_for(cx, &set);
         let known = self.flows.contains_key(&key);
         if !known && own.is_some() && self.quarantines_set(cx, now, from, key, frame) {
@@ -193,9 +195,9 @@ impl Receiver {
         let before = self.before(&set, own.as_ref(), (known, inbox));
         if let Some(member) = &own {
             let start = member.start.max(given_up(key) + 1);
-            self.flow_in(from.node, key, set.mode, member, start)?;
+            self.ensure_flow(from.node, key, set.mode, member, start)?;
         }
-        let (born, mode, role) = (set.born, set.mode, set.role.clone());
+        let (born, mode, role) = (set.first_epoch, set.mode, set.role.clone());
 
         let Some(flow) = self.flows.get_mut(&key) else {
             return Ok(());
@@ -239,7 +241,7 @@ impl Receiver {
                     ..key
                 });
                 let flow = (announcer, born, key, mode);
-                self.miss_former_incarnation(
+                self.on_undelivered_range(
                     cx,
                     now,
                     flow,
@@ -253,15 +255,15 @@ impl Receiver {
     }
 
     /// Whether a destination set belongs to a flow that this node has forgotten, or to a large payload that has ended.
-    fn is_over_here(&mut self, cx: &mut Context, from: NodeId, set: &DestSet) -> bool {
+    fn is_obsolete_set(&mut self, cx: &Context, from: NodeId, set: &DestSet) -> bool {
         let key = set.key;
-        if self.is_forgotten(key) && !self.is_news(cx, set) {
+        if self.is_forgotten(key) && !self.revives_forgotten_flow(cx, set) {
             self.note_forgotten(cx, from, set);
             return true;
         }
         if let Some(large) = &set.large {
             self.finished.raise(key, large.oldest);
-            self.let_go_before(key, large.oldest);
+            self.release_larges_before(key, large.oldest);
             // `finished` may also cover a payload that has not ended, so a flow that has state goes on.
             if self.finished.contains(key) && !self.flows.contains_key(&key) {
                 return true;
@@ -277,16 +279,18 @@ impl Receiver {
         now: Time,
         key: FlowKey,
         (member, inbox): (&DestMember, Option<InboxId>),
-        (before, restarted): (&Before, bool),
+        (before, restarted): (&PriorState, bool),
     ) {
         let (key_of_first, first, begins) = match member.undelivered.first() {
             None => {
                 let first = (member.start, member.replayed);
                 (key, first, restarted || !before.goes_on)
             }
-            Some(&Undelivered { epoch, first, .. }) => {
-                (FlowKey { epoch, ..key }, (first, 0), before.is_unheard_of())
-            }
+            Some(&Undelivered { epoch, first, .. }) => (
+                FlowKey { epoch, ..key },
+                (first, 0),
+                before.is_first_contact(),
+            ),
         };
         let replayed_upto = member.start + member.replayed - 1;
         let flow = self.flows.get_mut(&key).expect("it was just found");
@@ -295,7 +299,7 @@ impl Receiver {
         }
         if before.goes_on && !before.known && member.replayed > 0 {
             // An inbox that continues from an earlier incarnation of the origin did not ask for a replay of what was sent meanwhile.
-            flow.pass_over(replayed_upto);
+            flow.skip_upto(replayed_upto);
             self.ack_later(now, key);
         }
         if let Some(inbox) = inbox.filter(|_| begins) {
@@ -313,7 +317,7 @@ impl Receiver {
 
     /// Handles an undelivered range: messages that an earlier incarnation of the origin sent and this member did not acknowledge.
     /// Each of them has already arrived, will be forwarded by another member, or is lost.
-    fn miss_former_incarnation(
+    fn on_undelivered_range(
         &mut self,
         cx: &mut Context,
         now: Time,
@@ -324,16 +328,16 @@ impl Receiver {
     ) -> Result<(), &'static str> {
         let epoch = undelivered.epoch;
         let earlier = FlowKey { epoch, ..key };
-        let had = self.had_of_former_incarnations(born, earlier);
+        let had = self.watermark_across_incarnations(born, earlier);
         let (first, upto) = (undelivered.first.max(had + 1), undelivered.last);
         if first > upto {
             return Ok(());
         }
-        self.flow_in(announcer, earlier, mode, member, first.max(given_up + 1))?;
+        self.ensure_flow(announcer, earlier, mode, member, first.max(given_up + 1))?;
         // Messages before the range are not undelivered: if this node had been evicted, it was readmitted at the start of the range.
         self.on_readmitted(cx, earlier, undelivered.first);
         if let Some(flow) = self.flows.get_mut(&earlier) {
-            flow.pass_to(member, first);
+            flow.restart_for(member, first);
             if (flow.own_epoch(), flow.registration()) == (member.epoch, member.registration) {
                 flow.bind(role, inbox);
             }
@@ -344,15 +348,15 @@ impl Receiver {
 
     /// Whether a destination set addresses the current registration from a message beyond the forgotten flow's watermark.
     /// In that case this node had declared the origin down, and other nodes know that it is back.
-    fn is_news(&self, cx: &Context, set: &DestSet) -> bool {
+    fn revives_forgotten_flow(&self, cx: &Context, set: &DestSet) -> bool {
         let FlowKey { origin, flow, .. } = set.key;
-        let heard = self.forgotten.watermark(origin, flow, set.born);
+        let heard = self.forgotten.watermark(origin, flow, set.first_epoch);
         let later = set.member(cx.me.id).is_some_and(|own| own.start > heard);
         later && !flow.is_large() && inbox_for(cx, set).is_some()
     }
 
     /// Creates the state for a flow if there is none and `announcer` may announce another flow.
-    fn flow_in(
+    fn ensure_flow(
         &mut self,
         announcer: NodeId,
         key: FlowKey,
@@ -408,17 +412,17 @@ impl Receiver {
         if flow.untaken_bytes() + flow.early_bytes() >= untaken_bytes_max {
             // A peer that only forwards the origin's excess is not at fault.
             return match from == key.origin {
-                true => Err(TOO_MUCH),
+                true => Err(WINDOW_EXCEEDED),
                 false => Ok(Acceptance::Ignored),
             };
         }
         let batch = Batch::parse(count, body.clone()).ok_or("a malformed batch")?;
-        if batch.asks() && from == key.origin && cx.owes_acknowledgements(from) {
+        if batch.has_requests() && from == key.origin && cx.has_too_many_unacked_answers(from) {
             return Err("it asks and does not acknowledge the answers");
         }
         self.check_chunk(from, key, first, &batch)?;
-        if !key.flow.is_large() && batch.noted().is_none() {
-            cx.links.on_small(now);
+        if !key.flow.is_large() && batch.as_note().is_none() {
+            cx.links.on_small_traffic(now);
         }
         Ok(
             match self.receive_first(cx, now, (numbers, last), deps, batch)? {
@@ -431,7 +435,7 @@ impl Receiver {
     /// Buffers a batch that is not a duplicate; returns `false` if the batch is of no use or there is no room for it.
     fn receive_first(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         now: Time,
         (numbers, last): (&BatchNumbers, u64),
         deps: &[Dep],
@@ -460,7 +464,7 @@ impl Receiver {
     }
 
     /// Closes the received flows to scoped roles that this node lost by moving.
-    pub(crate) fn close_flows_elsewhere(&mut self, cx: &mut Context, now: Time) {
+    pub(crate) fn close_flows_out_of_scope(&mut self, cx: &mut Context, now: Time) {
         let flows = self.flows.values();
         let elsewhere = flows.filter(|flow| {
             let role = flow.role().filter(|role| role.is_narrowed());
@@ -487,17 +491,17 @@ impl Receiver {
 
     /// Handles a destination set of a forgotten flow.
     /// If the set addresses a current registration, another member may be about to report messages that this node missed.
-    fn note_forgotten(&mut self, cx: &mut Context, from: NodeId, set: &DestSet) {
+    fn note_forgotten(&mut self, cx: &Context, from: NodeId, set: &DestSet) {
         let own = set.member(cx.me.id);
         let inbox = inbox_for(cx, set);
         let small = from != set.key.origin && !set.key.flow.is_large();
         if let Some((own, inbox)) = own.zip(inbox).filter(|_| small) {
-            let meant = Meant {
+            let meant = Addressed {
                 inbox,
                 registration: own.registration,
                 start: own.start,
             };
-            self.forgotten.on_meant(set.key, meant);
+            self.forgotten.on_addressed(set.key, meant);
         }
     }
 
@@ -505,7 +509,7 @@ impl Receiver {
     ///
     /// A set that goes with a forwarded batch may be dropped with it.
     pub(crate) fn announce_known(
-        &mut self,
+        &self,
         cx: &mut Context,
         to: (NodeId, Epoch),
         known: &KnownDestSet,
@@ -528,7 +532,7 @@ impl Receiver {
 
 /// The inbox for messages to this destination set, if the set names this node's current incarnation and registration.
 fn inbox_for(cx: &Context, set: &DestSet) -> Option<InboxId> {
-    let member = meant_for(set, cx.me.id)?;
+    let member = entry_of(set, cx.me.id)?;
     let registration = cx.group.own_role(&set.role)?;
     let present = (cx.me.epoch, registration.registration) == (member.epoch, member.registration);
     present.then_some(registration.inbox)
@@ -540,7 +544,7 @@ pub(crate) fn untaken_bytes_max(cx: &Context) -> usize {
 }
 
 /// A node's entry in a destination set, whether it is a member or was evicted.
-fn meant_for(set: &DestSet, node: NodeId) -> Option<DestMember> {
+fn entry_of(set: &DestSet, node: NodeId) -> Option<DestMember> {
     let evicted = set.evicted(node).map(|evicted| DestMember {
         node,
         epoch: evicted.epoch,

@@ -23,9 +23,9 @@ use crate::group::is_over;
 use crate::receiver::FlowIn;
 use crate::receiver::Receiver;
 use crate::repair::Repair;
-use crate::repair::fetch::is_coming;
+use crate::repair::fetch::is_arriving_from_origin;
 use crate::repair::origin::put_own_digests_of;
-use crate::repair::rounds::Rounds;
+use crate::repair::timer::AntiEntropyTimer;
 use crate::repair::{RetainedBatch, spread};
 use crate::sender::Sender;
 use crate::wire::FlowKey;
@@ -36,19 +36,19 @@ use crate::wire::digest::FlowDigest;
 /// The origin may send one unit above the stability watermark; the second one is for the heads of many small batches.
 const RETAINED_WINDOWS: usize = 2;
 /// The maximum number of evicted members that get a digest in one round.
-const EVICTED_TOLD_MAX: usize = 8;
+const EVICTED_PER_ROUND_MAX: usize = 8;
 /// A pull for an unknown flow is repeated after this time.
-const ASK_PATIENCE: Duration = Duration::from_millis(100);
+const UNKNOWN_PULL_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long the origin's bulk stream has to be silent before chunks are pulled from another member.
-pub(crate) const LARGE_PATIENCE: Duration = Duration::from_millis(500);
+pub(crate) const LARGE_PULL_DELAY: Duration = Duration::from_millis(500);
 /// The number of members that get a digest in one round while batches keep arriving.
-const ROUND_WHILE_COMING: usize = 1;
+const TARGETS_WHILE_STREAMING: usize = 1;
 /// How long an unknown large payload that a digest mentioned is remembered.
-const FORWARDED_MAX: Duration = Duration::from_secs(10);
+const UNKNOWN_LARGE_EXPIRY: Duration = Duration::from_secs(10);
 /// The maximum number of unknown flows with an outstanding pull.
 const ASKED_MAX: usize = 1_024;
 /// A frame with at most this many flows is not checked for duplicate entries.
-pub(crate) const FEW: usize = 64;
+pub(crate) const DEDUP_THRESHOLD: usize = 64;
 
 /// The timer queue for digests, and the rate limits for pulls of unknown flows.
 #[derive(Debug, Default)]
@@ -69,8 +69,8 @@ impl DueDigests {
 
     /// Drops the expired entries for unknown flows.
     pub(crate) fn expire(&mut self, now: Time) {
-        self.asked.retain(|_, at| now < *at + ASK_PATIENCE);
-        self.heard.retain(|_, at| now < *at + FORWARDED_MAX);
+        self.asked.retain(|_, at| now < *at + UNKNOWN_PULL_TIMEOUT);
+        self.heard.retain(|_, at| now < *at + UNKNOWN_LARGE_EXPIRY);
     }
 
     /// Whether an unknown flow that a digest mentions should have arrived from its origin by this time.
@@ -78,7 +78,7 @@ impl DueDigests {
         if !key.flow.is_large() || self.heard.len() >= ASKED_MAX && !self.heard.contains_key(&key) {
             return true;
         }
-        now >= *self.heard.entry(key).or_insert(now) + LARGE_PATIENCE
+        now >= *self.heard.entry(key).or_insert(now) + LARGE_PULL_DELAY
     }
 
     /// Whether an unknown flow may be pulled; if so, marks it as pulled.
@@ -95,7 +95,7 @@ impl Repair {
     /// Retains a batch that was received for the first time.
     pub(crate) fn retain(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
@@ -110,9 +110,9 @@ impl Repair {
         if let Some(flow) = receiver.flows.get_mut(&key) {
             flow.retained.keep(now, batch, bytes_max);
             // The sender of an isolated or k-safe message is waiting for its acknowledgement.
-            match flow.retained.rounds.is_streaming(now) && flow.mode.k_safe <= 1 {
-                true => receiver.acks.put_off(now, key.origin),
-                false => receiver.acks.hold_to(key.origin),
+            match flow.retained.timer.is_streaming(now) && flow.mode.k_safe <= 1 {
+                true => receiver.acks.postpone(now, key.origin),
+                false => receiver.acks.fix_deadline(key.origin),
             }
             self.digest_later(cx, sender, receiver, key);
         }
@@ -126,7 +126,9 @@ impl Repair {
         receiver: &mut Receiver,
         key: FlowKey,
     ) {
-        if let Some(change) = rounds_mut(cx, sender, receiver, key).and_then(Rounds::look_later) {
+        if let Some(change) =
+            rounds_mut(cx, sender, receiver, key).and_then(AntiEntropyTimer::reschedule)
+        {
             self.digests.due.change(key, change);
         }
     }
@@ -134,7 +136,7 @@ impl Repair {
     /// Schedules digests after a link to `node` came up: the peer may miss messages, or know that they are stable.
     pub(crate) fn digest_to(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
@@ -147,7 +149,7 @@ impl Repair {
         let flows = receiver.flows.values_mut();
         for flow in flows.filter(|flow| !flow.retained.is_empty() && concerned(flow)) {
             flow.retained.on_news(now);
-            if let Some(change) = flow.retained.rounds.look_later() {
+            if let Some(change) = flow.retained.timer.reschedule() {
                 self.digests.due.change(flow.key, change);
             }
         }
@@ -165,7 +167,7 @@ impl Repair {
         let mut digests = Vec::new();
         while let Some((at, key)) = self.digests.due.take(now) {
             raise_stability(cx, receiver, key);
-            if rounds_mut(cx, sender, receiver, key).is_some_and(|rounds| rounds.look(at)) {
+            if rounds_mut(cx, sender, receiver, key).is_some_and(|rounds| rounds.on_timeout(at)) {
                 match key.origin == cx.me.id {
                     true => put_own_digests_of(cx, sender, now, key, &mut digests),
                     false => put_digests_of(cx, receiver, now, key, &mut digests),
@@ -183,7 +185,7 @@ impl Repair {
     /// Handles a stability watermark from a peer that knows this version of the destination set.
     pub(crate) fn on_stability(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         key: FlowKey,
@@ -197,9 +199,9 @@ impl Repair {
         let Some(flow) = flow.filter(|flow| version <= flow.newest_version()) else {
             return;
         };
-        let stability = stability_here(cx, flow, stability);
+        let stability = cap_stability(cx, flow, stability);
         if let Some(flow) = receiver.flows.get_mut(&key) {
-            flow.retained.agree(stability);
+            flow.retained.raise_agreed(stability);
             self.digest_later(cx, sender, receiver, key);
         }
     }
@@ -211,14 +213,14 @@ fn rounds_mut<'a>(
     sender: &'a mut Sender,
     receiver: &'a mut Receiver,
     key: FlowKey,
-) -> Option<&'a mut Rounds> {
+) -> Option<&'a mut AntiEntropyTimer> {
     if key.origin != cx.me.id {
         let flow = receiver.flows.get_mut(&key);
-        return flow.map(|flow| &mut flow.retained.rounds);
+        return flow.map(|flow| &mut flow.retained.timer);
     }
     let present = key.epoch == cx.me.epoch;
     let own = sender.flows.get_mut(&key.flow).filter(|_| present);
-    own.map(|flow| &mut flow.retained.rounds)
+    own.map(|flow| &mut flow.retained.timer)
 }
 
 /// Runs one round for a received flow, and appends its digests to `digests`.
@@ -229,20 +231,20 @@ fn put_digests_of(
     key: FlowKey,
     digests: &mut Vec<(NodeId, FlowDigest)>,
 ) {
-    let evicted = evicted_to_tell(cx, receiver, key);
+    let evicted = evicted_targets(cx, receiver, key);
     let origin = cx.links.is_linked(key.origin).then_some(key.origin);
     // Members do not pull what is still arriving from the origin, but this node cannot tell for which members that holds.
-    let is_coming = is_coming(cx, receiver, now, key);
+    let is_arriving_from_origin = is_arriving_from_origin(cx, receiver, now, key);
     let flow = receiver.flows.get_mut(&key).expect("it is due");
-    let more_comes = is_coming || flow.retained.rounds.is_streaming(now);
-    let few = more_comes.then_some(ROUND_WHILE_COMING);
+    let more_comes = is_arriving_from_origin || flow.retained.timer.is_streaming(now);
+    let few = more_comes.then_some(TARGETS_WHILE_STREAMING);
     let upto = flow.held();
-    let mut beyond = flow.beyond();
+    let mut beyond = flow.sack_ranges();
     let reach = beyond.last().map_or(upto, |span| span.last);
     // A member that waits to learn which members hold a message sends its digest anyway.
-    let waits = flow.safety.as_ref().is_some_and(|s| s.needs_words());
+    let waits = flow.safety.as_ref().is_some_and(|s| s.needs_claims());
     if !waits && flow.retained.has_no_offer() {
-        flow.retained.rounds.begin(now, (upto, reach));
+        flow.retained.timer.begin(now, (upto, reach));
         return;
     }
     let count = few.unwrap_or(spread::of(flow.mode).on_round());
@@ -258,26 +260,26 @@ fn put_digests_of(
         (!is_over((peer.dead_epoch, membership), node, epoch)).then_some((node, epoch, start))
     };
     let own = || members.partition_point(|member| member.node < me);
-    let turns = &mut flow.turns;
+    let turns = &mut flow.digest_targets;
     let targets = turns.take_reachable(own, members.len(), count, reachable);
-    say_who_is_meant(cx, receiver, key, &targets);
+    send_set_to_stragglers(cx, receiver, key, &targets);
     let flow = receiver.flows.get_mut(&key).expect("it is due");
     let targets = targets.into_iter().map(|(node, _, start)| (node, start));
     let mut targets: Vec<(NodeId, u64)> = targets.collect();
     // While batches arrive they carry the stability watermark; afterwards the origin has to be asked for it.
-    let asks = flow.retained.rounds.is_stuck() || !flow.is_wanted();
+    let asks = flow.retained.timer.is_stuck() || !flow.is_wanted();
     targets.extend(origin.filter(|_| asks).map(|o| (o, 1)));
-    let (aged, aged_reach) = flow.retained.rounds.begin(now, (upto, reach));
+    let (aged, aged_reach) = flow.retained.timer.begin(now, (upto, reach));
     beyond.retain(|span| span.last <= aged_reach);
     let digest = FlowDigest {
         key,
         version: flow.newest_version(),
         upto,
         aged,
-        beyond,
+        sack_ranges: beyond,
         stability: flow.retained.agreed(),
         claim: flow.claim(),
-        heard: match flow.retained.rounds.is_stuck() {
+        forwarded_claims: match flow.retained.timer.is_stuck() {
             true => flow.forwarded_claims(),
             false => Vec::new(),
         },
@@ -290,16 +292,16 @@ fn put_digests_of(
 }
 
 /// Selects the evicted members that get a digest in this round.
-fn evicted_to_tell(cx: &mut Context, receiver: &mut Receiver, key: FlowKey) -> Vec<DestEvicted> {
-    let evicted = receiver.flows.get(&key).map(FlowIn::left_out);
+fn evicted_targets(cx: &mut Context, receiver: &Receiver, key: FlowKey) -> Vec<DestEvicted> {
+    let evicted = receiver.flows.get(&key).map(FlowIn::evicted_members);
     let evicted = evicted.into_iter().flatten();
     let evicted =
         evicted.filter(|evicted| cx.links.is_linked(evicted.node) && evicted.node != cx.me.id);
     let mut evicted: Vec<DestEvicted> = evicted.copied().collect();
-    if evicted.len() > EVICTED_TOLD_MAX {
+    if evicted.len() > EVICTED_PER_ROUND_MAX {
         // A random choice reaches each of them eventually.
         evicted.shuffle(&mut cx.rng);
-        evicted.truncate(EVICTED_TOLD_MAX);
+        evicted.truncate(EVICTED_PER_ROUND_MAX);
     }
     evicted
 }
@@ -307,9 +309,9 @@ fn evicted_to_tell(cx: &mut Context, receiver: &mut Receiver, key: FlowKey) -> V
 /// Sends the newest destination set of a dead origin's flow to members that have been behind for long and may be unable to pull.
 ///
 /// A live origin sends them the set itself.
-fn say_who_is_meant(
+fn send_set_to_stragglers(
     cx: &mut Context,
-    receiver: &mut Receiver,
+    receiver: &Receiver,
     key: FlowKey,
     targets: &[(NodeId, Epoch, u64)],
 ) {
@@ -319,12 +321,12 @@ fn say_who_is_meant(
         return;
     };
     let is_behind = |&&(node, epoch, start): &&(NodeId, Epoch, u64)| {
-        let told = flow.others.told_by(node, epoch);
+        let told = flow.others.reported_by(node, epoch);
         let knows = flow.others.knows_set(node, epoch, known.set.version);
         start <= flow.held() && told < flow.held() && !knows
     };
     let behind = targets.iter().filter(is_behind);
-    let behind = behind.filter(|_| flow.retained.rounds.is_stuck_for_long());
+    let behind = behind.filter(|_| flow.retained.timer.is_stuck_for_long());
     let behind: Vec<(NodeId, Epoch)> = behind.map(|&(node, epoch, _)| (node, epoch)).collect();
     let known = known.clone();
     for to in behind {
@@ -333,7 +335,7 @@ fn say_who_is_meant(
 }
 
 /// The members of a flow other than this node and the origin.
-fn members_beside<'a>(
+fn other_members<'a>(
     cx: &'a Context,
     receiver: &'a Receiver,
     key: FlowKey,
@@ -347,18 +349,18 @@ fn members_beside<'a>(
 ///
 /// Members that are down need no messages.
 /// That they are down is only this node's view, so it affects the local watermark but not the agreed one, which others are told.
-fn raise_stability(cx: &mut Context, receiver: &mut Receiver, key: FlowKey) {
+fn raise_stability(cx: &Context, receiver: &mut Receiver, key: FlowKey) {
     let Some(flow) = receiver.flows.get(&key) else {
         return;
     };
     let one_high = u64::from(planted!(WatermarkOneHigh));
-    let behind_holes = flow.kept_behind_holes();
+    let behind_holes = flow.ranges_beyond_holes();
     // If there are more holes than a digest has SACK ranges, only the origin knows whether members have the messages beyond all of them.
     let told = behind_holes.as_ref().and_then(|behind| behind.last());
     let upto = told.map_or(flow.awaits_nothing_upto(), |span| span.last);
-    let mut stability = stability_here(cx, flow, upto);
+    let mut stability = cap_stability(cx, flow, upto);
     let mut agreed = stability;
-    for member in members_beside(cx, receiver, key) {
+    for member in other_members(cx, receiver, key) {
         let told = flow.known_to_have(member.node, member.epoch);
         let mut told = told.max(member.start - 1);
         let counts = told > 0 || !planted!(WatermarkOfSome);
@@ -366,7 +368,7 @@ fn raise_stability(cx: &mut Context, receiver: &mut Receiver, key: FlowKey) {
             agreed = told;
         }
         if let Some(behind) = &behind_holes
-            && flow.has_as_much(member.node, member.epoch, behind)
+            && flow.peer_has_all(member.node, member.epoch, behind)
         {
             told = upto;
         }
@@ -380,17 +382,17 @@ fn raise_stability(cx: &mut Context, receiver: &mut Receiver, key: FlowKey) {
     }
     let [stability, agreed] = [stability, agreed].map(|stability| upto.min(stability + one_high));
     if let Some(flow) = receiver.flows.get_mut(&key) {
-        flow.retained.agree(agreed);
-        flow.retained.rise(stability);
+        flow.retained.raise_agreed(agreed);
+        flow.retained.raise_stability(stability);
     }
 }
 
 /// Caps a stability watermark at what this node may release.
 /// An evicted member still needs the messages sent before its eviction, although the origin does not wait for it.
-fn stability_here(cx: &Context, flow: &FlowIn, stability: u64) -> u64 {
+fn cap_stability(cx: &Context, flow: &FlowIn, stability: u64) -> u64 {
     let mut stability = stability.min(flow.awaits_nothing_upto());
     // A member that was evicted from a large payload needs no more of it.
-    let evicted = flow.left_out().filter(|_| flow.large.is_none());
+    let evicted = flow.evicted_members().filter(|_| flow.large.is_none());
     // An origin that evicted itself as a slow receiver still has its own messages.
     for evicted in evicted.filter(|evicted| evicted.node != flow.key.origin) {
         let told = flow.known_to_have(evicted.node, evicted.epoch);
@@ -422,7 +424,7 @@ mod tests {
     use crate::wire::{Control, encode_control};
 
     #[test]
-    fn digests_are_cut_into_frames_that_are_taken() {
+    fn digests_are_split_into_frames_within_the_limit() {
         let node = |number| NodeId::from_bytes([number; 32]);
         let key = |flow| FlowKey {
             origin: node(1),
@@ -440,7 +442,7 @@ mod tests {
             },
         };
         let digests = (0..100).map(|flow| FlowDigest {
-            heard: vec![heard; FORWARDED_MAX],
+            forwarded_claims: vec![heard; FORWARDED_MAX],
             ..FlowDigest::of_stability(key(flow), 0, 0)
         });
         let digests: Vec<_> = digests.map(|digest| (node(3), digest)).collect();

@@ -14,13 +14,13 @@ use crate::context::Context;
 use crate::link::stream::StreamName;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
+use crate::repair::PullAnswer;
 use crate::repair::Repair;
-use crate::repair::Wanted;
-use crate::repair::digest::LARGE_PATIENCE;
-use crate::repair::rounds::{CALM_DELAY, ROUND_DELAY};
+use crate::repair::digest::LARGE_PULL_DELAY;
 use crate::repair::spread::{self, Interest};
+use crate::repair::timer::{CALM_DELAY, ROUND_DELAY};
 use crate::sender::Sender;
-use crate::wire::digest::{FlowDigest, Gone, Pull, Span, Why};
+use crate::wire::digest::{FlowDigest, Gone, GoneReason, Pull, Span};
 use crate::wire::{Control, FlowKey, SEQ_MAX};
 
 impl Repair {
@@ -56,10 +56,10 @@ impl Repair {
             digest.version < flow.newest_version(),
         );
         if may_lose {
-            self.weigh_interest(cx, sender, receiver, now, digest);
+            self.maybe_lose_interest(cx, sender, receiver, now, digest);
         }
         if newer {
-            say_that_it_lags(cx, receiver, (node, epoch), digest);
+            send_set_to_lagging(cx, receiver, (node, epoch), digest);
         }
         answer_digest(receiver, node, digest)
     }
@@ -67,7 +67,7 @@ impl Repair {
     /// Records the progress in a member's digest; returns `None` if the digest is of no use here.
     fn learn_digest(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
@@ -84,8 +84,8 @@ impl Repair {
         // The sender may be a member of a later destination set than this node knows.
         flow.others.on_digest(node, epoch, digest);
         if let (Some(safety), Some(claim)) = (&mut flow.safety, digest.claim) {
-            safety.on_said(now, (node, epoch), digest.upto, claim);
-            safety.on_heard(&digest.heard);
+            safety.on_report(now, (node, epoch), digest.upto, claim);
+            safety.on_forwarded_claims(&digest.forwarded_claims);
         }
         if !flow.retained.has_agreed(digest.stability) {
             self.on_stability(
@@ -104,21 +104,21 @@ impl Repair {
     fn pull_unknown(
         &mut self,
         cx: &mut Context,
-        receiver: &mut Receiver,
+        receiver: &Receiver,
         ordering: &mut Ordering,
         now: Time,
         node: NodeId,
         digest: &FlowDigest,
     ) {
         let key = digest.key;
-        ordering.hear_of_unknown(now, key);
+        ordering.restart_unknown_timeout(now, key);
         let over = receiver.is_forgotten(key) || receiver.finished.contains(key);
         // A quarantined flow is processed as soon as its incarnation is known.
-        let quarantined = receiver.words.quarantined.is_announced(key);
+        let quarantined = receiver.admission.quarantined.is_announced(key);
         if digest.aged == 0 || over || quarantined || !self.digests.is_due(now, key) {
             return;
         }
-        if is_coming(cx, receiver, now, key) {
+        if is_arriving_from_origin(cx, receiver, now, key) {
             return;
         }
         if self.digests.may_ask(now, key) {
@@ -127,7 +127,7 @@ impl Repair {
     }
 
     /// Backs off this member's digests with some probability, if the peer has every message that this member has.
-    fn weigh_interest(
+    fn maybe_lose_interest(
         &mut self,
         cx: &mut Context,
         sender: &mut Sender,
@@ -142,7 +142,7 @@ impl Repair {
             && digest.upto >= flow.held()
             && cx.rng.random_ratio(1, times)
         {
-            flow.retained.rounds.lose_interest(now);
+            flow.retained.timer.lose_interest(now);
             self.digest_later(cx, sender, receiver, digest.key);
         }
     }
@@ -151,7 +151,7 @@ impl Repair {
     pub(crate) fn ask_for_set(
         &mut self,
         cx: &mut Context,
-        receiver: &mut Receiver,
+        receiver: &Receiver,
         now: Time,
         node: NodeId,
         key: FlowKey,
@@ -195,7 +195,7 @@ impl Repair {
         }
         let may_answer = cx.may_answer_pull(node, pull.key);
         let Some(flow) = receiver.flows.get_mut(&pull.key) else {
-            say_gone(cx, node, *pull, Why::NotKept);
+            send_gone(cx, node, *pull, GoneReason::NotKept);
             return Ok(());
         };
         let known = flow.newest_dest_set();
@@ -205,7 +205,7 @@ impl Repair {
             known.set.member(node).is_some() || known.set.evicted(node).is_some()
         });
         if !causal && !meant {
-            say_gone(cx, node, *pull, Why::NotKept);
+            send_gone(cx, node, *pull, GoneReason::NotKept);
             return Ok(());
         }
         // This node can tell that only if all requested messages were addressed to itself, and it has received them.
@@ -216,8 +216,8 @@ impl Repair {
         if !may_answer || planted!(PullUnanswered) {
             return Ok(());
         }
-        let wanted = flow.retained.take_wanted(now, (node, epoch), pull, held);
-        let Some(Wanted {
+        let wanted = flow.retained.answer_pull(now, (node, epoch), pull, held);
+        let Some(PullAnswer {
             first,
             last,
             batches: wanted,
@@ -227,16 +227,16 @@ impl Repair {
         };
         // Members that pull messages from each other which none of them has must not prolong the wait.
         if !wanted.is_empty() {
-            flow.hear_of(now);
+            flow.restart_timeouts(now);
         }
         self.digest_later(cx, sender, receiver, pull.key);
         let last = wanted.first().map_or(last, |batch| batch.first - 1);
         let pull = Pull { last, ..*pull };
         if first == pull.first && first <= last {
-            let why = known.map_or(Why::NotKept, |set| {
-                set.why_not((node, epoch), (first, last))
+            let why = known.map_or(GoneReason::NotKept, |set| {
+                set.gone_reason((node, epoch), (first, last))
             });
-            say_gone(cx, node, pull, why);
+            send_gone(cx, node, pull, why);
         }
         for batch in wanted {
             receiver.announce_known(cx, (node, epoch), &batch.known, true);
@@ -254,24 +254,24 @@ fn fetch_offered(
     node: NodeId,
     digest: &FlowDigest,
 ) {
-    let is_coming = is_coming(cx, receiver, now, digest.key);
+    let is_arriving_from_origin = is_arriving_from_origin(cx, receiver, now, digest.key);
     let Some(flow) = receiver.flows.get_mut(&digest.key) else {
         return;
     };
     // Messages that only the origin has are not recorded as existing: if it dies before any member hears of them, they are no gap.
     let from_origin = node == digest.key.origin;
-    if !from_origin && flow.hear_upto(now, digest.version, digest.reach()) {
-        flow.hear_of(now);
+    if !from_origin && flow.on_reported_upto(now, digest.version, digest.reach()) {
+        flow.restart_timeouts(now);
     }
     let first = flow.held() + 1;
-    let aged_reach = digest.beyond.last().map_or(0, |span| span.last);
+    let aged_reach = digest.sack_ranges.last().map_or(0, |span| span.last);
     let last = flow.missing_upto(digest.aged.max(aged_reach));
     let mut missed = flow.missing_for(now).unwrap_or_default();
-    if flow.retained.rounds.is_quiet(now) {
+    if flow.retained.timer.is_quiet(now) {
         // The peer had the offered messages at its previous round too, and no batch has arrived since.
         missed = missed.max(ROUND_DELAY);
     }
-    let due = from_origin || missed >= patience(digest.key) && !is_coming;
+    let due = from_origin || missed >= pull_delay(digest.key) && !is_arriving_from_origin;
     // A member that has answered `Gone` is not asked again, so that another one is.
     let may_have = flow.others.may_have(node, first, last) && flow.is_wanted();
     if first <= last && due && may_have && flow.others.begin_pull(now, first) {
@@ -291,16 +291,16 @@ fn answer_digest(receiver: &Receiver, node: NodeId, digest: &FlowDigest) -> Opti
     let upto = flow.held();
     let waited_for = flow.retained.is_empty() && digest.stability < upto;
     // This answer prompts the peer to send the destination set of messages that this node knows only by number.
-    let waits = flow.dead_since.is_some() && flow.is_unaddressed();
-    if digest.stability >= stability && (!digest.asks() || !waited_for && !waits) {
+    let waits = flow.dead_since.is_some() && flow.lacks_dest_set();
+    if digest.stability >= stability && (!digest.wants_answer() || !waited_for && !waits) {
         return None;
     }
     let known = flow.newest_dest_set();
     let start = known.and_then(|known| Some(known.set.member(node)?.start));
     let mut answer = flow.answer();
-    if digest.heard.is_empty() {
+    if digest.forwarded_claims.is_empty() {
         // Only a peer that forwards claims itself is missing claims that it needs.
-        answer.heard.clear();
+        answer.forwarded_claims.clear();
     }
     // A node that was no member for a while, or is none any more, retains its earlier batches until they are stable.
     let answer = match start {
@@ -312,9 +312,9 @@ fn answer_digest(receiver: &Receiver, node: NodeId, digest: &FlowDigest) -> Opti
 
 /// Sends a lagging member the newest destination set, which it may not have got from the origin.
 /// The set says which messages exist that no other member keeps for it.
-fn say_that_it_lags(
+fn send_set_to_lagging(
     cx: &mut Context,
-    receiver: &mut Receiver,
+    receiver: &Receiver,
     to: (NodeId, Epoch),
     digest: &FlowDigest,
 ) {
@@ -335,7 +335,12 @@ fn say_that_it_lags(
 /// An origin sends to each member over reliable streams.
 /// As long as frames arrive on the stream, the rest follows, however late: the origin sends to one member after another, and either end may be waiting for a CPU.
 /// Pulling from another member would add load to busy machines and delay everything further.
-pub(super) fn is_coming(cx: &Context, receiver: &Receiver, now: Time, key: FlowKey) -> bool {
+pub(super) fn is_arriving_from_origin(
+    cx: &Context,
+    receiver: &Receiver,
+    now: Time,
+    key: FlowKey,
+) -> bool {
     let flow = receiver.flows.get(&key);
     let comes_by_itself = flow.is_some_and(|flow| !spread::origin_keeps(flow.mode));
     if !key.flow.is_large() && !comes_by_itself {
@@ -347,7 +352,7 @@ pub(super) fn is_coming(cx: &Context, receiver: &Receiver, now: Time, key: FlowK
     let at =
         session.and_then(|session| session.stream(StreamName::of_flow(key.flow)).received_at());
     let silence = match key.flow.is_large() {
-        true => LARGE_PATIENCE,
+        true => LARGE_PULL_DELAY,
         false => CALM_DELAY,
     };
     let lately = at.is_some_and(|at| now < at + silence);
@@ -379,14 +384,14 @@ fn send_pull(
 }
 
 /// Tells a peer that this node has none of the requested messages, so that the peer asks another member.
-pub(super) fn say_gone(cx: &mut Context, node: NodeId, pull: Pull, why: Why) {
+pub(super) fn send_gone(cx: &mut Context, node: NodeId, pull: Pull, why: GoneReason) {
     cx.send_control_to(node, &Control::Gone(Gone { pull, why }));
 }
 
 /// Handles a peer's answer that it has none of the requested messages.
 pub(crate) fn on_gone(
     cx: &mut Context,
-    sender: &mut Sender,
+    sender: &Sender,
     receiver: &mut Receiver,
     ordering: &mut Ordering,
     now: Time,
@@ -402,20 +407,20 @@ pub(crate) fn on_gone(
     let flow = receiver.flows.get(&pull.key);
     let member = flow.is_some_and(|flow| flow.inbox().is_some());
     let nothing_meant = match gone.why {
-        Why::NotKept => false,
-        Why::NotMeant => !member || node == pull.key.origin,
-        Why::LeftOut => true,
+        GoneReason::NotKept => false,
+        GoneReason::NotAddressed => !member || node == pull.key.origin,
+        GoneReason::LeftOut => true,
     };
     if nothing_meant {
         let (first, last) = (pull.first, pull.last.min(SEQ_MAX));
-        ordering.on_stranger(cx, sender, receiver, now, pull.key, Span { first, last });
+        ordering.on_not_addressed(cx, sender, receiver, now, pull.key, Span { first, last });
     }
 }
 
 /// How long a message may be missing before it is pulled from another member, while the origin is silent.
-fn patience(key: FlowKey) -> Duration {
+fn pull_delay(key: FlowKey) -> Duration {
     match key.flow.is_large() {
-        true => LARGE_PATIENCE,
+        true => LARGE_PULL_DELAY,
         false => ROUND_DELAY,
     }
 }

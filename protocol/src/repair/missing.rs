@@ -10,7 +10,7 @@ use crate::group::Group;
 use crate::link::Peer;
 use crate::link::stream::Cargo;
 use crate::ordering::Ordering;
-use crate::ordering::causal::let_go;
+use crate::ordering::causal::deliver_ignoring_dependencies;
 use crate::receiver::FlowIn;
 use crate::receiver::Receiver;
 use crate::receiver::dest_sets::{Addressee, KnownDestSet};
@@ -24,9 +24,9 @@ use crate::wire::{DataHead, FlowKey};
 
 /// Why messages are given up.
 #[derive(Clone, Copy, Debug)]
-enum Why {
+enum GiveUpReason {
     /// No live member has them, as far as this node could find out.
-    NobodyHasIt,
+    NoLiveHolder,
     /// Some node may have them, but there is no time left to wait.
     OutOfTime,
 }
@@ -54,12 +54,12 @@ fn is_out_of_time(cx: &Context, now: Time, flow: &FlowIn) -> bool {
 }
 
 /// Whether a live node may still forward the missing messages of a dead origin's flow, and there is time to wait for it.
-fn may_come_yet(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool {
-    !is_out_of_time(cx, now, flow) && may_come(cx, receiver, now, flow)
+fn may_arrive_in_time(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool {
+    !is_out_of_time(cx, now, flow) && may_arrive(cx, receiver, now, flow)
 }
 
 /// Whether a live node may still forward the missing messages of a dead origin's flow.
-fn may_come(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool {
+fn may_arrive(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool {
     if planted!(GivenUpTooSoon) {
         return false;
     }
@@ -72,7 +72,7 @@ fn may_come(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool
         let concerned = concerned_by(cx, receiver, flow);
         let mut members = concerned.into_iter().flat_map(|(_, members)| members);
         return members
-            .any(|(member, _)| cx.group.is_alive(member) && flow.is_told_by_member(member));
+            .any(|(member, _)| cx.group.is_alive(member) && flow.is_offered_by_member(member));
     }
     // The origin's next incarnation has no messages of this one.
     let origin = flow.key.origin;
@@ -85,11 +85,11 @@ fn may_come(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bool
     let is_awaited = alive.any(|Identity { id, .. }| {
         // The destination set of the last messages is not always known here, so any node may have them.
         // A node that is reachable only over a route, or over a link that is broken in one direction, may report its messages too late.
-        let rests = cx.links.get(id).is_some_and(Peer::is_coming_back);
+        let rests = cx.links.get(id).is_some_and(Peer::awaits_reopening);
         let out_of_reach = cx.links.direct(id).is_none() && !rests;
         // Wait for a node that has reported the messages: the answer to a pull may take long even over a working link.
-        let unheard = || keeps && is_unheard(cx, flow, id);
-        id != origin && (out_of_reach || unheard() || flow.is_told_by(id))
+        let unheard = || keeps && is_silent(cx, flow, id);
+        id != origin && (out_of_reach || unheard() || flow.is_offered_by(id))
     });
     // A node that has just joined or come back has had no time to report its messages.
     // A node that was just lost may have forwarded them to a member that has had no time either.
@@ -109,7 +109,9 @@ fn concerned_by<'a>(
     let sets = sets.take_while(|(other, _)| other.origin == key.origin);
     let sets = sets.filter(|(other, _)| other.flow == key.flow);
     let sets = sets.filter_map(|(_, other)| other.newest_dest_set());
-    let known = sets.filter(|known| known.set.born <= key.epoch).last()?;
+    let known = sets
+        .filter(|known| known.set.first_epoch <= key.epoch)
+        .last()?;
     let meant_upto = |member: &DestMember| {
         let mut undelivered = member.undelivered.iter();
         match known.set.key == key {
@@ -157,16 +159,16 @@ fn give_up_if_due(
     let Some(flow) = flow.filter(due) else {
         return false;
     };
-    let may_come = may_come(cx, receiver, now, flow);
-    if may_come && !is_out_of_time(cx, now, flow) {
-        ask_whoever_has_it(cx, receiver, now, key);
+    let may_arrive = may_arrive(cx, receiver, now, flow);
+    if may_arrive && !is_out_of_time(cx, now, flow) {
+        pull_first_missing(cx, receiver, now, key);
         return false;
     }
     // If the origin evicted this member, other nodes may well have the messages that it did not get.
     let left_out = flow.dead_since.is_none() || flow.is_kept_by_origin();
-    let why = match may_come || left_out {
-        true => Why::OutOfTime,
-        false => Why::NobodyHasIt,
+    let why = match may_arrive || left_out {
+        true => GiveUpReason::OutOfTime,
+        false => GiveUpReason::NoLiveHolder,
     };
     give_up_first(cx, sender, receiver, ordering, now, key, why)
 }
@@ -174,14 +176,14 @@ fn give_up_if_due(
 /// Pulls a flow's first missing range from a member that has reported it, or else from the peers that have been silent during the wait.
 ///
 /// A member that retains nothing of the flow sends no digests, so waiting for it would be in vain.
-fn ask_whoever_has_it(cx: &mut Context, receiver: &mut Receiver, now: Time, key: FlowKey) {
+fn pull_first_missing(cx: &mut Context, receiver: &mut Receiver, now: Time, key: FlowKey) {
     let flow = receiver.flows.get_mut(&key);
     let Some(flow) = flow.filter(|flow| flow.keeps()) else {
         return;
     };
     let missing = flow.first_missing();
     let peers = &cx.links;
-    let mut tellers = flow.others.tellers(missing);
+    let mut tellers = flow.others.possible_holders(missing);
     let linked = tellers.find(|node| peers.is_linked(*node));
     drop(tellers);
     if !flow.others.begin_pull(now, missing.first) {
@@ -194,9 +196,9 @@ fn ask_whoever_has_it(cx: &mut Context, receiver: &mut Receiver, now: Time, key:
     let others = cx.group.membership.members();
     let others = others.map(|member| member.record.identity.id);
     let flow = &receiver.flows[&key];
-    let unheard: Vec<NodeId> = others.filter(|&id| is_unheard(cx, flow, id)).collect();
+    let unheard: Vec<NodeId> = others.filter(|&id| is_silent(cx, flow, id)).collect();
     for node in unheard {
-        if cx.links.rouse(node) {
+        if cx.links.try_probe(node) {
             // The peer may know of more messages than this node does.
             pull(
                 cx,
@@ -210,11 +212,11 @@ fn ask_whoever_has_it(cx: &mut Context, receiver: &mut Receiver, now: Time, key:
 }
 
 /// Whether a live node with a direct link has been silent since the time at which it could have reported its part of a dead origin's flow.
-pub(crate) fn is_unheard(cx: &Context, flow: &FlowIn, node: NodeId) -> bool {
+pub(crate) fn is_silent(cx: &Context, flow: &FlowIn, node: NodeId) -> bool {
     let Some((peer, since)) = cx.links.get(node).zip(flow.waits_since()) else {
         return false;
     };
-    let linked = peer.direct().is_some() && !peer.is_coming_back();
+    let linked = peer.direct().is_some() && !peer.awaits_reopening();
     // One sign of life in the second half of the wait is enough; among many peers, some would always have been silent recently.
     linked && peer.heard_at() < since + cx.limits.gap_after / 2
 }
@@ -227,19 +229,19 @@ fn give_up_first(
     ordering: &mut Ordering,
     now: Time,
     key: FlowKey,
-    why: Why,
+    why: GiveUpReason,
 ) -> bool {
     let Some(flow) = receiver.flows.get_mut(&key) else {
         return false;
     };
     let upto_max = match why {
-        Why::NobodyHasIt => flow.gives_up_to(),
-        Why::OutOfTime => u64::MAX,
+        GiveUpReason::NoLiveHolder => flow.give_up_limit(),
+        GiveUpReason::OutOfTime => u64::MAX,
     };
     let missed = flow.give_up(now, upto_max);
     receiver.report_missed(cx, key, missed);
     if let Some(missed) = missed {
-        tell_of_missed(cx, receiver, key, missed, why);
+        announce_gap(cx, receiver, key, missed, why);
     }
     receiver.deliver_ready(cx, now, key);
     ordering.follow_safety(cx, sender, receiver, now, key);
@@ -251,21 +253,21 @@ fn give_up_first(
 /// Tells members that have reported less that messages up to `upto` exist and will never arrive.
 ///
 /// The peer that told this node of the messages may have died before telling the others, and a member cannot report a gap that it does not know of.
-fn tell_of_missed(
+fn announce_gap(
     cx: &mut Context,
     receiver: &mut Receiver,
     key: FlowKey,
     (first, upto): (u64, u64),
-    why: Why,
+    why: GiveUpReason,
 ) {
     let Some(flow) = receiver.flows.get(&key) else {
         return;
     };
-    let tells = spread::of(flow.mode).agrees();
+    let tells = spread::of(flow.mode).guarantees_agreement();
     let Some((known, members)) = concerned_by(cx, receiver, flow).filter(|_| tells) else {
         return;
     };
-    let told = |m: &DestMember| flow.others.told_by(m.node, m.epoch);
+    let told = |m: &DestMember| flow.others.reported_by(m.node, m.epoch);
     let unaware = members.into_iter().map(|(m, meant)| (m, meant.min(upto)));
     let unaware = unaware.filter(|&(member, upto)| told(member) < upto);
     let unaware = unaware.filter(|(member, _)| cx.group.is_alive(member));
@@ -273,14 +275,14 @@ fn tell_of_missed(
     let known = known.clone();
     let own = unaware.partition_point(|&((node, _), _)| node < cx.me.id);
     let flow = receiver.flows.get_mut(&key).expect("it was just found");
-    for (to, upto) in flow.turns.take(own, &unaware, ROUND_MAX) {
+    for (to, upto) in flow.digest_targets.take(own, &unaware, ROUND_MAX) {
         let word = match why {
-            Why::NobodyHasIt => DataHead::GivenUp {
+            GiveUpReason::NoLiveHolder => DataHead::GivenUp {
                 key,
                 first: first.min(upto),
                 upto,
             },
-            Why::OutOfTime => skipped(key, upto),
+            GiveUpReason::OutOfTime => skipped(key, upto),
         };
         receiver.announce_known(cx, to, &known, false);
         cx.push(to, &word, Bytes::new(), Cargo::Plain);
@@ -290,11 +292,12 @@ fn tell_of_missed(
 /// Tells the lagging members of dead origins' flows which messages exist, since no other node keeps those for them.
 ///
 /// The origin normally does so, but may have died first, and a member cannot report a gap that it does not know of.
-pub(crate) fn tell_those_that_lag(cx: &mut Context, receiver: &mut Receiver) {
+pub(crate) fn notify_lagging(cx: &mut Context, receiver: &mut Receiver) {
     note_unaware(cx, receiver, cx.links.now);
-    tell_the_unaware(cx, receiver, cx.links.now);
+    notify_unaware(cx, receiver, cx.links.now);
     let flows = receiver.flows.values_mut();
-    let dead = flows.filter(|flow| flow.dead_since.is_some() && spread::of(flow.mode).agrees());
+    let dead = flows
+        .filter(|flow| flow.dead_since.is_some() && spread::of(flow.mode).guarantees_agreement());
     let news: Vec<FlowKey> = dead
         .filter_map(|flow| flow.report_to_lagging().then_some(flow.key))
         .collect();
@@ -323,7 +326,7 @@ pub(crate) fn tell_those_that_lag(cx: &mut Context, receiver: &mut Receiver) {
 /// Tells members that were declared down and are back which messages of a dead origin were addressed to them.
 ///
 /// The origin would have told them on learning that they are alive, and no member retains messages for them.
-pub(crate) fn tell_the_unaware(cx: &mut Context, receiver: &mut Receiver, now: Time) {
+pub(crate) fn notify_unaware(cx: &mut Context, receiver: &mut Receiver, now: Time) {
     if receiver.forgotten.unaware.is_empty() {
         return;
     }
@@ -343,7 +346,7 @@ pub(crate) fn tell_the_unaware(cx: &mut Context, receiver: &mut Receiver, now: T
 }
 
 /// Records the addressees that may not know of messages from dead origins.
-fn note_unaware(cx: &mut Context, receiver: &mut Receiver, now: Time) {
+fn note_unaware(cx: &Context, receiver: &mut Receiver, now: Time) {
     let membership = &cx.group.membership;
     let incarnations = |(node, epoch)| {
         let member = membership.member(node);
@@ -351,7 +354,7 @@ fn note_unaware(cx: &mut Context, receiver: &mut Receiver, now: Time) {
     };
     let flows = receiver.flows.values_mut();
     let dead = flows.filter(|flow| flow.dead_since.is_some() && flow.large.is_none());
-    for flow in dead.filter(|flow| spread::of(flow.mode).agrees()) {
+    for flow in dead.filter(|flow| spread::of(flow.mode).guarantees_agreement()) {
         let mut addressees = flow.take_addressees();
         let same_incarnation = flow.own_epoch() == cx.me.epoch;
         addressees.retain(|one| {
@@ -360,7 +363,7 @@ fn note_unaware(cx: &mut Context, receiver: &mut Receiver, now: Time) {
             // A node that was a member throughout was forwarded the messages, or learns of them from digests.
             // That does not hold if this node's incarnation has changed, since its earlier frames may not have arrived.
             let there = one.is_present && incarnations(one.incarnation) && same_incarnation;
-            other && !there && flow.others.told_by(node, epoch) < one.upto
+            other && !there && flow.others.reported_by(node, epoch) < one.upto
         });
         let newest = flow.newest_dest_set().filter(|_| !addressees.is_empty());
         let witnesses = newest.into_iter().flat_map(|known| &known.set.members);
@@ -408,7 +411,7 @@ pub(crate) fn forget_dead_flows(
             continue;
         }
         if planted!(RetainedGoesWithOrigin) {
-            flow.retained.rise(flow.watermark());
+            flow.retained.raise_stability(flow.watermark());
         }
         if *flow.dead_since.get_or_insert(now) + cx.limits.forget_after <= now {
             forgotten.push(flow.key);
@@ -418,11 +421,18 @@ pub(crate) fn forget_dead_flows(
         if key.flow.is_large() {
             receiver.forget_orphan(cx, key);
         } else {
-            let_go(cx, receiver, now, key);
-            while give_up_first(cx, sender, receiver, ordering, now, key, Why::OutOfTime)
-                || ordering.give_up_held(cx, sender, receiver, now, key, None)
+            deliver_ignoring_dependencies(cx, receiver, now, key);
+            while give_up_first(
+                cx,
+                sender,
+                receiver,
+                ordering,
+                now,
+                key,
+                GiveUpReason::OutOfTime,
+            ) || ordering.give_up_held(cx, sender, receiver, now, key, None)
             {
-                let_go(cx, receiver, now, key);
+                deliver_ignoring_dependencies(cx, receiver, now, key);
             }
         }
         if let Some(flow) = receiver.flows.remove(&key) {
@@ -446,11 +456,11 @@ pub(crate) fn cut_short_orphans(cx: &mut Context, receiver: &mut Receiver, now: 
     };
     let flows = receiver.flows.values().filter(|flow| orphaned(flow));
     let keys: Vec<(FlowKey, bool)> = flows
-        .map(|flow| (flow.key, may_come_yet(cx, receiver, now, flow)))
+        .map(|flow| (flow.key, may_arrive_in_time(cx, receiver, now, flow)))
         .collect();
-    for (key, may_come) in keys {
-        match may_come {
-            true => ask_whoever_has_it(cx, receiver, now, key),
+    for (key, may_arrive) in keys {
+        match may_arrive {
+            true => pull_first_missing(cx, receiver, now, key),
             false => receiver.cut_short(cx, key),
         }
     }

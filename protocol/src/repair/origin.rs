@@ -7,14 +7,14 @@ use crate::canary::planted;
 use crate::context::Context;
 use crate::receiver::Receiver;
 use crate::repair::Repair;
-use crate::repair::fetch::say_gone;
+use crate::repair::fetch::send_gone;
 use crate::repair::spread;
 use crate::sender::Sender;
 use crate::wire::FlowKey;
 use crate::wire::SEQ_MAX;
 use crate::wire::digest::FlowDigest;
+use crate::wire::digest::GoneReason;
 use crate::wire::digest::Pull;
-use crate::wire::digest::Why;
 use rolecast_membership::Epoch;
 use rolecast_membership::NodeId;
 use rolecast_membership::Time;
@@ -23,7 +23,7 @@ impl Repair {
     /// Schedules digests of this node's flows after a link to `node` came up: the peer may miss batches that were not sent to it.
     pub(super) fn own_digests_to(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
@@ -53,7 +53,7 @@ impl Repair {
         pull: &Pull,
     ) {
         if pull.key.epoch < cx.me.epoch {
-            say_gone(cx, to.0, *pull, Why::NotKept);
+            send_gone(cx, to.0, *pull, GoneReason::NotKept);
             return;
         }
         let present = pull.key.epoch == cx.me.epoch;
@@ -62,12 +62,12 @@ impl Repair {
         let Some(flow) = flow.filter(|_| present) else {
             return;
         };
-        let is_meant = flow.is_meant(to, pull.last);
+        let is_addressed_to = flow.is_addressed_to(to, pull.last);
         // The requester may be in a later incarnation than its link shows.
         let later = |(node, epoch)| node == to.0 && epoch > to.1;
         let in_later_incarnation = flow.members().any(later);
         let keeps = spread::origin_keeps(flow.mode);
-        let mut gone = !is_meant;
+        let mut gone = !is_addressed_to;
         let mut wanted = Vec::new();
         if keeps {
             if !may_answer || planted!(PullUnanswered) {
@@ -75,20 +75,20 @@ impl Repair {
             }
             // A member that has dropped the role since may still be needed as one of the k holders.
             let held = flow.next() - 1;
-            let kept = flow.retained.take_wanted(now, to, pull, held);
+            let kept = flow.retained.answer_pull(now, to, pull, held);
             let Some(kept) = kept else { return };
-            gone = !is_meant && kept.batches.is_empty() && kept.first == pull.first;
+            gone = !is_addressed_to && kept.batches.is_empty() && kept.first == pull.first;
             wanted = kept.batches;
             self.digest_later(cx, sender, receiver, pull.key);
         }
         if gone {
             let why = match in_later_incarnation {
-                true => Why::NotKept,
-                false => Why::NotMeant,
+                true => GoneReason::NotKept,
+                false => GoneReason::NotAddressed,
             };
-            say_gone(cx, to.0, *pull, why);
+            send_gone(cx, to.0, *pull, why);
             if keeps {
-                say_from_where(cx, sender, to, pull.key);
+                send_set_after_gone(cx, sender, to, pull.key);
             }
         }
         for batch in wanted {
@@ -99,7 +99,7 @@ impl Repair {
 
 /// Runs one round for a flow of this node: appends digests for some of the members that have not acknowledged every message.
 pub(super) fn put_own_digests_of(
-    cx: &mut Context,
+    cx: &Context,
     sender: &mut Sender,
     now: Time,
     key: FlowKey,
@@ -115,16 +115,16 @@ pub(super) fn put_own_digests_of(
     let (upto, stability) = (flow.next() - 1, flow.stability());
     let version = flow.version();
     let count = spread::of(flow.mode).on_round();
-    let targets = flow.turns.take(own, &behind, count);
+    let targets = flow.digest_targets.take(own, &behind, count);
     let digest = FlowDigest {
         key,
         version,
         upto,
-        aged: flow.retained.rounds.begin(now, (upto, upto)).0,
-        beyond: Vec::new(),
+        aged: flow.retained.timer.begin(now, (upto, upto)).0,
+        sack_ranges: Vec::new(),
         stability,
         claim: flow.safety.as_ref().map(|own| own.safety.claim()),
-        heard: Vec::new(),
+        forwarded_claims: Vec::new(),
     };
     if planted!(OriginSilent) {
         return;
@@ -136,7 +136,7 @@ pub(super) fn put_own_digests_of(
 /// Sends the current destination set to a member, or former member, that retains stable batches and knows only an older set.
 ///
 /// Without the set it cannot tell whether the batches are still needed by members that were evicted meanwhile, or that died before it joined.
-pub(crate) fn say_who_is_meant_now(
+pub(crate) fn send_current_set(
     cx: &mut Context,
     sender: &mut Sender,
     to: (NodeId, Epoch),
@@ -146,7 +146,7 @@ pub(crate) fn say_who_is_meant_now(
     let room = cx.may_answer_pull(to.0, key);
     let flow = sender.flows.get_mut(&key.flow).filter(|_| room);
     let Some(flow) = flow.filter(|flow| {
-        let keeps = digest.asks() && digest.stability < flow.stability();
+        let keeps = digest.wants_answer() && digest.stability < flow.stability();
         key.epoch == cx.me.epoch && keeps && digest.version < flow.version()
     }) else {
         return;
@@ -159,7 +159,7 @@ pub(crate) fn say_who_is_meant_now(
 ///
 /// The member dropped the role and registered it again, and the messages in between went to others.
 /// Without the set it would repeat the pull forever.
-fn say_from_where(cx: &mut Context, sender: &mut Sender, to: (NodeId, Epoch), key: FlowKey) {
+fn send_set_after_gone(cx: &mut Context, sender: &mut Sender, to: (NodeId, Epoch), key: FlowKey) {
     let flow = sender.flows.get_mut(&key.flow);
     if let Some(flow) = flow.filter(|flow| flow.registration_of(to.0).is_some()) {
         let (version, announcement) = flow.announcement(key);
@@ -191,7 +191,7 @@ pub(crate) fn answer_as_origin(
     };
     (present && more).then(|| FlowDigest {
         claim,
-        heard: heard().filter(|_| waits).unwrap_or_default(),
+        forwarded_claims: heard().filter(|_| waits).unwrap_or_default(),
         ..FlowDigest::of_stability(digest.key, flow.version(), flow.stability())
     })
 }

@@ -38,24 +38,24 @@ struct Told {
 }
 
 /// An unanswered pull is repeated after this time.
-const PULL_PATIENCE: Duration = Duration::from_millis(100);
+const PULL_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Progress {
     /// Records that a member has every message up to `upto`.
     #[cfg(test)]
-    pub(crate) fn on_told(&mut self, node: NodeId, epoch: Epoch, upto: u64) {
-        self.told_in(node, epoch, upto);
+    pub(crate) fn on_reported(&mut self, node: NodeId, epoch: Epoch, upto: u64) {
+        self.record(node, epoch, upto);
     }
 
     /// Records a member's SACK ranges.
     #[cfg(test)]
-    pub(crate) fn on_beyond(&mut self, node: NodeId, epoch: Epoch, beyond: &[Span]) {
-        let told = self.told_in(node, epoch, 0);
+    pub(crate) fn on_sack_ranges(&mut self, node: NodeId, epoch: Epoch, beyond: &[Span]) {
+        let told = self.record(node, epoch, 0);
         told.beyond = beyond.to_vec();
     }
 
     /// Records that this incarnation of a member has every message up to `upto`; returns the entry of the member's latest incarnation.
-    fn told_in(&mut self, node: NodeId, epoch: Epoch, upto: u64) -> &mut Told {
+    fn record(&mut self, node: NodeId, epoch: Epoch, upto: u64) -> &mut Told {
         let told = self.members.entry(node).or_default();
         if told.epoch < epoch {
             *told = Told {
@@ -72,12 +72,12 @@ impl Progress {
     /// Records a member's digest: its progress, its SACK ranges, and its version of the destination set.
     pub(crate) fn on_digest(&mut self, node: NodeId, epoch: Epoch, digest: &FlowDigest) {
         let before = self.members.get(&node).map_or(0, |told| told.upto);
-        let told = self.told_in(node, epoch, digest.upto);
+        let told = self.record(node, epoch, digest.upto);
         told.version = told.version.max(digest.version);
         let mut more = told.upto > before;
         // A digest that is only an answer carries no SACK ranges.
-        if digest.asks() && told.epoch == epoch && told.beyond != digest.beyond {
-            told.beyond.clone_from(&digest.beyond);
+        if digest.wants_answer() && told.epoch == epoch && told.beyond != digest.sack_ranges {
+            told.beyond.clone_from(&digest.sack_ranges);
             more = true;
         }
         // The member may have received the messages that it lacked when it was asked.
@@ -102,14 +102,14 @@ impl Progress {
     }
 
     /// The message up to which this incarnation of a member has reported to have the flow.
-    pub(crate) fn told_by(&self, node: NodeId, epoch: Epoch) -> u64 {
+    pub(crate) fn reported_by(&self, node: NodeId, epoch: Epoch) -> u64 {
         let told = self.members.get(&node);
         told.filter(|told| told.epoch == epoch)
             .map_or(0, |told| told.upto)
     }
 
     /// Whether this incarnation of a member has reported all of `span`, cumulatively or in a SACK range.
-    pub(crate) fn has_beyond(&self, node: NodeId, epoch: Epoch, span: &Span) -> bool {
+    pub(crate) fn has_range(&self, node: NodeId, epoch: Epoch, span: &Span) -> bool {
         let told = self.members.get(&node).filter(|told| told.epoch == epoch);
         told.is_some_and(|told| {
             told.upto >= span.last || told.beyond.iter().any(|other| other.covers(*span))
@@ -117,7 +117,7 @@ impl Progress {
     }
 
     /// Whether the member's latest report came from this incarnation.
-    pub(crate) fn speaks_in(&self, node: NodeId, epoch: Epoch) -> bool {
+    pub(crate) fn is_latest_reporter(&self, node: NodeId, epoch: Epoch) -> bool {
         self.members
             .get(&node)
             .is_some_and(|told| told.epoch == epoch)
@@ -138,7 +138,7 @@ impl Progress {
     }
 
     /// The members that may have part of `span`.
-    pub(super) fn tellers(&self, span: Span) -> impl Iterator<Item = NodeId> + '_ {
+    pub(super) fn possible_holders(&self, span: Span) -> impl Iterator<Item = NodeId> + '_ {
         let others = self.members.keys().copied();
         others.filter(move |node| self.may_have(*node, span.first, span.last))
     }
@@ -152,7 +152,7 @@ impl Progress {
     pub(super) fn begin_pull(&mut self, now: Time, after: u64) -> bool {
         let waits = self
             .pulled
-            .is_some_and(|(asked, at)| asked == after && now < at + PULL_PATIENCE);
+            .is_some_and(|(asked, at)| asked == after && now < at + PULL_TIMEOUT);
         if !waits {
             self.pulled = Some((after, now));
         }
@@ -209,10 +209,10 @@ mod progress_tests {
     }
 
     #[test]
-    fn whoever_has_nothing_of_it_keeps_nobody_from_being_asked() {
+    fn another_member_is_asked_at_once_after_gone() {
         let mut progress = Progress::default();
         for other in [2, 3] {
-            progress.on_told(node(other), Epoch(1), 9);
+            progress.on_reported(node(other), Epoch(1), 9);
         }
         assert!(progress.may_have(node(2), 1, 4));
         assert!(progress.begin_pull(Time::ZERO, 1));
@@ -227,20 +227,20 @@ mod progress_tests {
     }
 
     #[test]
-    fn what_another_incarnation_said_does_not_count() {
+    fn reports_of_another_incarnation_do_not_count() {
         let mut progress = Progress::default();
-        progress.on_told(node(2), Epoch(2), 5);
-        progress.on_told(node(2), Epoch(1), 9);
-        assert_eq!(progress.told_by(node(2), Epoch(1)), 0);
-        assert_eq!(progress.told_by(node(2), Epoch(2)), 5);
-        progress.on_told(node(2), Epoch(3), 1);
-        assert_eq!(progress.told_by(node(2), Epoch(3)), 1);
+        progress.on_reported(node(2), Epoch(2), 5);
+        progress.on_reported(node(2), Epoch(1), 9);
+        assert_eq!(progress.reported_by(node(2), Epoch(1)), 0);
+        assert_eq!(progress.reported_by(node(2), Epoch(2)), 5);
+        progress.on_reported(node(2), Epoch(3), 1);
+        assert_eq!(progress.reported_by(node(2), Epoch(3)), 1);
     }
 
     #[test]
-    fn who_has_nothing_of_it_is_not_waited_for() {
+    fn a_member_that_answered_gone_is_not_waited_for() {
         let mut progress = Progress::default();
-        progress.on_told(node(2), Epoch(1), 9);
+        progress.on_reported(node(2), Epoch(1), 9);
         assert!(progress.may_have(node(2), 4, 6));
         progress.on_gone(node(2), Span { first: 4, last: 6 });
         assert!(!progress.may_have(node(2), 4, 6));
@@ -249,7 +249,7 @@ mod progress_tests {
     }
 
     #[test]
-    fn what_a_member_had_not_got_when_it_was_asked_it_may_have_once_it_says_more() {
+    fn gone_is_cleared_when_the_member_reports_more() {
         let digest = |upto| FlowDigest {
             key: FlowKey {
                 origin: node(1),
@@ -259,10 +259,10 @@ mod progress_tests {
             version: 1,
             upto,
             aged: 0,
-            beyond: Vec::new(),
+            sack_ranges: Vec::new(),
             stability: 0,
             claim: None,
-            heard: Vec::new(),
+            forwarded_claims: Vec::new(),
         };
         let mut progress = Progress::default();
         progress.on_digest(node(2), Epoch(1), &digest(4));
@@ -280,23 +280,23 @@ mod progress_tests {
     }
 
     #[test]
-    fn who_has_nothing_of_the_part_that_it_had_is_not_waited_for() {
+    fn gone_for_all_reported_messages_rules_a_member_out() {
         let mut progress = Progress::default();
-        progress.on_told(node(2), Epoch(1), 4);
+        progress.on_reported(node(2), Epoch(1), 4);
         progress.on_gone(node(2), Span { first: 2, last: 4 });
         assert!(!progress.may_have(node(2), 2, 9), "it never had the rest");
         let behind = Span { first: 7, last: 8 };
-        progress.on_beyond(node(2), Epoch(1), &[behind]);
+        progress.on_sack_ranges(node(2), Epoch(1), &[behind]);
         assert!(progress.may_have(node(2), 2, 9) && !progress.may_have(node(2), 2, 6));
     }
 }
 
 #[cfg(test)]
-mod turns_tests {
+mod round_robin_tests {
     use super::*;
 
     #[test]
-    fn everybody_gets_a_turn() {
+    fn every_member_is_selected_in_turn() {
         let mut turns = RoundRobin::default();
         let members: Vec<u8> = (0..5).collect();
         assert_eq!(turns.take(1, &members, 2), [2, 3]);
@@ -306,7 +306,7 @@ mod turns_tests {
     }
 
     #[test]
-    fn what_one_tells_reaches_everybody_in_a_few_steps() {
+    fn a_report_reaches_all_members_in_a_few_steps() {
         for (members, steps) in [(9, 1), (65, 2), (100, 3), (500, 3)] {
             let tells = |who: usize| {
                 let others: Vec<usize> = (0..members).filter(|&other| other != who).collect();

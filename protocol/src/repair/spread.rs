@@ -2,7 +2,7 @@
 //!
 //! A [`Strategy`] decides what is sent at six points: origination, first receipt, a round of digests, a peer's digest, a pull, and a member going down.
 //! Everything else about a flow is the same for all strategies: numbers, windows, acknowledgements, gaps, order.
-//! To add a strategy, implement the trait and add a variant to [`Dissemination`] and to [`Chosen`]; no other module asks which strategy a flow has.
+//! To add a strategy, implement the trait and add a variant to [`Dissemination`] and to [`AnyStrategy`]; no other module asks which strategy a flow has.
 //!
 //! **Digest.** The origin sends to all members, which exchange digests and pull what they miss (`repair.rs`, `repair/digest.rs`).
 //!
@@ -59,18 +59,18 @@ pub(crate) trait Strategy {
     }
 
     /// Whether the strategy's parameters are valid.
-    fn is_possible(&self) -> bool {
+    fn is_valid(&self) -> bool {
         true
     }
 
     /// Whether the strategy guarantees agreement: all members that stay up get every message that one of them got.
-    fn agrees(&self) -> bool {
+    fn guarantees_agreement(&self) -> bool {
         true
     }
 
     /// Whether a member that gets a message is sure to get its dependencies too, or to learn that they are lost.
     fn allows_causal(&self) -> bool {
-        self.agrees()
+        self.guarantees_agreement()
     }
 
     /// The dissemination of the flow's large payloads, if it differs from the flow's own.
@@ -111,7 +111,7 @@ pub(crate) enum Interest {
 }
 
 /// The strategy of one flow.
-pub(crate) enum Chosen {
+pub(crate) enum AnyStrategy {
     Digest(Digest),
     Eager(Eager),
     BestEffort(BestEffort),
@@ -119,24 +119,24 @@ pub(crate) enum Chosen {
 }
 
 /// The strategy for a flow's mode.
-pub(crate) fn of(mode: Mode) -> Chosen {
+pub(crate) fn of(mode: Mode) -> AnyStrategy {
     match mode.dissemination {
-        Dissemination::Digest => Chosen::Digest(Digest),
-        Dissemination::Eager => Chosen::Eager(Eager),
-        Dissemination::BestEffort => Chosen::BestEffort(BestEffort),
-        Dissemination::Gossip { fanout } => Chosen::Gossip(Gossip { fanout }),
+        Dissemination::Digest => AnyStrategy::Digest(Digest),
+        Dissemination::Eager => AnyStrategy::Eager(Eager),
+        Dissemination::BestEffort => AnyStrategy::BestEffort(BestEffort),
+        Dissemination::Gossip { fanout } => AnyStrategy::Gossip(Gossip { fanout }),
     }
 }
 
-impl Deref for Chosen {
+impl Deref for AnyStrategy {
     type Target = dyn Strategy;
 
     fn deref(&self) -> &(dyn Strategy + 'static) {
         match self {
-            Chosen::Digest(digest) => digest,
-            Chosen::Eager(eager) => eager,
-            Chosen::BestEffort(best_effort) => best_effort,
-            Chosen::Gossip(gossip) => gossip,
+            AnyStrategy::Digest(digest) => digest,
+            AnyStrategy::Eager(eager) => eager,
+            AnyStrategy::BestEffort(best_effort) => best_effort,
+            AnyStrategy::Gossip(gossip) => gossip,
         }
     }
 }
@@ -239,7 +239,7 @@ impl Strategy for Gossip {
         Keepers::MembersAndOrigin
     }
 
-    fn is_possible(&self) -> bool {
+    fn is_valid(&self) -> bool {
         self.fanout > 0
     }
 
@@ -262,7 +262,7 @@ impl Strategy for BestEffort {
         Keepers::Nobody
     }
 
-    fn agrees(&self) -> bool {
+    fn guarantees_agreement(&self) -> bool {
         false
     }
 }
@@ -298,7 +298,7 @@ mod tests {
             version: 1,
             role: "r".parse().expect("a role"),
             mode: Mode::default(),
-            born: Epoch(1),
+            first_epoch: Epoch(1),
             evicted: Vec::new(),
             members: (1..=count).map(member).collect(),
             large: None,
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn lots_fall_on_everybody_alike_and_on_nobody_twice() {
+    fn random_selection_is_uniform_and_without_repeats() {
         let (set, draws) = (set(100), 10_000);
         let mut rng = ChaCha8Rng::seed_from_u64(7);
         let excluded = set.members[40].node;
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_out_of_reach_is_passed_over_as_long_as_others_are_left() {
+    fn random_selection_skips_unreachable_members() {
         let set = set(10);
         let mut rng = ChaCha8Rng::seed_from_u64(7);
         let linked = |member: &DestMember| member.node == set.members[3].node;
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_several_members_is_kept_however_it_spreads() {
+    fn k_safe_batches_are_retained_with_every_strategy() {
         for dissemination in Dissemination::ALL {
             let mode = Mode::from(dissemination);
             assert!(keeps(Mode { k_safe: 2, ..mode }));

@@ -65,7 +65,7 @@ impl FlowOut {
             version: self.version,
             role: self.role.clone(),
             mode: self.mode,
-            born: self.born,
+            first_epoch: self.first_epoch,
             members: members.collect(),
             evicted: self.describe_evicted(),
             large: self.large.as_ref().map(|large| LargeHead {
@@ -84,9 +84,9 @@ impl FlowOut {
     }
 
     /// Whether an earlier batch to the current destination set named a dependency on flow `key` up to at least `upto`.
-    pub(crate) fn has_named(&self, key: FlowKey, upto: u64) -> bool {
+    pub(crate) fn has_named_dependency(&self, key: FlowKey, upto: u64) -> bool {
         let told = self.sources.get(&key);
-        self.has_told_members() && told.is_some_and(|&(_, told)| told >= upto)
+        self.has_sent_to_current_set() && told.is_some_and(|&(_, told)| told >= upto)
     }
 
     /// Computes the dependencies of the next batch from `given`, which says how far each flow has been delivered to this node.
@@ -103,7 +103,7 @@ impl FlowOut {
             }
             self.on_set_changed();
         }
-        let all = !self.has_told_members();
+        let all = !self.has_sent_to_current_set();
         let mut deps = Vec::new();
         for (key, upto) in given {
             if let Some((source, told)) = self.sources.get_mut(&key)

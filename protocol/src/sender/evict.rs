@@ -27,24 +27,24 @@ use crate::sender::{Holder, Sender};
 use crate::wire::{DataHead, encode_head};
 
 /// If an eviction deadline is handled this much too late, this node itself was stalled and does not know what its members did meanwhile.
-const LATE: Duration = Duration::from_millis(250);
+const STALL_THRESHOLD: Duration = Duration::from_millis(250);
 /// How long members have to acknowledge after this node was stalled.
 const GRACE: Duration = Duration::from_secs(1);
 
 impl Sender {
     /// Starts the eviction timer of a flow that has no room for a batch.
-    pub(super) fn note_shut(&mut self, now: Time, id: FlowId) {
+    pub(super) fn on_window_full(&mut self, now: Time, id: FlowId) {
         let flow = self.flows.get_mut(&id);
-        if let Some(at) = flow.and_then(|flow| flow.shut(now)) {
-            self.evictions.add(at, id);
+        if let Some(at) = flow.and_then(|flow| flow.start_eviction_timer(now)) {
+            self.eviction_timers.add(at, id);
         }
     }
 
     /// Starts the eviction timer of a flow that has too many large payloads in flight.
-    pub(crate) fn note_shut_to_larges(&mut self, now: Time, id: FlowId) {
+    pub(crate) fn on_larges_full(&mut self, now: Time, id: FlowId) {
         let flow = self.flows.get_mut(&id);
-        if let Some(at) = flow.and_then(|flow| flow.shut_to_larges(now)) {
-            self.evictions.add(at, id);
+        if let Some(at) = flow.and_then(|flow| flow.start_large_eviction_timer(now)) {
+            self.eviction_timers.add(at, id);
         }
     }
 }
@@ -52,26 +52,26 @@ impl Sender {
 impl Sender {
     /// Evicts the members that have kept a window full for too long.
     pub(crate) fn evict_slow(&mut self, cx: &mut Context, now: Time) {
-        while let Some((at, id)) = self.evictions.take(now) {
+        while let Some((at, id)) = self.eviction_timers.take(now) {
             let Some(flow) = self.flows.get_mut(&id) else {
                 continue;
             };
-            let late = at + LATE < now;
-            let then = now + GRACE.min(flow.patience().unwrap_or(GRACE));
+            let late = at + STALL_THRESHOLD < now;
+            let then = now + GRACE.min(flow.eviction_delay().unwrap_or(GRACE));
             if flow.evicts_at() == Some(at) {
                 if late {
-                    flow.put_eviction_off(then);
-                    self.evictions.add(then, id);
+                    flow.postpone_eviction(then);
+                    self.eviction_timers.add(then, id);
                 } else {
-                    flow.reopen();
+                    flow.stop_eviction_timer();
                     self.evict_blockers(cx, now, id);
                 }
             } else if flow.evicts_for_larges_at() == Some(at) {
                 if late {
-                    flow.put_eviction_for_larges_off(then);
-                    self.evictions.add(then, id);
+                    flow.postpone_large_eviction(then);
+                    self.eviction_timers.add(then, id);
                 } else {
-                    flow.reopen_to_larges();
+                    flow.stop_large_eviction_timer();
                     self.evict_for_larges(cx, now, id);
                 }
             }
@@ -87,7 +87,7 @@ impl Sender {
         self.end_leaving_of(cx, id, None);
         self.settle_flow(cx, id);
         if self.flows.get(&id).is_some_and(|flow| flow.refused) {
-            self.note_shut(now, id);
+            self.on_window_full(now, id);
         }
     }
 
@@ -98,7 +98,7 @@ impl Sender {
         let ended = self.ended_larges_of(id);
         let Some(oldest) = ended.first() else {
             // No payload is fully sent, so the delay is not the members' fault.
-            self.note_shut_to_larges(now, id);
+            self.on_larges_full(now, id);
             return;
         };
         let behind: Vec<NodeId> = self.flows[oldest].behind().map(|m| m.0).collect();
@@ -119,7 +119,7 @@ impl Sender {
     }
 
     /// The members that keep a flow from having room, in its window or in their sessions.
-    pub(super) fn blockers(&mut self, cx: &mut Context, id: FlowId) -> Vec<NodeId> {
+    pub(super) fn blockers(&self, cx: &mut Context, id: FlowId) -> Vec<NodeId> {
         let window = self.window_of(cx, id);
         let Some(flow) = self.flows.get(&id) else {
             return Vec::new();
@@ -140,7 +140,7 @@ impl Sender {
             return;
         };
         let epoch = flow.members().find(|member| member.0 == node);
-        let kept = flow.kept_for(node);
+        let kept = flow.retained_for(node);
         let Some((lost, (_, epoch))) = flow.evict(node).zip(epoch) else {
             return;
         };
@@ -230,7 +230,9 @@ impl Sender {
         };
         self.refresh_flow(cx, id);
         let flow = self.flows.get_mut(&id).expect("it was just found");
-        let start = flow.begin_at(node).map_or(flow.next(), |(start, _)| start);
+        let start = flow
+            .mark_first_delivery(node)
+            .map_or(flow.next(), |(start, _)| start);
         cx.event(Event::Readmitted {
             flow: id,
             node,
@@ -243,7 +245,7 @@ impl Sender {
     }
 
     /// In a `KeepLast` flow, lets the members that block it lag; returns whether the flow has room afterwards.
-    pub(super) fn leave_behind(&mut self, cx: &mut Context, id: FlowId) -> bool {
+    pub(super) fn let_blockers_lag(&mut self, cx: &mut Context, id: FlowId) -> bool {
         let flow = self.flows.get(&id);
         if !flow.is_some_and(|flow| flow.keeps_last()) || planted!(KeepLastWaits) {
             return false;
@@ -298,7 +300,7 @@ impl Sender {
         let Some(flow) = self.flows.get_mut(&id).filter(|_| next.complete) else {
             return;
         };
-        if let Some(start) = flow.bring_back(node) {
+        if let Some(start) = flow.readmit_lagging(node) {
             let (version, announcement) = flow.announcement(key);
             cx.event(Event::Readmitted {
                 flow: id,
@@ -313,7 +315,7 @@ impl Sender {
 
     /// Tells a lagging member and the local program which messages were superseded.
     pub(crate) fn leave_out(
-        &mut self,
+        &self,
         cx: &mut Context,
         id: FlowId,
         to: (NodeId, Epoch),
@@ -506,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn payloads_that_nobody_takes_keep_no_others_from_beginning() {
+    fn unread_large_payloads_do_not_block_later_ones() {
         let mut alone = Alone::with_window(10_000);
         let begin = |alone: &mut Alone, now| alone.engine.open_large(now, alone.flow, None);
         for _ in 0..crate::sender::large::LARGE_OPEN_MAX {
@@ -543,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_stood_still_hears_the_others_before_it_evicts_them() {
+    fn a_stalled_node_grants_a_grace_period_before_evicting() {
         let mut alone = Alone::new();
         assert_eq!(alone.send(at(0)), Ok(1));
         assert_eq!(alone.send(at(0)), Err(MulticastError::Full));

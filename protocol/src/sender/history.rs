@@ -122,7 +122,7 @@ impl Sender {
         }
         let role = flow.role.clone();
         for node in newcomers {
-            let wanted = wanted_by(cx, node, &role);
+            let wanted = replay_wanted_by(cx, node, &role);
             if wanted > 0 {
                 self.replay_to(cx, id, node, wanted);
             }
@@ -152,7 +152,7 @@ impl Sender {
 }
 
 /// How many earlier messages a holder of `role` asks for.
-fn wanted_by(cx: &Context, node: NodeId, role: &RoleName) -> u32 {
+fn replay_wanted_by(cx: &Context, node: NodeId, role: &RoleName) -> u32 {
     let base = role.base();
     let wanted = |record: &Record| {
         let held = *record.roles.get(&base)?;
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn so_many_of_the_last_messages_come_back_as_are_kept() {
+    fn replay_is_limited_by_count_and_bytes() {
         let mut history = History::default();
         let each = batch(3).cost_bytes();
         for first in [1, 4, 7, 10] {
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_replayed_over_a_question() {
+    fn a_request_clears_the_history() {
         let mut history = History::default();
         history.remember(1, &batch(3), 10_000);
         let question = Batch::single(Bytes::from_static(b"?"), Some(CallId(7)));

@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn of_each_key_the_last_is_kept_in_its_place() {
+    fn the_last_message_of_each_key_keeps_its_position() {
         let mut last = KeptLast::default();
         last.keep(7, &batch(&[("a", "1"), ("b", "2"), ("a", "3")]), 10_000);
         last.keep(10, &batch(&[("", "4"), ("c", "5"), ("", "6")]), 10_000);

@@ -33,16 +33,16 @@ pub(crate) struct Outgoing {
     /// Whether the `End` note has been sent.
     pub(crate) ended: bool,
     /// Whether the payload exceeds this node's own limit, which matters if this node is a member.
-    pub(crate) refused_here: bool,
+    pub(crate) refused_locally: bool,
     /// Whether the local reader has been told how the payload ended.
-    pub(crate) over_here: bool,
+    pub(crate) ended_locally: bool,
     /// All large payloads numbered below this one were over when this payload began.
     pub(crate) oldest: FlowId,
 }
 
 /// This node's large payloads that are over, except that some evicted members may not know of their eviction yet.
 #[derive(Debug, Default)]
-pub(crate) struct Untold(BTreeMap<FlowId, Vec<EvictionNotice>>);
+pub(crate) struct EvictionNotices(BTreeMap<FlowId, Vec<EvictionNotice>>);
 
 /// The frame that an evicted member must acknowledge before the origin can be sure that it knows of its eviction.
 #[derive(Clone, Copy, Debug)]
@@ -53,7 +53,7 @@ pub(crate) struct EvictionNotice {
     pub(crate) number: u64,
 }
 
-impl Untold {
+impl EvictionNotices {
     /// Records a payload that is over, with the eviction notices that are still unacknowledged.
     pub(crate) fn add(&mut self, flow: FlowId, notices: Vec<EvictionNotice>) {
         if !notices.is_empty() {
@@ -127,10 +127,10 @@ impl Sender {
         }
         if full {
             flow.refused = true;
-            self.note_shut_to_larges(now, parent);
+            self.on_larges_full(now, parent);
             return Err(MulticastError::Full);
         }
-        flow.reopen_to_larges();
+        flow.stop_large_eviction_timer();
         FlowId::large(self.last_large + 1).ok_or(MulticastError::Exhausted)
     }
 
@@ -152,7 +152,7 @@ impl Sender {
         holders.retain(|holder| !self.flows[&parent].is_evicted(holder));
         let mut flow = FlowOut::new(id, role, mode, (cx.me.id, cx.me.epoch));
         if !planted!(LargeNeverEvicts) {
-            flow.treat_slow(slow);
+            flow.set_slow_policy(slow);
         }
         flow.set_holders(&holders);
         let oldest = self.oldest_large(cx).unwrap_or(id);
@@ -161,8 +161,8 @@ impl Sender {
             length,
             bytes: 0,
             ended: false,
-            refused_here: false,
-            over_here: false,
+            refused_locally: false,
+            ended_locally: false,
             oldest,
         });
         self.flows.insert(id, flow);
@@ -198,14 +198,14 @@ impl Sender {
             });
         }
         if !self.has_room(cx, id) {
-            self.note_shut(now, id);
+            self.on_window_full(now, id);
             return Err(ChunkError::Full);
         }
         let flow = self.flows.get_mut(&id).expect("it takes chunks");
-        flow.reopen();
+        flow.stop_eviction_timer();
         let refused = cx.is_too_large(bytes);
         let outgoing = self.outgoing(id)?;
-        (outgoing.bytes, outgoing.refused_here) = (bytes, refused);
+        (outgoing.bytes, outgoing.refused_locally) = (bytes, refused);
         self.spread(cx, now, id, Batch::single(chunk, None), Vec::new());
         if refused {
             self.refuse_own(cx, id);
@@ -253,7 +253,7 @@ impl Sender {
             return;
         };
         let large = flow.large.as_mut();
-        if large.is_none_or(|large| std::mem::replace(&mut large.over_here, true)) {
+        if large.is_none_or(|large| std::mem::replace(&mut large.ended_locally, true)) {
             return;
         }
         let flow = &self.flows[&id];
@@ -332,13 +332,13 @@ impl Sender {
         let settled = flow.settle();
         let ended = flow.large.as_ref().is_some_and(|large| large.ended);
         let complete = ended && flow.is_settled();
-        let over = complete || flow.is_deserted();
+        let over = complete || flow.has_no_receivers();
         if let Some(upto) = settled {
             let upto = Seq(upto);
             cx.event(Event::Settled { flow: id, upto });
         }
         if complete {
-            self.close_large(cx, id);
+            self.send_large_watermark(cx, id);
         }
         if over {
             self.end_large_flow(cx, id);
@@ -354,9 +354,9 @@ impl Sender {
     }
 
     /// This node's oldest large payload that is still in flight, or that an evicted member does not know to be over.
-    fn oldest_large(&mut self, cx: &mut Context) -> Option<FlowId> {
+    fn oldest_large(&mut self, cx: &Context) -> Option<FlowId> {
         let peers = &cx.links;
-        let untold = self.untold.oldest(|notice| {
+        let untold = self.eviction_notices.oldest(|notice| {
             let session = peers
                 .get(notice.node)
                 .and_then(|peer| peer.session.as_ref());
@@ -382,7 +382,7 @@ impl Sender {
                 number,
             })
         });
-        self.untold.add(id, told.collect());
+        self.eviction_notices.add(id, told.collect());
         cx.links.forget_flow(key);
         let upto = flow.next() - 1;
         if flow.settled() < upto {
@@ -392,14 +392,14 @@ impl Sender {
         cx.event(Event::LargeOver { flow: id });
         if let Some(large) = flow.large {
             if let Some(parent) = self.flows.get_mut(&large.parent) {
-                parent.reopen_to_larges();
+                parent.stop_large_eviction_timer();
             }
             self.wake_refused_flow(cx, large.parent);
         }
     }
 
     /// This node's own large payloads to scoped roles that it holds itself, each with the inbox that reads it.
-    pub(crate) fn own_larges_read_here(&self, cx: &Context) -> Vec<(FlowId, InboxId)> {
+    pub(crate) fn locally_read_payloads(&self, cx: &Context) -> Vec<(FlowId, InboxId)> {
         let read = |id: FlowId| {
             let role = &self.flows[&id].role;
             let held = cx.group.own_role(role).filter(|_| role.is_narrowed())?;
@@ -409,7 +409,11 @@ impl Sender {
     }
 
     /// Cuts short the local readers of this node's own large payloads to scoped roles that it lost by moving.
-    pub(crate) fn end_own_elsewhere(&mut self, cx: &mut Context, read: Vec<(FlowId, InboxId)>) {
+    pub(crate) fn cut_own_payloads_out_of_scope(
+        &mut self,
+        cx: &mut Context,
+        read: Vec<(FlowId, InboxId)>,
+    ) {
         let (node, epoch) = (cx.me.id, cx.me.epoch);
         for (flow, inbox) in read {
             let out = &self.flows[&flow];
@@ -417,7 +421,8 @@ impl Sender {
             let stays = cx.group.own_role(&out.role).map(|held| held.registration) == registration;
             let out = self.flows.get_mut(&flow).expect("it is on its way");
             let large = out.large.as_mut().expect("it is a large payload");
-            if registration.is_none() || stays || std::mem::replace(&mut large.over_here, true) {
+            if registration.is_none() || stays || std::mem::replace(&mut large.ended_locally, true)
+            {
                 continue;
             }
             let origin = Origin { node, epoch };

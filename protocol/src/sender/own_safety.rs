@@ -10,14 +10,14 @@ use crate::wire::digest::{Claim, Forwarded};
 
 impl FlowOut {
     /// The position up to which no message awaits local delivery; `u64::MAX` if none does.
-    pub(crate) fn delivered_to_itself(&self) -> u64 {
+    pub(crate) fn delivered_locally(&self) -> u64 {
         let waiting = self.safety.as_ref().and_then(|own| own.waiting.front());
         waiting.map_or(u64::MAX, |own| own.first - 1)
     }
 
     /// The last message of the current incarnation that does not await local delivery, if there is one.
-    pub(crate) fn given_to_itself(&self) -> Option<u64> {
-        let upto = self.delivered_to_itself().min(self.next - 1);
+    pub(crate) fn last_delivered_locally(&self) -> Option<u64> {
+        let upto = self.delivered_locally().min(self.next - 1);
         (upto >= self.first).then_some(upto)
     }
 
@@ -44,10 +44,10 @@ impl FlowOut {
     }
 
     /// Releases the retained batches that no member needs: every member has taken them, and they are safe.
-    pub(crate) fn let_go(&mut self) {
+    pub(crate) fn release_retained(&mut self) {
         let waiting = self.safety.as_ref().and_then(|own| own.safety.first());
         let safe = waiting.map_or(u64::MAX, |first| first - 1);
-        self.retained.rise(self.settled.min(safe));
+        self.retained.raise_stability(self.settled.min(safe));
     }
 
     /// Takes the next batch that may be delivered locally.
@@ -56,7 +56,7 @@ impl FlowOut {
         let registration = self.any_registration_of(me);
         let own = self.safety.as_mut()?;
         own.safety.done(own.safety.deliverable());
-        self.let_go();
+        self.release_retained();
         let own = self.safety.as_mut()?;
         loop {
             let next = own.waiting.front()?;
@@ -78,7 +78,7 @@ impl FlowOut {
 
     /// Records that the local program has taken this flow's messages up to `upto`.
     /// Returns the position up to which every message was either taken or given up.
-    pub(super) fn taken_by_itself(&mut self, me: NodeId, upto: u64) -> u64 {
+    pub(super) fn on_taken_locally(&mut self, me: NodeId, upto: u64) -> u64 {
         let registration = self.any_registration_of(me);
         let Some(own) = &mut self.safety else {
             return upto;
@@ -90,7 +90,7 @@ impl FlowOut {
         }
         match own.untaken.front() {
             Some(&(first, ..)) => first - 1,
-            None => self.delivered_to_itself(),
+            None => self.delivered_locally(),
         }
     }
 
@@ -115,13 +115,13 @@ impl FlowOut {
             if registration == Some(batch.registration) {
                 let first = missed.map_or(batch.first, |(first, _)| first);
                 missed = Some((first, batch.last));
-                if let Some(&Note::Large { flow, .. }) = batch.batch.noted() {
+                if let Some(&Note::Large { flow, .. }) = batch.batch.as_note() {
                     larges.push(flow);
                 }
             }
         }
         self.stable = self.stable.max(upto);
-        self.let_go();
+        self.release_retained();
         (first, missed, larges)
     }
 
@@ -138,7 +138,7 @@ impl FlowOut {
     }
 
     /// Records how far a member holds the flow, and its claim.
-    pub(crate) fn on_said(&mut self, now: Time, from: (NodeId, Epoch), held: u64, claim: Claim) {
+    pub(crate) fn on_claim(&mut self, now: Time, from: (NodeId, Epoch), held: u64, claim: Claim) {
         // A member cannot hold messages that were not sent.
         let held = held.min(self.next - 1);
         let safe = claim.safe.min(self.next - 1);
@@ -149,14 +149,14 @@ impl FlowOut {
             ..claim
         };
         if let Some(own) = &mut self.safety {
-            own.safety.on_said(now, from, held, claim);
+            own.safety.on_report(now, from, held, claim);
         }
     }
 
     /// Records claims that a member forwarded on behalf of others.
-    pub(crate) fn on_heard(&mut self, heard: &[Forwarded]) {
+    pub(crate) fn on_forwarded_claims(&mut self, heard: &[Forwarded]) {
         if let Some(own) = &mut self.safety {
-            own.safety.on_heard(heard);
+            own.safety.on_forwarded_claims(heard);
         }
     }
 
@@ -212,7 +212,7 @@ impl FlowOut {
         };
         self.on_held_by_other(node, upto);
         if let Some(own) = &mut self.safety {
-            own.safety.on_said(now, (node, epoch), upto, claim);
+            own.safety.on_report(now, (node, epoch), upto, claim);
         }
     }
 
@@ -238,18 +238,18 @@ mod tests {
     use super::*;
     use crate::api::FlowId;
     use crate::api::mode::Mode;
-    use crate::ordering::Others;
+    use crate::ordering::PeerView;
     use crate::sender::progress::Holder;
     use crate::wire::dest_set::DestMember;
 
     struct AllLive;
 
-    impl Others for AllLive {
+    impl PeerView for AllLive {
         fn is_alive(&self, _: NodeId, _: Epoch) -> bool {
             true
         }
 
-        fn may_live(&self, _: NodeId, _: Epoch) -> bool {
+        fn may_be_alive(&self, _: NodeId, _: Epoch) -> bool {
             true
         }
 
@@ -308,30 +308,30 @@ mod tests {
     }
 
     #[test]
-    fn what_is_given_up_does_not_take_what_was_delivered_before() {
+    fn giving_up_does_not_acknowledge_untaken_messages() {
         let mut flow = flow();
         let me = node(9);
         flow.set_holders(&[holder(1), holder(9)]);
         for seq in 1..=3 {
             send(&mut flow, seq);
         }
-        flow.on_said(Time::ZERO, (node(1), EPOCH), 1, FIRST);
+        flow.on_claim(Time::ZERO, (node(1), EPOCH), 1, FIRST);
         let own = flow.safety.as_mut().expect("two are to hold it");
         own.safety.advance(&AllLive);
         assert!(flow.take_deliverable(me).is_some_and(|b| b.1 == 1));
         flow.give_up(2, me);
-        assert_eq!(flow.taken_by_itself(me, 0), 0, "the first one waits");
-        assert_eq!(flow.taken_by_itself(me, 1), 2, "the third one waits");
+        assert_eq!(flow.on_taken_locally(me, 0), 0, "the first one waits");
+        assert_eq!(flow.on_taken_locally(me, 1), 2, "the third one waits");
         flow.give_up(3, me);
-        assert!(flow.taken_by_itself(me, 0) >= 3);
+        assert!(flow.on_taken_locally(me, 0) >= 3);
     }
 
     #[test]
-    fn who_comes_back_to_the_same_holding_is_taken_at_its_earlier_word() {
+    fn a_returning_registration_keeps_its_earlier_claim() {
         let mut flow = flow();
         flow.set_holders(&[holder(1), holder(2)]);
         send(&mut flow, 1);
-        flow.on_said(Time::ZERO, (node(1), EPOCH), 1, FIRST);
+        flow.on_claim(Time::ZERO, (node(1), EPOCH), 1, FIRST);
         // The member briefly leaves the destination set, and no message is sent meanwhile.
         flow.set_holders(&[holder(2)]);
         flow.set_holders(&[holder(1), holder(2)]);

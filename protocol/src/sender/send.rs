@@ -62,15 +62,15 @@ impl Sender {
         deps: Vec<Dep>,
     ) -> Sent {
         let key = cx.own_key(id);
-        if !id.is_large() && batch.noted().is_none() {
-            cx.links.on_small(now);
+        if !id.is_large() && batch.as_note().is_none() {
+            cx.links.on_small_traffic(now);
         }
         let flow = self.flows.get_mut(&id).expect("it was just found");
         let count = batch.count();
         let first = flow.push(count, batch.cost_bytes());
         let last = first + u64::from(count) - 1;
-        let is_new_set = !flow.has_told_members();
-        let stability = flow.tell_with_batch(now);
+        let is_new_set = !flow.has_sent_to_current_set();
+        let stability = flow.advertise_with_batch(now);
         let (version, announcement) = flow.announcement(key);
         let head = crate::wire::encode_head(&DataHead::Batch {
             key,
@@ -85,7 +85,7 @@ impl Sender {
             true => head,
             false => [&head[..], &prefix[..]].concat().into(),
         };
-        let announces = matches!(batch.noted(), Some(Note::Large { .. }));
+        let announces = matches!(batch.as_note(), Some(Note::Large { .. }));
         let targets = self.originate(cx, now, id, (first, last), (&head, body), announces);
         for member in targets.members {
             if targets.with_set || is_new_set {
@@ -127,10 +127,13 @@ impl Sender {
         let accepted = Accepted {
             first: Seq(first),
             last: Seq(last),
-            members: flow.meant_count(),
+            members: flow.addressee_count(),
         };
         let awaits_safety = flow.safety.is_some();
-        let refused = flow.large.as_ref().is_some_and(|large| large.refused_here);
+        let refused = flow
+            .large
+            .as_ref()
+            .is_some_and(|large| large.refused_locally);
         if awaits_safety {
             flow.await_safety(key, me, (first, last), &batch);
         } else if flow.members().next().is_none() {
@@ -180,7 +183,7 @@ impl Sender {
         let members = members.collect();
 
         // A member's receipt of this batch says nothing about earlier batches.
-        let cargo = Cargo::Relay {
+        let cargo = Cargo::Forwarded {
             key,
             upto: last,
             awaited: false,
@@ -210,12 +213,12 @@ impl Sender {
         if bytes > batch_bytes_max {
             return Err(MulticastError::TooLarge { bytes, max });
         }
-        if self.has_room(cx, id) || self.leave_behind(cx, id) {
+        if self.has_room(cx, id) || self.let_blockers_lag(cx, id) {
             let flow = self.flows.get_mut(&id).expect("it was just found");
-            flow.reopen();
+            flow.stop_eviction_timer();
             return Ok(());
         }
-        self.note_shut(now, id);
+        self.on_window_full(now, id);
         Err(MulticastError::Full)
     }
 
@@ -276,7 +279,7 @@ impl Sender {
 
     /// Whether a session's stream has room for another batch, after dropping expendable frames if necessary.
     pub(super) fn session_has_room(
-        &mut self,
+        &self,
         cx: &mut Context,
         node: NodeId,
         stream: StreamName,
@@ -308,10 +311,10 @@ impl Sender {
         };
         let me = cx.me.id;
         let flow = self.flows.get_mut(&id).expect("it was just found");
-        if let (Some(&Note::End { .. }), Some(large)) = (batch.noted(), &mut flow.large) {
-            large.over_here = true;
+        if let (Some(&Note::End { .. }), Some(large)) = (batch.as_note(), &mut flow.large) {
+            large.ended_locally = true;
         }
-        if let Some(start) = flow.begin_at(me).filter(|_| !id.is_large()) {
+        if let Some(start) = flow.mark_first_delivery(me).filter(|_| !id.is_large()) {
             cx.report_start(inbox, cx.own_key(id), start);
         }
         let ticket = Ticket {
@@ -324,7 +327,7 @@ impl Sender {
             node: cx.me.id,
             epoch: cx.me.epoch,
         };
-        let delivery = match batch.noted() {
+        let delivery = match batch.as_note() {
             Some(&Note::Large { flow, length }) => Delivery::Large {
                 origin,
                 flow: id,
@@ -364,7 +367,7 @@ impl Sender {
         let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
-        let upto = flow.taken_by_itself(node, flow.with_end(upto));
+        let upto = flow.on_taken_locally(node, flow.extend_ack_to_end(upto));
         if let Some(registration) = flow.any_registration_of(node)
             && flow.acknowledge(node, epoch, registration, upto)
         {
@@ -389,7 +392,7 @@ impl Sender {
         if flow.large.is_some() {
             // Holders that joined after the payload's announcement do not know of it.
             holders.retain(|holder| {
-                let meant = flow.names(holder.node, holder.epoch, holder.registration);
+                let meant = flow.has_member(holder.node, holder.epoch, holder.registration);
                 meant || flow.is_evicted(holder)
             });
         }
@@ -492,12 +495,12 @@ impl Sender {
                 upto: Seq(upto),
             });
         }
-        self.tell_stable(cx, id);
+        self.report_stable(cx, id);
         self.wake_refused_flow(cx, id);
     }
 
     /// Emits `Event::Stable` if the position up to which enough members hold the flow has advanced.
-    pub(crate) fn tell_stable(&mut self, cx: &mut Context, id: FlowId) {
+    pub(crate) fn report_stable(&mut self, cx: &mut Context, id: FlowId) {
         let flow = self.flows.get_mut(&id).filter(|_| !id.is_large());
         if let Some(upto) = flow.and_then(FlowOut::take_stable) {
             let upto = Seq(upto);
@@ -526,7 +529,7 @@ impl Sender {
         if (id.is_large() || !cx.lifecycle.draining) && self.has_room(cx, id) {
             let flow = self.flows.get_mut(&id).expect("it was just found");
             flow.refused = false;
-            flow.reopen();
+            flow.stop_eviction_timer();
             if !planted!(WritableForgotten) {
                 cx.event(Event::Writable(id));
             }
@@ -555,22 +558,22 @@ impl Sender {
         if self.by_role.len() >= FLOWS_OUT_MAX {
             return Err(OpenFlowError::TooMany { max: FLOWS_OUT_MAX });
         }
-        if !spread::of(mode).is_possible() {
+        if !spread::of(mode).is_valid() {
             return Err(OpenFlowError::NoFanout);
         }
         if !mode.is_possible() {
-            return Err(match spread::of(mode).agrees() {
+            return Err(match spread::of(mode).guarantees_agreement() {
                 true => OpenFlowError::NotCausal,
                 false => OpenFlowError::NotKept,
             });
         }
-        if !slow.goes_with(mode) {
+        if !slow.is_compatible_with(mode) {
             return Err(OpenFlowError::NotKeepLast);
         }
         let number = u32::try_from(self.by_role.len()).expect("flows are few") + 1;
         let id = FlowId(number);
         let mut flow = FlowOut::new(id, key.0.clone(), mode, (cx.me.id, cx.me.epoch));
-        flow.treat_slow(slow);
+        flow.set_slow_policy(slow);
         self.flows.insert(id, flow);
         self.refresh_flow(cx, id);
         self.by_role.insert(key, id);
@@ -592,7 +595,7 @@ impl Sender {
     }
 
     /// Drops the batches that may be dropped from a session that queues more than `bytes_max`.
-    pub(crate) fn bound_session(&mut self, cx: &mut Context, node: NodeId, bytes_max: usize) {
+    pub(crate) fn bound_session(&self, cx: &mut Context, node: NodeId, bytes_max: usize) {
         let session = cx
             .links
             .get_mut(node)

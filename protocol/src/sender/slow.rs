@@ -28,11 +28,11 @@ pub(crate) struct Eviction {
 }
 
 /// The minimum delay before an eviction, even if the configured one is zero: time must pass between two evictions.
-const PATIENCE_MIN: Duration = Duration::from_millis(1);
+const EVICTION_DELAY_MIN: Duration = Duration::from_millis(1);
 
 impl FlowOut {
     /// Sets the policy for members that keep the window full.
-    pub(super) fn treat_slow(&mut self, slow: SlowMembers) {
+    pub(super) fn set_slow_policy(&mut self, slow: SlowMembers) {
         self.eviction.slow = slow;
     }
 
@@ -42,17 +42,17 @@ impl FlowOut {
     }
 
     /// How long the window may stay full before members are evicted; `None` if there is no such deadline.
-    pub(crate) fn patience(&self) -> Option<Duration> {
+    pub(crate) fn eviction_delay(&self) -> Option<Duration> {
         match self.eviction.slow {
-            SlowMembers::Evict { after } => Some(after.max(PATIENCE_MIN)),
+            SlowMembers::Evict { after } => Some(after.max(EVICTION_DELAY_MIN)),
             SlowMembers::Wait | SlowMembers::KeepLast => None,
         }
     }
 
     /// Starts the eviction timer because the flow has no room.
     /// Returns the deadline, unless the timer already runs or the flow has none.
-    pub(super) fn shut(&mut self, now: Time) -> Option<Time> {
-        let after = self.patience()?;
+    pub(super) fn start_eviction_timer(&mut self, now: Time) -> Option<Time> {
+        let after = self.eviction_delay()?;
         if self.eviction.at.is_some() {
             return None;
         }
@@ -66,8 +66,8 @@ impl FlowOut {
 
     /// Starts the eviction timer because too many large payloads are in flight.
     /// Returns the deadline, unless the timer already runs or the flow has none.
-    pub(super) fn shut_to_larges(&mut self, now: Time) -> Option<Time> {
-        let after = self.patience()?;
+    pub(super) fn start_large_eviction_timer(&mut self, now: Time) -> Option<Time> {
+        let after = self.eviction_delay()?;
         if self.eviction.larges_at.is_some() {
             return None;
         }
@@ -76,7 +76,7 @@ impl FlowOut {
     }
 
     /// Stops the eviction timer for large payloads, because another one may begin.
-    pub(crate) fn reopen_to_larges(&mut self) {
+    pub(crate) fn stop_large_eviction_timer(&mut self) {
         self.eviction.larges_at = None;
     }
 
@@ -86,12 +86,12 @@ impl FlowOut {
     }
 
     /// Postpones the eviction for large payloads until `at`.
-    pub(super) fn put_eviction_for_larges_off(&mut self, at: Time) {
+    pub(super) fn postpone_large_eviction(&mut self, at: Time) {
         self.eviction.larges_at = Some(at);
     }
 
     /// Stops the eviction timer, because the flow has room again.
-    pub(super) fn reopen(&mut self) {
+    pub(super) fn stop_eviction_timer(&mut self) {
         self.eviction.at = None;
     }
 
@@ -101,7 +101,7 @@ impl FlowOut {
     }
 
     /// Postpones the eviction until `at`.
-    pub(super) fn put_eviction_off(&mut self, at: Time) {
+    pub(super) fn postpone_eviction(&mut self, at: Time) {
         self.eviction.at = Some(at);
     }
 
@@ -121,7 +121,7 @@ impl FlowOut {
     }
 
     /// The retained batches that a member has not reported as received.
-    pub(super) fn kept_for(&self, node: NodeId) -> Vec<RetainedBatch> {
+    pub(super) fn retained_for(&self, node: NodeId) -> Vec<RetainedBatch> {
         let member = self.members.active_of(node);
         let has = member.map_or(self.next, |(_, member)| member.held.max(member.acked));
         self.retained.range(has + 1, self.next).cloned().collect()
@@ -249,7 +249,7 @@ impl FlowOut {
     }
 
     /// The number of holders to which a message is addressed, lagging members included.
-    pub(super) fn meant_count(&self) -> usize {
+    pub(super) fn addressee_count(&self) -> usize {
         let members = self.members.iter();
         members
             .filter(|(_, m)| m.is_active() || m.is_lagging())
@@ -258,7 +258,7 @@ impl FlowOut {
 
     /// The holders to which a message is addressed, lagging members included, sorted by id.
     /// Each comes with the last message that it acknowledged.
-    pub(crate) fn meant(&self) -> Vec<(NodeId, u64)> {
+    pub(crate) fn addressees(&self) -> Vec<(NodeId, u64)> {
         let members = self.members.iter();
         let addressed = members.filter(|(_, m)| m.is_active() || m.is_lagging());
         addressed
@@ -316,7 +316,7 @@ impl FlowOut {
     }
 
     /// Readmits a lagging member that has caught up; returns the first message that it gets directly again.
-    pub(super) fn bring_back(&mut self, node: NodeId) -> Option<u64> {
+    pub(super) fn readmit_lagging(&mut self, node: NodeId) -> Option<u64> {
         let (_, member) = self.members.of_mut(node).filter(|(_, m)| !m.is_active())?;
         member.state = State::Active;
         member.start = self.next;
@@ -340,7 +340,7 @@ impl FlowOut {
         alive: Option<Epoch>,
     ) -> bool {
         // The member misses the rest of an unfinished large payload whatever it acknowledges, and a `KeepLast` flow never waits.
-        let waits = !self.is_under_way() && !self.keeps_last();
+        let waits = !self.is_unfinished_large() && !self.keeps_last();
         let former = self.members.former(lost.node).filter(|_| waits);
         let is_awaited = |(holder, member): &&(Holder, Progress)| {
             alive == Some(holder.epoch) && !member.has_final_ack
@@ -381,7 +381,7 @@ impl FlowOut {
 
     /// The last message acknowledged by each member, leaving members included.
     pub(crate) fn acknowledged(&self) -> BTreeMap<NodeId, u64> {
-        let mut acknowledged: BTreeMap<_, _> = self.meant().into_iter().collect();
+        let mut acknowledged: BTreeMap<_, _> = self.addressees().into_iter().collect();
         for (&Holder { node, .. }, leaving) in self.members.iter().filter(|(_, m)| m.is_leaving()) {
             let acked = acknowledged.entry(node).or_insert(leaving.acked);
             // The node may have registered again while its earlier registration still has unacknowledged messages.

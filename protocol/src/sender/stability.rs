@@ -10,8 +10,8 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
-use crate::repair::rounds::CLOSE_AFTER;
 use crate::repair::spread;
+use crate::repair::timer::CLOSE_AFTER;
 use crate::sender::FlowOut;
 use crate::sender::Sender;
 use crate::sender::progress::Holder;
@@ -20,7 +20,7 @@ use crate::wire::{FlowKey, SEQ_MAX};
 
 /// What the members were last told about the watermark, usually by the last batch.
 #[derive(Debug, Default)]
-pub(crate) struct Told {
+pub(crate) struct Advertised {
     /// When the last batch was sent.
     at: Option<Time>,
     /// The version of the destination set to which the last batch was sent.
@@ -28,7 +28,7 @@ pub(crate) struct Told {
     /// The watermark that the members were last told.
     stability: u64,
     /// Whether the flow has a deadline in `Sender::closings`.
-    is_noted: bool,
+    is_scheduled: bool,
 }
 
 impl FlowOut {
@@ -65,81 +65,83 @@ impl FlowOut {
     }
 
     /// Records that a batch is being sent; returns the watermark that it carries.
-    pub(super) fn tell_with_batch(&mut self, now: Time) -> u64 {
-        self.told.at = Some(now);
-        self.told.version = self.version;
-        self.told.stability = self.stability();
-        self.told.stability
+    pub(super) fn advertise_with_batch(&mut self, now: Time) -> u64 {
+        self.advertised.at = Some(now);
+        self.advertised.version = self.version;
+        self.advertised.stability = self.stability();
+        self.advertised.stability
     }
 
     /// Whether the last batch was sent to the current destination set.
-    pub(super) fn has_told_members(&self) -> bool {
-        self.told.version == self.version
+    pub(super) fn has_sent_to_current_set(&self) -> bool {
+        self.advertised.version == self.version
     }
 
     /// When to tell the members that all of them have all messages, unless another batch is sent first.
-    fn closes_at(&self) -> Option<Time> {
+    fn final_watermark_at(&self) -> Option<Time> {
         // The members must know the destination set first.
-        let known = self.has_told_members();
+        let known = self.has_sent_to_current_set();
         let all = self.next - 1;
-        let news = known && self.told.stability < all && self.stability() == all;
-        Some(self.told.at.filter(|_| news)? + CLOSE_AFTER)
+        let news = known && self.advertised.stability < all && self.stability() == all;
+        Some(self.advertised.at.filter(|_| news)? + CLOSE_AFTER)
     }
 
     /// Records that the members are being told that all of them have all messages; returns that watermark.
     pub(crate) fn close(&mut self) -> u64 {
-        self.told.stability = self.next - 1;
-        self.told.stability
+        self.advertised.stability = self.next - 1;
+        self.advertised.stability
     }
 
     /// Records whether the flow has a deadline in `Sender::closings`; returns whether that changed.
-    fn note_closing(&mut self, is_noted: bool) -> bool {
-        std::mem::replace(&mut self.told.is_noted, is_noted) != is_noted
+    fn set_watermark_scheduled(&mut self, is_scheduled: bool) -> bool {
+        std::mem::replace(&mut self.advertised.is_scheduled, is_scheduled) != is_scheduled
     }
 }
 
 impl Sender {
     /// Sends the final watermark of a burst, if all members have all messages and no further batch is expected to carry it.
-    pub(crate) fn close_burst(&mut self, cx: &mut Context, id: FlowId) {
+    pub(crate) fn send_final_watermark(&mut self, cx: &mut Context, id: FlowId) {
         let (now, me) = (cx.links.now, cx.me.id);
         let flow = self.flows.get_mut(&id);
         let Some(flow) = flow.filter(|flow| flow.large.is_none() && spread::keeps(flow.mode))
         else {
             return;
         };
-        let Some(at) = flow.closes_at() else { return };
+        let Some(at) = flow.final_watermark_at() else {
+            return;
+        };
         if at > now {
-            if flow.note_closing(true) {
-                self.closings.add(at, id);
+            if flow.set_watermark_scheduled(true) {
+                self.watermark_timers.add(at, id);
             }
             return;
         }
         let (version, stability) = (flow.version(), flow.close());
         let members = others(flow, me);
-        say_stability(cx, cx.own_key(id), (version, stability), &members);
+        send_watermark(cx, cx.own_key(id), (version, stability), &members);
     }
 
     /// Checks the flows whose bursts may have ended by `now`.
-    pub(crate) fn close_due_bursts(&mut self, cx: &mut Context, now: Time) {
-        while let Some((_, id)) = self.closings.take(now) {
+    pub(crate) fn send_due_watermarks(&mut self, cx: &mut Context, now: Time) {
+        while let Some((_, id)) = self.watermark_timers.take(now) {
             if let Some(flow) = self.flows.get_mut(&id) {
-                flow.note_closing(false);
+                flow.set_watermark_scheduled(false);
             }
-            self.close_burst(cx, id);
+            self.send_final_watermark(cx, id);
         }
     }
 
     /// Tells the members that all of them have the whole large payload, whose flow ends.
-    pub(super) fn close_large(&mut self, cx: &mut Context, id: FlowId) {
+    pub(super) fn send_large_watermark(&self, cx: &mut Context, id: FlowId) {
         let flow = &self.flows[&id];
         if spread::keeps(flow.mode) {
             let members = others(flow, cx.me.id);
-            say_stability(cx, cx.own_key(id), (0, SEQ_MAX), &members);
+            send_watermark(cx, cx.own_key(id), (0, SEQ_MAX), &members);
         }
     }
 }
 
-fn say_stability(
+fn send_watermark(
     cx: &mut Context,
     key: FlowKey,
     (version, stability): (u32, u64),
@@ -187,30 +189,30 @@ mod tests {
 
     fn send(flow: &mut FlowOut, at: Time) -> u64 {
         flow.push(1, 10);
-        flow.tell_with_batch(at)
+        flow.advertise_with_batch(at)
     }
 
     #[test]
-    fn the_members_hear_that_all_have_everything_once_no_batch_says_it() {
+    fn the_final_watermark_is_sent_when_no_batch_carries_it() {
         let [first, second] = [1_000, 1_010].map(Time::from_millis);
         let mut flow = flow();
         assert_eq!(send(&mut flow, first), 0);
         flow.hold((node(1), EPOCH, REGISTRATION), 1);
-        assert_eq!(flow.closes_at(), None, "the other one may miss it");
+        assert_eq!(flow.final_watermark_at(), None, "the other one may miss it");
         flow.hold((node(2), EPOCH, REGISTRATION), 9);
         let closes = Some(first + CLOSE_AFTER);
-        assert_eq!(flow.closes_at(), closes, "another one may follow");
+        assert_eq!(flow.final_watermark_at(), closes, "another one may follow");
         assert_eq!(send(&mut flow, second), 1, "another batch says it");
         for number in [1, 2] {
             flow.hold((node(number), EPOCH, REGISTRATION), 2);
         }
-        assert_eq!(flow.closes_at(), Some(second + CLOSE_AFTER));
+        assert_eq!(flow.final_watermark_at(), Some(second + CLOSE_AFTER));
         flow.close();
-        assert_eq!(flow.closes_at(), None);
+        assert_eq!(flow.final_watermark_at(), None);
     }
 
     #[test]
-    fn what_another_incarnation_or_holding_has_does_not_count() {
+    fn other_incarnations_and_registrations_do_not_raise_the_watermark() {
         let mut flow = flow();
         send(&mut flow, Time::ZERO);
         flow.hold((node(1), EPOCH, REGISTRATION), 1);

@@ -11,7 +11,7 @@ use crate::api::{
 };
 use crate::traces::net::{Due, Net};
 use crate::wire::dest_set::{DestMember, DestSet};
-use crate::wire::digest::{Claim, FlowDigest, Pull, Span, Why};
+use crate::wire::digest::{Claim, FlowDigest, GoneReason, Pull, Span};
 use crate::wire::relay::{RelayHead, Relayed};
 use crate::wire::{Control, DataHead, decode_control, decode_data};
 
@@ -260,9 +260,9 @@ impl Net {
                     "gone are {}, {}",
                     pull_text(&gone.pull),
                     match gone.why {
-                        Why::NotKept => "not kept",
-                        Why::NotMeant => "not meant",
-                        Why::LeftOut => "left out",
+                        GoneReason::NotKept => "not kept",
+                        GoneReason::NotAddressed => "not meant",
+                        GoneReason::LeftOut => "left out",
                     }
                 ),
             },
@@ -283,7 +283,7 @@ impl Net {
             .collect();
         let inner = match &head.what {
             Relayed::Datagram => return None,
-            Relayed::Failed(failed) => match failed.beyond {
+            Relayed::Failed(failed) => match failed.unreachable {
                 Some(beyond) => format!("no route on to {}", name(beyond)),
                 None => "something is missing".to_owned(),
             },
@@ -401,10 +401,10 @@ fn digest_text(digest: &FlowDigest) -> String {
         version,
         upto,
         aged,
-        beyond,
+        sack_ranges: beyond,
         stability,
         claim,
-        heard,
+        forwarded_claims: heard,
     } = digest;
     let beyond = beyond.iter().map(|span| {
         let Span { first, last } = span;

@@ -19,7 +19,7 @@ use crate::api::{CallId, FlowId};
 pub struct Batch {
     count: u32,
     /// Whether any of the messages may be a request.
-    asks: bool,
+    has_requests: bool,
     /// The prefix of a single message whose payload is stored separately to avoid a copy; otherwise empty.
     head: Bytes,
     body: Bytes,
@@ -51,7 +51,7 @@ pub struct BatchMessage {
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
     count: u32,
-    asks: bool,
+    has_requests: bool,
     body: BytesMut,
     /// The keys of the messages, up to the last one that has a key.
     keys: Vec<Bytes>,
@@ -77,7 +77,7 @@ const PREFIX_BYTES_MAX: usize = 20;
 pub(crate) const BATCH_OVERHEAD_BYTES: usize = 192;
 /// The maximum number of requests in a batch.
 /// The limit exists because every request is answered, if only with a refusal.
-const QUESTIONS_MAX: usize = 65_536;
+const REQUESTS_MAX: usize = 65_536;
 /// A batch is full when it has this many bytes.
 pub const BATCH_BYTES_FULL: usize = 64 << 10;
 
@@ -88,7 +88,7 @@ impl Batch {
         let prefix = Prefix::new(payload.len(), call);
         Batch {
             count: 1,
-            asks: call.is_some(),
+            has_requests: call.is_some(),
             head: Bytes::copy_from_slice(prefix.as_slice()),
             body: payload,
             note: None,
@@ -117,7 +117,7 @@ impl Batch {
         let prefix = Prefix::new(said.len(), Some(NOTE));
         Batch {
             count: 1,
-            asks: false,
+            has_requests: false,
             head: Bytes::copy_from_slice(prefix.as_slice()),
             body: said.into(),
             note: Some(note),
@@ -126,23 +126,23 @@ impl Batch {
     }
 
     /// The note, if the batch is one.
-    pub(crate) fn noted(&self) -> Option<&Note> {
+    pub(crate) fn as_note(&self) -> Option<&Note> {
         self.note.as_ref()
     }
 
     /// Whether the batch holds only plain messages: no request and no note.
     pub(crate) fn is_replayable(&self) -> bool {
-        self.note.is_none() && !self.asks
+        self.note.is_none() && !self.has_requests
     }
 
     /// Whether the sender awaits a reply to any of its messages.
-    pub(crate) fn asks(&self) -> bool {
-        self.asks
+    pub(crate) fn has_requests(&self) -> bool {
+        self.has_requests
     }
 
     /// Whether the batch holds exactly one message, which is not a request.
     pub(crate) fn is_lone_message(&self) -> bool {
-        self.count == 1 && !self.asks
+        self.count == 1 && !self.has_requests
     }
 
     /// The only message's payload.
@@ -168,9 +168,9 @@ impl Batch {
             }
             rest.advance(len);
         }
-        (count > 0 && rest.is_empty() && questions <= QUESTIONS_MAX).then_some(Batch {
+        (count > 0 && rest.is_empty() && questions <= REQUESTS_MAX).then_some(Batch {
             count,
-            asks: questions > 0,
+            has_requests: questions > 0,
             head: Bytes::new(),
             body,
             note,
@@ -185,8 +185,8 @@ impl Batch {
     }
 
     /// The calls to which the sender awaits replies.
-    pub(crate) fn questions(&self) -> impl Iterator<Item = CallId> {
-        let messages = self.asks.then(|| self.clone().into_messages());
+    pub(crate) fn requests(&self) -> impl Iterator<Item = CallId> {
+        let messages = self.has_requests.then(|| self.clone().into_messages());
         let calls = messages.into_iter().flatten().map(|message| message.call);
         calls.flatten()
     }
@@ -219,13 +219,13 @@ impl Batch {
             return self;
         }
         debug_assert!(count < self.count, "a batch holds at least one message");
-        let (left, asks) = (self.count - count, self.asks);
+        let (left, asks) = (self.count - count, self.has_requests);
         let keys = self.keys().get(count as usize..).map(Into::into);
         let mut messages = self.into_messages();
         messages.by_ref().take(count as usize).for_each(drop);
         Batch {
             count: left,
-            asks,
+            has_requests: asks,
             head: messages.head,
             body: messages.body,
             note: None,
@@ -256,7 +256,7 @@ impl BatchBuilder {
         self.body.extend_from_slice(prefix.as_slice());
         self.body.extend_from_slice(payload);
         self.count += 1;
-        self.asks |= call.is_some();
+        self.has_requests |= call.is_some();
     }
 
     /// Appends a message with a key; an empty key means none.
@@ -284,13 +284,13 @@ impl BatchBuilder {
     /// Takes the gathered messages as a batch; `None` if there are none.
     pub fn take(&mut self) -> Option<Batch> {
         let count = std::mem::take(&mut self.count);
-        let asks = std::mem::take(&mut self.asks);
+        let asks = std::mem::take(&mut self.has_requests);
         let keys = std::mem::take(&mut self.keys);
         (count > 0).then(|| {
             self.expected = self.body.len();
             Batch {
                 count,
-                asks,
+                has_requests: asks,
                 head: Bytes::new(),
                 body: self.body.split().freeze(),
                 note: None,
@@ -415,7 +415,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_goes_in_comes_out(
+        fn batches_round_trip(
             messages in proptest::collection::vec((proptest::collection::vec(any::<u8>(), 0..300), proptest::option::of(1u64..)), 1..40),
         ) {
             let mut builder = BatchBuilder::new();
@@ -429,13 +429,13 @@ mod tests {
             prop_assert_eq!(parsed.as_ref(), Some(&batch));
             prop_assert_eq!(Batch::parse(batch.count() + 1, body.clone()), None);
             let asked: Vec<_> = messages.iter().filter_map(|(_, call)| call.map(CallId)).collect();
-            prop_assert_eq!(batch.questions().collect::<Vec<_>>(), asked);
+            prop_assert_eq!(batch.requests().collect::<Vec<_>>(), asked);
             let out: Vec<_> = batch.into_messages().map(|m| (m.payload.to_vec(), m.call.map(|c| c.0))).collect();
             prop_assert_eq!(out, messages);
         }
 
         #[test]
-        fn any_bytes_are_refused_or_taken_apart_whole(count in 0u32..50, body in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_are_rejected_or_parse_completely(count in 0u32..50, body in proptest::collection::vec(any::<u8>(), 0..200)) {
             if let Some(batch) = Batch::parse(count, body.into()) {
                 prop_assert_eq!(batch.into_messages().count(), count as usize);
             }
@@ -452,8 +452,8 @@ mod tests {
         let (head, body) = batch.parts();
         let wire: Bytes = [&head[..], &body[..]].concat().into();
         let received = Batch::parse(1, wire.clone()).expect("well-formed");
-        assert_eq!(received.noted(), Some(&note));
-        assert_eq!(received.questions().count(), 0);
+        assert_eq!(received.as_note(), Some(&note));
+        assert_eq!(received.requests().count(), 0);
         let twice: Bytes = [&wire[..], &wire[..]].concat().into();
         assert_eq!(Batch::parse(2, twice), None);
         let tail: Bytes = [&[wire[0] + 2], &wire[1..], &[0]].concat().into();

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::FlowId;
 use crate::api::mode::Mode;
-use crate::wire::digest::Why;
-use crate::wire::{FlowKey, SEQ_MAX, few};
+use crate::wire::digest::GoneReason;
+use crate::wire::{FlowKey, SEQ_MAX, bounded_vec};
 
 /// One version of a flow's destination set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -17,7 +17,7 @@ pub(crate) struct DestSet {
     pub(crate) role: RoleName,
     pub(crate) mode: Mode,
     /// The origin's incarnation in which the flow's sequence numbers began; they continue in later incarnations of the same process.
-    pub(crate) born: Epoch,
+    pub(crate) first_epoch: Epoch,
     /// Sorted by node.
     pub(crate) members: Vec<DestMember>,
     /// The holders that were evicted because they were too slow, sorted by node.
@@ -25,7 +25,7 @@ pub(crate) struct DestSet {
     /// Describes the large payload, if the flow carries one.
     pub(crate) large: Option<LargeHead>,
     /// In causal order, the flows that batches may depend on.
-    #[serde(deserialize_with = "few::<SOURCES_MAX, _, _>")]
+    #[serde(deserialize_with = "bounded_vec::<SOURCES_MAX, _, _>")]
     pub(crate) sources: Vec<FlowKey>,
 }
 
@@ -92,19 +92,23 @@ impl DestSet {
     }
 
     /// Why a node that had all of `first..=last` does not send them to this incarnation of a peer, according to this set.
-    pub(crate) fn why_not(&self, (node, epoch): (NodeId, Epoch), (first, last): (u64, u64)) -> Why {
+    pub(crate) fn gone_reason(
+        &self,
+        (node, epoch): (NodeId, Epoch),
+        (first, last): (u64, u64),
+    ) -> GoneReason {
         let member = self.member(node);
         if member.is_some_and(|member| member.epoch > epoch) {
             // The set names a later incarnation of the peer than the one given, so it says nothing about that one.
-            return Why::NotKept;
+            return GoneReason::NotKept;
         }
         let member = member.filter(|member| member.epoch == epoch);
         let evicted = self.evicted(node);
         match evicted.filter(|evicted| evicted.epoch == epoch) {
-            Some(evicted) if evicted.upto < first => Why::LeftOut,
-            Some(evicted) if evicted.start <= last => Why::NotKept,
-            _ if member.is_some_and(|member| member.start <= last) => Why::NotKept,
-            _ => Why::NotMeant,
+            Some(evicted) if evicted.upto < first => GoneReason::LeftOut,
+            Some(evicted) if evicted.start <= last => GoneReason::NotKept,
+            _ if member.is_some_and(|member| member.start <= last) => GoneReason::NotKept,
+            _ => GoneReason::NotAddressed,
         }
     }
 

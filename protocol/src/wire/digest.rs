@@ -19,13 +19,13 @@ pub(crate) struct FlowDigest {
     pub(crate) aged: u64,
     /// Selective acknowledgement (SACK) ranges: a few runs after a hole, which the member also had at its previous digest.
     /// It will deliver them whether the hole is filled or given up, so a peer that misses them should pull them too.
-    pub(crate) beyond: Vec<Span>,
+    pub(crate) sack_ranges: Vec<Span>,
     /// The stability watermark: every member of the destination set has every message up to here.
     pub(crate) stability: u64,
     /// In a k-safe flow, the member's claim about which messages are safe.
     pub(crate) claim: Option<Claim>,
     /// The claims of other members, forwarded for peers that cannot hear them directly; empty as long as the flow makes progress.
-    pub(crate) heard: Vec<Forwarded>,
+    pub(crate) forwarded_claims: Vec<Forwarded>,
 }
 
 /// A member's claim about the messages from `from` up to the last one that it has.
@@ -70,16 +70,16 @@ pub(crate) struct Pull {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gone {
     pub(crate) pull: Pull,
-    pub(crate) why: Why,
+    pub(crate) why: GoneReason,
 }
 
 /// Why a node has none of the messages that a peer pulled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Why {
+pub(crate) enum GoneReason {
     /// The node has released the messages, or never had them.
     NotKept,
     /// The node had all of the messages, and knows no destination set that contains the peer.
-    NotMeant,
+    NotAddressed,
     /// The node had all of the messages, and the peer was evicted before they were sent.
     LeftOut,
 }
@@ -87,7 +87,7 @@ pub(crate) enum Why {
 impl FlowDigest {
     /// The number of entries: the digest itself and its forwarded claims.
     pub(crate) fn weight(&self) -> usize {
-        1 + self.heard.len()
+        1 + self.forwarded_claims.len()
     }
 
     /// A digest that carries only the stability watermark.
@@ -97,10 +97,10 @@ impl FlowDigest {
             version,
             upto: 0,
             aged: 0,
-            beyond: Vec::new(),
+            sack_ranges: Vec::new(),
             stability,
             claim: None,
-            heard: Vec::new(),
+            forwarded_claims: Vec::new(),
         }
     }
 
@@ -114,28 +114,28 @@ impl FlowDigest {
             follows
         };
         self.reach().max(self.stability) > SEQ_MAX
-            || self.beyond.len() > BEYOND_MAX
-            || !self.beyond.iter().all(follows)
+            || self.sack_ranges.len() > SACK_RANGES_MAX
+            || !self.sack_ranges.iter().all(follows)
             || self.aged > self.upto
             || self.claim.is_some_and(|claim| claim.is_impossible())
-            || self.heard.len() > FORWARDED_MAX
-            || self.heard.iter().any(heard)
+            || self.forwarded_claims.len() > FORWARDED_MAX
+            || self.forwarded_claims.iter().any(heard)
     }
 
     /// Whether the digest asks for an answer: its sender retains messages and may be waiting for what others know.
     /// Answers never do, nor do digests that report an arrival at once.
-    pub(crate) fn asks(&self) -> bool {
-        self.aged > 0 || !self.beyond.is_empty()
+    pub(crate) fn wants_answer(&self) -> bool {
+        self.aged > 0 || !self.sack_ranges.is_empty()
     }
 
     /// The last message that the member has.
     pub(crate) fn reach(&self) -> u64 {
-        self.beyond.last().map_or(self.upto, |span| span.last)
+        self.sack_ranges.last().map_or(self.upto, |span| span.last)
     }
 
     /// Trims the digest for a member to which no message after `last` is addressed.
     pub(crate) fn upto(mut self, last: u64) -> Self {
-        self.beyond.retain(|span| span.last <= last);
+        self.sack_ranges.retain(|span| span.last <= last);
         FlowDigest {
             upto: self.upto.min(last),
             aged: self.aged.min(last),
@@ -145,7 +145,7 @@ impl FlowDigest {
 
     /// Trims the digest for a member whose first message is `start`; positions before `start` become 0.
     pub(crate) fn since(mut self, start: u64) -> Self {
-        self.beyond.retain(|span| span.last >= start);
+        self.sack_ranges.retain(|span| span.last >= start);
         let due = |upto: u64| if upto < start { 0 } else { upto };
         FlowDigest {
             upto: due(self.upto),
@@ -168,7 +168,7 @@ impl Claim {
     }
 
     /// Whether the member has given all of these messages up, or they were not addressed to it.
-    pub(crate) fn is_without(&self, batch: Span) -> bool {
+    pub(crate) fn has_skipped(&self, batch: Span) -> bool {
         self.from > batch.last && !self.knows(batch)
     }
 
@@ -206,7 +206,7 @@ impl Span {
 }
 
 /// The maximum number of SACK ranges in one flow's digest.
-pub(crate) const BEYOND_MAX: usize = 8;
+pub(crate) const SACK_RANGES_MAX: usize = 8;
 
 /// The maximum number of forwarded claims in one flow's digest.
 pub(crate) const FORWARDED_MAX: usize = 256;

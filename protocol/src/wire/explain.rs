@@ -123,7 +123,7 @@ mod tests {
     use rolecast_membership::{Epoch, NodeId};
 
     #[test]
-    fn frames_are_told_in_words() {
+    fn frames_are_explained_as_text() {
         let head = DataHead::Resume {
             from: Epoch(3),
             to: Epoch(4),
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_for_whoever_they_end_at() {
+    fn relayed_messages_count_only_at_their_destination() {
         let batch = encode_head(&DataHead::Batch {
             key: FlowKey {
                 origin: NodeId::from_bytes([7; 32]),
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn payload_is_counted_in_what_goes_over_others_and_nothing_else_is() {
+    fn only_payload_bytes_are_counted_in_relayed_frames() {
         let relayed = |stream_kind| {
             encode_head(&DataHead::Relay(RelayHead {
                 hops: [1, 2, 3].map(|one| NodeId::from_bytes([one; 32])).to_vec(),

@@ -8,7 +8,7 @@ use rolecast_membership::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::api::StreamKind;
-use crate::wire::{RELAY_TAG, data_tag, few};
+use crate::wire::{RELAY_TAG, bounded_vec, data_tag};
 
 /// The maximum number of links in a route, with three relaying nodes: enough for any shortest path among five nodes.
 pub(crate) const HOPS_MAX: usize = 4;
@@ -19,7 +19,7 @@ pub(crate) const ROUTE_MAX: usize = HOPS_MAX + 1;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RelayHead {
     /// All nodes of the route in order, from the source to the destination.
-    #[serde(deserialize_with = "few::<ROUTE_MAX, _, _>")]
+    #[serde(deserialize_with = "bounded_vec::<ROUTE_MAX, _, _>")]
     pub(crate) hops: Vec<NodeId>,
     /// The index in `hops` of the node at the receiving end of the current link.
     pub(crate) at: u8,
@@ -62,7 +62,7 @@ pub(crate) struct Failed {
     pub(crate) route: u64,
     /// The next node, if there is no link to it.
     /// `None` if that link is idle-closed or has no room, or if the destination itself misses earlier frames.
-    pub(crate) beyond: Option<NodeId>,
+    pub(crate) unreachable: Option<NodeId>,
 }
 
 /// The stream on which a relayed frame would travel over a direct link.
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_relayed_is_in_what_is_relayed() {
+    fn relayed_frames_cannot_be_nested() {
         let inner = head(&[1, 2, 3], 1).encode();
         assert_eq!(data_tag(&inner), Some(RELAY_TAG));
         let frame = RouteFrame {

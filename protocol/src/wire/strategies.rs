@@ -10,7 +10,7 @@ use crate::api::mode::{Dissemination, Mode, Order};
 use crate::api::{FlowId, Refusal, StreamKind};
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undelivered};
-use crate::wire::digest::{Claim, FlowDigest, Forwarded, Gone, Pull, Span, Why};
+use crate::wire::digest::{Claim, FlowDigest, Forwarded, Gone, GoneReason, Pull, Span};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, WireAnswer, encode_control, encode_head,
@@ -127,7 +127,7 @@ pub(crate) fn dest_set() -> impl Strategy<Value = DataHead> {
                 version,
                 role: "r".parse().expect("a role"),
                 mode,
-                born: Epoch(1),
+                first_epoch: Epoch(1),
                 members,
                 evicted,
                 sources,
@@ -166,8 +166,13 @@ fn relay() -> impl Strategy<Value = RelayHead> {
             ahead,
         })
     });
-    let failed = (node(), 0u64..4, proptest::option::of(node()))
-        .prop_map(|(to, route, beyond)| Relayed::Failed(Failed { to, route, beyond }));
+    let failed = (node(), 0u64..4, proptest::option::of(node())).prop_map(|(to, route, beyond)| {
+        Relayed::Failed(Failed {
+            to,
+            route,
+            unreachable: beyond,
+        })
+    });
     let what = prop_oneof![1 => Just(Relayed::Datagram), 4 => frame, 1 => failed];
     // Some routes lead from the sending node to or through the engine under test; the others are random.
     let hops = prop_oneof![
@@ -294,13 +299,17 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
             version,
             upto,
             aged,
-            beyond,
+            sack_ranges: beyond,
             stability,
             claim,
-            heard,
+            forwarded_claims: heard,
         },
     );
-    let why = prop_oneof![Just(Why::NotKept), Just(Why::NotMeant), Just(Why::LeftOut)];
+    let why = prop_oneof![
+        Just(GoneReason::NotKept),
+        Just(GoneReason::NotAddressed),
+        Just(GoneReason::LeftOut)
+    ];
     let flows = proptest::collection::vec(flow_ack(), 0..3);
     let received = || (number(), number()).prop_map(<[u64; 2]>::from);
     let known = proptest::option::of((epoch(), received()));

@@ -89,7 +89,7 @@ fn failed() -> Relayed {
     Relayed::Failed(Failed {
         to: id(4),
         route: 1,
-        beyond: None,
+        unreachable: None,
     })
 }
 

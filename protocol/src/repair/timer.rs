@@ -11,24 +11,24 @@ use rolecast_membership::Time;
 
 /// The anti-entropy timer of one flow.
 #[derive(Debug, Default)]
-pub(crate) struct Rounds {
+pub(crate) struct AntiEntropyTimer {
     pace: Pace,
     /// When the next round is due.
     due_at: Option<Time>,
     /// When the last round took place, or when a batch restarted the stopped timer.
     last_at: Time,
     /// The number of rounds since the last change.
-    since_news: u32,
+    rounds_since_change: u32,
     /// The number of rounds since the last batch, regardless of other changes.
-    since_batch: u32,
+    rounds_since_batch: u32,
     /// At the last round: the message up to which this node had the flow, and the highest message that it had.
-    told: (u64, u64),
+    last_reported: (u64, u64),
     /// When the last batch arrived.
     batch_at: Option<Time>,
     /// Whether the last batch closely followed the one before it.
     streams: bool,
     /// The deadline for which this flow is entered in the engine's timer queue, if any.
-    look_at: Option<Time>,
+    queued_at: Option<Time>,
 }
 
 /// How soon a digest follows a change.
@@ -59,15 +59,15 @@ const DELAY_SLOW: Duration = Duration::from_millis(250);
 /// The longest interval between two rounds.
 const PERIOD_MAX: Duration = Duration::from_millis(500);
 /// The number of rounds after a change before the backoff begins; the second one offers the messages that are not merely in flight.
-const AT_ONCE: u32 = 2;
+const ROUNDS_BEFORE_BACKOFF: u32 = 2;
 /// After this many rounds without a change, the interval has reached `PERIOD_MAX`.
-const SLOW: u32 = 9;
+const ROUNDS_TO_PERIOD_MAX: u32 = 9;
 
-impl Rounds {
+impl AntiEntropyTimer {
     pub(crate) fn new(pace: Pace) -> Self {
-        Rounds {
+        AntiEntropyTimer {
             pace,
-            ..Rounds::default()
+            ..AntiEntropyTimer::default()
         }
     }
 
@@ -83,13 +83,13 @@ impl Rounds {
     /// Records that another batch is retained.
     #[inline]
     pub(crate) fn on_batch(&mut self, now: Time) {
-        self.since_batch = 0;
+        self.rounds_since_batch = 0;
         let before = self.batch_at.replace(now);
         self.streams = before.is_some_and(|before| now < before + CALM_DELAY);
         if self.due_at.is_none() {
             self.last_at = now;
         }
-        self.on_news(now);
+        self.on_change(now);
         if self.pace == Pace::Calm {
             // More batches may follow, but the digest is not postponed indefinitely.
             let calm = (now + CALM_DELAY).min(self.last_at + DELAY_IN_STREAM);
@@ -99,8 +99,8 @@ impl Rounds {
 
     /// Schedules a round soon, because of a change that the other members should learn of.
     #[inline]
-    pub(super) fn on_news(&mut self, now: Time) {
-        self.since_news = 0;
+    pub(super) fn on_change(&mut self, now: Time) {
+        self.rounds_since_change = 0;
         let soon = now + self.delay();
         self.due_at = Some(self.due_at.map_or(soon, |at| at.min(soon)));
     }
@@ -121,11 +121,14 @@ impl Rounds {
     /// This node has every message up to `upto`, and none after `reach`.
     /// Returns the same two values as of the previous round, capped at the current ones.
     pub(crate) fn begin(&mut self, now: Time, (upto, reach): (u64, u64)) -> (u64, u64) {
-        let (told, reached) = std::mem::replace(&mut self.told, (upto, reach));
+        let (told, reached) = std::mem::replace(&mut self.last_reported, (upto, reach));
         let aged = (told.min(upto), reached.min(reach));
-        let doublings = self.since_news.saturating_sub(AT_ONCE - 1).min(16);
-        self.since_news = self.since_news.saturating_add(1);
-        self.since_batch = self.since_batch.saturating_add(1);
+        let doublings = self
+            .rounds_since_change
+            .saturating_sub(ROUNDS_BEFORE_BACKOFF - 1)
+            .min(16);
+        self.rounds_since_change = self.rounds_since_change.saturating_add(1);
+        self.rounds_since_batch = self.rounds_since_batch.saturating_add(1);
         self.last_at = now;
         let period = (self.delay() * (1 << doublings)).min(PERIOD_MAX);
         self.due_at = Some(now + period);
@@ -135,21 +138,21 @@ impl Rounds {
     /// Whether a digest would be useless at this point.
     /// A digest offers what this node had at its previous round, and all members have every message up to `agreed`.
     pub(super) fn has_no_offer(&self, agreed: u64) -> bool {
-        let (upto, reach) = self.told;
-        self.pace == Pace::Calm && self.since_news == 0 && upto.max(reach) <= agreed
+        let (upto, reach) = self.last_reported;
+        self.pace == Pace::Calm && self.rounds_since_change == 0 && upto.max(reach) <= agreed
     }
 
     /// Switches to the longest interval, because the other members seem to be up to date.
     pub(super) fn lose_interest(&mut self, now: Time) {
-        if (AT_ONCE..SLOW).contains(&self.since_news) {
-            self.since_news = SLOW;
+        if (ROUNDS_BEFORE_BACKOFF..ROUNDS_TO_PERIOD_MAX).contains(&self.rounds_since_change) {
+            self.rounds_since_change = ROUNDS_TO_PERIOD_MAX;
             self.due_at = self.due_at.map(|at| at.max(now + PERIOD_MAX));
         }
     }
 
-    /// Whether more than `AT_ONCE` rounds have passed without another batch.
+    /// Whether more than `ROUNDS_BEFORE_BACKOFF` rounds have passed without another batch.
     pub(crate) fn is_stuck(&self) -> bool {
-        self.since_batch > AT_ONCE
+        self.rounds_since_batch > ROUNDS_BEFORE_BACKOFF
     }
 
     /// Whether rounds have gone on for a third of a second without a change.
@@ -159,7 +162,7 @@ impl Rounds {
             Pace::Fast => 8,
             Pace::Calm | Pace::Slow => 4,
         };
-        self.since_news > rounds
+        self.rounds_since_change > rounds
     }
 
     /// Whether another batch is likely, because the last two arrived recently and in quick succession.
@@ -175,14 +178,14 @@ impl Rounds {
 
     /// Sets the deadline for the timer queue to the next round; returns the previous and the current deadline if they differ.
     #[inline]
-    pub(super) fn look_later(&mut self) -> Option<(Option<Time>, Option<Time>)> {
-        let before = std::mem::replace(&mut self.look_at, self.due_at);
-        (before != self.look_at).then_some((before, self.look_at))
+    pub(super) fn reschedule(&mut self) -> Option<(Option<Time>, Option<Time>)> {
+        let before = std::mem::replace(&mut self.queued_at, self.due_at);
+        (before != self.queued_at).then_some((before, self.queued_at))
     }
 
     /// Handles the expiry of the deadline `noted`; returns whether a round is due.
-    pub(crate) fn look(&mut self, noted: Time) -> bool {
-        let counts = self.look_at.take_if(|at| *at == noted).is_some();
+    pub(crate) fn on_timeout(&mut self, noted: Time) -> bool {
+        let counts = self.queued_at.take_if(|at| *at == noted).is_some();
         counts && self.due_at.is_some_and(|at| at <= noted)
     }
 }
@@ -195,13 +198,13 @@ mod tests {
         Time::from_millis(ms)
     }
 
-    fn due(rounds: &Rounds) -> Time {
+    fn due(rounds: &AntiEntropyTimer) -> Time {
         rounds.due_at.expect("something is kept")
     }
 
     #[test]
-    fn they_come_twice_at_once_and_then_ever_more_seldom() {
-        let mut rounds = Rounds::default();
+    fn two_quick_rounds_are_followed_by_backoff() {
+        let mut rounds = AntiEntropyTimer::default();
         rounds.on_batch(Time::ZERO);
         let mut waits = Vec::new();
         let mut aged = Vec::new();
@@ -213,15 +216,15 @@ mod tests {
         assert_eq!(waits, [5, 5, 10, 20, 40, 80, 160, 320, 500, 500, 500]);
         assert_eq!(aged[..3], [0, 1, 1]);
         let at = due(&rounds);
-        rounds.on_news(at);
+        rounds.on_change(at);
         assert_eq!(due(&rounds), at);
         rounds.begin(at, (1, 1));
         assert_eq!(due(&rounds), at + ROUND_DELAY);
     }
 
     #[test]
-    fn a_stream_is_told_of_now_and_then_and_soon_after_it_ends() {
-        let mut rounds = Rounds::new(Pace::Calm);
+    fn a_stream_has_periodic_rounds_and_one_soon_after_it_ends() {
+        let mut rounds = AntiEntropyTimer::new(Pace::Calm);
         let mut told = Vec::new();
         for at in 0..=220 {
             if rounds.due_at.is_some_and(|due| due <= ms(at)) {
@@ -240,25 +243,25 @@ mod tests {
     }
 
     #[test]
-    fn when_to_look_follows_what_comes() {
-        let mut rounds = Rounds::new(Pace::Calm);
-        assert_eq!(rounds.look_later(), None);
+    fn the_queued_deadline_follows_the_batches() {
+        let mut rounds = AntiEntropyTimer::new(Pace::Calm);
+        assert_eq!(rounds.reschedule(), None);
         let first = Time::ZERO + CALM_DELAY;
         rounds.on_batch(Time::ZERO);
-        assert_eq!(rounds.look_later(), Some((None, Some(first))));
-        assert_eq!(rounds.look_later(), None, "nothing has changed");
+        assert_eq!(rounds.reschedule(), Some((None, Some(first))));
+        assert_eq!(rounds.reschedule(), None, "nothing has changed");
         rounds.on_batch(ms(2));
         let second = ms(2) + CALM_DELAY;
-        assert_eq!(rounds.look_later(), Some((Some(first), Some(second))));
-        assert!(!rounds.look(first), "that counts no more");
-        assert!(rounds.look(second));
+        assert_eq!(rounds.reschedule(), Some((Some(first), Some(second))));
+        assert!(!rounds.on_timeout(first), "that counts no more");
+        assert!(rounds.on_timeout(second));
         rounds.stop();
-        assert_eq!(rounds.look_later(), None, "there is nothing to tell");
+        assert_eq!(rounds.reschedule(), None, "there is nothing to tell");
     }
 
     #[test]
-    fn what_is_told_slowly_is_told_in_the_end_too() {
-        let mut rounds = Rounds::new(Pace::Slow);
+    fn the_slow_pace_still_has_rounds() {
+        let mut rounds = AntiEntropyTimer::new(Pace::Slow);
         rounds.on_batch(Time::ZERO);
         let mut waits = Vec::new();
         for _ in 0..4 {
@@ -270,11 +273,11 @@ mod tests {
     }
 
     #[test]
-    fn who_loses_interest_has_told_twice_and_is_woken_by_news() {
-        let mut rounds = Rounds::default();
+    fn interest_is_lost_only_after_two_rounds_and_returns_on_change() {
+        let mut rounds = AntiEntropyTimer::default();
         rounds.on_batch(Time::ZERO);
         let mut now = due(&rounds);
-        for _ in 0..AT_ONCE {
+        for _ in 0..ROUNDS_BEFORE_BACKOFF {
             rounds.lose_interest(now);
             assert_eq!(due(&rounds), now, "it has not told twice");
             rounds.begin(now, (1, 1));
@@ -287,7 +290,7 @@ mod tests {
         assert_eq!(due(&rounds), slow, "it is put off once");
         rounds.begin(slow, (1, 1));
         assert_eq!(due(&rounds), slow + PERIOD_MAX);
-        rounds.on_news(slow);
+        rounds.on_change(slow);
         assert_eq!(due(&rounds), slow + ROUND_DELAY);
     }
 }

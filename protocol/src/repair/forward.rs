@@ -22,23 +22,23 @@ use crate::wire::encode_head;
 use crate::wire::{DataHead, FlowKey, decode_data};
 
 /// A batch is forwarded to at most this many members of its destination set that this node does not know.
-const STRANGERS_MAX: usize = 256;
+const UNKNOWN_MEMBERS_MAX: usize = 256;
 
 impl Receiver {
     /// Whether the destination set accompanies a forwarded batch to recipients that do not know the set.
     ///
     /// A node that forwards to all members sends each of them the set once.
     /// A node that forwards to a few sends it with the first batch of that version, and other members have to pull it.
-    fn passes_on_set(&mut self, key: FlowKey, version: u32, audience: Audience) -> bool {
+    fn forwards_set(&mut self, key: FlowKey, version: u32, audience: Audience) -> bool {
         let flow = self.flows.get_mut(&key);
-        let first = flow.is_some_and(|flow| flow.pass_on_set(version));
+        let first = flow.is_some_and(|flow| flow.should_forward_set(version));
         first || audience == Audience::All
     }
 }
 
 impl Links {
     /// Whether frames forwarded to a peer can be expected to arrive soon.
-    fn gets_on(&self, node: NodeId) -> bool {
+    fn is_making_progress(&self, node: NodeId) -> bool {
         let peer = self.get(node).filter(|peer| peer.is_linked());
         peer.is_some_and(|peer| !peer.session.as_ref().is_some_and(Session::is_stuck))
     }
@@ -46,7 +46,7 @@ impl Links {
 
 impl Repair {
     /// Retains a batch that was received for the first time, forwards it, or both, as the flow's dissemination requires.
-    pub(crate) fn pass_on(
+    pub(crate) fn disseminate(
         &mut self,
         cx: &mut Context,
         sender: &mut Sender,
@@ -75,7 +75,7 @@ impl Repair {
         let keeps = flow.is_some_and(FlowIn::keeps);
         #[cfg(feature = "canaries")]
         if planted!(StrangersHeard) || planted!(StrangersInvented) {
-            pass_on_invention(cx, &known, numbers, body);
+            forward_forged(cx, &known, numbers, body);
         }
         let audience = spread::of(known.set.mode).on_first_receipt();
         let relayed = (audience != Audience::Nobody).then(|| known.clone());
@@ -91,7 +91,7 @@ impl Repair {
             self.retain(cx, sender, receiver, now, key, batch);
         }
         if let Some(known) = relayed {
-            relay(
+            forward(
                 cx,
                 sender,
                 receiver,
@@ -106,18 +106,18 @@ impl Repair {
     /// Handles a forwarded batch that a session has dropped for lack of room.
     pub(crate) fn on_dropped(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         OutFrame { head, body, cargo }: OutFrame,
     ) {
-        let Cargo::Relay { key, upto, awaited } = cargo else {
+        let Cargo::Forwarded { key, upto, awaited } = cargo else {
             return;
         };
         self.keep_dropped(cx, sender, receiver, key, upto, (head, body));
         if let Some(flow) = receiver.flows.get_mut(&key).filter(|_| awaited) {
             flow.on_relayed(upto);
-            receiver.ack_at_leisure(cx, key);
+            receiver.ack_at_next_tick(cx, key);
         }
     }
 
@@ -125,7 +125,7 @@ impl Repair {
     /// Applies to flows in which no member would retain it otherwise.
     fn keep_dropped(
         &mut self,
-        cx: &mut Context,
+        cx: &Context,
         sender: &mut Sender,
         receiver: &mut Receiver,
         key: FlowKey,
@@ -154,9 +154,9 @@ impl Repair {
 }
 
 /// Forwards a batch to `audience`.
-pub(crate) fn relay(
+pub(crate) fn forward(
     cx: &mut Context,
-    sender: &mut Sender,
+    sender: &Sender,
     receiver: &mut Receiver,
     known: &KnownDestSet,
     (from, audience): (NodeId, Audience),
@@ -165,14 +165,14 @@ pub(crate) fn relay(
 ) {
     let (key, version) = (known.set.key, known.set.version);
     let awaits = spread::of(known.set.mode).awaits_relays();
-    let with_set = receiver.passes_on_set(key, version, audience);
+    let with_set = receiver.forwards_set(key, version, audience);
     let have_it = [cx.me.id, from, key.origin];
     // The origin may know members that this node does not know yet; their number is capped because the origin could name any number.
     let strangers = Cell::new(0);
     let exists = |node| {
         let known = cx.links.is_linked(node) || cx.group.membership.member(node).is_some();
         strangers.set(strangers.get() + usize::from(!known));
-        known || strangers.get() <= STRANGERS_MAX
+        known || strangers.get() <= UNKNOWN_MEMBERS_MAX
     };
     let targets = audience.choose(
         &known.set,
@@ -193,8 +193,8 @@ pub(crate) fn relay(
         if with_set {
             receiver.announce_known(cx, to, known, true);
         }
-        let awaited = awaits && cx.links.gets_on(member.node);
-        let cargo = Cargo::Relay {
+        let awaited = awaits && cx.links.is_making_progress(member.node);
+        let cargo = Cargo::Forwarded {
             key,
             upto: last,
             awaited,
@@ -221,7 +221,7 @@ pub(crate) fn relay(
 
 /// Forwards a batch in the name of a node that never existed.
 #[cfg(feature = "canaries")]
-fn pass_on_invention(cx: &mut Context, known: &KnownDestSet, numbers: &BatchNumbers, body: &Bytes) {
+fn forward_forged(cx: &mut Context, known: &KnownDestSet, numbers: &BatchNumbers, body: &Bytes) {
     if known.set.large.is_some() {
         return;
     }
