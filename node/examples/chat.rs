@@ -1,4 +1,4 @@
-//! A chat over a role: whoever holds `chat:ROOM` reads along.
+//! A chat over a role: every holder of `chat:ROOM` reads along.
 //!
 //! `cargo run -p rolecast --example chat` shows three people in one process.
 //!
@@ -47,7 +47,7 @@ async fn start(secret: &MeshSecret, seeds: &[&String]) -> Result<Node, Box<dyn E
     Ok(builder.seeds(seeds).start().await?)
 }
 
-/// What is typed goes to everybody in the room, what they type is printed.
+/// Sends each typed line to the room, and prints the lines of the other members.
 async fn converse(node: Node, name: &str) -> Result<(), Box<dyn Error>> {
     let mut inbox = node.register_of::<Line>(ROOM).await?;
     let room = node.channel_of::<Line>(ROOM);
@@ -108,7 +108,7 @@ async fn demonstrate() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Says a line, and waits until everybody has read it.
+/// Sends a line, and waits until every member has read it.
 async fn say(room: &TypedChannel<Line>, name: &str, text: &str) -> Result<(), Box<dyn Error>> {
     let line = Line {
         name: name.to_owned(),

@@ -28,7 +28,7 @@ const ROLE: &str = "counter:replica";
 enum Word {
     /// The sender has counted this far.
     Counted(u64),
-    /// What do you know?
+    /// Asks a replica for all the counts that it knows.
     Tell,
 }
 
@@ -69,12 +69,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Asks all others what they know.
+    /// Asks the other replicas for their counts.
     async fn catch_up(&mut self) -> Result<(), Box<dyn Error>> {
         let asked = self.all.request_all::<Vec<(NodeId, u64)>>(&Word::Tell);
         let mut answers = asked.timeout(Duration::from_secs(1)).await?;
         loop {
-            // Its own question is among those it answers.
+            // This replica holds the role too, so it has to answer its own request meanwhile.
             tokio::select! {
                 answer = answers.next() => match answer {
                     Some(answer) => answer.result.into_iter().flatten().for_each(|part| self.merge(part)),
@@ -93,7 +93,7 @@ impl Replica {
     async fn on_item(&mut self, item: Option<TypedItem<Word>>) -> Result<(), Box<dyn Error>> {
         match item {
             Some(TypedItem::Message(message)) => self.on_word(message).await,
-            // What is lost is in every later word of the same node.
+            // Every later message of the same node makes up for a lost one.
             Some(_) => Ok(()),
             None => Err("the node is closed".into()),
         }
@@ -105,7 +105,7 @@ impl Replica {
             Word::Tell => {
                 let parts: Vec<(NodeId, u64)> = self.parts.clone().into_iter().collect();
                 match message.reply(&parts).await {
-                    // Whoever asked may have gone, or does not wait any more.
+                    // The caller may have gone or stopped waiting.
                     Ok(()) | Err(ReplyError::Gone) => {}
                     Err(error) => return Err(error.into()),
                 }

@@ -1,7 +1,7 @@
-//! A forum in which nobody sees an answer before the question.
+//! A forum in which no member sees an answer before the question.
 //!
 //! Every member holds the role and posts to it, and posts answer each other.
-//! Of two people's posts FIFO order promises nothing: where the network is slow in one place, an answer overtakes the question.
+//! FIFO order promises nothing about the posts of two authors: where the network is slow in one place, an answer overtakes the question.
 //! On a channel in causal order a post comes after everything that its author had seen before writing it.
 //!
 //! `cargo run -p rolecast --example forum` lets four members discuss in one process, each answering the first post that it sees of every topic.
@@ -52,7 +52,7 @@ impl Member {
         })
     }
 
-    /// Reads, answers what it sees first of every topic, and ends when it has seen everybody's part in all of them.
+    /// Answers the first post that it sees of every topic, and ends when it has seen every member's post in all topics.
     async fn discuss(mut self) -> Result<Node, Box<dyn Error + Send + Sync>> {
         while self.seen.len() < MEMBERS * TOPICS as usize {
             match self.inbox.next().await {

@@ -1,4 +1,4 @@
-//! A film to everybody who watches, larger than anybody's memory should be, with small messages beside it.
+//! Multicasts a film that is too large to keep in memory, with small messages beside it.
 //!
 //! `cargo run --release -p rolecast --example large` shows two viewers in one process: one reads as the film comes, the other one stops in the middle.
 //! With a number of megabytes it sends as many: `cargo run --release -p rolecast --example large -- 1024`.
@@ -43,7 +43,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let started = Instant::now();
     let sending = async { cinema.multicast_reader(film).length(length).await };
     let beside = async {
-        // What is small does not wait behind the film.
+        // Small messages do not wait behind the film.
         tokio::time::sleep(Duration::from_millis(20)).await;
         cinema.multicast("please switch off your phones").await
     };
@@ -66,7 +66,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Reads the film as it comes; says how many bytes it had.
+/// Reads the film as it comes; returns how many bytes it had.
 async fn watch(mut inbox: Inbox) -> Result<usize, PayloadError> {
     let mut film = begin(&mut inbox).await.into_reader();
     // The inbox goes on meanwhile.
@@ -94,13 +94,13 @@ async fn watch_a_little(mut inbox: Inbox) -> Result<usize, PayloadError> {
     {
         bytes += chunk.len();
     }
-    // To drop the reader says that the rest is not wanted, which holds nobody back. The role is held until the node ends.
+    // Dropping the reader discards the rest without holding the sender back. The role is held until the node ends.
     drop(film);
     while inbox.next().await.is_some() {}
     Ok(bytes)
 }
 
-/// Waits for all of a film that is too long; gives the reason why it does not come.
+/// Waits for a film that is too long, and returns the reason why it is refused.
 async fn refuse(mut inbox: Inbox) -> Result<PayloadError, &'static str> {
     let whole = begin(&mut inbox).await.into_bytes().await;
     while inbox.next().await.is_some() {}

@@ -49,7 +49,7 @@ async fn write(name: &str, owner: &Owner, disk: &Mutex<Disk>) {
         let line = String::from_utf8_lossy(message.payload()).into_owned();
         let written = disk
             .lock()
-            .expect("nobody panics with the disk in hand")
+            .expect("no task panics while it holds the disk")
             .write(owner.fence(), &line);
         match written {
             Ok(()) => {
@@ -72,7 +72,7 @@ async fn candidate(name: &'static str, node: Node, disk: Arc<Mutex<Disk>>) {
         match event {
             Ownership::Owner(owner) => write(name, &owner, &disk).await,
             Ownership::Taken { by, .. } => println!("{name} waits behind {by}"),
-            Ownership::NoQuorum => println!("{name}: nobody can say who the writer is"),
+            Ownership::NoQuorum => println!("{name}: the writer is unknown"),
         }
     }
 }
@@ -81,7 +81,7 @@ async fn candidate(name: &'static str, node: Node, disk: Arc<Mutex<Disk>>) {
 async fn main() -> Result<(), Box<dyn Error>> {
     let secret = MeshSecret::generate();
     let builder = || Node::builder().secret(&secret).listen("127.0.0.1:0");
-    // One elector will do for an example; three on three machines bear the loss of one.
+    // One elector is enough for an example; three on three machines tolerate the loss of one.
     let elector = builder().elector(1, 1).start().await?;
     let path = std::env::temp_dir().join(format!("rolecast-leader-{}", std::process::id()));
     let disk = Arc::new(Mutex::new(Disk::open(&path)?));
@@ -109,7 +109,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     let stale = disk
         .lock()
-        .expect("nobody panics with the disk in hand")
+        .expect("no task panics while it holds the disk")
         .write(1, "from a former writer");
     println!(
         "a former writer is refused: {}",

@@ -1,8 +1,8 @@
-//! A ledger that three tellers keep: money is handed out only for what one death cannot undo.
+//! A ledger that three tellers keep: money is handed out only for a payment that survives one crash.
 //!
 //! Every teller writes a payment by multicast to all of them, itself included, over a channel that is 2-safe.
 //! A teller hands the money out when the payment comes back out of its own inbox: by then one more teller has it in memory.
-//! So when a teller dies right after, the others know of everything that it has paid, and if it had been alone with a payment, nobody had been paid.
+//! So when a teller dies right after paying, the others know of the payment; a payment that only this teller had was never paid out.
 //!
 //! `cargo run -p rolecast --example ledger` shows three tellers in one process, one of which goes away in the middle of its work.
 
@@ -52,7 +52,7 @@ impl Teller {
                 }
                 // What was paid before this teller came is in the books of the others.
                 Some(InboxItem::Started(_)) => {}
-                // Whatever it was, nobody was paid for it who could not be told.
+                // A lost payment was never paid out.
                 Some(InboxItem::Gap(gap)) => println!("{}: {gap:?}", self.name),
                 other => return Err(format!("{}: the inbox ended: {other:?}", self.name).into()),
             }
@@ -60,12 +60,12 @@ impl Teller {
         Ok(())
     }
 
-    /// Pays: first into the books of two, then out of the till.
+    /// Records a payment at two tellers, and then hands the money out.
     async fn pay(&mut self, payment: &str) -> Result<(), Box<dyn Error>> {
         let receipt = self.ledger.multicast(payment.to_owned()).await?;
         self.read_until(payment).await?;
         println!("{} hands out the money: {payment}", self.name);
-        // Says the same from the sender's side, also if the sender is no teller itself.
+        // The receipt gives the sender the same guarantee, also if the sender is not a teller.
         receipt.stable().await?;
         Ok(())
     }
@@ -75,7 +75,7 @@ impl Teller {
 async fn main() -> Result<(), Box<dyn Error>> {
     let secret = MeshSecret::generate();
     let mut ann = Teller::start("ann", &secret, Vec::new()).await?;
-    // Alone, nobody could keep what she pays.
+    // With only one teller, a payment cannot be 2-safe.
     match ann.ledger.multicast("0: nothing").await {
         Err(SendError::NotSent(NotSent::TooFewHolders { wanted, .. })) => {
             println!("ann waits: {wanted} tellers are to have every payment");

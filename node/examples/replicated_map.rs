@@ -1,7 +1,7 @@
 //! A map of which every node has a copy, and all copies are equal at the same position.
 //!
 //! Every change goes to all copies in one order, so that each applies the same changes to the same state: "one more, if there are fewer than ten" means the same everywhere.
-//! A copy that comes later puts a mark into the order, and asks another one for what it has behind that mark.
+//! A copy that joins later puts a mark into the order, and asks another copy for its state after that mark.
 //!
 //! `cargo run -p rolecast --example replicated_map` shows it in one process.
 
@@ -76,7 +76,7 @@ impl Copy {
         })
     }
 
-    /// Takes one more of something, if fewer than the limit are taken when its turn comes; says how many there are then.
+    /// Takes one more of something, if fewer than the limit are taken when its turn comes; returns how many there are then.
     async fn take_one(&self, key: &str, limit: u32) -> Result<u32, Box<dyn Error>> {
         let receipt = self.changes.multicast(format!("{key}<{limit}")).await?;
         let mut state = self.state.clone();
@@ -85,7 +85,7 @@ impl Copy {
     }
 }
 
-/// Asks another copy for all that it has, once it is behind a mark that is in the order since this node listens.
+/// Puts a mark into the order, and asks another copy for its state once that copy has applied the mark.
 async fn fetch(node: &Node, other: NodeId) -> Result<State, Box<dyn Error>> {
     let channel = node.channel(ROLE);
     let mark = channel.clone().total_order().multicast("a mark").await?;
@@ -95,14 +95,14 @@ async fn fetch(node: &Node, other: NodeId) -> Result<State, Box<dyn Error>> {
     Ok(state.ok_or("that is no copy")?)
 }
 
-/// Applies what comes, and gives others what they ask for.
+/// Applies ordered changes, and answers the requests of other copies.
 async fn keep(mut inbox: Inbox, state: watch::Sender<State>) {
     while let Some(item) = inbox.next().await {
         match item {
             InboxItem::Message(message) => match message.position() {
                 Some(position) => {
                     state.send_if_modified(|state| {
-                        // What was taken over from another copy is there already.
+                        // The state fetched from another copy may already include this change.
                         let is_new = position >= state.next;
                         if is_new {
                             state.apply(position, message.payload());
@@ -112,7 +112,7 @@ async fn keep(mut inbox: Inbox, state: watch::Sender<State>) {
                 }
                 None => drop(tokio::spawn(answer(message, state.subscribe()))),
             },
-            // The electors do not keep it any more: this copy ends, and a new one takes over what another one has.
+            // The electors have discarded these changes: this copy ends, and its replacement fetches another copy's state.
             InboxItem::Missed(changes) => {
                 eprintln!("this copy has missed {changes:?}: start it again");
                 return;
@@ -122,7 +122,7 @@ async fn keep(mut inbox: Inbox, state: watch::Sender<State>) {
     }
 }
 
-/// Sends all that this copy has, as soon as that is behind the position for which somebody asks.
+/// Replies with this copy's state, as soon as the state has passed the requested position.
 async fn answer(message: Message, mut state: watch::Receiver<State>) {
     let wanted: u64 = String::from_utf8_lossy(message.payload())
         .parse()
@@ -141,7 +141,7 @@ async fn answer(message: Message, mut state: watch::Receiver<State>) {
 async fn main() -> Result<(), Box<dyn Error>> {
     let secret = MeshSecret::generate();
     let builder = || Node::builder().secret(&secret).listen("127.0.0.1:0");
-    // One elector will do for an example; three on three machines bear the loss of one.
+    // One elector is enough for an example; three on three machines tolerate the loss of one.
     let elector = builder().elector(1, 1).start().await?;
     let start = async || {
         let node = builder().seeds([elector.addr()]).start().await?;

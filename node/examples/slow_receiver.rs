@@ -1,9 +1,9 @@
-//! A thermometer that waits for nobody: a display that stands still loses readings, and is told which.
+//! A thermometer that never waits long: a display that stalls loses readings, and is told which.
 //!
 //! Two displays show what the thermometer multicasts, and one of them does not read for a while.
 //! The channel evicts a display that keeps it waiting for half a second: the other one sees every reading in time.
-//! When the slow one reads again it gets what it had been sent before, then the word that it lagged behind, and then goes on with what is new.
-//! A panel of dials does not want old readings at all: its channel keeps only the last one of each room for whoever is slow.
+//! When the slow display reads again, it gets the readings sent before the eviction, then a notice that it lagged, and then current readings.
+//! A panel of dials does not want old readings at all: for a slow holder, its channel keeps only the last reading of each room.
 //!
 //! `cargo run -p rolecast --example slow_receiver` shows it in one process.
 
@@ -115,7 +115,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     }
     println!("{READINGS} readings were sent; a display was evicted before it had taken {untaken}");
 
-    // Only now does the slow one look.
+    // The slow display starts reading here.
     let (back, mut is_back) = oneshot::channel();
     let slow_display = tokio::spawn(show(slow_inbox, back));
     while is_back.try_recv().is_err() {
@@ -126,7 +126,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     println!("the quick display: {:?}", quick_display.await?);
     println!("the slow display: {:?}", slow_display.await?);
 
-    // Of what only the present matters, the last of each key is enough.
+    // Where only the current value matters, the last message of each key is enough.
     let mut panel = slow.register(PANEL).await?;
     let dials_of = thermometer
         .channel(PANEL)
@@ -136,7 +136,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for number in 0..READINGS {
         for room in ROOMS {
             let reading = format!("{room:<ROOM_CHARS$} {number}");
-            // It never waits, though nobody looks.
+            // The multicast never waits, although the panel is not reading.
             dials_of.multicast(reading).key(room).await?;
         }
     }

@@ -1,4 +1,7 @@
-//! A sender's handle on a role.
+//! [`Channel`], a sender's handle on a role, and how it is addressed.
+//!
+//! Every way of sending starts here and continues in `multicast`, `calls` or `large`.
+//! The second half of the file scopes a channel to a site, a host, a node or a service.
 
 use std::fmt;
 use std::sync::Arc;
@@ -9,13 +12,15 @@ use rolecast_membership::{NodeId, Place, RoleName, RoleNameError};
 use rolecast_protocol::{Dissemination, Mode, Order, Pick, SlowMembers};
 use tokio::io::AsyncRead;
 
-use crate::multicast::Multicast;
-use crate::multicast_stream::MulticastStream;
-use crate::outbox::Outbox;
-use crate::request::{Anycast, Request, RequestAll};
-use crate::shared::Shared;
-use crate::slow::SlowReceivers;
-use crate::wait_for_holders::WaitForHolders;
+use crate::calls::request::{Anycast, Request};
+use crate::calls::request_all::RequestAll;
+use crate::driver::shared::Shared;
+use crate::inbox::register::Register;
+use crate::large::stream::MulticastStream;
+use crate::mesh::holders::WaitForHolders;
+use crate::multicast::slow::SlowReceivers;
+use crate::multicast::{Multicast, Outbox};
+use crate::node::Node;
 
 /// A sender's handle on a role: a message goes to the nodes that hold the role when it is sent.
 ///
@@ -45,11 +50,11 @@ use crate::wait_for_holders::WaitForHolders;
 #[derive(Clone)]
 pub struct Channel {
     pub(crate) shared: Arc<Shared>,
-    /// An invalid name is reported by whatever is sent first.
+    /// An invalid role name is reported by the first send.
     pub(crate) outbox: Result<Arc<Outbox>, RoleNameError>,
     pub(crate) pick: Pick,
     pub(crate) slow: SlowReceivers,
-    /// Where calls go first.
+    /// The place whose holders calls prefer.
     pub(crate) near: Option<Place>,
 }
 
@@ -111,10 +116,10 @@ impl Channel {
 
     /// The same channel with multicasts in another order.
     ///
-    /// [`Order::Unordered`] gives a holder each message as soon as it comes, even if an earlier one is missing; a message is still delivered once at most.
+    /// [`Order::Unordered`] delivers each message as soon as it arrives, even if an earlier one is missing; a message is still delivered at most once.
     /// That makes a difference only after losses, while a missing message is fetched from another holder.
     ///
-    /// With [`Order::Causal`], a message also comes after everything in this order that its sender had received before, as a holder of the role itself: a holder that sees an answer has seen the question.
+    /// With [`Order::Causal`], a message is also delivered after every causally ordered message that its sender, as a holder of the role, had received before: a holder that sees an answer has seen the question.
     /// [`Dissemination::BestEffort`] and [`Dissemination::Gossip`] do not allow it.
     ///
     /// ```
@@ -137,8 +142,8 @@ impl Channel {
 
     /// The same channel, on which no holder gets a multicast before `k` holders have received it.
     ///
-    /// A message that one holder acted on is then not lost with that holder: all holders that stay up get it, as long as fewer than `k` of those to which it was sent crash or are declared down.
-    /// It costs one more hop, and two if the role has fewer than `2k - 1` holders.
+    /// A message that one holder acted on then survives that holder: all holders that stay up get it, as long as fewer than `k` nodes of its destination set crash or are declared down.
+    /// This costs one more hop, or two if the role has fewer than `2k - 1` holders.
     /// With fewer than `k` holders, a multicast fails with [`NotSent::TooFewHolders`](crate::NotSent::TooFewHolders).
     /// If so many holders are lost later that `k` can no longer receive the message, the others get a [`Gap`](crate::Gap).
     ///
@@ -176,9 +181,9 @@ impl Channel {
         Channel { outbox, ..self }
     }
 
-    /// The same channel with another answer to slow holders; see [`SlowReceivers`].
+    /// The same channel with another policy for slow holders; see [`SlowReceivers`].
     ///
-    /// Channels that differ in this have different sequences of multicasts, without order between them.
+    /// Channels with different policies have separate sequences of multicasts, with no order between them.
     /// Channels with [`SlowReceivers::Wait`] share one sequence, whatever their deadlines are; those with [`SlowReceivers::Evict`] share one for each `after`.
     ///
     /// ```
@@ -232,13 +237,13 @@ impl Channel {
 
     /// Sends to every holder.
     ///
-    /// Resolves as soon as the message is on its way, to a [`Receipt`](crate::Receipt) that can be asked for the acknowledgements.
+    /// Resolves as soon as the message is in flight, to a [`Receipt`](crate::Receipt) that can be asked for the acknowledgements.
     /// Waits while a slow holder leaves no room; [`Multicast::timeout`] and [`Channel::slow_receivers`] bound that, [`Channel::try_send`] does not wait, and [`Channel::reserve`] waits before there is anything to send.
     /// Cancel safe: a multicast that was dropped before it resolved was not sent.
     ///
-    /// A payload of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min)) travels in chunks on a stream of its own, behind everything that is small, and holders get it as [`InboxItem::Large`](crate::InboxItem::Large).
-    /// Such a multicast resolves when all of it is on its way.
-    /// If it is dropped before that, the payload is cut short, and the holders are told.
+    /// A payload of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min)) travels in chunks on a stream of its own, at a lower priority than small messages, and holders get it as [`InboxItem::Large`](crate::InboxItem::Large).
+    /// Such a multicast resolves when the whole payload is in flight.
+    /// If the future is dropped before that, the payload is cut short, and the holders are told.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -263,13 +268,13 @@ impl Channel {
         Multicast::new(self, Ok(payload.into()))
     }
 
-    /// Sends everything that a reader gives to every holder, as one message.
+    /// Sends the whole content of a reader to every holder, as one message.
     ///
-    /// The node reads no faster than the holders take it, so that its use of memory stays flat.
+    /// The node reads no faster than the holders do, so its memory use stays flat.
     ///
-    /// The message has its place in the order from its beginning on.
+    /// The message takes its place in the order when sending begins.
     /// Holders get it as [`InboxItem::Large`](crate::InboxItem::Large), and read it as it comes.
-    /// Resolves when all of it is on its way.
+    /// Resolves when the whole payload is in flight.
     /// If the reader fails, or the future is dropped before it resolved, the message is cut short, and the holders are told.
     ///
     /// ```
@@ -337,7 +342,7 @@ impl Channel {
     /// Sends to any one holder, without a reply.
     ///
     /// Resolves when the message is in the holder's inbox, and gives up after five seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`Anycast::timeout`] says otherwise.
-    /// Dropped before it resolved, the message may have been sent or not.
+    /// Dropped before it resolved, the message may or may not have been sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -360,7 +365,7 @@ impl Channel {
         Anycast::new(self, Ok(payload.into()))
     }
 
-    /// Sends to one certain node, if it holds the role, without a reply.
+    /// Sends to one given node, if it holds the role, without a reply.
     ///
     /// The same as [`Channel::anycast`] with [`Anycast::to`].
     ///
@@ -385,7 +390,7 @@ impl Channel {
     /// Asks any one holder, and awaits its reply.
     ///
     /// Gives up after five seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`Request::timeout`] says otherwise.
-    /// Dropped before it resolved, the request is given up: the holder is told, and may have acted on it or not.
+    /// Dropped before it resolved, the request is cancelled: the holder is told, and may or may not have acted on it.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -422,11 +427,11 @@ impl Channel {
         Request::new(self, Ok(payload.into()))
     }
 
-    /// Asks every holder: resolves to the stream of their replies, in which each one is named exactly once.
+    /// Sends a request to every holder, and resolves to the stream of their replies, in which each holder appears exactly once.
     ///
     /// The stream ends after five seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`RequestAll::timeout`] says otherwise.
     /// A holder that has not answered by then is named with [`Unknown::TimedOut`](crate::Unknown::TimedOut).
-    /// Dropped before it resolved, the request is given up: holders may have got it, and are told.
+    /// Dropped before it resolved, the request is cancelled: holders that have received it are told.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -455,7 +460,7 @@ impl Channel {
     /// - [`SendError::NotSent`](crate::SendError::NotSent): no holder was asked; as with [`Channel::multicast`].
     /// - [`SendError::Unknown`](crate::SendError::Unknown): the time was up or this node was closed before it was known which holders were asked; they may have got it.
     ///
-    /// That one holder does not answer is no error here, but an item of the stream with a [`NoAnswer`](crate::NoAnswer).
+    /// A holder that does not answer is not an error here, but an item of the stream with a [`NoAnswer`](crate::NoAnswer).
     pub fn request_all(&self, payload: impl Into<Bytes>) -> RequestAll<'_> {
         RequestAll::new(self, Ok(payload.into()))
     }
@@ -497,5 +502,230 @@ impl fmt::Debug for Channel {
             .field("role", &self.role())
             .field("pick", &self.pick)
             .finish_non_exhaustive()
+    }
+}
+
+impl Channel {
+    /// The same channel for the holders in this site only.
+    ///
+    /// All promises for a role hold for its holders in one site.
+    /// Messages to one site and messages to all holders have no order between them.
+    /// A holder that moves to another site counts as having dropped the role: messages in flight to it may be reported as lost.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let secret = MeshSecret::generate();
+    /// # let ams = Node::builder().secret(&secret).listen("127.0.0.1:0").site("ams").start().await?;
+    /// # let fra = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([ams.addr()]).site("fra").start().await?;
+    /// let _in_ams = ams.register("cache").await?;
+    /// let mut in_fra = fra.register("cache").await?;
+    /// ams.wait_for("cache", 2).await?;
+    ///
+    /// let caches = ams.channel("cache");
+    /// let receipt = caches.clone().in_site("fra").multicast("forget user 17").await?;
+    /// in_fra.next().await;
+    /// assert_eq!(receipt.acked().await?.acknowledged, 1);
+    /// assert_eq!(caches.in_site("fra").holders().await?, [fra.id()]);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn in_site(self, site: impl Into<String>) -> Self {
+        self.scoped(&Place {
+            site: Some(site.into()),
+            ..Place::default()
+        })
+    }
+
+    /// The same channel for the holders on this host only; as [`Channel::in_site`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// let node = Node::builder()
+    ///     .secret(MeshSecret::generate())
+    ///     .listen("127.0.0.1:0")
+    ///     .host("rack-7")
+    ///     .start()
+    ///     .await?;
+    /// let _inbox = node.register("sensor").await?;
+    /// let sensors = node.channel("sensor");
+    /// assert_eq!(sensors.clone().on_host("rack-7").holders().await?, [node.id()]);
+    /// assert_eq!(sensors.on_host("rack-8").holders().await?, []);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn on_host(self, host: impl Into<String>) -> Self {
+        self.scoped(&Place {
+            host: Some(host.into()),
+            ..Place::default()
+        })
+    }
+
+    /// The same channel for the nodes of a service that have this instance number; as [`Channel::in_site`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// let node = Node::builder()
+    ///     .secret(MeshSecret::generate())
+    ///     .listen("127.0.0.1:0")
+    ///     .service("db", 2)
+    ///     .start()
+    ///     .await?;
+    /// let _inbox = node.register_service().await?;
+    /// assert_eq!(node.service("db").instance(2).holders().await?, [node.id()]);
+    /// assert_eq!(node.service("db").instance(3).holders().await?, []);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn instance(self, instance: u32) -> Self {
+        self.scoped(&Place {
+            instance: Some(instance),
+            ..Place::default()
+        })
+    }
+
+    /// The same channel for one node only, if it holds the role.
+    ///
+    /// [`Channel::unicast`] sends one message to one node and waits for its arrival; this channel sends any number of messages in order, as multicasts.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut inbox = node.register("worker").await?;
+    /// let worker = node.channel("worker").at_node(node.id());
+    /// for job in ["first", "second"] {
+    ///     worker.multicast(job).await?;
+    /// }
+    /// # for _ in 0..2 { inbox.next().await; }
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn at_node(self, node: NodeId) -> Self {
+        self.scoped(&Place {
+            node: Some(node),
+            ..Place::default()
+        })
+    }
+
+    /// The same channel, but anycasts and requests go to a holder in this site as long as there is one.
+    ///
+    /// Multicasts and requests to all still go to the holders in every site.
+    /// If a holder in the site refuses or cannot be reached, the others there are tried, and then the holders elsewhere.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let secret = MeshSecret::generate();
+    /// # let ams = Node::builder().secret(&secret).listen("127.0.0.1:0").site("ams").start().await?;
+    /// # let fra = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([ams.addr()]).site("fra").start().await?;
+    /// let _in_ams = ams.register("cache").await?;
+    /// let _in_fra = fra.register("cache").await?;
+    /// ams.wait_for("cache", 2).await?;
+    ///
+    /// let near_fra = ams.channel("cache").prefer_site("fra");
+    /// for _ in 0..3 {
+    ///     assert_eq!(near_fra.anycast("warm up").await?.node, fra.id());
+    /// }
+    /// let near_oslo = ams.channel("cache").prefer_site("oslo");
+    /// assert!(near_oslo.anycast("warm up").await.is_ok(), "oslo has no holder, but other sites do");
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn prefer_site(self, site: impl Into<String>) -> Self {
+        let near = Place {
+            site: Some(site.into()),
+            ..Place::default()
+        };
+        Channel {
+            near: Some(near),
+            ..self
+        }
+    }
+
+    fn scoped(self, place: &Place) -> Self {
+        let shared = &self.shared;
+        let outbox = self.outbox.and_then(|outbox| {
+            let role = outbox.role.name.narrowed(place)?;
+            Ok(shared.outbox(role, outbox.mode, outbox.policy))
+        });
+        Channel { outbox, ..self }
+    }
+}
+
+impl Node {
+    /// A channel to the nodes of a service that called [`Node::register_service`]: to all of them, to those on one host ([`Channel::on_host`]), or to one ([`Channel::instance`]).
+    ///
+    /// All promises for a role hold for a service.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let secret = MeshSecret::generate();
+    /// # let db = Node::builder().secret(&secret).listen("127.0.0.1:0").service("db", 1).host("rack-7").start().await?;
+    /// # let web = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([db.addr()]).service("web", 1).start().await?;
+    /// use rolecast::InboxItem;
+    ///
+    /// let mut inbox = db.register_service().await?;
+    /// let all = web.service("db");
+    /// all.wait_for_holders(1).await?;
+    /// all.multicast("take a backup").await?;
+    /// web.service("db").on_host("rack-7").instance(1).multicast("and be quick").await?;
+    /// for _ in 0..2 {
+    ///     assert!(matches!(inbox.next().await, Some(InboxItem::Message(_))));
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn service(&self, name: impl Into<String>) -> Channel {
+        let place = Place {
+            service: Some(name.into()),
+            ..Place::default()
+        };
+        let role = RoleName::service().narrowed(&place);
+        Channel::new(Arc::clone(self.shared()), role)
+    }
+
+    /// Takes up this node's own service, which it named with [`NodeBuilder::service`](crate::NodeBuilder::service) or [`Describe::service`](crate::Describe::service).
+    ///
+    /// Before this call, [`Node::service`] does not reach this node.
+    /// If the node changes its service later, the same inbox receives the messages to the new one.
+    ///
+    /// Cancel safe: if the future is dropped before it resolved, the service is not taken up.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node, RegisterError};
+    /// let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// assert!(matches!(node.register_service().await, Err(RegisterError::NoService)));
+    ///
+    /// node.describe().service("db", 1).await?;
+    /// let inbox = node.register_service().await?;
+    /// assert!(node.members().await[0].takes_service);
+    /// drop(inbox);
+    /// assert!(!node.members().await[0].takes_service);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`RegisterError::NoService`](crate::RegisterError::NoService) if the node has not named its service; otherwise as [`Node::register`].
+    pub fn register_service(&self) -> Register<'_> {
+        Register::of(self, Ok(RoleName::service()))
     }
 }

@@ -1,21 +1,35 @@
-//! The one task that owns a node's engine.
+//! The driver: the one task that owns a node's engine.
 //!
-//! In every turn it takes in what is ready, in a fixed order, and then carries out what the engine asks for: what happened in the transport (urgent events first), tickets, commands, outboxes, and the deadline.
-//! It gives way to other tasks after every turn that moved much, so that the transport can send what was queued while the application queues more.
+//! Each turn feeds the engine its inputs in a fixed order: transport events (urgent ones first), tickets, commands, outboxes, and the timeout.
+//! The driver then carries out the engine's outputs.
+//! It yields after every turn that moved much data, so that the transport can send what was queued while the application queues more.
 //! Nothing here decides anything about messages: roles, orders and routes live in the engine.
+//!
+//! Begin with `Driver::turn` and `Driver::on_output` in this file.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `shared.rs` | the state that handles share with the driver, and the queue that wakes it |
+//! | `command.rs` | the commands of the handles, and their dispatch |
+//! | `flows.rs` | multicasts, from the outboxes into the engine |
+//! | `inboxes.rs` | deliveries, from the engine into the inboxes |
+//! | `calls.rs` | pending calls and replies |
+//! | `large.rs` | chunks of large payloads, in both directions |
+//! | `links.rs` | the boundary to the transport |
+//! | `mesh.rs` | membership events |
+//! | `observers.rs` | metrics, and the simulator's witness |
+//! | `shutdown.rs` | the phases of a shutdown |
 
 mod calls;
-mod commands;
-mod downloads;
-mod endings;
+pub(crate) mod command;
 mod flows;
 mod inboxes;
-mod joining;
+mod large;
 mod links;
 mod mesh;
+mod observers;
+pub(crate) mod shared;
 mod shutdown;
-mod uploads;
-mod witnessed;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -31,39 +45,38 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep};
 use tracing::Instrument as _;
 
-use crate::clock::Clock;
-use crate::counters::Counters;
 use crate::driver::calls::Calls;
-use crate::driver::downloads::Downloads;
-use crate::driver::endings::Endings;
 use crate::driver::flows::Flows;
 use crate::driver::inboxes::Inboxes;
-use crate::driver::joining::Dials;
+use crate::driver::large::{Downloads, Uploads};
+use crate::driver::links::Dials;
+use crate::driver::mesh::Endings;
+use crate::driver::observers::Counters;
+use crate::driver::shared::{Shared, Work};
 use crate::driver::shutdown::Phase;
-use crate::driver::uploads::Uploads;
 use crate::error::ClosedReason;
-use crate::members::WatchQueue;
-use crate::outcomes::HolderOutcome;
-use crate::role::Role;
-use crate::shared::{Shared, Work};
+use crate::mesh::members::WatchQueue;
+use crate::mesh::role::Role;
+use crate::multicast::receipt::HolderOutcome;
+use crate::node::state_dir::StateDir;
+use crate::runtime::clock::Clock;
 use crate::simulation::Sight;
-use crate::state_dir::StateDir;
 
-pub(crate) use endings::Ending;
-pub(crate) use witnessed::Witnessed;
+pub(crate) use mesh::Ending;
+pub(crate) use observers::Witnessed;
 
 pub(crate) struct Driver {
     shared: Arc<Shared>,
     engine: Engine,
     clock: Clock,
-    /// The time of the present turn.
+    /// The time of the current turn.
     now: Time,
-    /// `None` once it is closed.
+    /// `None` once the transport is closed.
     transport: Option<Transport>,
     events: Events,
     address_matters: bool,
     state: Option<StateDir>,
-    /// Later lives that are being written to the state directory.
+    /// Tasks that write the epochs of later incarnations to the state directory.
     remembering: JoinSet<()>,
     links: BTreeMap<LinkId, Link>,
     inboxes: Inboxes,
@@ -76,24 +89,24 @@ pub(crate) struct Driver {
     watchers: Vec<Arc<WatchQueue>>,
     counters: Counters,
     phase: Phase,
-    /// The node that the engine found to be gone last, and how: what it says of holders that are lost comes right behind that.
+    /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
     departed: Option<(NodeId, HolderOutcome)>,
     /// Patterns for which the holders of some role have changed.
     patterns_changed: Vec<Arc<Role>>,
     witnessed: Witnessed,
 }
 
-/// What a node sends and hears through.
+/// A node's transport and its events.
 pub(crate) struct Network {
     pub(crate) transport: Transport,
     pub(crate) events: Events,
-    /// Whether the address was asked for, so that another node may be waiting for it.
+    /// Whether the port was chosen explicitly, so that another node may be waiting for it.
     pub(crate) address_matters: bool,
-    /// Who sees what passes between the driver and the engine.
+    /// Observes the calls between the driver and the engine.
     pub(crate) witnessed: Witnessed,
 }
 
-/// What is ready in one turn, and what is left of the one before; the lists keep their room from turn to turn.
+/// The inputs of one turn, with those left from the previous turn. The lists keep their capacity between turns.
 #[derive(Default)]
 struct Ready {
     happened: Vec<TransportEvent>,
@@ -145,7 +158,7 @@ impl Driver {
         }
     }
 
-    /// Starts the task, where the transport's tasks run.
+    /// Spawns the driver's task beside the transport's tasks.
     pub(crate) fn spawn(self) {
         let span = tracing::error_span!("node", id = %self.shared.id);
         let tasks = self.transport.as_ref().map(Transport::tasks);
@@ -183,7 +196,7 @@ impl Driver {
                 );
             }
             let bulk = self.turn(&mut ready);
-            // Of a crowd of commands something may be left, which comes before the end.
+            // Commands left from a burst are handled before the node stops.
             if ready.work.is_empty()
                 && let Some(reason) = self.finished()
             {
@@ -198,7 +211,7 @@ impl Driver {
         }
     }
 
-    /// When the task has to run, whatever else happens.
+    /// The driver's next deadline.
     fn wakes_at(&self) -> Instant {
         let engine = self.engine.poll_timeout();
         let wanted = engine.into_iter().chain(self.next_step());
@@ -224,7 +237,7 @@ impl Driver {
         };
         let left = !ready.work.is_empty();
         let work = left || self.shared.poll_work(cx, &mut ready.work).is_ready();
-        // As long as there is work, a deadline that comes too early costs less than to set it anew; to wake for it costs more.
+        // While there is work, a timer that fires too early costs less than resetting it. Before sleeping, a spurious wake-up would cost more.
         let sleeps = !happened && !work;
         if sleeps && !sleep.is_elapsed() && sleep.deadline() < wanted {
             sleep.as_mut().reset(wanted);
@@ -237,14 +250,14 @@ impl Driver {
         }
     }
 
-    /// Takes in what is ready, of a crowd of commands a part, and carries out what follows; says whether that was much.
+    /// Feeds the ready inputs to the engine, at most [`COMMANDS_MAX`] commands, and carries out the outputs. Returns whether the turn moved much data.
     fn turn(&mut self, ready: &mut Ready) -> bool {
         let small = ready.happened.len().max(ready.work.commands.len());
         let bulk = !ready.work.outboxes.is_empty() || small >= BULK_MIN;
         for event in ready.happened.drain(..) {
             self.on_transport(event);
         }
-        // What was taken from an inbox before its role was dropped counts as taken.
+        // Tickets go before commands, so that messages taken before a role was dropped count as taken.
         for ticket in ready.work.tickets.drain(..) {
             self.witnessed
                 .saw(&self.engine, || Sight::Consumed { ticket });
@@ -254,7 +267,7 @@ impl Driver {
         for command in ready.work.commands.drain(..commands) {
             self.on_command(command);
         }
-        // They come before what gathered in the outboxes.
+        // Commands go before the contents of the outboxes.
         if ready.work.commands.is_empty() {
             for outbox in ready.work.outboxes.drain(..) {
                 self.send_outbox(&outbox);
@@ -279,7 +292,7 @@ impl Driver {
             while let Some(output) = self.engine.poll_output() {
                 self.on_output(output);
             }
-            // What became writable fills up again, which may ask for more.
+            // Flows that became writable send again, which may produce more outputs.
             if !self.send_writable() {
                 break;
             }
@@ -373,15 +386,9 @@ impl Driver {
             Event::Unstable { flow, first, upto } => self.flows.unstable(flow, first, upto),
             Event::Cancelled(to) => self.calls.cancelled(to),
             Event::Answerable(node) => self.on_answerable(node),
-            // Whether the node can stop is looked at in each turn.
+            // Every turn checks whether the node can stop.
             Event::Drained => {}
-            Event::SmallPayloads { peer, bytes_max } => {
-                tracing::warn!(
-                    %peer,
-                    bytes_max,
-                    "a peer accepts only shorter payloads than this node, and closes the link for each longer one: set `Limits::payload_bytes_max` to the same value on all nodes"
-                );
-            }
+            Event::SmallPayloads { peer, bytes_max } => warn_of_small_payloads(peer, bytes_max),
             Event::Violation { peer, what } => {
                 self.counters.violations.increment(1);
                 tracing::warn!(%peer, what, "a peer broke the protocol");
@@ -390,7 +397,15 @@ impl Driver {
     }
 }
 
-/// If the runtime ends, what was not handed to the engine was not sent.
+fn warn_of_small_payloads(peer: NodeId, bytes_max: u64) {
+    tracing::warn!(
+        %peer,
+        bytes_max,
+        "a peer accepts only shorter payloads than this node, and closes the link for each longer one: set `Limits::payload_bytes_max` to the same value on all nodes"
+    );
+}
+
+/// If the runtime ends, commands that did not reach the engine fail as not sent.
 impl Drop for Ready {
     fn drop(&mut self) {
         for command in self.work.commands.drain(..) {
@@ -399,7 +414,7 @@ impl Drop for Ready {
     }
 }
 
-/// Whatever ends the task, also the end of the runtime, fails what waits for it.
+/// However the task ends, also with its runtime, all pending operations fail.
 impl Drop for Driver {
     fn drop(&mut self) {
         let reason = self.phase.reason().unwrap_or(ClosedReason::Transport);
@@ -407,16 +422,16 @@ impl Drop for Driver {
     }
 }
 
-/// So many received data frames are taken in before other work has its turn.
-/// Of a crowd of requests, the first are on their way then while the rest is worked on, so that both ends work at the same time.
+/// The most received data frames that one turn handles.
+/// In a burst of requests, the first replies are then in flight while the rest is processed, so that both ends work at the same time.
 const DATA_FRAMES_MAX: usize = 32;
-/// As [`DATA_FRAMES_MAX`], of what the program asks for.
+/// Like [`DATA_FRAMES_MAX`], for the program's commands.
 const COMMANDS_MAX: usize = 32;
-/// A turn with so much that is small is followed by a pause for other tasks; a lone request is not held up by one.
+/// The driver yields after a turn with this many events or commands; a single request is not delayed by a yield.
 const BULK_MIN: usize = 8;
-/// After so many turns other tasks have theirs in any case.
+/// The driver yields after this many consecutive turns in any case.
 const TURNS_AT_ONCE_MAX: usize = 16;
-/// Whoever runs so much later than it wanted to is soon taken for dead.
+/// A node that wakes this late is close to being declared down.
 const STOOD_STILL_MIN: Duration = Duration::from_secs(1);
 /// How long the task sleeps when nothing has a deadline.
 const IDLE_WAIT: Duration = Duration::from_secs(60);

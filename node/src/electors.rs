@@ -1,38 +1,44 @@
-//! One answer for all nodes: who owns a role, and which position a message has.
+//! Consensus: unique roles and total order.
 //!
-//! A few nodes are electors and vote ([`rolecast_quorum`]); all others ask them.
-//! An elector holds a role that is named after its seat, `rolecast:elector:2`, and gets questions as requests and the letters of other electors as messages: nothing here does what a program could not do with the same library.
+//! A few nodes are electors and vote ([`rolecast_quorum`]); all other nodes query them.
+//! An elector holds a role that is named after its seat, `rolecast:elector:2`.
+//! It receives queries as requests, and the letters of other electors as messages: nothing here does what a program could not do with the same library.
 //!
-//! | file | question |
+//! Begin with `unique.rs` or `total_order.rs` for the API, and with `agent.rs` for the client behind both.
+//!
+//! | file | contents |
 //! | --- | --- |
-//! | `seat.rs` | how does a node take a seat? |
-//! | `voting.rs` | what does it do there? |
-//! | `agent.rs` | what does this node want of the electors? |
-//! | `claims.rs` | which roles does its program want to own? |
-//! | `orders.rs` | which of its messages wait for their position? |
-//! | `feeds.rs` | which inboxes get messages that have one? |
-//! | `asking.rs` | how does a question get to an elector? |
+//! | `unique.rs` | the API of roles with one owner |
+//! | `total_order.rs` | the API of totally ordered multicasts |
+//! | `info.rs` | the API that lists the electors |
+//! | `agent.rs` | the task that queries the electors for this node |
+//! | `claims.rs` | the roles that the program wants to own, and their leases |
+//! | `orders.rs` | this node's messages that wait for their positions |
+//! | `feeds.rs` | the inboxes that receive ordered messages |
+//! | `seat.rs` | how a node becomes an elector |
+//! | `voting.rs` | an elector's task |
 
 mod agent;
-mod asking;
 mod claims;
 mod feeds;
-mod lease;
+pub(crate) mod info;
 mod orders;
 mod seat;
+pub(crate) mod total_order;
+pub(crate) mod unique;
 mod voting;
 
 use rolecast_membership::RoleName;
 
-pub(crate) use agent::{Agent, Wish, feed};
-pub(crate) use asking::{NO_ELECTORS, ask as look_at, find_electors, wait_for_owner};
-pub(crate) use claims::Claims;
+pub(crate) use agent::{
+    Agent, NO_ELECTORS, Wish, ask as look_at, feed, find_electors, wait_for_owner,
+};
+pub(crate) use claims::{Claims, Lease};
 pub(crate) use feeds::Fill;
-pub(crate) use lease::Lease;
 pub(crate) use orders::{Order, Ordering, Stage};
 pub(crate) use seat::{SeatNumber, serve};
 
-/// What the roles of electors begin with; their seats follow.
+/// The prefix of an elector's role; the seat number follows.
 const ROLE_PREFIX: &str = "rolecast:elector:";
 
 /// The role of the elector in this seat.

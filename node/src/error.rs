@@ -1,19 +1,20 @@
-//! What can go wrong, by operation.
+//! The errors of the API, one enum per operation.
 //!
 //! Every error of an operation that sends says whether anything was sent, so that the caller knows whether it may try again.
+//! This file has the errors of starting, registering, waiting and replying; `sending.rs` has those of sending.
 
-mod answering;
 mod sending;
 
 use std::io;
 use std::path::PathBuf;
 
 use rolecast_membership::{Epoch, RecordError, RoleNameError};
+use rolecast_protocol::Refusal;
 use rolecast_transport::{BindError, ParseSecretError, TrustError};
 
 use crate::electors::NO_ELECTORS;
-use crate::joining::JoinError;
-pub use answering::{NoAnswer, ReplyError};
+use crate::node::joining::JoinError;
+
 pub use sending::{CutShort, NotSent, NotStable, SendError, Unknown};
 
 /// Why a node did not start; nothing was sent, and no task is left behind.
@@ -51,7 +52,7 @@ pub enum StartError {
     File {
         /// The file.
         path: PathBuf,
-        /// Why.
+        /// The cause.
         source: io::Error,
     },
     /// A seed is not an address.
@@ -82,7 +83,7 @@ pub enum StartError {
         /// The address as it was given.
         text: String,
     },
-    /// The address to advertise stands for all addresses of a host, so that no other node can dial it.
+    /// The address to advertise is a wildcard address, which no other node can dial.
     #[error(
         "no other node can dial {addr}: advertise the address at which other nodes reach this one, such as 10.0.0.1:7400"
     )]
@@ -101,12 +102,12 @@ pub enum StartError {
     Elector {
         /// Which seat.
         seat: u8,
-        /// How many there were to be.
+        /// The configured number of seats.
         seats: u8,
         /// What is wrong with that.
         problem: &'static str,
     },
-    /// The site, host, service or labels pass a limit.
+    /// The site, host, service or labels exceed a limit.
     #[error(transparent)]
     Record(#[from] RecordError),
     /// The state directory cannot be read or written, or holds something that is not a node's state.
@@ -153,7 +154,7 @@ pub enum RegisterError {
     /// The node has no service: name one with [`NodeBuilder::service`](crate::NodeBuilder::service) or [`Node::describe`](crate::Node::describe).
     #[error("this node has no service: name one first")]
     NoService,
-    /// Nobody can say who owns a role: no node of the mesh is an elector.
+    /// No node of the mesh is an elector, so the role cannot be granted.
     #[error("{NO_ELECTORS}")]
     NoElectors,
     /// The node would hold too many roles.
@@ -253,4 +254,99 @@ pub enum ClosedReason {
     /// The node does not own the role of this inbox any more ([`Node::register_unique`](crate::Node::register_unique)); the node goes on.
     #[error("this node owns the role no longer")]
     NotOwner,
+}
+
+/// Why one holder did not answer a request to all.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// # use rolecast::InboxItem;
+/// use rolecast::{NoAnswer, Refusal};
+///
+/// let mut inbox = node.register("cache").await?;
+/// let answers = node.channel("cache").request_all("how many entries?").await?;
+/// // A request that is dropped is refused.
+/// drop(inbox.next().await);
+/// for answer in answers.collect().await {
+///     match answer.result {
+///         Ok(payload) => panic!("there was no reply: {payload:?}"),
+///         Err(NoAnswer::Refused(why)) => assert_eq!(why, Refusal::Dropped),
+///         Err(why) => println!("{} is silent: {why}", answer.node),
+///     }
+/// }
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum NoAnswer {
+    /// The holder never got the request.
+    #[error("it was not sent")]
+    NotSent,
+    /// The holder may have got the request, and no answer will come.
+    #[error("unknown whether it arrived: {0}")]
+    Unknown(Unknown),
+    /// The holder refused the request without acting on it, except with [`Refusal::Dropped`]: then its program had the request and may have acted.
+    #[error("it refused: {}", refusal_text(*.0))]
+    Refused(Refusal),
+}
+
+/// Why a reply was not sent.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// # use rolecast::InboxItem;
+/// use rolecast::ReplyError;
+///
+/// let mut inbox = node.register("oracle").await?;
+/// let channel = node.channel("oracle");
+/// let asking = tokio::spawn(async move { channel.request("what is the answer?").await });
+///
+/// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+/// match message.reply(vec![0; 17 << 20]).await {
+///     Err(ReplyError::TooLarge { bytes, max }) => println!("{bytes} bytes are more than {max}"),
+///     other => panic!("it is too large: {other:?}"),
+/// }
+/// // The sender learns that there is no reply.
+/// assert!(asking.await?.is_err());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ReplyError {
+    /// The message is not a request.
+    #[error("the message is not a request")]
+    NotARequest,
+    /// The sender is gone, or no longer waits for a reply.
+    #[error("the sender no longer waits for a reply")]
+    Gone,
+    /// The reply is too large.
+    #[error("a reply has at most {max} bytes, and this one has {bytes}")]
+    TooLarge {
+        /// Its length in bytes.
+        bytes: usize,
+        /// The bound.
+        max: usize,
+    },
+    /// The value cannot be encoded.
+    #[error("the value cannot be encoded: {0}")]
+    Encode(postcard::Error),
+    /// The node is closed.
+    #[error(transparent)]
+    Closed(#[from] ClosedReason),
+}
+
+fn refusal_text(refusal: Refusal) -> &'static str {
+    match refusal {
+        Refusal::NotHolder => "it does not hold the role",
+        Refusal::Busy => "its inbox is full",
+        Refusal::Dropped => "its program dropped the message without a reply",
+    }
 }

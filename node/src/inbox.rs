@@ -1,39 +1,50 @@
-//! A holder's stream of deliveries.
+//! Receiving: [`Inbox`], a holder's stream of deliveries.
 //!
-//! This is the receiver's hot path: the driver appends whole batches, the inbox takes them apart as its owner asks for the next message, and one ticket goes back per batch.
+//! This is the receiver's hot path.
+//! The driver appends each batch as one `Arrival`, the inbox unpacks it into [`InboxItem`]s on demand, and one ticket per batch goes back to the engine.
+//! Begin with `Inbox::poll_item`.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `register.rs` | taking up a role, which creates the inbox |
+//! | `message.rs` | a received message and its id |
 
-mod arrival;
-mod item;
+pub(crate) mod message;
+pub(crate) mod register;
 
 use std::collections::VecDeque;
 use std::fmt;
+use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::RoleName;
-use rolecast_protocol::{Delivery, InboxId, Messages, Origin, Refusal, Seq, Ticket};
+use rolecast_protocol::{
+    Delivery, FlowId, Gap, InboxId, Lagged, Messages, Origin, Refusal, ReplyTo, Seq, Started,
+    Ticket,
+};
+use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
 use tokio::task::coop;
 
-use crate::command::Command;
+use crate::calls::responder::Responder;
+use crate::driver::command::{Command, Reply};
+use crate::driver::shared::Shared;
 use crate::electors::{Fill, Lease, Wish};
 use crate::error::ClosedReason;
-use crate::large::{LargeMessage, PayloadReader};
-use crate::message::{Message, Sent, Source};
-use crate::responder::Responder;
-use crate::shared::Shared;
-
-pub(crate) use arrival::{Announced, Arrival, InboxQueue, refuse};
-pub use item::InboxItem;
+use crate::inbox::message::{Message, Sent, Source};
+use crate::large::{Download, LargeMessage, PayloadReader};
+use crate::runtime::queue::Queue;
 
 /// A holder's stream of what is sent to its role.
 ///
 /// Dropping it gives the role up at once.
-/// Requests that were not taken out are refused, and messages that were not taken out are lost to this holder, which the senders' receipts say.
-/// Keep reading an inbox: messages that are not taken hold the senders back, this node among them if it sends to its own role.
+/// Unread requests are then refused. Unread messages are lost to this holder, and the senders' receipts report that.
+/// Keep reading an inbox: unread messages hold the senders back, including this node if it sends to its own role.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -71,14 +82,14 @@ pub struct Inbox {
     held: bool,
     arrived: VecDeque<Arrival>,
     current: Option<Current>,
-    /// The messages with positions that are being taken apart.
+    /// The totally ordered batch that is being unpacked.
     ordered: Option<InOrder>,
-    /// If the node owns the role, for how long.
+    /// The lease, if the node owns the role.
     lease: Option<Arc<Lease>>,
     ended: bool,
 }
 
-/// Messages of one sender that have positions.
+/// A totally ordered batch of one sender.
 struct InOrder {
     messages: rolecast_quorum::Messages,
     source: Arc<Source>,
@@ -87,7 +98,7 @@ struct InOrder {
     fill: Arc<Fill>,
 }
 
-/// The batch that is being taken apart.
+/// The batch that is being unpacked.
 struct Current {
     messages: Messages,
     source: Arc<Source>,
@@ -117,7 +128,7 @@ impl Inbox {
         }
     }
 
-    /// One from which nothing comes.
+    /// An inbox that has already ended.
     pub(crate) fn ended(shared: &Arc<Shared>, role: &RoleName) -> Self {
         let queue = Arc::new(InboxQueue::new());
         let mut none = Inbox::new(Arc::clone(shared), InboxId(0), role.clone(), queue);
@@ -126,7 +137,7 @@ impl Inbox {
         none
     }
 
-    /// The same for a role that the node owns: it ends with the lease.
+    /// Ties the inbox of an owned role to its lease.
     pub(crate) fn leased(mut self, lease: Arc<Lease>) -> Self {
         self.lease = Some(lease);
         self
@@ -144,7 +155,7 @@ impl Inbox {
         &self.queue
     }
 
-    /// The role that it belongs to.
+    /// The role of this inbox.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -258,7 +269,7 @@ impl Inbox {
         })
     }
 
-    /// Drops it; its role is left to the driver to give up.
+    /// Drops the inbox, and leaves it to the driver to give up the role.
     pub(crate) fn into_id(mut self) -> InboxId {
         self.held = false;
         self.id
@@ -287,7 +298,7 @@ impl Inbox {
         Poll::Ready(into.len() - before)
     }
 
-    /// The next item, unless the task has done so much already that others are to go first, the node's own among them.
+    /// The next item, unless the task has used up its cooperative budget and must yield to other tasks, such as the driver.
     #[inline]
     fn poll_fairly(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
         let budget = std::task::ready!(coop::poll_proceed(cx));
@@ -325,9 +336,9 @@ impl Inbox {
         }
     }
 
-    /// Has the large payloads that come behind the present one come on while that is waited for, and wakes the task for further ones.
+    /// Keeps the large payloads behind the current one flowing while the current one is awaited, and wakes the task for further ones.
     ///
-    /// Otherwise two holders that begin with those of different senders would wait for each other.
+    /// Otherwise two holders that start with payloads of different senders would deadlock.
     pub(crate) fn gather_ahead(&mut self, cx: &mut Context<'_>) {
         let mut come = VecDeque::new();
         while self.queue.poll_take(cx, &mut come) == Poll::Ready(true) {
@@ -340,7 +351,7 @@ impl Inbox {
         }
     }
 
-    /// The next message of the batch that is being taken apart.
+    /// The next message of the batch that is being unpacked.
     #[inline]
     fn next_of_batch(&mut self) -> Option<Message> {
         let current = self.current.as_mut()?;
@@ -364,7 +375,7 @@ impl Inbox {
         message
     }
 
-    /// If the node owned the role and does no longer, ends the inbox, and refuses what is in it.
+    /// If the lease has ended, ends the inbox and refuses its contents.
     #[inline]
     fn check_lease(&mut self) -> Option<Option<InboxItem>> {
         let lease = self.lease.as_ref()?;
@@ -394,7 +405,7 @@ impl Inbox {
         })
     }
 
-    /// Turns what arrived into an item, or into the batch to be taken apart.
+    /// Turns an arrival into an item, or into the batch to unpack.
     fn open(&mut self, arrival: Arrival) -> Option<InboxItem> {
         match arrival {
             Arrival::Delivery(Delivery::Messages {
@@ -420,28 +431,7 @@ impl Inbox {
                 wants_reply,
                 payload,
                 ticket,
-            }) => {
-                let alone = (from.origin, Sent::ToOne(from.call));
-                let source = Arc::new(Source::new(&self.shared, alone, &self.role));
-                let mut responder =
-                    wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
-                self.shared.consume(ticket);
-                // The driver has refused what was not taken before it looked, and another holder may have it by now.
-                if let Some(responder) = &mut responder
-                    && from.origin.node != self.shared.id
-                    && self.shared.stopping.load(Ordering::Acquire)
-                {
-                    responder.refuse(Refusal::NotHolder);
-                    return None;
-                }
-                let message = Message {
-                    payload,
-                    source,
-                    seq: None,
-                    responder,
-                };
-                Some(InboxItem::Message(message))
-            }
+            }) => self.open_call(from, wants_reply, payload, ticket),
             Arrival::Delivery(Delivery::Gap(gap)) => Some(InboxItem::Gap(gap)),
             Arrival::Delivery(Delivery::Started(started)) => Some(InboxItem::Started(started)),
             Arrival::Delivery(Delivery::Lagged(lagged)) => Some(InboxItem::Lagged(lagged)),
@@ -452,48 +442,13 @@ impl Inbox {
                 | Delivery::LargeEnd { .. }
                 | Delivery::Unannounced { .. },
             ) => None,
-            Arrival::Large(announced) => {
-                let Announced {
-                    origin,
-                    flow,
-                    seq,
-                    length,
-                    download,
-                    ticket,
-                } = announced;
-                self.shared.consume(ticket);
-                let from = (origin, Sent::ToAll(flow));
-                let source = Arc::new(Source::new(&self.shared, from, &self.role));
-                let reader = PayloadReader::new(Arc::clone(&source), download);
-                Some(InboxItem::Large(LargeMessage {
-                    source,
-                    seq: Some(seq),
-                    length,
-                    reader,
-                }))
-            }
+            Arrival::Large(announced) => Some(InboxItem::Large(self.open_large(announced))),
             Arrival::Ordered {
                 ordered,
                 known,
                 fill,
             } => {
-                let origin = Origin {
-                    node: ordered.client.node,
-                    epoch: ordered.batch.epoch,
-                };
-                let mut messages = ordered.batch.messages();
-                (0..known).for_each(|_| drop(messages.next()));
-                self.ordered = Some(InOrder {
-                    messages,
-                    source: Arc::new(Source::new(
-                        &self.shared,
-                        (origin, Sent::InOrder),
-                        &self.role,
-                    )),
-                    next: Seq(ordered.first + u64::from(known)),
-                    bytes: ordered.batch.len_bytes(),
-                    fill,
-                });
+                self.open_ordered(&ordered, known, fill);
                 None
             }
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
@@ -502,6 +457,77 @@ impl Inbox {
                 Some(InboxItem::Closed(reason))
             }
         }
+    }
+
+    /// Turns a call into a message, unless the node is stopping and refuses the call.
+    fn open_call(
+        &self,
+        from: ReplyTo,
+        wants_reply: bool,
+        payload: Bytes,
+        ticket: Ticket,
+    ) -> Option<InboxItem> {
+        let alone = (from.origin, Sent::ToOne(from.call));
+        let source = Arc::new(Source::new(&self.shared, alone, &self.role));
+        let mut responder = wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
+        self.shared.consume(ticket);
+        // The driver has refused the requests that were still queued, and another holder may already have this one.
+        if let Some(responder) = &mut responder
+            && from.origin.node != self.shared.id
+            && self.shared.stopping.load(Ordering::Acquire)
+        {
+            responder.refuse(Refusal::NotHolder);
+            return None;
+        }
+        let message = Message {
+            payload,
+            source,
+            seq: None,
+            responder,
+        };
+        Some(InboxItem::Message(message))
+    }
+
+    fn open_large(&self, announced: Announced) -> LargeMessage {
+        let Announced {
+            origin,
+            flow,
+            seq,
+            length,
+            download,
+            ticket,
+        } = announced;
+        self.shared.consume(ticket);
+        let from = (origin, Sent::ToAll(flow));
+        let source = Arc::new(Source::new(&self.shared, from, &self.role));
+        let reader = PayloadReader::new(Arc::clone(&source), download);
+        LargeMessage {
+            source,
+            seq: Some(seq),
+            length,
+            reader,
+        }
+    }
+
+    /// Starts on a totally ordered batch, skipping its first `known` messages.
+    fn open_ordered(&mut self, ordered: &Ordered, known: u32, fill: Arc<Fill>) {
+        let origin = Origin {
+            node: ordered.client.node,
+            epoch: ordered.batch.epoch,
+        };
+        let mut messages = ordered.batch.messages();
+        (0..known).for_each(|_| drop(messages.next()));
+        self.ordered = Some(InOrder {
+            messages,
+            source: Arc::new(Source::new(
+                &self.shared,
+                (origin, Sent::InOrder),
+                &self.role,
+            )),
+            next: Seq(ordered.first + u64::from(known)),
+            bytes: ordered.batch.len_bytes(),
+            fill,
+        });
     }
 }
 
@@ -524,7 +550,7 @@ impl Drop for Inbox {
 }
 
 impl Inbox {
-    /// Refuses what nobody will take out.
+    /// Refuses the arrivals that the program will never read.
     fn refuse_rest(&mut self) {
         let is_kept = self.role == RoleName::everyone();
         if let Some(current) = self.current.take() {
@@ -550,5 +576,182 @@ impl fmt::Debug for Inbox {
     }
 }
 
-/// So many items that are taken together count as one step of the task that takes them.
+/// What comes out of an [`Inbox`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// use rolecast::InboxItem;
+///
+/// /// Whether the copy that a program keeps is still good.
+/// async fn apply(item: InboxItem, copy: &mut Vec<String>) -> bool {
+///     let message = match item {
+///         InboxItem::Message(message) => message,
+///         InboxItem::Large(large) => match large.into_message().await {
+///             Ok(message) => message,
+///             Err(_) => return false,
+///         },
+///         // Something is missing from here on: ask for all of it again.
+///         InboxItem::Gap(_) | InboxItem::Lagged(_) | InboxItem::Missed(_) => return false,
+///         _ => return true,
+///     };
+///     copy.push(String::from_utf8_lossy(message.payload()).into_owned());
+///     true
+/// }
+///
+/// let mut inbox = node.register("user-list:listener").await?;
+/// node.channel("user-list:listener").multicast("user 17").await?;
+/// let mut copy = Vec::new();
+/// assert!(apply(inbox.next().await.expect("it was sent"), &mut copy).await);
+/// assert_eq!(copy, ["user 17"]);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum InboxItem {
+    /// A message, or a request.
+    Message(Message),
+    /// A message of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min) of its sender), to be read as it comes, or gathered.
+    ///
+    /// A program that drops it has taken it, as far as the sender's receipt goes.
+    /// To treat messages of all sizes alike, use [`LargeMessage::into_message`].
+    Large(LargeMessage),
+    /// Messages that were addressed to this inbox and will never arrive.
+    Gap(Gap),
+    /// A sender had sent messages to the role before this node held it; they were not addressed to this inbox.
+    ///
+    /// This item precedes the sender's first message to this inbox, unless that is the first message of its [flow](crate::FlowId).
+    /// It is repeated when a sender that had declared this node down, and sent messages without it, is back.
+    Started(Started),
+    /// This program was so slow that a sender skipped messages for it; they will not arrive.
+    /// Everything that was sent before them comes before this item.
+    ///
+    /// With [`LagReason::Evicted`](crate::LagReason::Evicted) the sender went on without it ([`SlowReceivers::Evict`](crate::SlowReceivers::Evict)), and the inbox goes on with [`InboxItem::Started`] by itself.
+    /// With [`LagReason::Superseded`](crate::LagReason::Superseded) later messages took their place ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)), and those come next.
+    Lagged(Lagged),
+    /// The messages at these positions of the role's total order ([`Channel::total_order`](crate::Channel::total_order)) will not arrive: this node was cut off or slow for so long that the electors have discarded them.
+    ///
+    /// This item also follows a restart of all electors: positions then continue far above the last one, and messages that had reached no holder are lost.
+    Missed(Range<u64>),
+    /// Nothing more will come; the inbox ends after this.
+    Closed(ClosedReason),
+}
+
+impl InboxItem {
+    /// The message, if it came in one piece; see [`LargeMessage::into_message`] for the others.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut inbox = node.register("news").await?;
+    /// node.channel("news").multicast("hello").await?;
+    /// let message = inbox.next().await.and_then(|item| item.into_message());
+    /// assert_eq!(message.expect("nothing is lost here").payload(), "hello");
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn into_message(self) -> Option<Message> {
+        match self {
+            InboxItem::Message(message) => Some(message),
+            InboxItem::Large(_)
+            | InboxItem::Gap(_)
+            | InboxItem::Started(_)
+            | InboxItem::Lagged(_)
+            | InboxItem::Missed(_)
+            | InboxItem::Closed(_) => None,
+        }
+    }
+}
+
+/// What the driver puts into an inbox.
+pub(crate) enum Arrival {
+    /// What the engine delivers.
+    Delivery(Delivery),
+    /// A large payload is announced.
+    Large(Announced),
+    /// Totally ordered messages, of which the first `known` are skipped.
+    Ordered {
+        ordered: Box<Ordered>,
+        known: u32,
+        fill: Arc<Fill>,
+    },
+    /// The messages at these positions will not arrive.
+    Missed(Range<u64>),
+    /// Nothing more will come, for this reason.
+    Closed(ClosedReason),
+}
+
+/// A large payload in its place among the messages.
+pub(crate) struct Announced {
+    pub(crate) origin: Origin,
+    pub(crate) flow: FlowId,
+    pub(crate) seq: Seq,
+    pub(crate) length: Option<u64>,
+    pub(crate) download: Arc<Download>,
+    pub(crate) ticket: Ticket,
+}
+
+pub(crate) type InboxQueue = Queue<Arrival>;
+
+/// Refuses an arrival that the program will never read, and notifies its callers.
+///
+/// If the role was given up, the arrival does not count as taken.
+/// If the role `is_kept`, as the broadcast role is, the arrival counts as taken, or the senders would be held back for ever.
+pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
+    let refusal = match is_kept {
+        true => Refusal::Dropped,
+        false => Refusal::NotHolder,
+    };
+    let answer = |to| {
+        let _ = shared.submit(Command::Reply(Reply {
+            to,
+            answer: Err(refusal),
+            done: None,
+            _asked: None,
+        }));
+    };
+    let ticket = match arrival {
+        Arrival::Delivery(Delivery::Call {
+            from,
+            wants_reply,
+            ticket,
+            ..
+        }) => {
+            if wants_reply {
+                answer(from);
+            }
+            ticket
+        }
+        Arrival::Delivery(Delivery::Messages {
+            origin,
+            batch,
+            ticket,
+            ..
+        }) => {
+            for call in batch.into_messages().filter_map(|message| message.call) {
+                answer(ReplyTo { origin, call });
+            }
+            ticket
+        }
+        Arrival::Large(announced) => {
+            if is_kept {
+                announced.download.abandon(shared);
+            }
+            announced.ticket
+        }
+        Arrival::Ordered { .. } | Arrival::Missed(_) => return,
+        Arrival::Closed(_) | Arrival::Delivery(_) => return,
+    };
+    if is_kept {
+        shared.consume(ticket);
+    }
+}
+
+/// In `next_many`, this many items cost one unit of the task's cooperative budget.
 const TAKEN_AT_ONCE: usize = 64;

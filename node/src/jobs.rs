@@ -1,19 +1,23 @@
 //! Queues: jobs that wait until a worker is free.
 //!
-//! One of a queue's workers is its dispatcher ([`rolecast_queue`]): clients tell it what waits, workers when they are free, and it brings them together.
+//! One of a queue's workers is its dispatcher ([`rolecast_queue`]): clients report their waiting jobs, workers report their free slots, and the dispatcher matches them.
 //! Each job goes straight from its client to its worker, as a request, and its client keeps it until it is done.
 //! Nothing here does what a program could not do with the same library.
 //!
-//! | file | question |
+//! Begin with `submit.rs` for the client, and with `worker.rs` for the worker.
+//!
+//! | file | contents |
 //! | --- | --- |
-//! | `submit.rs` | what happens to a job, from `submit` to its result? |
-//! | `backlog.rs` | which jobs of this node wait, and which of them is next? |
-//! | `worker.rs` | what does a program see that works on jobs? |
-//! | `desk.rs` | how many jobs does this node take, and who is told of it? |
-//! | `dispatching.rs` | which node is the dispatcher? |
-//! | `info.rs` | how is a queue? |
-//! | `keyed.rs`, `participation.rs` | how does a client send its parts of a keyed job? |
-//! | `assembly.rs`, `parts.rs` | how do the parts of all clients come together at one worker? |
+//! | `submit.rs` | a job at its client, from `submit` to its result |
+//! | `backlog.rs` | this node's waiting jobs, by priority |
+//! | `worker.rs` | the API of a worker |
+//! | `desk.rs` | a worker's capacity, and its reports to the dispatcher |
+//! | `dispatching.rs` | choosing and running the dispatcher |
+//! | `keyed.rs`, `participation.rs` | a client's parts of a keyed job |
+//! | `assembly.rs`, `parts.rs` | the parts of all clients at the worker |
+//! | `packet.rs` | the messages between client and worker |
+//! | `outcome.rs` | results and errors |
+//! | `info.rs` | the state of queues |
 
 mod assembly;
 mod backlog;
@@ -33,7 +37,12 @@ use std::time::Duration;
 
 use rolecast_membership::{RoleName, RoleNameError};
 use rolecast_protocol::Pick;
-use rolecast_queue::{Answer, Question, WAIT_FOR};
+use rolecast_queue::{Answer, Query, WAIT_FOR};
+
+use crate::channel::Channel;
+use crate::driver::shared::Shared;
+use crate::runtime::clock::pause;
+use crate::runtime::{decode, encode};
 
 pub(crate) use backlog::Backlogs;
 pub use info::{QueueInfo, WorkerInfo};
@@ -43,12 +52,7 @@ pub use parts::{Part, Parts};
 pub use submit::{Queue, Submit, Ticket, TicketState};
 pub use worker::{Job, StartWorker, Worker};
 
-use crate::channel::Channel;
-use crate::clock::pause;
-use crate::encoding::{decode, encode};
-use crate::shared::Shared;
-
-/// What the roles of workers begin with; the name of the queue follows.
+/// The prefix of a worker's role; the name of the queue follows.
 const WORKER_PREFIX: &str = "rolecast:worker:";
 /// The same for dispatchers.
 const DISPATCHER_PREFIX: &str = "rolecast:dispatcher:";
@@ -58,15 +62,15 @@ fn workers(shared: &Arc<Shared>, queue: &RoleName) -> Channel {
     Channel::new(Arc::clone(shared), role(WORKER_PREFIX, queue))
 }
 
-/// The channel to its dispatcher: while there are two, this node keeps to one of them.
+/// The channel to a queue's dispatcher. While there are two dispatchers, this node sticks to one.
 fn dispatcher(shared: &Arc<Shared>, queue: &RoleName) -> Channel {
     let channel = Channel::new(Arc::clone(shared), role(DISPATCHER_PREFIX, queue));
     channel.pick(Pick::Sticky("dispatcher".into()))
 }
 
-/// Asks a dispatcher that is to answer within this time; nothing if it does not, or if there is none. Then the next attempt may follow at once.
-async fn ask(dispatcher: &Channel, question: &Question, within: Duration) -> Option<Answer> {
-    let request = dispatcher.request(encode(question));
+/// Queries a dispatcher. Returns `None` if there is none or it does not answer in time; the caller may then retry at once.
+async fn ask(dispatcher: &Channel, query: &Query, within: Duration) -> Option<Answer> {
+    let request = dispatcher.request(encode(query));
     match request.timeout(within + GRACE).await {
         Ok(reply) => decode(&reply.payload),
         Err(error) => {
@@ -80,9 +84,9 @@ async fn ask(dispatcher: &Channel, question: &Question, within: Duration) -> Opt
     }
 }
 
-/// A dispatcher that does not answer so long after it should have is given up.
+/// How long past its deadline a dispatcher's answer is awaited.
 const GRACE: Duration = Duration::from_millis(500);
-/// The time between two attempts to reach one.
+/// The pause between two attempts to reach a dispatcher.
 const PAUSE: Duration = Duration::from_millis(5);
 
 fn role(prefix: &str, queue: &RoleName) -> Result<RoleName, RoleNameError> {

@@ -1,21 +1,31 @@
-//! Large payloads as their receivers see them: chunk by chunk, before they are complete, or whole.
+//! Large payloads, which travel in chunks on a stream of their own.
+//!
+//! This file is the receiver's side: [`LargeMessage`], its reader, and the `Download` that buffers unread chunks.
+//! The window of the payload's flow bounds that buffer: a chunk's ticket goes back when the chunk is read, and lets the sender send more.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `stream.rs` | the sender's API, which cuts a source into chunks; begin here for sending |
+//! | `upload.rs` | the chunks between the sender's task and the driver |
 
-use std::fmt;
-use std::io;
+pub(crate) mod stream;
+pub(crate) mod upload;
+
+use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll, ready};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+use std::{fmt, io};
 
 use bytes::{Buf, Bytes, BytesMut};
 use futures_core::Stream;
 use rolecast_membership::{Epoch, NodeId, RoleName};
-use rolecast_protocol::{FlowId, Seq};
+use rolecast_protocol::{FlowId, Seq, Ticket};
 use tokio::io::{AsyncRead, ReadBuf};
 
-use crate::download::Download;
-use crate::message::{Message, Source};
-use crate::message_id::MessageId;
+use crate::driver::shared::Shared;
+use crate::inbox::message::{Message, MessageId, Source};
 
 /// Why a large payload did not arrive completely.
 ///
@@ -37,16 +47,16 @@ use crate::message_id::MessageId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PayloadError {
-    /// What was read is a first part of it, and nothing more will come: its sender broke off or died, or this node was declared down, dropped the role or was closed.
+    /// The payload ended early: its sender broke off or died, or this node was declared down, dropped the role or was closed.
     #[error("the payload was cut short: what has come is all that will come of it")]
     CutShort,
-    /// It is longer than this node takes, which its sender was told.
+    /// The payload exceeds this node's limit, and its sender was told.
     #[error("the payload has more than {max} bytes, which is all that this node takes")]
     TooLarge {
         /// [`Limits::large_bytes_max`](crate::Limits::large_bytes_max).
         max: u64,
     },
-    /// This node took it too slowly, and its sender went on without it ([`SlowReceivers::Evict`](crate::SlowReceivers::Evict)); what had come and was not read is gone.
+    /// This node read too slowly, and the sender went on without it ([`SlowReceivers::Evict`](crate::SlowReceivers::Evict)); unread chunks are discarded.
     #[error("the payload was read too slowly, and its sender went on without this node")]
     Lagged,
 }
@@ -66,7 +76,7 @@ impl From<PayloadError> for io::Error {
 ///
 /// It comes at its place in the order of its sender's messages, while its payload is still arriving.
 /// Read it as it comes ([`LargeMessage::into_reader`]), or gather it ([`LargeMessage::into_bytes`]); meanwhile other messages go on.
-/// A program that does not read it holds back this payload, a few megabytes into it, and nothing else.
+/// A program that does not read the payload stalls it after a few megabytes, and stalls nothing else.
 /// If several nodes send such payloads to several holders, read each in a task of its own.
 /// Otherwise two holders may wait for each other, because a payload goes on only as fast as its slowest holder reads.
 /// A payload that is dropped unread counts as taken.
@@ -370,7 +380,7 @@ pub struct PayloadReader {
     rest: Bytes,
     /// The stream has given the error that ends it.
     failed: bool,
-    /// Somebody has asked for some of it.
+    /// Whether the program has tried to read.
     is_read: bool,
 }
 
@@ -455,7 +465,7 @@ impl AsyncRead for PayloadReader {
 impl Drop for PayloadReader {
     fn drop(&mut self) {
         let shared = self.source.shared();
-        // Whoever looks for small messages only would wonder for long; whoever means it need not hear it again.
+        // Warns once: a program that expects only small messages needs the hint, and one that drops them on purpose needs no more.
         if !self.is_read && !shared.dropped_unread.swap(true, Ordering::Relaxed) {
             let _node = tracing::error_span!("node", id = %shared.id).entered();
             let (role, origin) = (self.source.role(), self.source.origin().node);
@@ -471,7 +481,7 @@ impl fmt::Debug for PayloadReader {
     }
 }
 
-/// A large payload that is being made whole.
+/// A large payload that is being collected in memory.
 pub(crate) struct Gathering {
     reader: PayloadReader,
     gathered: BytesMut,
@@ -479,7 +489,7 @@ pub(crate) struct Gathering {
 
 impl Gathering {
     pub(crate) fn new(reader: PayloadReader, length: Option<u64>) -> Self {
-        // The length is what the sender claims, so that not all of it is believed.
+        // The length is only the sender's claim, so the allocation is capped.
         let believed = length.unwrap_or(0).min(ALLOCATED_AT_ONCE);
         Gathering {
             reader,
@@ -495,5 +505,118 @@ impl Gathering {
     }
 }
 
-/// How much is allocated for a payload that is gathered, before it has come.
+/// The unread chunks of a payload, between the driver and one reader.
+#[derive(Default)]
+pub(crate) struct Download {
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Each with its ticket, unless that went back already.
+    chunks: VecDeque<(Bytes, Option<Ticket>)>,
+    /// Whether a chunk counts as taken as soon as the next one arrives.
+    gathers: bool,
+    /// How it ended, once it has.
+    end: Option<Result<(), PayloadError>>,
+    reader: Option<Waker>,
+    /// Whether the reader has gone.
+    abandoned: bool,
+}
+
+impl Download {
+    /// Appends a chunk. Returns a ticket to give back at once, if any: this chunk's if the reader has gone, or the previous chunk's.
+    pub(crate) fn push(&self, chunk: Bytes, ticket: Ticket) -> Option<Ticket> {
+        let mut state = self.lock();
+        if state.abandoned {
+            return Some(ticket);
+        }
+        let gathers = state.gathers;
+        let before = state.chunks.back_mut().filter(|_| gathers);
+        let before = before.and_then(|(_, ticket)| ticket.take());
+        state.chunks.push_back((chunk, Some(ticket)));
+        wake(state);
+        before
+    }
+
+    /// Keeps the payload flowing before it is read: from here on, all chunks but the last count as taken.
+    pub(crate) fn gather(&self, shared: &Shared) {
+        let mut state = self.lock();
+        if std::mem::replace(&mut state.gathers, true) {
+            return;
+        }
+        let but_last = state.chunks.len().saturating_sub(1);
+        let chunks = state.chunks.iter_mut().take(but_last);
+        let tickets: Vec<Ticket> = chunks.filter_map(|(_, ticket)| ticket.take()).collect();
+        drop(state);
+        for ticket in tickets {
+            shared.consume(ticket);
+        }
+    }
+
+    /// Records how the payload ended; only the first call has an effect.
+    pub(crate) fn end(&self, end: Result<(), PayloadError>) {
+        let mut state = self.lock();
+        state.end.get_or_insert(end);
+        wake(state);
+    }
+
+    /// The next chunk; `None` behind the last one of a payload that is complete.
+    pub(crate) fn poll_chunk(
+        &self,
+        cx: &mut Context<'_>,
+        shared: &Shared,
+    ) -> Poll<Option<Result<Bytes, PayloadError>>> {
+        let mut state = self.lock();
+        if let Some((chunk, ticket)) = state.chunks.pop_front() {
+            drop(state);
+            if let Some(ticket) = ticket {
+                shared.consume(ticket);
+            }
+            return Poll::Ready(Some(Ok(chunk)));
+        }
+        match &state.end {
+            Some(Ok(())) => Poll::Ready(None),
+            Some(Err(error)) => Poll::Ready(Some(Err(*error))),
+            None => {
+                match &mut state.reader {
+                    Some(waker) => waker.clone_from(cx.waker()),
+                    none => *none = Some(cx.waker().clone()),
+                }
+                Poll::Pending
+            }
+        }
+    }
+
+    /// Discards all current and future chunks, which count as taken.
+    pub(crate) fn abandon(&self, shared: &Shared) {
+        self.lock().abandoned = true;
+        self.forget(shared);
+    }
+
+    /// Discards the unread chunks, which count as taken.
+    pub(crate) fn forget(&self, shared: &Shared) {
+        let mut state = self.lock();
+        let chunks = std::mem::take(&mut state.chunks);
+        drop(state);
+        for ticket in chunks.into_iter().filter_map(|(_, ticket)| ticket) {
+            shared.consume(ticket);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // The state is well-formed at every point.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn wake(mut state: MutexGuard<'_, State>) {
+    let reader = state.reader.take();
+    drop(state);
+    if let Some(reader) = reader {
+        reader.wake();
+    }
+}
+
+/// The most memory that is allocated for a payload before it has arrived.
 const ALLOCATED_AT_ONCE: u64 = 16 << 20;

@@ -37,17 +37,18 @@
 //! Each of them that stays up gets it exactly once and in the order in which this node sent over the channel, or its inbox says [`InboxItem::Gap`].
 //! With [`Dissemination::Digest`], the default, [`Dissemination::Eager`] and [`Dissemination::Gossip`], a message that one of them has delivered is delivered by all of them that stay up and connected, even if the sender dies in the middle.
 //!
-//! Messages live in memory only: a message that no other node had when its sender died is lost without a report, and with [`Dissemination::BestEffort`] also one that this holder did not have.
+//! Messages live in memory only: a message that no other node had when its sender died is lost without a report.
+//! With [`Dissemination::BestEffort`], so is a message that this holder did not have.
 //!
-//! A slow holder holds the senders back: [`Channel::multicast`] waits, and what waits is bounded.
+//! A slow holder holds the senders back: [`Channel::multicast`] waits, and the queued data is bounded.
 //! Every [`SendError`] says whether the message may have arrived.
 //!
 //! # Where it runs
 //!
 //! Start and use nodes within a tokio runtime that has its timers and its IO enabled, as [`#[tokio::main]`](tokio::main) has; outside of one, every call with a timeout panics, as tokio itself does.
-//! With [`NodeBuilder::own_thread`], a node brings a thread and a runtime of its own, and is used from anywhere.
-//! Code that computes or blocks for long belongs into [`tokio::task::spawn_blocking`], also on a runtime with many threads.
-//! Otherwise the node may have to wait for the busy thread, and the others declare a node down that stands still for some seconds.
+//! With [`NodeBuilder::own_thread`], a node has a thread and a runtime of its own, and can be used from anywhere.
+//! Code that computes or blocks for long belongs in [`tokio::task::spawn_blocking`], even on a multi-threaded runtime.
+//! Otherwise the node may have to wait for the busy thread, and peers declare a node down that stalls for some seconds.
 //! End the program with [`Node::shutdown`]: when a runtime ends, its nodes end with it, and what they sent a moment before is lost.
 //!
 //! # What can be observed
@@ -61,96 +62,58 @@
 //! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links` and `rolecast_members`.
 //! A recorder has to be installed before the node starts.
 
-mod address;
-mod answers;
-mod builder;
-mod call;
+mod calls;
 mod channel;
-mod clock;
-mod command;
-mod counters;
-mod describe;
-mod download;
 mod driver;
-mod elector_info;
 mod electors;
-mod encoding;
-mod ended;
-mod entropy;
 mod error;
-mod holders;
 mod inbox;
 mod jobs;
-mod joining;
 mod large;
-mod members;
-mod message;
-mod message_id;
+mod mesh;
 mod multicast;
-mod multicast_stream;
 mod node;
-mod outbox;
-mod outcomes;
-mod own_thread;
-mod pattern;
-mod permit;
-mod queue;
-mod receipt;
-mod register;
-mod request;
-mod resolve;
-mod responder;
-mod role;
-mod seeds;
-mod settlement;
-mod shared;
+mod runtime;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 #[cfg(not(feature = "simulation"))]
-#[expect(dead_code, unreachable_pub, reason = "nobody watches")]
+#[expect(dead_code, unreachable_pub, reason = "only a simulation has a witness")]
 mod simulation;
-mod slow;
-mod start;
-mod state_dir;
-mod surroundings;
-mod together;
-mod total_order;
 mod typed;
-mod unique;
-mod upload;
-mod wait_for_holders;
-mod watch;
 
-pub use answers::{Answer, Answers};
-pub use builder::{DEFAULT_LISTEN, IntoSeeds, ManySeeds, NodeBuilder, OneSeed, SecretText};
 pub use bytes::Bytes;
+pub use calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
+pub use calls::request_all::{Answer, Answers, RequestAll};
+pub use calls::responder::Responder;
 pub use channel::Channel;
-pub use describe::{Describe, DescribeError};
-pub use elector_info::{ElectorInfo, ElectorState};
+pub use electors::info::{ElectorInfo, ElectorState};
+pub use electors::total_order::{
+    OrderedMulticast, OrderedMulticasting, OrderedReceipt, TotalOrder,
+};
+pub use electors::unique::{Lost, LostReason, Owner, Ownership, RegisterUnique, UniqueRole};
 pub use error::{
     ClosedReason, CutShort, NoAnswer, NotSent, NotStable, RegisterError, ReplyError, SendError,
     StartError, Unknown, WaitError,
 };
-pub use holders::{HolderChange, HolderChanges};
+pub use inbox::message::{Message, MessageId};
+pub use inbox::register::Register;
 pub use inbox::{Inbox, InboxItem};
 pub use jobs::{
     Job, JobError, JobResult, KeyedJob, Part, Parts, Queue, QueueInfo, StartWorker, Submit, Ticket,
     TicketState, Worker, WorkerInfo,
 };
-pub use joining::JoinError;
+pub use large::stream::MulticastStream;
 pub use large::{LargeMessage, PayloadError, PayloadReader};
-pub use members::{LinkState, MemberInfo, MeshEvent, MeshEvents};
-pub use message::Message;
-pub use message_id::MessageId;
+pub use mesh::holders::{HolderChange, HolderChanges, WaitForHolders};
+pub use mesh::members::{LinkState, MemberInfo, MeshEvent, MeshEvents};
+pub use multicast::permit::Permit;
+pub use multicast::receipt::{HolderOutcome, Outcome, Outcomes, Receipt};
+pub use multicast::slow::{SlowReceivers, TrySendError};
 pub use multicast::{Multicast, Multicasting};
-pub use multicast_stream::MulticastStream;
+pub use node::builder::{DEFAULT_LISTEN, IntoSeeds, ManySeeds, NodeBuilder, OneSeed, SecretText};
+pub use node::describe::{Describe, DescribeError};
+pub use node::joining::JoinError;
 pub use node::{Node, SHUTDOWN_PATIENCE};
-pub use outcomes::{HolderOutcome, Outcomes};
-pub use permit::Permit;
-pub use receipt::{Outcome, Receipt};
-pub use register::Register;
-pub use request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request, RequestAll};
-pub use responder::Responder;
 pub use rolecast_membership::{
     Epoch, Liveness, NodeId, ParseNodeIdError, Profile, RecordError, RoleName, RoleNameError,
     Service,
@@ -160,12 +123,8 @@ pub use rolecast_protocol::{
     Started,
 };
 pub use rolecast_transport::{BindError, DialError, MeshSecret, ParseSecretError, TrustError};
-pub use slow::{SlowReceivers, TrySendError};
-pub use total_order::{OrderedMulticast, OrderedMulticasting, OrderedReceipt, TotalOrder};
 pub use typed::{
     DecodeError, TypedAnswer, TypedAnswers, TypedChannel, TypedInbox, TypedItem, TypedJob,
     TypedJobError, TypedMessage, TypedNoAnswer, TypedQueue, TypedReply, TypedRequest,
     TypedRequestAll, TypedRequestError, TypedSubmit, TypedWorker,
 };
-pub use unique::{Lost, LostReason, Owner, Ownership, RegisterUnique, UniqueRole};
-pub use wait_for_holders::WaitForHolders;

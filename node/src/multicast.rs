@@ -1,25 +1,53 @@
-//! Sending to every holder.
+//! Multicasts: sending to every holder of a role.
+//!
+//! This file is the sender's hot path. Begin with `Multicasting::poll_send`, which appends the message to the `Outbox` of its flow.
+//! Appending takes one lock, held for a copy of the payload, and no allocation.
+//! The driver is woken when the outbox goes from empty to non-empty. Everything appended until it runs travels as one batch, so the load decides how large batches are.
+//! A semaphore of bytes bounds the outbox. Its permits return when the engine has taken the batch, so a full window holds the senders back, in arrival order.
+//! The path continues in `driver/flows.rs`.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `permit.rs` | reserving room in advance, and sending without waiting |
+//! | `slow.rs` | the policies for slow holders |
+//! | `pattern.rs` | sending to all roles that match a pattern |
+//! | `receipt.rs` | the API for acknowledgements and per-holder outcomes |
+//! | `settlement.rs` | the record of acknowledgements and losses that receipts read |
 
+pub(crate) mod pattern;
+pub(crate) mod permit;
+pub(crate) mod receipt;
+pub(crate) mod settlement;
+pub(crate) mod slow;
+
+use std::collections::VecDeque;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_protocol::SlowMembers;
-use tokio::sync::SemaphorePermit;
+use rolecast_membership::NodeId;
+use rolecast_protocol::{
+    BATCH_BYTES_FULL, Batch, BatchBuilder, FlowId, LARGE_OPEN_MAX, Mode, SINGLE_BYTES_MIN, Seq,
+    SlowMembers,
+};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use crate::calls::CallSlot;
 use crate::channel::Channel;
-use crate::clock::{deadline_in, timeout_at};
-use crate::command::Command;
-use crate::error::{NotSent, SendError};
-use crate::multicast_stream::MulticastStream;
-use crate::outbox::Outbox;
-use crate::pattern;
-use crate::receipt::Receipt;
-use crate::shared::Shared;
+use crate::driver::command::Command;
+use crate::driver::shared::Shared;
+use crate::error::{ClosedReason, NotSent, SendError};
+use crate::large::stream::MulticastStream;
+use crate::large::upload::{Announcement, Upload};
+use crate::mesh::role::Role;
+use crate::multicast::receipt::Receipt;
+use crate::multicast::settlement::Settlement;
+use crate::runtime::clock::{deadline_in, timeout_at};
 
 /// A multicast, to be awaited; see [`Channel::multicast`].
 /// Cancel safe: if it is dropped before it resolved, nothing was sent, but a large payload is cut short.
@@ -46,7 +74,7 @@ use crate::shared::Shared;
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Multicast<'a> {
     channel: &'a Channel,
-    /// Unless the value that it was to be made of cannot be written as bytes.
+    /// An error if the value could not be encoded.
     payload: Result<Bytes, NotSent>,
     key: Bytes,
     timeout: Option<Duration>,
@@ -62,10 +90,10 @@ impl<'a> Multicast<'a> {
         }
     }
 
-    /// Names what the message is about, for a channel that keeps only the last message of each key for slow holders ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)): at most 256 bytes.
+    /// Sets the message's key, of at most 256 bytes, for a channel that keeps only the last message of each key for slow holders ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)).
     ///
     /// Other channels keep all messages, whatever their keys are.
-    /// The key stays with the sender, and is no part of the message.
+    /// The key stays with the sender, and is not part of the message.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -92,7 +120,7 @@ impl<'a> Multicast<'a> {
 
     /// Gives up when there was no room for this long, whatever the channel's [`SlowReceivers`](crate::SlowReceivers) says.
     /// With neither limit, the wait for a slow holder has no end.
-    /// A payload that travels in chunks has to be on its way completely within this time.
+    /// A payload that travels in chunks has to be completely in flight within this time.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -124,7 +152,7 @@ impl<'a> Multicast<'a> {
         self.payload.as_ref().map_err(Clone::clone)
     }
 
-    /// What it takes up until the engine has taken it.
+    /// The room that the message takes until the engine has taken it.
     fn room_bytes(&self) -> usize {
         self.payload.as_ref().map_or(0, Bytes::len) + self.key.len()
     }
@@ -158,8 +186,8 @@ impl<'a> IntoFuture for Multicast<'a> {
 /// let _inbox = node.register("news").await?;
 /// let channel = node.channel("news");
 /// // A future with a name can be kept in a struct, without a box.
-/// let under_way: Multicasting<'_> = channel.multicast("hello").into_future();
-/// assert_eq!(under_way.await?.seq().0, 1);
+/// let in_flight: Multicasting<'_> = channel.multicast("hello").into_future();
+/// assert_eq!(in_flight.await?.seq().0, 1);
 /// # Ok(())
 /// # }
 /// ```
@@ -219,7 +247,7 @@ impl<'a> Multicasting<'a> {
         Poll::Ready(Ok(Receipt::new(shared, outbox, seq)))
     }
 
-    /// Goes on with a payload that is too large to travel in one piece.
+    /// Continues to send a payload that is too large to travel in one piece.
     fn poll_large(&mut self, cx: &mut Context<'_>) -> Poll<Result<Receipt, SendError>> {
         let Multicast {
             channel, timeout, ..
@@ -267,7 +295,7 @@ impl<'a> Multicasting<'a> {
     }
 }
 
-/// Room in an open outbox with holders, if there is some; an error if there cannot be.
+/// Reserves room without waiting, if the outbox is open and has some; an error if the role has too few holders.
 #[inline]
 fn reserve_at_once<'a>(
     outbox: &'a Outbox,
@@ -320,7 +348,7 @@ async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
 pub(crate) fn open_soon(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
     outbox.check()?;
     if outbox.begin_opening() {
-        let (done, _nobody_waits) = tokio::sync::oneshot::channel();
+        let (done, _unawaited) = tokio::sync::oneshot::channel();
         shared.submit(Command::Open {
             outbox: Arc::clone(outbox),
             done,
@@ -354,5 +382,380 @@ pub(crate) fn check_key(key: &Bytes) -> Result<(), NotSent> {
     }
 }
 
+pub(crate) struct Outbox {
+    pub(crate) role: Arc<Role>,
+    pub(crate) mode: Mode,
+    pub(crate) policy: SlowMembers,
+    pub(crate) settlement: Settlement,
+    /// The driver and what it shares with the handles.
+    node: Weak<Shared>,
+    room: Semaphore,
+    /// One permit for each large payload that may be in flight.
+    larges: Arc<Semaphore>,
+    /// How many senders wait for such a permit.
+    larges_awaited: AtomicUsize,
+    open: AtomicBool,
+    /// Whether `open_soon` has asked the driver to open the flow.
+    opening: AtomicBool,
+    /// The slowest holder, while the window is full.
+    slowest: Mutex<Option<NodeId>>,
+    flow: OnceLock<FlowId>,
+    gathered: Mutex<Gathered>,
+}
+
+/// What the driver takes out of an outbox, in order.
+pub(crate) struct Parcel {
+    pub(crate) content: Content,
+    /// The room it takes up, in bytes, to be released when the engine has taken it.
+    pub(crate) cost: usize,
+}
+
+pub(crate) enum Content {
+    /// Messages.
+    Batch(Batch),
+    /// A request to all holders.
+    Gather(Gather),
+    /// The place of a large payload.
+    Large(Announcement),
+}
+
+/// A request to all holders.
+pub(crate) struct Gather {
+    pub(crate) payload: Bytes,
+    pub(crate) deadline: Instant,
+    pub(crate) slot: CallSlot,
+}
+
+struct Gathered {
+    /// Why the outbox accepts no more messages, once it is closed.
+    refused: Option<NotSent>,
+    parcels: VecDeque<Parcel>,
+    builder: BatchBuilder,
+    /// The room that the messages in the builder take up.
+    builder_cost: usize,
+    /// The position of the message appended last.
+    last: u64,
+    /// Whether the driver knows that there is something to take.
+    scheduled: bool,
+}
+
+impl Outbox {
+    pub(crate) fn new(
+        role: Arc<Role>,
+        mode: Mode,
+        policy: SlowMembers,
+        node: Weak<Shared>,
+    ) -> Self {
+        Outbox {
+            role,
+            mode,
+            policy,
+            settlement: Settlement::default(),
+            node,
+            room: Semaphore::new(ROOM_BYTES),
+            larges: Arc::new(Semaphore::new(LARGE_OPEN_MAX)),
+            larges_awaited: AtomicUsize::new(0),
+            open: AtomicBool::new(false),
+            opening: AtomicBool::new(false),
+            slowest: Mutex::new(None),
+            flow: OnceLock::new(),
+            gathered: Mutex::new(Gathered {
+                refused: None,
+                parcels: VecDeque::new(),
+                builder: BatchBuilder::new(),
+                builder_cost: 0,
+                last: 0,
+                scheduled: false,
+            }),
+        }
+    }
+
+    /// Asks the driver to track each holder's acknowledgements, as long as there are followers.
+    pub(crate) fn follow_acknowledgements(self: &Arc<Self>) {
+        if let Some(node) = self.node.upgrade() {
+            let outbox = Arc::clone(self);
+            // On a closed node, the settlement reports that no more acknowledgements come.
+            let _ = node.submit(Command::FollowAcknowledgements { outbox });
+        }
+    }
+
+    /// Whether the driver has opened the flow.
+    pub(crate) fn is_open(&self) -> bool {
+        self.open.load(Ordering::Acquire)
+    }
+
+    /// Notes that the driver is asked to open the flow; returns whether this is the first time.
+    pub(crate) fn begin_opening(&self) -> bool {
+        !self.opening.swap(true, Ordering::AcqRel)
+    }
+
+    /// The slowest holder of a full window, as the driver last reported it.
+    pub(crate) fn slowest(&self) -> Option<NodeId> {
+        *self.slowest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The driver reports the slowest holder of a full window.
+    pub(crate) fn set_slowest(&self, slowest: Option<NodeId>) {
+        *self.slowest.lock().unwrap_or_else(PoisonError::into_inner) = slowest;
+    }
+
+    /// Reserves room for a payload, without waiting.
+    pub(crate) fn try_reserve(&self, payload_bytes: usize) -> Option<SemaphorePermit<'_>> {
+        self.room.try_acquire_many(cost(payload_bytes)).ok()
+    }
+
+    /// Reserves room for a payload; waiters are served in order.
+    pub(crate) async fn reserve(
+        &self,
+        payload_bytes: usize,
+    ) -> Result<SemaphorePermit<'_>, NotSent> {
+        match self.room.acquire_many(cost(payload_bytes)).await {
+            Ok(permit) => Ok(permit),
+            Err(_) => Err(self.failure()),
+        }
+    }
+
+    /// Appends a message for which there is room; returns its position in the flow.
+    #[inline]
+    pub(crate) fn push(
+        self: &Arc<Self>,
+        shared: &Shared,
+        (payload, key): (&Bytes, &Bytes),
+        room: SemaphorePermit<'_>,
+    ) -> Result<Seq, NotSent> {
+        let keeps_last = self.policy == SlowMembers::KeepLast;
+        let key = if keeps_last {
+            key.clone()
+        } else {
+            Bytes::new()
+        };
+        let mut gathered = self.lock();
+        if let Some(why) = &gathered.refused {
+            return Err(why.clone());
+        }
+        if payload.len() >= SINGLE_BYTES_MIN {
+            gathered.seal();
+            let content = Content::Batch(Batch::single(payload.clone(), None).keyed(key));
+            gathered.parcels.push_back(Parcel {
+                content,
+                cost: room.num_permits(),
+            });
+        } else {
+            gathered.builder.push_keyed(payload, key);
+            gathered.builder_cost += room.num_permits();
+            if gathered.builder.len_bytes() >= BATCH_BYTES_FULL {
+                gathered.seal();
+            }
+        }
+        Ok(self.appended(shared, gathered, room))
+    }
+
+    /// Appends a request to all holders, for which there is room.
+    pub(crate) fn push_gather(
+        self: &Arc<Self>,
+        shared: &Shared,
+        payload: Bytes,
+        deadline: Instant,
+        slot: CallSlot,
+        room: SemaphorePermit<'_>,
+    ) -> Result<Seq, NotSent> {
+        let mut gathered = self.lock();
+        if let Some(why) = &gathered.refused {
+            return Err(why.clone());
+        }
+        gathered.seal();
+        let content = Content::Gather(Gather {
+            payload,
+            deadline,
+            slot,
+        });
+        gathered.parcels.push_back(Parcel {
+            content,
+            cost: room.num_permits(),
+        });
+        Ok(self.appended(shared, gathered, room))
+    }
+
+    /// Waits until there may be one more large payload in flight.
+    pub(crate) async fn place_for_large(
+        self: &Arc<Self>,
+        shared: &Shared,
+    ) -> Result<OwnedSemaphorePermit, NotSent> {
+        if let Ok(place) = Arc::clone(&self.larges).try_acquire_owned() {
+            return Ok(place);
+        }
+        self.larges_awaited.fetch_add(1, Ordering::AcqRel);
+        let awaited = Awaited {
+            outbox: self,
+            shared,
+        };
+        // The driver may have to evict the holders that stall the earlier payloads.
+        awaited.tell()?;
+        let place = Arc::clone(&self.larges).acquire_owned().await;
+        place.map_err(|_| self.failure())
+    }
+
+    /// Whether a sender waits until one more large payload may be in flight.
+    pub(crate) fn is_awaited_by_large(&self) -> bool {
+        self.larges_awaited.load(Ordering::Acquire) > 0
+    }
+
+    /// Appends the announcement of a large payload, for which there is room.
+    pub(crate) fn push_large(
+        self: &Arc<Self>,
+        shared: &Shared,
+        upload: &Arc<Upload>,
+        room: SemaphorePermit<'_>,
+    ) -> Result<Seq, NotSent> {
+        let mut gathered = self.lock();
+        if let Some(why) = &gathered.refused {
+            return Err(why.clone());
+        }
+        gathered.seal();
+        let content = Content::Large(Announcement(Arc::clone(upload)));
+        gathered.parcels.push_back(Parcel {
+            content,
+            cost: room.num_permits(),
+        });
+        Ok(self.appended(shared, gathered, room))
+    }
+
+    fn appended(
+        self: &Arc<Self>,
+        shared: &Shared,
+        mut gathered: MutexGuard<'_, Gathered>,
+        room: SemaphorePermit<'_>,
+    ) -> Seq {
+        // The driver releases the room when the engine has taken the message.
+        room.forget();
+        gathered.last += 1;
+        let seq = Seq(gathered.last);
+        let wake = !std::mem::replace(&mut gathered.scheduled, true);
+        drop(gathered);
+        if wake {
+            shared.schedule(Arc::clone(self));
+        }
+        seq
+    }
+
+    /// Takes everything out, in order.
+    pub(crate) fn take(&self, into: &mut VecDeque<Parcel>) {
+        let mut gathered = self.lock();
+        gathered.scheduled = false;
+        gathered.seal();
+        into.append(&mut gathered.parcels);
+    }
+
+    /// The engine has taken messages that cost this much room.
+    pub(crate) fn release(&self, cost: usize) {
+        self.room.add_permits(cost);
+    }
+
+    /// The driver opened the flow.
+    pub(crate) fn opened(&self, flow: FlowId) {
+        // The flow is set first, so that a sender that sees the outbox open finds it.
+        let _ = self.flow.set(flow);
+        if self.check().is_ok() {
+            self.open.store(true, Ordering::Release);
+        }
+    }
+
+    /// The flow of the engine, once it is open.
+    pub(crate) fn flow(&self) -> Option<FlowId> {
+        self.flow.get().copied()
+    }
+
+    /// Accepts no more messages, and fails the waiting senders. Messages that were accepted stay.
+    pub(crate) fn refuse(&self, why: NotSent) {
+        let mut gathered = self.lock();
+        gathered.refused.get_or_insert(why);
+        drop(gathered);
+        self.open.store(false, Ordering::Release);
+        self.room.close();
+        self.larges.close();
+    }
+
+    /// Drops the unsent messages, and fails the receipts that wait for acknowledgements.
+    pub(crate) fn close(&self) {
+        let mut gathered = self.lock();
+        gathered.seal();
+        let dropped = std::mem::take(&mut gathered.parcels);
+        drop(gathered);
+        drop(dropped);
+        self.settlement.close();
+    }
+
+    /// Why nothing can be sent, if so.
+    pub(crate) fn check(&self) -> Result<(), NotSent> {
+        match &self.lock().refused {
+            Some(why) => Err(why.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Why the node is closed, once it is.
+    pub(crate) fn closed_reason(&self) -> ClosedReason {
+        match self.check() {
+            Err(NotSent::Closed(reason)) => reason,
+            _ => ClosedReason::Shutdown,
+        }
+    }
+
+    fn failure(&self) -> NotSent {
+        self.check().err().unwrap_or(NotSent::Full)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Gathered> {
+        // A panic while the lock is held can only have come from an allocation, which leaves the lists well-formed.
+        self.gathered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Counts a sender as waiting for a large payload's permit, until it is dropped.
+struct Awaited<'a> {
+    outbox: &'a Arc<Outbox>,
+    shared: &'a Shared,
+}
+
+impl Awaited<'_> {
+    /// Tells the driver that the set of waiting senders has changed.
+    fn tell(&self) -> Result<(), ClosedReason> {
+        let outbox = Arc::clone(self.outbox);
+        self.shared.submit(Command::AwaitLarge { outbox })
+    }
+}
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        if self.outbox.larges_awaited.fetch_sub(1, Ordering::AcqRel) == 1 {
+            // A closed node need not be told.
+            let _ = self.tell();
+        }
+    }
+}
+
+impl Gathered {
+    /// Closes the batch that is being built.
+    fn seal(&mut self) {
+        if let Some(batch) = self.builder.take() {
+            let cost = std::mem::take(&mut self.builder_cost);
+            self.parcels.push_back(Parcel {
+                content: Content::Batch(batch),
+                cost,
+            });
+        }
+    }
+}
+
+/// The room that one message takes up; a large one takes all of it, but no more.
+fn cost(payload_bytes: usize) -> u32 {
+    (payload_bytes + MESSAGE_OVERHEAD_BYTES).min(ROOM_BYTES) as u32
+}
+
 /// The longest key.
 const KEY_BYTES_MAX: usize = 256;
+/// The capacity of an outbox: four full batches.
+/// One can be built while others are sent, and QUIC gets enough at once to fill its sends to the kernel; with two batches these are only half full.
+const ROOM_BYTES: usize = 4 * BATCH_BYTES_FULL;
+/// What a message costs beyond its payload, so that empty messages are bounded too.
+const MESSAGE_OVERHEAD_BYTES: usize = 8;

@@ -1,4 +1,25 @@
-//! A process's membership of the mesh.
+//! [`Node`], a process's membership of the mesh, and how it is configured and started.
+//!
+//! Begin with `Node` in this file, and then with `start.rs`.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `builder.rs` | the settings of a node |
+//! | `start.rs` | from a builder to a running node, optionally on its own thread |
+//! | `state_dir.rs` | the key and the epoch on disk |
+//! | `own_address.rs` | the addresses to listen at and to advertise |
+//! | `seeds.rs`, `resolve.rs` | the seeds, and resolving their names |
+//! | `joining.rs` | why a node has not joined its mesh |
+//! | `describe.rs` | changing the site, host, service and labels of a running node |
+
+pub(crate) mod builder;
+pub(crate) mod describe;
+pub(crate) mod joining;
+mod own_address;
+pub(crate) mod resolve;
+mod seeds;
+mod start;
+pub(crate) mod state_dir;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,17 +30,17 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName};
 use tokio::sync::oneshot;
 
-use crate::builder::NodeBuilder;
 use crate::channel::Channel;
-use crate::command::Command;
+use crate::driver::command::Command;
+use crate::driver::shared::Shared;
 use crate::error::{ClosedReason, SendError, WaitError};
 use crate::inbox::Inbox;
-use crate::members::{MemberInfo, MeshEvents};
-use crate::own_thread::OwnThread;
-use crate::queue::Queue;
-use crate::receipt::Receipt;
-use crate::register::Register;
-use crate::shared::Shared;
+use crate::inbox::register::Register;
+use crate::mesh::members::{MemberInfo, MeshEvents};
+use crate::multicast::receipt::Receipt;
+use crate::node::builder::NodeBuilder;
+use crate::node::start::OwnThread;
+use crate::runtime::queue::Queue;
 
 /// A process's membership of the mesh; cheap to clone.
 ///
@@ -62,7 +83,7 @@ struct Handle {
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        // A closed node needs no telling.
+        // A closed node need not be told.
         let _ = self.shared.submit(Command::Shutdown {
             reason: ClosedReason::Dropped,
             patience: DROP_PATIENCE,
@@ -74,7 +95,7 @@ impl Drop for Handle {
 }
 
 impl Node {
-    /// Starts to describe a node.
+    /// Returns a builder that configures and starts a node.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -106,8 +127,8 @@ impl Node {
     }
 
     /// Says that the node runs on this thread.
-    pub(crate) fn lives_on(&self, thread: OwnThread) {
-        // Nobody else says so.
+    pub(crate) fn runs_on(&self, thread: OwnThread) {
+        // This is the only place that sets it.
         let _ = self.handle.thread.set(thread);
     }
 
@@ -143,7 +164,7 @@ impl Node {
         self.shared().addr
     }
 
-    /// The number of this node's incarnation: it rises with every start, and when the node was declared down while it was alive.
+    /// The number of this node's incarnation. It rises with every start, and when the node is declared down while it is alive.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -162,7 +183,7 @@ impl Node {
     /// Takes up a role; what is sent to it comes out of the inbox.
     ///
     /// The rest of the mesh knows within about a second.
-    /// Messages that were sent before are not for it, unless it asks for some ([`Register::replay`]).
+    /// Messages that were sent earlier are not addressed to this inbox, unless it asks for a replay ([`Register::replay`]).
     /// Cancel safe: if the future is dropped, the role is given up again.
     ///
     /// ```
@@ -209,7 +230,7 @@ impl Node {
         taken.await.ok()?
     }
 
-    /// A handle to send to a role, or by a pattern such as `user-list:*`, to every role whose name begins so.
+    /// A handle to send to a role, or to every role that matches a pattern such as `user-list:*`.
     ///
     /// An invalid name is reported by the first call that sends.
     /// To send to some of the holders only, see [`Channel::in_site`], [`Channel::on_host`], [`Channel::instance`] and [`Channel::at_node`].
@@ -321,7 +342,7 @@ impl Node {
     /// Waits until at least `holders` nodes hold the role, as seen by this node; resolves to how many do.
     ///
     /// Every node holds the role `*`, so that `wait_for("*", 3)` waits for a mesh of three.
-    /// Bound it with [`Channel::wait_for_holders`] and its `timeout`.
+    /// For a timeout, use [`Channel::wait_for_holders`].
     /// Cancel safe: it only waits.
     ///
     /// ```
@@ -344,7 +365,7 @@ impl Node {
         self.channel(role).wait_for_holders(holders).await
     }
 
-    /// Leaves the mesh in good order, and stops.
+    /// Leaves the mesh gracefully, and stops.
     ///
     /// The node takes no new work.
     /// It waits up to [`SHUTDOWN_PATIENCE`] until the program has answered the requests that it has taken, and every live peer has acknowledged what was sent.
@@ -368,7 +389,7 @@ impl Node {
         self.shutdown_within(SHUTDOWN_PATIENCE).await
     }
 
-    /// As [`Node::shutdown`], with another patience; if it is called several times, the shortest patience counts.
+    /// As [`Node::shutdown`], with another timeout; if it is called several times, the earliest deadline applies.
     /// Cancel safe: the node stops even if the future is dropped.
     ///
     /// ```
@@ -407,7 +428,7 @@ impl Node {
     /// ```
     pub async fn closed(&self) -> ClosedReason {
         let mut closed = self.shared().watch_closed();
-        // It says so at the latest when nothing is left of it.
+        // The flag is set at the latest when the driver is dropped.
         let _ = closed.wait_for(|closed| *closed).await;
         self.shared().closed_reason()
     }

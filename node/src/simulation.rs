@@ -7,9 +7,9 @@
 //! This is for simulators such as `rolecast-sim`; programs are tested with `rolecast_sim::check` and need nothing of this.
 
 use std::fmt;
-
 use std::sync::Arc;
 
+use bytes::Bytes;
 #[cfg(feature = "simulation")]
 use rolecast_membership::NodeId;
 use rolecast_membership::{Epoch, RoleName, Time};
@@ -17,17 +17,16 @@ use rolecast_protocol::{
     Accepted, Batch, CallId, CallKind, Delivery, Engine, Event, FlowId, InboxId, Input, Mode,
     Output, Refusal, ReplyTo, SlowMembers, Target, Ticket,
 };
-#[cfg(feature = "qlog")]
-pub use rolecast_transport::Qlog;
-pub use rolecast_transport::{NodeKey, Socket};
-
-use bytes::Bytes;
 use tokio::time::Instant;
 
 #[cfg(feature = "simulation")]
-use crate::command::Command;
+use crate::driver::command::Command;
 #[cfg(feature = "simulation")]
 use crate::node::Node;
+
+#[cfg(feature = "qlog")]
+pub use rolecast_transport::Qlog;
+pub use rolecast_transport::{NodeKey, Socket};
 
 /// What a node takes from the outside instead of from the operating system.
 pub struct Environment {
@@ -41,7 +40,7 @@ pub struct Environment {
     pub seed: [u8; 32],
     /// The clock by which its engine keeps deadlines; the runtime's, if not given.
     pub clock: Option<Arc<dyn OwnClock>>,
-    /// Who watches, if anybody does.
+    /// The witness, if any.
     pub witness: Option<Box<dyn Witness>>,
     /// Where QUIC writes down what it does, if anywhere.
     #[cfg(feature = "qlog")]
@@ -66,9 +65,9 @@ pub trait OwnClock: Send + Sync {
     fn shown(&self, at: Instant) -> Instant;
     /// The first moment of the runtime's clock at which it shows at least this.
     fn when(&self, shown: Instant) -> Instant;
-    /// Whether it was set since it was asked last: what was to be done at some time of its own comes at another time.
+    /// Whether the clock was set since the last call, which moves pending deadlines.
     ///
-    /// Whoever sets it wakes the node's tasks.
+    /// The code that sets the clock has to wake the node's tasks.
     fn was_set(&self) -> bool;
 }
 
@@ -81,8 +80,9 @@ pub fn sever(node: &Node, peer: NodeId) {
 
 /// Sees what a node's driver and engine tell each other.
 ///
-/// A driver hands several inputs and commands to its engine before it asks for what they led to.
-/// So what the driver says is seen when it says it, and what the engine says only when it is asked; [`Engine::outputs_waiting`] tells how much the engine had said before.
+/// A driver hands several inputs and commands to its engine before it polls the outputs.
+/// So the witness sees the driver's calls when they happen, and the engine's outputs only when they are polled.
+/// [`Engine::outputs_waiting`] tells how many outputs were pending before.
 pub trait Witness: Send {
     /// Something passed between the driver and this engine.
     fn saw(&mut self, engine: &Engine, sight: Sight<'_>);
@@ -96,7 +96,7 @@ pub enum Sight<'a> {
         /// The inbox of what is broadcast.
         everyone: InboxId,
     },
-    /// The driver is about to ask the engine for something; what the engine says to it follows, unless it refuses.
+    /// The driver is about to call a command of the engine. The result follows, unless the engine refuses.
     Asks,
     /// A role was taken up.
     TookUp {
@@ -104,7 +104,7 @@ pub enum Sight<'a> {
         inbox: InboxId,
         /// Which role.
         role: &'a RoleName,
-        /// For how many messages that were sent before it asks.
+        /// How many earlier messages it asks to have replayed.
         replay: u32,
     },
     /// A flow was opened.
@@ -121,7 +121,7 @@ pub enum Sight<'a> {
         /// Which.
         flow: FlowId,
     },
-    /// The node says something else about itself.
+    /// The node's description has changed.
     Described,
     /// A role is dropped.
     Drops {
@@ -220,13 +220,13 @@ pub enum Sight<'a> {
         /// The delivery's ticket.
         ticket: Ticket,
     },
-    /// The engine tells something.
+    /// The engine reports an event.
     Told(&'a Event),
-    /// The engine has said everything that it had to say.
+    /// The engine has no more outputs.
     AtRest,
-    /// The node has said farewell, or stops without one.
+    /// The node has left the mesh, or stops without announcing it.
     Ended {
-        /// Whether it said farewell.
+        /// Whether it announced that it leaves.
         left: bool,
     },
 }

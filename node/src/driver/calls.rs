@@ -1,4 +1,4 @@
-//! Calls that await their end, and requests whose askers may lose interest.
+//! Pending calls of this node, and replies to the requests of other nodes.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -13,23 +13,23 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Driver;
-use crate::answers::Answer;
-use crate::call::{CallEnd, CallSlot, CallState, Ended};
-use crate::command::Reply;
+use super::command::Reply;
+use crate::calls::request_all::Answer;
+use crate::calls::{CallEnd, CallSlot, CallState, Ended};
 use crate::error::{ClosedReason, NoAnswer, NotSent, ReplyError, Unknown};
 use crate::simulation::Sight;
 
 #[derive(Default)]
 pub(super) struct Calls {
     outstanding: BTreeMap<CallId, CallSlot>,
-    /// Requests whose holders wait to hear that nobody wants the answer.
+    /// Requests for which the program waits to learn of a cancellation.
     watched: BTreeMap<ReplyTo, Vec<oneshot::Sender<()>>>,
-    /// Answers that wait for room on the way to whoever asked, in order; none of the lists is empty.
+    /// Replies that wait for room on the route to each caller, in order. No list is empty.
     waiting: BTreeMap<NodeId, VecDeque<Reply>>,
 }
 
 impl Calls {
-    /// Nobody awaits the answer to this request any more.
+    /// The caller has stopped waiting for the answer to this request.
     pub(super) fn cancelled(&mut self, to: ReplyTo) {
         for done in self.watched.remove(&to).into_iter().flatten() {
             let _ = done.send(());
@@ -53,7 +53,7 @@ impl Calls {
         self.waiting.is_empty()
     }
 
-    /// Drops all calls, which tells whoever waits; holders that did not answer a request to all are named.
+    /// Drops all calls, which notifies their callers. Holders that did not answer a request to all are reported.
     pub(super) fn close(&mut self, engine: &Engine, reason: ClosedReason) {
         for (id, slot) in std::mem::take(&mut self.outstanding) {
             let CallEnd::Many { queue, .. } = slot.end else {
@@ -61,7 +61,7 @@ impl Calls {
             };
             for node in engine.awaited(id) {
                 let result = Err(NoAnswer::Unknown(Unknown::Closed(reason)));
-                // Whoever asked may have gone in this very moment.
+                // The caller may have gone in this very moment.
                 let _ = queue.push(Answer { node, result });
             }
             queue.close();
@@ -115,7 +115,7 @@ impl Driver {
         }
     }
 
-    /// Notes a call under the engine's number, or gives it up if nobody waits for it any more.
+    /// Records a call under the engine's number, or cancels it if the caller has stopped waiting.
     pub(super) fn begin_call(&mut self, id: CallId, slot: CallSlot) {
         slot.state.numbered(id);
         if slot.state.is_cancelled() {
@@ -149,7 +149,7 @@ impl Driver {
             return;
         };
         if let (CallEnd::Many { queue, .. }, Some(node)) = (&slot.end, node) {
-            // Whoever asked may have gone in this very moment.
+            // The caller may have gone in this very moment.
             let _ = queue.push(Answer {
                 node,
                 result: result(answer.clone()),
@@ -176,10 +176,10 @@ impl Driver {
         }
     }
 
-    /// Says when nobody awaits the answer to a request any more.
+    /// Signals `done` when the caller stops waiting for the answer to a request.
     pub(super) fn await_cancel(&mut self, to: ReplyTo, done: oneshot::Sender<()>) {
         if !self.engine.is_awaited(to) {
-            // Whoever wanted to know may have gone.
+            // The caller may have gone.
             let _ = done.send(());
             return;
         }
@@ -188,7 +188,7 @@ impl Driver {
         watchers.push(done);
     }
 
-    /// Answers a request, behind the answers that wait for room on the same way.
+    /// Answers a request, behind the replies already queued for the same node.
     pub(super) fn reply(&mut self, reply: Reply) {
         let sight = || Sight::Replies {
             to: reply.to,
@@ -197,7 +197,7 @@ impl Driver {
         self.witnessed.saw(&self.engine, sight);
         let node = reply.to.origin.node;
         let waiting = self.calls.waiting.get_mut(&node);
-        // One that nobody awaits any more needs no room, and nothing would end its wait.
+        // A reply that is not awaited needs no room, and no event would take it out of the queue.
         match waiting.filter(|_| self.engine.is_awaited(reply.to)) {
             Some(waiting) => waiting.push_back(reply),
             None => {
@@ -208,7 +208,7 @@ impl Driver {
         }
     }
 
-    /// There may be room for the answers that wait on the way to this node.
+    /// There may be room for the replies queued for this node.
     pub(super) fn on_answerable(&mut self, node: NodeId) {
         let Some(mut waiting) = self.calls.waiting.remove(&node) else {
             return;
@@ -235,7 +235,7 @@ impl Driver {
         };
         self.calls.watched.remove(&reply.to);
         if let Some(done) = reply.done {
-            // Whoever answered may not have waited.
+            // The responder may not be waiting.
             let _ = done.send(sent);
         }
         None

@@ -9,11 +9,11 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use crate::error::NotSent;
-use crate::outbox::{Content, Gather, Outbox, Parcel};
-use crate::outcomes::HolderOutcome;
-use crate::settlement::Members;
+use crate::large::upload::Announcement;
+use crate::multicast::receipt::HolderOutcome;
+use crate::multicast::settlement::Members;
+use crate::multicast::{Content, Gather, Outbox, Parcel};
 use crate::simulation::Sight;
-use crate::upload::Announcement;
 
 /// The flows that are open.
 #[derive(Default)]
@@ -23,23 +23,23 @@ pub(super) struct Flows {
     full: BTreeSet<FlowId>,
     /// Flows that take batches again.
     writable: BTreeSet<FlowId>,
-    /// Outboxes of which somebody wants to know who has acknowledged how much.
+    /// Outboxes for which the program follows each holder's acknowledgements.
     followed: Vec<Arc<Outbox>>,
 }
 
 struct Flow {
     outbox: Arc<Outbox>,
-    /// What was taken out of the outbox and not yet taken by the engine.
+    /// Parcels taken from the outbox that the engine has not accepted yet.
     parcels: VecDeque<Parcel>,
     /// The last message that the engine has taken.
     last: Seq,
     skipped: Skipped,
 }
 
-/// Numbers that the outbox gave out and the engine did not: requests to all that were given up, and what was refused.
+/// Sequence numbers that the outbox assigned and the engine did not: cancelled requests to all, and refused messages.
 #[derive(Default)]
 struct Skipped {
-    /// Of each run of them, the engine's message before it and how many they are; those that are settled are only counted.
+    /// For each run of skipped numbers, the engine's preceding number and the run's length. Settled runs are only counted.
     after: VecDeque<(Seq, u64)>,
     settled: u64,
 }
@@ -113,7 +113,7 @@ impl Flows {
         }
     }
 
-    /// Somebody wants to know who has acknowledged how much.
+    /// Starts tracking each holder's acknowledgements for an outbox.
     pub(super) fn follow(&mut self, outbox: Arc<Outbox>) {
         if !self
             .followed
@@ -124,7 +124,7 @@ impl Flows {
         }
     }
 
-    /// What is to be handed to the engine next.
+    /// The next parcel for the engine.
     fn next_parcel(&mut self, id: FlowId) -> Option<Parcel> {
         let flow = self.flows.get_mut(&id)?;
         if self.full.remove(&id) {
@@ -133,7 +133,7 @@ impl Flows {
         flow.parcels.pop_front()
     }
 
-    /// The engine has no room for what was to be next.
+    /// Requeues a parcel for which the engine has no room.
     fn put_back(&mut self, id: FlowId, parcel: Parcel) {
         if let Some(flow) = self.flows.get_mut(&id) {
             flow.parcels.push_front(parcel);
@@ -148,14 +148,14 @@ impl Flows {
 }
 
 impl Skipped {
-    /// The outbox's number of a message that has this one in the engine.
+    /// Translates the engine's sequence number to the outbox's.
     fn outer(&self, seq: Seq) -> Seq {
         let open = self.after.iter().filter(|(after, _)| *after < seq);
         let open: u64 = open.map(|(_, count)| count).sum();
         Seq(seq.0 + self.settled + open)
     }
 
-    /// Nobody will ask about messages up to this one again.
+    /// Forgets the runs up to this message, which is not translated again.
     fn forget(&mut self, upto: Seq) {
         while let Some(&(after, count)) = self.after.front()
             && after <= upto
@@ -199,7 +199,7 @@ impl Flow {
         }
     }
 
-    /// The engine will never take a parcel of so many messages.
+    /// Skips a parcel of `count` messages that the engine will never take.
     fn skip(&mut self, cost: usize, count: u64) {
         self.outbox.release(cost);
         match self.skipped.after.back_mut() {
@@ -211,7 +211,7 @@ impl Flow {
     /// The engine refuses a batch, and may take the next one.
     fn refuse(&mut self, cost: usize, count: u64) {
         self.skip(cost, count);
-        // All numbers that were given out are those of the engine and the ones that were skipped.
+        // The outbox has assigned the engine's numbers plus the skipped ones.
         let last = self.skipped.outer(Seq(self.last.0 + 1)).0 - 1;
         let first = last + 1 - count;
         self.outbox.settlement.refused(Seq(first), Seq(last));
@@ -219,7 +219,7 @@ impl Flow {
 }
 
 impl Driver {
-    /// Opens the flow of an outbox, and says so.
+    /// Opens the flow of an outbox, and signals `done`.
     pub(super) fn open_flow(&mut self, outbox: &Arc<Outbox>, done: oneshot::Sender<()>) {
         let role = &outbox.role;
         let name = role.name.clone();
@@ -252,11 +252,11 @@ impl Driver {
             Err(OpenFlowError::NotKeepLast) => outbox.refuse(NotSent::NotKeepLast),
             Err(_) => outbox.refuse(NotSent::Closed(self.closing_reason())),
         }
-        // Whoever asked may have gone; the flow stays open.
+        // The caller may have gone; the flow stays open.
         let _ = done.send(());
     }
 
-    /// Sends what gathered in an outbox, as far as there is room.
+    /// Sends the contents of an outbox, as far as there is room.
     pub(super) fn send_outbox(&mut self, outbox: &Outbox) {
         let Some(id) = outbox.flow() else { return };
         let Some(flow) = self.flows.flows.get_mut(&id) else {
@@ -269,7 +269,7 @@ impl Driver {
         }
     }
 
-    /// Goes on with the flows that take batches again; says whether there were any.
+    /// Resumes the flows that became writable; returns whether there were any.
     pub(super) fn send_writable(&mut self) -> bool {
         let mut any = false;
         while let Some(id) = self.flows.writable.pop_first() {
@@ -307,7 +307,7 @@ impl Driver {
         }
     }
 
-    /// Tells those who are held back by whom: while a flow is full, another holder may become the slowest.
+    /// Records the slowest holder of each full flow, which may change while the flow is full.
     pub(super) fn note_slowest(&self) {
         for id in &self.flows.full {
             let flow = &self.flows.flows[id];
@@ -315,7 +315,7 @@ impl Driver {
         }
     }
 
-    /// Tells those who want to know which holder has acknowledged how much.
+    /// Publishes each holder's acknowledgements for the outboxes that are followed.
     pub(super) fn note_acknowledged(&mut self) {
         if self.flows.followed.is_empty() {
             return;

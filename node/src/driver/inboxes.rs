@@ -10,13 +10,13 @@ use tokio::sync::oneshot;
 use super::Driver;
 use crate::error::{ClosedReason, RegisterError};
 use crate::inbox::{Announced, Arrival, Inbox, InboxQueue, refuse};
-use crate::queue::Queue;
+use crate::runtime::queue::Queue;
 use crate::simulation::Sight;
 
 /// Where deliveries go.
 pub(super) struct Inboxes {
     queues: BTreeMap<InboxId, Arc<InboxQueue>>,
-    /// The inbox of what is broadcast; nobody has to take it.
+    /// The inbox for broadcasts, which the program need not open.
     everyone: InboxId,
 }
 
@@ -31,7 +31,7 @@ impl Inboxes {
     /// Ends all inboxes; what was delivered may still be taken.
     pub(super) fn close(&mut self, reason: ClosedReason) {
         for queue in std::mem::take(&mut self.queues).into_values() {
-            // Nobody minds if nobody listens.
+            // The inbox may have been dropped.
             let _ = queue.push(Arrival::Closed(reason));
             queue.close();
         }
@@ -124,7 +124,7 @@ impl Driver {
                 self.counters.gaps.increment(1);
                 tracing::warn!(?gap, "messages are lost to an inbox");
             }
-            // They go their own ways.
+            // Large payloads are counted elsewhere.
             Delivery::Large { .. }
             | Delivery::Chunk { .. }
             | Delivery::LargeEnd { .. }
@@ -139,7 +139,7 @@ impl Driver {
         done: oneshot::Sender<Result<Inbox, RegisterError>>,
     ) {
         if done.is_closed() {
-            // Whoever asks next finds it free.
+            // The caller has gone, so the role stays free for the next one.
             return;
         }
         if role == RoleName::service() && self.engine.record().service.name.is_empty() {
@@ -166,19 +166,19 @@ impl Driver {
             Err(TakeUpError::Record(error)) => Err(error.into()),
             Err(_) => Err(RegisterError::Closed(self.closing_reason())),
         };
-        // Whoever goes on from here finds itself among the holders.
+        // When the call returns, this node must be listed among the holders.
         self.carry_out();
-        // Whoever has gone meanwhile may have asked again, and is to find it free.
+        // A caller that has gone meanwhile may have registered again, and must find the role free.
         if let Err(Ok(inbox)) = done.send(result) {
             self.unregister(inbox.into_id(), None);
         }
     }
 
     pub(super) fn unregister(&mut self, inbox: InboxId, done: Option<oneshot::Sender<()>>) {
-        // What the engine has delivered to it is in it before it closes.
+        // Pending deliveries reach the inbox before it closes.
         self.carry_out();
         if let Some(queue) = self.inboxes.queues.remove(&inbox) {
-            // What is broadcast goes on to come, and is refused.
+            // Broadcasts continue to arrive, and are refused.
             if inbox != self.inboxes.everyone {
                 self.downloads.close(inbox);
                 self.witnessed.saw(&self.engine, || Sight::Drops { inbox });
@@ -189,7 +189,7 @@ impl Driver {
             queue.close();
         }
         if let Some(done) = done {
-            // Nor is it among them any longer.
+            // When the call returns, this node must not be listed among the holders.
             self.carry_out();
             let _ = done.send(());
         }
@@ -197,7 +197,7 @@ impl Driver {
 
     pub(super) fn take_broadcasts(&mut self, done: oneshot::Sender<Option<Inbox>>) {
         if done.is_closed() {
-            // Whoever asks next finds it free.
+            // The caller has gone, so the inbox stays free for the next one.
             return;
         }
         let everyone = self.inboxes.everyone;
@@ -208,7 +208,7 @@ impl Driver {
             let shared = Arc::clone(&self.shared);
             Inbox::new(shared, everyone, RoleName::everyone(), queue)
         });
-        // As with a role.
+        // As in `register`, a caller that has gone must leave the inbox free.
         if let Err(Some(inbox)) = done.send(inbox) {
             self.unregister(inbox.into_id(), None);
         }

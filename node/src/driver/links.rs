@@ -1,18 +1,22 @@
-//! Between the engine and the transport.
+//! The boundary between the engine and the transport.
+//!
+//! Failed dials are recorded here too, to explain why a node has not joined its mesh.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId};
+use rolecast_membership::{Epoch, NodeId, SEEDS_MAX, Time};
 use rolecast_protocol::{CloseReason, Input, LinkId, StreamKind};
 use rolecast_transport::{
-    CloseCode, DialError, LinkEnd, StreamKind as TransportStream, TransportEvent,
+    CloseCode, DialError, Link, LinkEnd, StreamKind as TransportStream, TransportEvent,
 };
 
 use super::Driver;
-use crate::members::MeshEvent;
+use crate::mesh::members::MeshEvent;
+use crate::node::joining::{JoinError, Joining, lasts};
 use crate::simulation::Sight;
 
 impl Driver {
@@ -45,47 +49,17 @@ impl Driver {
                 peer,
                 addr,
                 dialled,
-            } => {
-                tracing::debug!(%peer, %addr, dialled, "a link is up");
-                let id = LinkId(link.id());
-                self.links.insert(id, link);
-                self.counters.links.set(self.links.len() as f64);
-                self.tell_watchers(&MeshEvent::LinkUp(peer));
-                Input::LinkUp {
-                    link: id,
-                    peer,
-                    addr,
-                }
-            }
-            TransportEvent::LinkDown { id, peer, why } => {
-                // The transport has logged who and what.
-                if let LinkEnd::Violation(_) = why {
-                    self.counters.violations.increment(1);
-                }
-                tracing::debug!(%peer, %why, "a link is gone");
-                self.links.remove(&LinkId(id));
-                self.counters.links.set(self.links.len() as f64);
-                self.tell_watchers(&MeshEvent::LinkDown(peer));
-                Input::LinkDown { link: LinkId(id) }
-            }
-            TransportEvent::DialFailed { addr, why } => {
-                tracing::debug!(%addr, %why, "a dial failed");
-                self.counters.dials_failed.increment(1);
-                // That a list of seeds names this node too is nobody's trouble.
-                if why != DialError::Myself {
-                    self.note_dial_failed(addr, &why);
-                    self.tell_watchers(&MeshEvent::DialFailed { addr, why });
-                }
-                Input::DialFailed { addr }
-            }
-            // As when the two meet over others: the one that was started later goes on.
+            } => self.on_link_up(link, peer, addr, dialled),
+            TransportEvent::LinkDown { id, peer, why } => self.on_link_down(id, peer, &why),
+            TransportEvent::DialFailed { addr, why } => self.on_dial_failed(addr, why),
+            // Two processes share this node's key. As when they meet through gossip, the one that started later continues.
             TransportEvent::Twin { instance } => {
                 if instance > self.shared.epoch().0 {
                     self.on_superseded(Epoch(instance));
                 }
                 return;
             }
-            // The transport has logged who and why.
+            // The transport has logged the peer and the reason.
             TransportEvent::Refused { .. } => {
                 self.counters.refused.increment(1);
                 return;
@@ -94,6 +68,42 @@ impl Driver {
         };
         self.witnessed.saw(&self.engine, || Sight::Hears(&input));
         self.engine.handle(self.now, input);
+    }
+
+    fn on_link_up(&mut self, link: Link, peer: NodeId, addr: SocketAddr, dialled: bool) -> Input {
+        tracing::debug!(%peer, %addr, dialled, "a link is up");
+        let id = LinkId(link.id());
+        self.links.insert(id, link);
+        self.counters.links.set(self.links.len() as f64);
+        self.tell_watchers(&MeshEvent::LinkUp(peer));
+        Input::LinkUp {
+            link: id,
+            peer,
+            addr,
+        }
+    }
+
+    fn on_link_down(&mut self, id: u64, peer: NodeId, why: &LinkEnd) -> Input {
+        // The transport has logged the peer and the violation.
+        if let LinkEnd::Violation(_) = why {
+            self.counters.violations.increment(1);
+        }
+        tracing::debug!(%peer, %why, "a link is gone");
+        self.links.remove(&LinkId(id));
+        self.counters.links.set(self.links.len() as f64);
+        self.tell_watchers(&MeshEvent::LinkDown(peer));
+        Input::LinkDown { link: LinkId(id) }
+    }
+
+    fn on_dial_failed(&mut self, addr: SocketAddr, why: DialError) -> Input {
+        tracing::debug!(%addr, %why, "a dial failed");
+        self.counters.dials_failed.increment(1);
+        // A seed list that includes this node is not an error.
+        if why != DialError::Myself {
+            self.note_dial_failed(addr, &why);
+            self.tell_watchers(&MeshEvent::DialFailed { addr, why });
+        }
+        Input::DialFailed { addr }
     }
 
     /// Queues a frame until the transport is flushed.
@@ -109,7 +119,7 @@ impl Driver {
             StreamKind::Data => TransportStream::Data,
             StreamKind::Bulk => TransportStream::Bulk,
         };
-        // What is sent over a link that is gone is sent again over the next one.
+        // If the link is gone, the session resends the frame over the next link.
         if let Some(link) = self.links.get(&link) {
             link.queue_frame(stream_kind, head, body);
         }
@@ -143,7 +153,7 @@ impl Driver {
         if !self.address_matters {
             return;
         }
-        // The endpoint drops its socket in a task of its own and does not say when: as a rule within milliseconds, after seconds if a handshake was under way.
+        // The endpoint drops its socket in a task of its own, without notice: usually within milliseconds, or after seconds if a handshake was in progress.
         let free = async {
             while is_in_use(addr) {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -154,7 +164,7 @@ impl Driver {
         }
     }
 
-    /// Closes the link to this node without a reason of the engine's.
+    /// Closes the link to a peer without the engine having asked for it.
     #[cfg(feature = "simulation")]
     pub(super) fn sever(&self, peer: NodeId) {
         if let Some(link) = self.links.values().find(|link| link.peer() == peer) {
@@ -180,7 +190,7 @@ fn is_in_use(addr: SocketAddr) -> bool {
     UdpSocket::bind(addr).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
 }
 
-/// The engine's word for one of the transport's streams.
+/// The engine's name for one of the transport's streams.
 fn stream_kind_of(stream: TransportStream) -> StreamKind {
     match stream {
         TransportStream::Control => StreamKind::Control,
@@ -189,9 +199,57 @@ fn stream_kind_of(stream: TransportStream) -> StreamKind {
     }
 }
 
+/// The failed dials since this node last had peers.
+#[derive(Default)]
+pub(super) struct Dials {
+    failed: BTreeMap<SocketAddr, DialError>,
+    /// Since when every dialled address refuses this node.
+    refused_since: Option<Time>,
+}
+
+impl Dials {
+    /// Records a failed dial, and returns the resulting join state.
+    fn note(&mut self, now: Time, addr: SocketAddr, why: DialError) -> Option<Joining> {
+        if self.failed.len() < SEEDS_MAX || self.failed.contains_key(&addr) {
+            self.failed.insert(addr, why);
+        }
+        let refused = self.failed.values().all(lasts);
+        let since = self.refused_since.filter(|_| refused);
+        self.refused_since = since.or(refused.then_some(now));
+        // A failure that an operator has to fix is reported first.
+        let (&addr, why) = (self.failed.iter()).min_by_key(|(_, why)| !lasts(why))?;
+        let why = why.clone();
+        Some(Joining {
+            why: Some(JoinError::Seed { addr, why }),
+            in_vain: since.is_some_and(|since| since + REFUSED_MIN <= now),
+        })
+    }
+}
+
+impl Driver {
+    /// Records a failed dial to an address.
+    pub(super) fn note_dial_failed(&mut self, addr: SocketAddr, why: &DialError) {
+        if self.shared.has_company() {
+            return;
+        }
+        if let Some(mut joining) = self.dials.note(self.now, addr, why.clone()) {
+            // A seed whose name is not resolved yet may still admit this node.
+            joining.in_vain &= self.shared.unknown_seeds().is_empty();
+            self.shared.joining.send_replace(joining);
+        }
+    }
+
+    /// Forgets failed dials, because the seeds have changed or the node has peers.
+    pub(super) fn forget_dials(&mut self) {
+        self.dials = Dials::default();
+        let known = |joining: &mut Joining| std::mem::take(joining) != Joining::default();
+        self.shared.joining.send_if_modified(known);
+    }
+}
+
 /// What peers of a node that leaves are told.
 const LEAVING: &str = "the node leaves";
-/// What a peer is told that has agreed that a link may rest.
+/// What a peer is told that has agreed to close an idle link.
 const IDLE: &str = "neither end needs the link";
 const CLOSE_VIOLATION: CloseCode = CloseCode(2);
 const CLOSE_IDLE: CloseCode = CloseCode(4);
@@ -199,6 +257,8 @@ const CLOSE_IDLE: CloseCode = CloseCode(4);
 const CLOSE_SEVERED: CloseCode = CloseCode(3);
 /// How long a node that closes waits for its socket to be gone.
 const SOCKET_PATIENCE: Duration = Duration::from_secs(4);
+/// A node that all seeds refuse for this long will not join by waiting: nodes that are started together have the same secret by then.
+const REFUSED_MIN: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
@@ -213,5 +273,29 @@ mod tests {
         assert!(!is_in_use(addr));
         // It stands for no host (RFC 5737), as that of an interface that is gone.
         assert!(!is_in_use(([192, 0, 2, 1], 7400).into()));
+    }
+
+    #[test]
+    fn waiting_is_in_vain_when_all_seeds_refuse_for_long() {
+        let [one, other] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let (refuses, silent) = (DialError::AnotherMesh, DialError::TimedOut);
+        let mut dials = Dials::default();
+        for (at_s, addr, why, told, in_vain) in [
+            (0, one, &silent, (one, &silent), false),
+            (1, other, &refuses, (other, &refuses), false),
+            // A node that does not refuse may yet start at this address.
+            (20, other, &refuses, (other, &refuses), false),
+            (21, one, &refuses, (one, &refuses), false),
+            (30, one, &refuses, (one, &refuses), false),
+            (31, one, &refuses, (one, &refuses), true),
+            (32, one, &silent, (other, &refuses), false),
+            (60, one, &refuses, (one, &refuses), false),
+        ] {
+            let now = Time::from_millis(at_s * 1_000);
+            let known = dials.note(now, addr, why.clone());
+            let (addr, why) = (told.0, told.1.clone());
+            let why = Some(JoinError::Seed { addr, why });
+            assert_eq!(known, Some(Joining { why, in_vain }), "at {at_s} s");
+        }
     }
 }

@@ -1,19 +1,25 @@
-//! Who is in the mesh, told to the application, the log and the metrics.
+//! Membership events, passed on to the application, the log and the metrics.
+//!
+//! This file also tracks the incarnations whose end the program awaits.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use rolecast_membership::{Epoch, Event, Liveness, Member, NodeId, Record, RoleName};
-use rolecast_protocol::{Holder, Reach};
+use rolecast_membership::{Epoch, Event, Liveness, Member, NodeId, Record, RoleName, Time};
+use rolecast_protocol::{Holder, Incarnation, Reach};
+use tokio::sync::oneshot;
 
 use super::Driver;
 use super::shutdown::Phase;
 use crate::electors::seat_of;
 use crate::error::ClosedReason;
-use crate::members::{LinkState, MemberInfo, MeshEvent, WatchQueue, tell};
-use crate::outcomes::HolderOutcome;
-use crate::role::{Role, Stay};
+use crate::mesh::members::{LinkState, MemberInfo, MeshEvent, WatchQueue, tell};
+use crate::mesh::role::{Role, Stay};
+use crate::multicast::receipt::HolderOutcome;
+use crate::runtime::watch;
 
-/// Which node is gone because of this, and how.
+/// The node that this event reports as gone, and the cause.
 pub(super) fn departed(event: &Event) -> Option<(NodeId, HolderOutcome)> {
     match event {
         Event::Left(identity) => Some((identity.id, HolderOutcome::Left)),
@@ -71,7 +77,7 @@ impl Driver {
         self.tell_watchers(&event);
     }
 
-    /// Why a holder was lost: the node is gone, or this one was taken for gone, or it holds the role no longer.
+    /// Why a holder was lost: the holder is gone, this node was declared down, or the holder dropped the role.
     pub(super) fn why_lost(&self, node: NodeId) -> HolderOutcome {
         match self.departed {
             Some((gone, how)) if gone == node => how,
@@ -80,7 +86,7 @@ impl Driver {
         }
     }
 
-    /// Brings the holders of a role up to date, of the role narrowed, and of the patterns that stand for it, if anybody asks for them.
+    /// Refreshes the holders of a role, of its scoped roles and of the patterns that match it, as far as these are in use.
     pub(super) fn on_holders(&mut self, role: &RoleName) {
         if *role == RoleName::everyone() {
             let holders = self.engine.holders(role).len();
@@ -110,7 +116,7 @@ impl Driver {
         }
     }
 
-    /// Notes who holds a role.
+    /// Records the current holders of a role.
     pub(super) fn refresh_holders(&self, role: &Role) {
         let own = self.shared.id;
         let version = |node: NodeId| match node == own {
@@ -119,7 +125,7 @@ impl Driver {
         };
         let stay = |mut holder: Holder| {
             if holder.node == own {
-                // Its own roles outlive an incarnation that was declared down while it lived.
+                // This node keeps its roles when it is declared down and renews its epoch.
                 holder.epoch = Epoch(0);
             }
             match role.name.is_pattern() {
@@ -147,7 +153,7 @@ impl Driver {
     }
 
     fn forget_watchers(&mut self) {
-        // A watcher that was dropped holds its end no more.
+        // A dropped watcher has released its reference.
         self.watchers.retain(|queue| Arc::strong_count(queue) > 1);
     }
 
@@ -183,7 +189,7 @@ impl Driver {
         }
     }
 
-    /// The node goes on in another life, which it has to remember before the next one starts.
+    /// The node continues as another incarnation, whose epoch must be stored before the next start.
     fn on_renewed(&mut self, epoch: Epoch) {
         tracing::warn!(%epoch, "this node was declared down while it was alive, or another process has its key: it goes on with a new epoch");
         self.shared.set_epoch(epoch);
@@ -199,7 +205,7 @@ impl Driver {
 
     pub(super) fn on_superseded(&mut self, epoch: Epoch) {
         if self.phase.reason().is_some() {
-            // It stops anyway, and hands over first what it has.
+            // The node is stopping anyway, and drains first.
             return;
         }
         tracing::error!(%epoch, "another process runs with this node's key and a higher epoch: this node stops");
@@ -214,7 +220,7 @@ fn role_changes(before: &Record, after: &Record) -> Vec<MeshEvent> {
         .roles
         .keys()
         .filter(|role| after.roles.get(*role) != before.roles.get(*role));
-    // What is dropped and soon taken up again may come in one record.
+    // One record may show a role that was dropped and taken up again.
     let dropped = dropped.map(|role| MeshEvent::RoleDropped {
         node,
         role: role.clone(),
@@ -232,3 +238,85 @@ fn role_changes(before: &Record, after: &Record) -> Vec<MeshEvent> {
         .filter(|change| !matches!(change, MeshEvent::RoleTakenUp { role, .. } | MeshEvent::RoleDropped { role, .. } if *role == service))
         .collect()
 }
+
+/// Becomes true when an incarnation ends.
+pub(crate) type Ending = watch::Receiver<bool>;
+
+#[derive(Default)]
+pub(super) struct Endings {
+    awaited: BTreeMap<(NodeId, Epoch), Awaited>,
+    /// Whether an awaited incarnation may have ended.
+    changed: bool,
+    /// When the next unknown incarnation counts as ended.
+    due: Option<Time>,
+}
+
+struct Awaited {
+    over: watch::Sender<bool>,
+    /// Since when there is no sign of the incarnation.
+    unheard_since: Option<Time>,
+}
+
+impl Endings {
+    /// Notes a change of the membership.
+    pub(super) fn note_change(&mut self) {
+        self.changed = !self.awaited.is_empty();
+    }
+
+    /// The next deadline for checking the awaited incarnations.
+    pub(super) fn due(&self) -> Option<Time> {
+        self.due
+    }
+}
+
+impl Driver {
+    /// Answers with a watch on the end of the incarnation, or with `None` if it has ended.
+    pub(super) fn await_end(
+        &mut self,
+        (node, epoch): (NodeId, Epoch),
+        done: oneshot::Sender<Option<Ending>>,
+    ) {
+        let over = self.engine.incarnation(node, epoch) == Incarnation::Over;
+        let ending = (!over).then(|| {
+            let awaited = &mut self.endings.awaited;
+            awaited.retain(|_, awaited| awaited.over.receiver_count() > 0);
+            let begin = || Awaited {
+                over: watch::Sender::new(false),
+                unheard_since: None,
+            };
+            let awaited = awaited.entry((node, epoch)).or_insert_with(begin);
+            awaited.over.subscribe()
+        });
+        self.endings.note_change();
+        // The caller may have gone.
+        let _ = done.send(ending);
+    }
+
+    /// Notifies the waiters of every incarnation that has ended.
+    pub(super) fn tell_endings(&mut self) {
+        let (engine, now) = (&self.engine, self.now);
+        let endings = &mut self.endings;
+        let is_due = endings.due.is_some_and(|due| due <= now);
+        if !std::mem::take(&mut endings.changed) && !is_due {
+            return;
+        }
+        endings.due = None;
+        endings.awaited.retain(|&(node, epoch), awaited| {
+            let known = engine.incarnation(node, epoch);
+            let unheard = known == Incarnation::Unheard;
+            let since = awaited.unheard_since.filter(|_| unheard);
+            awaited.unheard_since = since.or(unheard.then_some(now));
+            let gives_up = awaited.unheard_since.map(|since| since + UNHEARD_MAX);
+            let over = known == Incarnation::Over || gives_up.is_some_and(|at| at <= now);
+            if over {
+                awaited.over.send_replace(true);
+            } else {
+                endings.due = endings.due.into_iter().chain(gives_up).min();
+            }
+            !over
+        });
+    }
+}
+
+/// An incarnation that is neither a member nor linked for this long has ended: it left before this node heard of it, or its end has been forgotten.
+const UNHEARD_MAX: Duration = Duration::from_secs(30);

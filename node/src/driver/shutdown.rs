@@ -1,7 +1,11 @@
-//! How a node ends.
+//! How a node shuts down.
 //!
-//! A shutdown has four steps: the program answers the requests that it has taken, while others go to other holders; what gathered in the outboxes is handed to the engine; the engine waits until it is acknowledged, and the farewell goes out as the links close.
-//! When its patience is over it goes on to the last step.
+//! 1. The program answers the requests that it has taken, while other requests go to other holders.
+//! 2. The contents of the outboxes are handed to the engine.
+//! 3. The engine waits for their acknowledgements.
+//! 4. The node announces that it leaves, and closes its links.
+//!
+//! When the shutdown's timeout expires, the driver skips to the last step.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,35 +15,35 @@ use rolecast_protocol::Refusal;
 use tokio::time::timeout;
 
 use super::Driver;
-use super::endings::Endings;
-use crate::command::Command;
+use super::command::Command;
+use super::mesh::Endings;
 use crate::error::ClosedReason;
-use crate::members::tell_end;
+use crate::mesh::members::tell_end;
 use crate::simulation::Sight;
 
 /// A disk that takes longer than this does not hold up the end.
 const WRITTEN_WITHIN: Duration = Duration::from_secs(10);
 
-/// Beside two round trips: what is due soon is not sent at once, and others may be busy.
+/// Added to two round trips, because the announcement is not sent at once and peers may be busy.
 const TOLD_MIN: Duration = Duration::from_millis(10);
-/// Whoever is further away than that is not waited for.
+/// The longest wait for distant peers.
 const TOLD_MAX: Duration = Duration::from_millis(500);
 
 /// Where a node stands between its start and its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// It takes work.
+    /// The node accepts work.
     Running,
-    /// The program answers what it was asked, for which it may have to send, until this time at the latest.
+    /// The program answers the requests that it has taken, and may still send, until this time at the latest.
     Answering {
         reason: ClosedReason,
         until: Time,
-        /// By then, the others know that this node takes no requests.
+        /// By this time, peers know that this node takes no requests.
         known: Time,
         /// Whether the requests that the program had not taken are refused.
         refused: bool,
     },
-    /// What gathered in the outboxes, and answers that wait for room, are handed over, until this time at the latest.
+    /// The outboxes and the queued replies are handed to the engine, until this time at the latest.
     Emptying { reason: ClosedReason, until: Time },
     /// What was sent is being acknowledged, until this time at the latest.
     Draining { reason: ClosedReason, until: Time },
@@ -59,7 +63,7 @@ impl Phase {
         }
     }
 
-    /// When the patience of a shutdown is over.
+    /// The deadline of the shutdown.
     fn until(&mut self) -> Option<&mut Time> {
         match self {
             Phase::Answering { until, .. }
@@ -74,7 +78,7 @@ impl Driver {
     pub(super) fn begin_shutdown(&mut self, reason: ClosedReason, patience: Duration) {
         let until = self.now + patience;
         if self.phase != Phase::Running {
-            // Who comes later may have less patience; that nobody waits any more changes nothing.
+            // A later shutdown call may shorten the deadline; dropping the last handle does not.
             if reason != ClosedReason::Dropped
                 && let Some(latest) = self.phase.until()
             {
@@ -88,11 +92,11 @@ impl Driver {
             reason,
             until,
             known,
-            // Of a node that is not called, none can wait; and what is dialled meanwhile holds up the end.
+            // A node that cannot be called has no waiting requests, and any dial meanwhile would delay the shutdown.
             refused: !self.engine.may_be_called(),
         };
         self.engine.stop_taking_calls(self.now);
-        // What a program takes from here on is refused by its inbox; what it took before is told before this command comes.
+        // From here on the inboxes refuse requests. Requests that the program took earlier are reported before this command arrives.
         self.shared.begin_to_stop();
         let _ = self.shared.submit(Command::RefuseWaiting);
     }
@@ -108,7 +112,7 @@ impl Driver {
         }
     }
 
-    /// How long it takes until the others know something, and what they sent before is here; a node that has held nothing need not tell them.
+    /// The time until peers have the announcement and their earlier messages have arrived. A node that has held no role need not announce anything.
     fn time_to_tell(&self) -> Duration {
         if !self.engine.may_be_called() {
             return Duration::ZERO;
@@ -119,20 +123,20 @@ impl Driver {
             .len()
             .saturating_sub(1);
         if others > self.links.len() {
-            // What goes over others takes longer, nobody knows how much; and whose link rests hears of it when that wakes.
+            // The delay of a route over other nodes is unknown, and an idle-closed link has to be reopened first.
             return TOLD_MAX;
         }
         let longest = self.links.values().map(|link| link.stats().rtt).max();
         longest.map_or(Duration::ZERO, |rtt| TOLD_MAX.min(2 * rtt + TOLD_MIN))
     }
 
-    /// When the patience of a shutdown is over.
+    /// The deadline of the shutdown.
     fn deadline(&self) -> Option<Time> {
         let mut phase = self.phase;
         phase.until().copied()
     }
 
-    /// When a shutdown may go on, whatever else happens.
+    /// When the shutdown may advance without any other event.
     pub(super) fn next_step(&self) -> Option<Time> {
         match self.phase {
             Phase::Answering { until, known, .. } if known > self.now => Some(until.min(known)),
@@ -140,9 +144,9 @@ impl Driver {
         }
     }
 
-    /// Goes on with a shutdown; gives the reason when nothing is left to wait for.
+    /// Advances a shutdown; returns the reason when nothing is left to wait for.
     pub(super) fn finished(&mut self) -> Option<ClosedReason> {
-        // Nobody waits for the answer to some of what the program has.
+        // The callers of the program's unanswered requests may have stopped waiting.
         let answered = self.shared.asked.load(Ordering::Acquire) == 0 || !self.engine.is_asked();
         if let Phase::Answering {
             reason,
@@ -185,7 +189,7 @@ impl Driver {
         }
     }
 
-    /// Says farewell, unless another process goes on with this node's key, and closes.
+    /// Announces that the node leaves, unless another process continues with its key, and closes.
     pub(super) async fn stop(&mut self, reason: ClosedReason) {
         let left = !matches!(reason, ClosedReason::Superseded { .. });
         if left {
@@ -193,10 +197,10 @@ impl Driver {
             self.carry_out();
         }
         self.witnessed.saw(&self.engine, || Sight::Ended { left });
-        // Nobody would do it any more, and to close may take seconds.
+        // No further work would be handled, and closing may take seconds.
         self.refuse_everything(reason);
         self.close_transport().await;
-        // Whoever starts the node again reads what is written there.
+        // The next start of the node reads the stored epoch.
         let written = async { while self.remembering.join_next().await.is_some() {} };
         if timeout(WRITTEN_WITHIN, written).await.is_err() {
             tracing::warn!("the epoch is not yet written to the state directory");
@@ -205,7 +209,7 @@ impl Driver {
         self.close_everything(reason);
     }
 
-    /// Fails what waits, and ends every inbox and watcher.
+    /// Fails pending operations, and ends every inbox and watcher.
     pub(super) fn close_everything(&mut self, reason: ClosedReason) {
         self.refuse_everything(reason);
         self.shared.close();
@@ -216,7 +220,7 @@ impl Driver {
         }
     }
 
-    /// Fails whatever was asked of this node, and whatever will be.
+    /// Fails all pending and future operations.
     fn refuse_everything(&mut self, reason: ClosedReason) {
         self.shared.refuse_all(reason);
         self.calls.close(&self.engine, reason);

@@ -1,61 +1,64 @@
-//! What one node wants of the electors: one task that asks them, for all handles of the node.
+//! The agent: one task that queries the electors for all handles of a node.
+//!
+//! The functions at the end send single queries, for callers that need an answer only occasionally.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
-use rolecast_quorum::{Answer, Ask, Change, Claimant, Receiver};
+use rolecast_quorum::{Answer, Ask, Change, Claimant, Query, Receiver};
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::asking::ask;
 use super::feeds::{Feed, Feeds, Fill};
-use super::{Claims, Lease, Order, Ordering};
-use crate::clock::deadline_in;
-use crate::shared::Shared;
-use crate::together::Together;
-use crate::unique::{LostReason, Ownerships};
+use super::unique::{LostReason, Ownerships};
+use super::{Claims, Lease, Order, Ordering, elector_role};
+use crate::channel::Channel;
+use crate::driver::shared::Shared;
+use crate::runtime::clock::deadline_in;
+use crate::runtime::together::Together;
+use crate::runtime::{decode, encode};
 
-/// A node that closes waits so long for the electors to know what it gives up.
+/// How long a closing node waits for the electors to confirm its releases.
 const RELEASED_WITHIN: Duration = Duration::from_secs(1);
-/// Without anything to do, the task looks up this seldom.
+/// How long the task sleeps when it has no deadline.
 const IDLE: Duration = Duration::from_secs(3_600);
-/// So many wishes are taken in together.
+/// The most wishes that one turn handles.
 const WISHES_MAX: usize = 1_024;
 
 /// What handles ask of the agent.
 pub(crate) enum Wish {
-    /// To own a role; whether that is new is told.
+    /// Claim a role; the answer says whether it was not claimed already.
     Claim {
         role: RoleName,
         events: Arc<Ownerships>,
         done: oneshot::Sender<bool>,
     },
-    /// To own a role no longer, if these events are told of it.
+    /// Release a role, if its claim reports to these events.
     Release {
         role: RoleName,
         events: Arc<Ownerships>,
         done: Option<oneshot::Sender<()>>,
     },
-    /// The inbox of a role is dropped that the node owned so.
+    /// The program dropped the inbox of a role that the node owned under this lease.
     Requeue(Arc<Lease>),
-    /// To have a message put in order.
+    /// Put a message in total order.
     Order(Order),
-    /// A role is about to be taken up, with so many of its last messages; says when it is known where it begins.
+    /// A role is about to be taken up, with a replay of its last messages. The answer comes when its first position is known.
     Begin {
         role: RoleName,
         back: u32,
         begun: oneshot::Sender<()>,
     },
-    /// It has its inbox.
+    /// The role has its inbox.
     Attach { role: RoleName, feed: Feed },
-    /// It was not taken up.
+    /// The role was not taken up.
     End(RoleName),
-    /// There is room in its inbox.
+    /// The role's inbox has room again.
     Room(RoleName),
 }
 
-/// Which part of the agent has asked something.
+/// The part of the agent that sent a query.
 #[derive(Clone, Copy, Debug)]
 enum Part {
     Claimant,
@@ -73,12 +76,12 @@ pub(crate) struct Agent {
     receiver: Receiver,
     feeds: Feeds,
     asked: Together<Answered>,
-    /// Programs that wait until the electors know what was released.
+    /// Callers that wait until the electors confirm a release.
     releasing: Vec<oneshot::Sender<()>>,
 }
 
 impl Agent {
-    /// The agent of a node, and the way to it.
+    /// Creates the agent of a node.
     pub(crate) fn new(shared: &Arc<Shared>, wishes: mpsc::UnboundedReceiver<Wish>) -> Self {
         Agent {
             shared: Arc::clone(shared),
@@ -138,7 +141,7 @@ impl Agent {
         self.stop().await;
     }
 
-    /// Notices what has run out, before anything else is done.
+    /// Handles expired leases and timeouts before any other work.
     fn look_at_clock(&mut self) -> Time {
         let now = self.shared.clock.now_with_sleep();
         self.claimant.handle_timeout(now);
@@ -219,7 +222,7 @@ impl Agent {
         }
         if self.claimant.is_done() {
             for done in self.releasing.drain(..) {
-                // Whoever released it may have gone.
+                // The caller may have gone.
                 let _ = done.send(());
             }
         }
@@ -229,12 +232,12 @@ impl Agent {
         let shared = Arc::clone(&self.shared);
         self.asked.push(async move {
             let deadline = deadline_in(asked.within);
-            let answer = ask(&shared, asked.seat, &asked.question, deadline).await;
+            let answer = ask(&shared, asked.seat, &asked.query, deadline).await;
             (part, asked.id, answer)
         });
     }
 
-    /// The node is about to close: whoever is next has its roles as soon as the program has answered what it took.
+    /// Releases all roles as the node closes. The next owners get them once the program has answered the requests that it took.
     async fn stop(mut self) {
         let _farewell = self.shared.begin_farewell();
         let over = sleep(RELEASED_WITHIN);
@@ -267,7 +270,7 @@ impl Agent {
     }
 }
 
-/// How many bytes of messages an elector may answer at once: a batch comes on top, and all of it is one payload.
+/// The most message bytes in one answer of an elector. One more batch may come on top, and the whole answer must fit in one payload.
 fn answer_bytes(shared: &Shared) -> u32 {
     u32::try_from(shared.limits.payload_bytes_max / 2).unwrap_or(u32::MAX)
 }
@@ -277,5 +280,98 @@ pub(crate) fn feed(shared: &Shared, role: RoleName, queue: &Arc<crate::inbox::In
     Feed {
         queue: Arc::downgrade(queue),
         fill: Fill::new(role, shared.agent()),
+    }
+}
+
+/// The error text for a mesh without electors.
+pub(crate) const NO_ELECTORS: &str = "no node of this mesh is an elector: start one with `rolecast node --elector 1/1`, or three on three machines with `--elector 1/3`, `2/3` and `3/3`";
+/// How long a node that has just started looks for electors.
+const FOUND_WITHIN: Duration = Duration::from_secs(3);
+/// The timeout of a query to one elector.
+const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
+/// The time between two attempts.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Whether there may be electors; waits a moment for the first ones.
+///
+/// A node that has not found its mesh cannot know.
+pub(crate) async fn find_electors(shared: &Shared) -> bool {
+    if shared.has_had_electors() {
+        return true;
+    }
+    let mut electors = shared.watch_electors();
+    let mut closed = shared.watch_closed();
+    let found = async {
+        tokio::select! {
+            biased;
+            _ = closed.wait_for(|closed| *closed) => false,
+            found = electors.wait_for(|seats| *seats != 0) => found.is_ok(),
+        }
+    };
+    let found = crate::runtime::clock::timeout_at(shared, deadline_in(FOUND_WITHIN), found).await;
+    found.unwrap_or_else(|| !shared.has_company() && !shared.is_seedless())
+}
+
+/// Queries the electors in turn until one can answer.
+async fn ask_until(shared: &Arc<Shared>, query: &Query, deadline: Instant) -> Option<Answer> {
+    let mut leader = None;
+    loop {
+        for seat in shared.electors() {
+            let seat = leader.take().unwrap_or(seat);
+            let within = deadline.min(deadline_in(ANSWERED_WITHIN));
+            match ask(shared, seat, query, within).await {
+                Some(Answer::Ask(seat)) => leader = Some(seat),
+                None | Some(Answer::NoQuorum | Answer::Later) => {}
+                answer => return answer,
+            }
+        }
+        if Instant::now() + PAUSE >= deadline {
+            sleep_until(deadline).await;
+            return None;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Asks the elector in a seat.
+pub(crate) async fn ask(
+    shared: &Arc<Shared>,
+    seat: u8,
+    query: &Query,
+    deadline: Instant,
+) -> Option<Answer> {
+    let channel = Channel::new(Arc::clone(shared), Ok(elector_role(seat)));
+    let within = deadline.saturating_duration_since(Instant::now());
+    let reply = channel.request(encode(query)).timeout(within).await;
+    decode(&reply.ok()?.payload)
+}
+
+/// Waits until this node sees the owner of a unique role among the role's holders. Returns false if no owner is expected, or on timeout.
+pub(crate) async fn wait_for_owner(
+    shared: &Arc<Shared>,
+    role: &RoleName,
+    deadline: Instant,
+) -> bool {
+    let channel = Channel::new(Arc::clone(shared), Ok(role.clone()));
+    loop {
+        let query = Query::Owner(role.clone());
+        // Most roles are not unique, and their senders should not wait long to learn that.
+        let within = deadline.min(deadline_in(ANSWERED_WITHIN));
+        let Some(Answer::Owner { grant, is_claimed }) = ask_until(shared, &query, within).await
+        else {
+            return false;
+        };
+        if !is_claimed {
+            return false;
+        }
+        let holders = timeout_at(deadline, channel.holders()).await;
+        let holders = holders.ok().and_then(Result::ok).unwrap_or_default();
+        if grant.is_some_and(|grant| holders.contains(&grant.client.node)) {
+            return true;
+        }
+        if Instant::now() + PAUSE >= deadline {
+            return false;
+        }
+        sleep(PAUSE).await;
     }
 }

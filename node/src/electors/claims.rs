@@ -1,4 +1,4 @@
-//! The roles that this node's program wants to own.
+//! The roles that this node's program wants to own, and the leases of those that it owns.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,16 +9,17 @@ use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::InboxId;
 use rolecast_quorum::{Change, Claimant, Grant};
 
-use super::lease::{Lease, LeaseEnd};
-use crate::command::Command;
+use super::unique::{LostReason, Owned, Ownership, Ownerships};
+use crate::driver::command::Command;
+use crate::driver::shared::Shared;
 use crate::error::RegisterError;
 use crate::inbox::Inbox;
-use crate::register::take_up;
-use crate::shared::Shared;
-use crate::together::Together;
-use crate::unique::{LostReason, Owned, Ownership, Ownerships};
+use crate::inbox::register::take_up;
+use crate::runtime::clock::Clock;
+use crate::runtime::together::Together;
+use crate::runtime::watch;
 
-/// An owner waits no longer to hear where the order of its messages begins: the elector that is asked may have died with the former owner.
+/// The longest wait of a new owner for its first position in the total order: the queried elector may have died with the previous owner.
 const BEGUN_WITHIN: Duration = Duration::from_millis(300);
 
 /// A role that was granted, and its inbox.
@@ -39,7 +40,7 @@ impl Drop for Claim {
     }
 }
 
-/// What a node has of a role that it owns.
+/// The state of a role that this node owns.
 struct Ownage {
     lease: Arc<Lease>,
     fence: u64,
@@ -66,7 +67,7 @@ impl Claims {
         }
     }
 
-    /// The program wants to own a role; false if it does already.
+    /// Claims a role; returns false if it is claimed already.
     pub(super) fn claim(
         &mut self,
         (now, claimant): (Time, &mut Claimant),
@@ -85,13 +86,13 @@ impl Claims {
         true
     }
 
-    /// Whether these events are told of a role.
+    /// Whether the claim of a role reports to these events.
     pub(super) fn tells(&self, role: &RoleName, events: &Arc<Ownerships>) -> bool {
         let claim = self.claims.get(role);
         claim.is_some_and(|claim| Arc::ptr_eq(&claim.events, events))
     }
 
-    /// The program wants a role no more.
+    /// Withdraws the claim of a role.
     pub(super) fn release(
         &mut self,
         (now, claimant): (Time, &mut Claimant),
@@ -112,7 +113,7 @@ impl Claims {
         }
     }
 
-    /// The program has dropped the inbox of a role that it owned: others have their turn first.
+    /// The program has dropped the inbox of an owned role: the claim moves behind the other claimants.
     pub(super) fn requeue(&mut self, (now, claimant): (Time, &mut Claimant), lease: &Arc<Lease>) {
         let claims = self.claims.iter_mut();
         let owned = |claim: &mut Claim| {
@@ -131,7 +132,7 @@ impl Claims {
         }
     }
 
-    /// Until when the roles are this node's own that it owns.
+    /// Sets the end of the lease for all roles that this node owns.
     pub(super) fn set_lease_end(&self, end: Time) {
         self.lease_end.store(end.as_micros(), Ordering::Release);
     }
@@ -166,12 +167,12 @@ impl Claims {
                 tracing::error!(%role, "the electors have no room for this claim");
                 self.claims.remove(&role);
             }
-            // The messages are somebody else's business.
+            // Ordered messages are handled in `orders.rs`.
             Change::Appended(..) => {}
         }
     }
 
-    /// A role is this node's own: takes it up.
+    /// Takes up a role that the electors have granted.
     fn own(&mut self, grant: Grant) {
         let Some(claim) = self.claims.get_mut(&grant.role) else {
             return;
@@ -196,7 +197,7 @@ impl Claims {
         self.registering.next().await
     }
 
-    /// The role has its inbox: the program is told. Without one, the role goes to the next node that wants it.
+    /// Hands the inbox of a granted role to the program. If there is no inbox, the role goes to the next claimant.
     pub(super) fn on_registered(
         &mut self,
         electors: (Time, &mut Claimant),
@@ -204,7 +205,7 @@ impl Claims {
     ) {
         let claim = self.claims.get_mut(&role);
         let owned = claim.and_then(|claim| Some((claim.owned.as_mut()?, &claim.events)));
-        // If it was lost meanwhile, the inbox is dropped here.
+        // If the role was lost meanwhile, the inbox is dropped here.
         let Some((owned, events)) = owned.filter(|(owned, _)| Arc::ptr_eq(&owned.lease, &lease))
         else {
             return;
@@ -223,7 +224,7 @@ impl Claims {
         events.push(Ownership::Owner(ownership.into()));
     }
 
-    /// Closes an inbox whose role is not this node's own any more.
+    /// Closes the inbox of a role that this node has lost.
     fn end(&self, owned: Option<Ownage>, reason: LostReason) {
         let Some(owned) = owned else {
             return;
@@ -235,5 +236,47 @@ impl Claims {
                 .shared
                 .submit(Command::Unregister { inbox, done: None });
         }
+    }
+}
+
+/// The end of the lease for all roles that this node owns, in microseconds of its clock.
+pub(super) type LeaseEnd = Arc<AtomicU64>;
+
+/// One period of ownership of one role.
+///
+/// It ends when the program is told, or earlier when the lease expires: a process that was paused checks the clock before it acts.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    clock: Clock,
+    end: LeaseEnd,
+    lost: watch::Sender<Option<LostReason>>,
+}
+
+impl Lease {
+    pub(super) fn new(clock: Clock, end: LeaseEnd) -> Self {
+        Lease {
+            clock,
+            end,
+            lost: watch::Sender::new(None),
+        }
+    }
+
+    /// Whether the ownership has ended.
+    pub(crate) fn is_over(&self) -> bool {
+        let end = Time::from_micros(self.end.load(Ordering::Acquire));
+        self.lost.borrow().is_some() || self.clock.now_with_sleep() >= end
+    }
+
+    /// Ends the ownership, unless it has ended.
+    pub(crate) fn end(&self, reason: LostReason) {
+        self.lost.send_if_modified(|lost| {
+            let ends = lost.is_none();
+            lost.get_or_insert(reason);
+            ends
+        });
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Option<LostReason>> {
+        self.lost.subscribe()
     }
 }

@@ -11,10 +11,10 @@ use tokio::sync::{mpsc, oneshot};
 use super::Wish;
 use crate::inbox::{Arrival, InboxQueue};
 
-/// So much of what has a position may wait in one inbox; its program takes some before more is fetched.
+/// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// How much waits in an inbox.
+/// How many bytes wait in an inbox.
 #[derive(Debug)]
 pub(crate) struct Fill {
     role: RoleName,
@@ -45,7 +45,7 @@ impl Fill {
     }
 }
 
-/// An inbox that may get such messages.
+/// An inbox that may receive ordered messages.
 pub(crate) struct Feed {
     pub(crate) queue: Weak<InboxQueue>,
     pub(crate) fill: Arc<Fill>,
@@ -63,9 +63,9 @@ impl Feed {
 #[derive(Default)]
 struct Held {
     feed: Option<Feed>,
-    /// What came before the inbox was there.
+    /// Messages that arrived before the inbox existed.
     early: VecDeque<Receipt>,
-    /// Whoever waits until it is known where the role begins.
+    /// Notified when the role's first position is known.
     begun: Option<oneshot::Sender<()>>,
 }
 
@@ -73,15 +73,15 @@ struct Held {
 #[derive(Default)]
 pub(super) struct Feeds {
     held: BTreeMap<RoleName, Held>,
-    /// When there are more than this, those without an inbox are removed.
+    /// Above this many roles, those without an inbox are removed.
     prune_above: usize,
 }
 
-/// So few roles cost nothing to keep.
+/// Up to this many roles are never pruned.
 const PRUNE_ABOVE_MIN: usize = 64;
 
 impl Feeds {
-    /// A role is about to be taken up, with so many of its last messages.
+    /// A role is about to be taken up, with a replay of its last messages.
     pub(super) fn begin(
         &mut self,
         (now, receiver): (Time, &mut Receiver),
@@ -91,7 +91,7 @@ impl Feeds {
         self.prune(receiver);
         // A node that holds the role already is refused, and its inbox goes on.
         if self.is_fed(&role) {
-            // It may have gone meanwhile.
+            // The caller may have gone meanwhile.
             let _ = begun.send(());
             return;
         }
@@ -108,14 +108,14 @@ impl Feeds {
         feed.is_some_and(Feed::is_open)
     }
 
-    /// It was taken up.
+    /// Attaches the inbox of a role that was taken up.
     pub(super) fn attach(
         &mut self,
         (now, receiver): (Time, &mut Receiver),
         role: RoleName,
         feed: Feed,
     ) {
-        // Another attempt to take it up may have failed meanwhile, and ended it.
+        // Another attempt to take the role up may have failed meanwhile, and removed the entry.
         if !self.held.contains_key(&role) {
             receiver.begin(now, role.clone(), 0);
         }
@@ -126,14 +126,14 @@ impl Feeds {
         held.feed = Some(feed);
     }
 
-    /// It was not taken up.
+    /// Cancels a role that was not taken up.
     pub(super) fn cancel(&mut self, receiver: &mut Receiver, role: &RoleName) {
         if !self.is_fed(role) {
             self.end(receiver, role);
         }
     }
 
-    /// It is not held any more.
+    /// Stops following a role that was dropped.
     fn end(&mut self, receiver: &mut Receiver, role: &RoleName) {
         self.held.remove(role);
         receiver.end(role);
@@ -150,12 +150,12 @@ impl Feeds {
             return;
         };
         if let Receipt::Begins(..) = receipt {
-            // Whoever asked may have gone.
+            // The caller may have gone.
             let _ = held.begun.take().map(|begun| begun.send(()));
             return;
         }
         match &held.feed {
-            // It takes no more than one answer until the inbox is there.
+            // At most one answer is buffered until the inbox exists.
             None => {
                 held.early.push_back(receipt);
                 receiver.set_full(now, &role, true);
@@ -189,7 +189,7 @@ impl Feeds {
     }
 }
 
-/// Puts something into an inbox; false if that is gone.
+/// Puts a receipt into an inbox; returns false if the inbox is gone.
 fn deliver(feed: &Feed, receipt: Receipt) -> bool {
     let Some(queue) = feed.queue.upgrade() else {
         return false;

@@ -1,6 +1,6 @@
 //! Messages of this node's program that wait for their positions.
 //!
-//! One batch is on its way at a time; what comes meanwhile goes together with the next one.
+//! One batch is in flight at a time; messages that are sent meanwhile form the next batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use crate::error::{NotSent, SendError, Unknown};
 pub(crate) struct Order {
     pub(crate) channel: RoleName,
     pub(crate) payload: Bytes,
-    /// If it may be called back.
+    /// Set if the sender may withdraw the message.
     pub(crate) stage: Option<Arc<Stage>>,
     pub(crate) done: oneshot::Sender<Result<u64, SendError>>,
     /// The room that it takes until it has its position.
     pub(crate) cost: u32,
 }
 
-/// Whether a message can still be called back.
+/// Whether a message can still be withdrawn.
 #[derive(Debug, Default)]
 pub(crate) struct Stage(AtomicU8);
 
@@ -33,7 +33,7 @@ const SENT: u8 = 1;
 const CALLED_BACK: u8 = 2;
 
 impl Stage {
-    /// Says that nobody wants it any more; false if an elector may have it.
+    /// Withdraws the message; returns false if an elector may have it.
     pub(crate) fn call_back(&self) -> bool {
         self.0
             .compare_exchange(WAITING, CALLED_BACK, Memory::AcqRel, Memory::Acquire)
@@ -49,14 +49,14 @@ impl Stage {
 
 type Done = oneshot::Sender<Result<u64, SendError>>;
 
-/// The messages that are on their way together.
+/// The messages that are in flight together.
 struct Sent {
     ticket: Ticket,
     done: Vec<Done>,
     cost: usize,
 }
 
-/// What waits, and what is on its way.
+/// The waiting messages, and the batch in flight.
 #[derive(Default)]
 pub(crate) struct Ordering {
     waiting: VecDeque<Order>,
@@ -68,7 +68,7 @@ impl Ordering {
         self.waiting.push_back(order);
     }
 
-    /// Hands over the next messages that go to one channel, unless others are on their way or no elector would take them; says how much room is free of those that were called back.
+    /// Sends the next messages for one channel, unless a batch is in flight or no elector would take them. Returns the room freed by withdrawn messages.
     pub(super) fn send_next(&mut self, now: Time, claimant: &mut Claimant, epoch: Epoch) -> usize {
         if self.sent.is_some() || self.waiting.is_empty() {
             return 0;
@@ -103,7 +103,7 @@ impl Ordering {
         called_back
     }
 
-    /// Tells the senders what became of their messages; says how much room is free.
+    /// Reports the outcome to the senders; returns the room that is freed.
     pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: Outcome) -> usize {
         let Some(sent) = self.sent.take_if(|sent| sent.ticket == ticket) else {
             return 0;
@@ -114,7 +114,7 @@ impl Ordering {
                 Outcome::Refused => Err(NotSent::Full.into()),
                 Outcome::Unknown => Err(Unknown::CutOff.into()),
             };
-            // Whoever sent it may have gone.
+            // The caller may have gone.
             let _ = done.send(result);
         }
         sent.cost

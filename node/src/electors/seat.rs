@@ -1,7 +1,7 @@
 //! How a node becomes an elector.
 //!
-//! Seats are roles, so that everybody sees who sits where.
-//! The mesh secret lets every node be an elector, and a key that followed from it would prove no more than that.
+//! Seats are roles, so every node sees which node has which seat.
+//! The mesh secret lets every node be an elector; a key derived from the secret would prove nothing more.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +14,21 @@ use tokio::time::{Instant, sleep, timeout};
 use super::elector_role;
 use super::voting::{End, Voting};
 use crate::channel::Channel;
-use crate::command::Command;
+use crate::driver::command::Command;
+use crate::driver::shared::Shared;
 use crate::error::StartError;
 use crate::inbox::Inbox;
-use crate::shared::Shared;
 
-/// A node that starts looks so long for the mesh before it takes its seat, which may be taken there.
+/// How long a starting node looks for the mesh before it takes its seat, which may be taken there.
 const JOINED_WITHIN: Duration = Duration::from_secs(3);
 
 /// A node that has found one member hears of the others, and of their seats, within this time.
 const HEARD_WITHIN: Duration = Duration::from_millis(500);
 
-/// A process that is dead is declared so much sooner than this.
+/// A dead process is declared down well within this time.
 const DECLARED_WITHIN: Duration = Duration::from_secs(30);
 
-/// The undecided end of a log, and what is kept of it for a voter that is a little behind, with some room.
+/// Fits the undecided tail of the log and the entries kept for a voter that lags a little, with a margin.
 const LETTER_BYTES_MAX: usize = 12 << 20;
 
 /// Which elector a node is, and how many there are.
@@ -39,7 +39,7 @@ pub(crate) struct SeatNumber {
 }
 
 impl SeatNumber {
-    /// Checks what somebody asks for.
+    /// Validates a seat number.
     pub(crate) fn new(seat: u8, seats: u8) -> Result<Self, StartError> {
         let problem = match (seat, seats) {
             (_, seats) if seats > SEATS_MAX => "there are at most seven electors",
@@ -72,7 +72,7 @@ impl SeatNumber {
     }
 }
 
-/// Has a node vote until it is closed.
+/// Votes until the node is closed.
 pub(crate) async fn serve(shared: Arc<Shared>, number: SeatNumber, mut seed: u64) {
     if !shared.has_company() && !shared.is_seedless() {
         let mut company = shared.watch_company();
@@ -83,7 +83,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, number: SeatNumber, mut seed: u64
             sleep(HEARD_WITHIN).await;
         }
     }
-    // It is larger than that of every process that had the seat before.
+    // The epoch exceeds that of every process that had the seat before.
     let mut started = shared.epoch().0;
     while let Some((inbox, has_waited)) = take_seat(&shared, number).await {
         let voting = Voting::new(&shared, number, (started, seed), has_waited);
@@ -99,9 +99,9 @@ pub(crate) async fn serve(shared: Arc<Shared>, number: SeatNumber, mut seed: u64
     }
 }
 
-/// Waits until no other node has the seat, and takes it; nothing, if the node is closed.
+/// Waits until no other node has the seat, and takes it; `None` if the node is closed.
 ///
-/// Says whether it has waited for so long that the other one was alive.
+/// The flag says whether the wait was so long that the other node must have been alive.
 async fn take_seat(shared: &Arc<Shared>, number: SeatNumber) -> Option<(Inbox, bool)> {
     let SeatNumber { seat, seats } = number;
     let role = elector_role(seat);

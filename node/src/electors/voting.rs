@@ -1,28 +1,27 @@
-//! An elector at work: it carries letters and answers between the mesh and its [`Elector`].
+//! An elector's task: it carries letters, queries and answers between the mesh and its [`Elector`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_quorum::{Elector, Mail, Output, Question, QuestionId, SEATS_MAX};
+use rolecast_quorum::{Elector, Mail, Output, Query, QueryId, SEATS_MAX};
 use tokio::time::sleep_until;
 
 use super::elector_role;
 use super::seat::SeatNumber;
+use crate::calls::responder::Responder;
 use crate::channel::Channel;
-use crate::encoding::{decode, encode};
+use crate::driver::shared::Shared;
 use crate::inbox::{Inbox, InboxItem};
-use crate::responder::Responder;
-use crate::shared::Shared;
-use crate::together::Together;
-use crate::watch;
+use crate::runtime::together::Together;
+use crate::runtime::{decode, encode, watch};
 
-/// Letters are worth nothing later.
+/// The timeout of a letter, after which it is useless.
 const LETTERS_WITHIN: Duration = Duration::from_secs(2);
-/// So many packets of letters may be on their way to one seat; what comes on top is lost, and said again.
+/// The most packets of letters in flight to one seat. Further letters are dropped, and the protocol repeats them.
 const LETTERS_MAX: usize = 64;
-/// So many items are handled together.
+/// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
 
 async fn becomes_true(watch: &mut watch::Receiver<bool>) {
@@ -30,7 +29,7 @@ async fn becomes_true(watch: &mut watch::Receiver<bool>) {
     let _ = watch.wait_for(|is_true| *is_true).await;
 }
 
-/// Why an elector stops to vote.
+/// Why an elector stops voting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     /// The node is closed.
@@ -46,18 +45,18 @@ pub(super) struct Voting {
     elector: Elector,
     /// The channels to all seats, by their numbers.
     seats: Vec<Channel>,
-    askers: BTreeMap<QuestionId, Responder>,
-    questions: u64,
-    /// The size of the group of which it was told last that it differs from what this node was told.
+    askers: BTreeMap<QueryId, Responder>,
+    queries: u64,
+    /// The group size of the last warning about a mismatch with this node's configuration.
     other_size: usize,
-    /// Letters on their way, which tell whom they were for.
-    under_way: Together<u8>,
+    /// Letters in flight; each future resolves to its destination seat.
+    in_flight: Together<u8>,
     to_seat: [usize; SEATS_MAX as usize + 1],
 }
 
 impl Voting {
     /// `started` is larger than for every process that had the seat before, and `seed` differs from that of all others.
-    /// Another one may have the seat still, beyond a cut, if this one `has_waited` for it.
+    /// If this process `has_waited` for the seat, another process may still have it across a partition.
     pub(super) fn new(
         shared: &Arc<Shared>,
         SeatNumber { seat, seats }: SeatNumber,
@@ -76,9 +75,9 @@ impl Voting {
             },
             seats: (0..=SEATS_MAX).map(to).collect(),
             askers: BTreeMap::new(),
-            questions: 0,
+            queries: 0,
             other_size: 0,
-            under_way: Together::new(),
+            in_flight: Together::new(),
             to_seat: [0; SEATS_MAX as usize + 1],
         }
     }
@@ -98,7 +97,7 @@ impl Voting {
             tokio::select! {
                 biased;
                 () = becomes_true(&mut stopping) => return End::Closed,
-                arrived = self.under_way.next() => {
+                arrived = self.in_flight.next() => {
                     for seat in arrived {
                         self.to_seat[usize::from(seat)] -= 1;
                     }
@@ -112,7 +111,7 @@ impl Voting {
                     if change.is_none() {
                         return End::Closed;
                     }
-                    // Both see both, and agree on who stays.
+                    // Both holders see each other, and agree on which one stays.
                     let holders = self.own.holders().await.unwrap_or_default();
                     if holders.first().is_some_and(|first| *first < self.shared.id) {
                         return End::Displaced;
@@ -130,7 +129,7 @@ impl Voting {
         }
     }
 
-    /// Warns if the other electors are not as many as this node was told.
+    /// Warns if the group's size differs from this node's configuration.
     fn compare_sizes(&mut self) {
         let seat = self.elector.seat();
         let (told, size) = (
@@ -160,12 +159,12 @@ impl Voting {
             }
             return;
         };
-        // What makes no sense is refused as the responder is dropped.
-        if let Some(question) = decode::<Question>(&payload) {
-            self.questions += 1;
-            let id = QuestionId(self.questions);
+        // A malformed query is refused when its responder is dropped.
+        if let Some(query) = decode::<Query>(&payload) {
+            self.queries += 1;
+            let id = QueryId(self.queries);
             self.askers.insert(id, responder);
-            self.elector.handle_question(now, id, question);
+            self.elector.handle_query(now, id, query);
         }
     }
 
@@ -176,7 +175,7 @@ impl Voting {
                 Output::Send(seat, sent) => mail.entry(seat).or_default().push(sent),
                 Output::Answer(id, answer) => {
                     if let Some(responder) = self.askers.remove(&id) {
-                        // Whoever asked asks again if it does not hear.
+                        // A client that gets no answer repeats its query.
                         let _ = responder.send_reply(encode(&answer));
                     }
                 }
@@ -194,8 +193,8 @@ impl Voting {
         }
         self.to_seat[place] += 1;
         let channel = self.seats[place].clone();
-        self.under_way.push(async move {
-            // What is lost is said again.
+        self.in_flight.push(async move {
+            // The protocol repeats lost letters.
             let _ = channel.anycast(letters).timeout(LETTERS_WITHIN).await;
             seat
         });

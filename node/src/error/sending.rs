@@ -1,14 +1,13 @@
-//! Why something was not sent, not all of it, or not known to have arrived.
+//! The errors of sending: not sent, cut short, refused, or of unknown outcome.
 
 use std::io;
 
 use rolecast_membership::{NodeId, RoleNameError};
 use rolecast_protocol::{CallError, MulticastError, Refusal};
 
-use super::ClosedReason;
-use super::answering::refusal_text;
+use super::{ClosedReason, refusal_text};
 use crate::electors::NO_ELECTORS;
-use crate::joining::JoinError;
+use crate::node::joining::JoinError;
 
 /// Why something was not sent, or not known to have arrived.
 ///
@@ -35,13 +34,13 @@ pub enum SendError {
     /// Nothing was sent: trying again cannot deliver anything twice.
     #[error("not sent: {0}")]
     NotSent(#[from] NotSent),
-    /// It may have arrived, and no answer will come: try again only if taking it twice does no harm.
+    /// The message may have arrived, and no answer will come: try again only if a duplicate does no harm.
     #[error("unknown whether it arrived: {0}")]
     Unknown(#[from] Unknown),
     /// The holders have a first part of a large payload, or nothing, and are told that the rest will not come.
     #[error("cut short: {0}")]
     CutShort(#[from] CutShort),
-    /// A holder got it, and refused it.
+    /// A holder got the message, and refused it.
     /// With [`Refusal::NotHolder`] and [`Refusal::Busy`] nothing was done with it; with [`Refusal::Dropped`] the holder's program had it and gave no reply: it may have acted.
     #[error("refused by {node}: {}", refusal_text(*reason))]
     Refused {
@@ -150,12 +149,12 @@ pub enum NotSent {
         /// The role.
         role: String,
     },
-    /// No node of the mesh is an elector, so that nobody can put messages in one order.
+    /// No node of the mesh is an elector, so messages cannot be totally ordered.
     #[error("{NO_ELECTORS}")]
     NoElectors,
-    /// Only what goes to all holders of one role has one order, not what goes to a pattern, a place, a service or everybody.
+    /// Total order applies only to all holders of one role, not to a pattern, a place, a service or a broadcast.
     #[error(
-        "only what goes to all holders of one role has one order, not what goes to a pattern, a place, a service or everybody"
+        "only what goes to all holders of one role has one order, not what goes to a pattern, a place, a service or all nodes"
     )]
     NotOrdered,
     /// No node holds the role, because this node could not join its mesh, for the reason given.
@@ -228,7 +227,7 @@ pub enum NotSent {
         /// The bound.
         max: usize,
     },
-    /// The value cannot be written as bytes.
+    /// The value cannot be encoded.
     #[error("the value cannot be encoded: {0}")]
     Encode(postcard::Error),
     /// The node is closed.
@@ -291,7 +290,7 @@ impl NotSent {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CutShort {
-    /// The reader or stream that it came from failed.
+    /// The reader or stream that supplied the payload failed.
     #[error("its source failed: {message}")]
     Source {
         /// What kind of failure.
@@ -299,7 +298,7 @@ pub enum CutShort {
         /// Its text.
         message: String,
     },
-    /// It has more or fewer bytes than were announced.
+    /// The payload has more or fewer bytes than were announced.
     #[error("it was announced with {announced} bytes, and has {}", if sent > announced { "more" } else { "fewer" })]
     Length {
         /// What was announced.
@@ -307,8 +306,8 @@ pub enum CutShort {
         /// How many bytes its source had given when that was noticed.
         sent: u64,
     },
-    /// Not all of it was on its way within the timeout.
-    #[error("not all of it was on its way within the timeout")]
+    /// The timeout expired before the whole payload was in flight.
+    #[error("not all of it was in flight within the timeout")]
     TimedOut,
     /// The node was closed.
     #[error(transparent)]
@@ -354,7 +353,7 @@ pub enum Unknown {
     /// This node was cut off from the electors after it had sent the message.
     #[error("this node was cut off from the electors")]
     CutOff,
-    /// The outcome is no longer remembered, because too many other messages of the channel had one since (receipts only).
+    /// The outcome has been forgotten, because too many later messages of the channel had outcomes to record (receipts only).
     #[error("it was too long ago to be remembered")]
     Forgotten,
     /// This node was closed before the answer came.
@@ -394,13 +393,13 @@ pub enum NotStable {
     /// Every holder other than this node lagged, and a later message with the same key took the place of this one ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)).
     #[error("every holder was slow, and a later message took the place of this one")]
     Superseded,
-    /// It was not sent, because too few nodes held the role when its turn came.
+    /// The message was not sent, because too few nodes held the role when its turn came.
     #[error("the message was not sent: too few nodes hold the role")]
     TooFewHolders,
-    /// That is no longer remembered, because too much has happened to other messages of the channel since.
+    /// The outcome has been forgotten, because too many later messages of the channel had outcomes to record.
     #[error("it was too long ago to be remembered")]
     Forgotten,
-    /// This node was closed before that was known.
+    /// This node was closed before the outcome was known.
     #[error(transparent)]
     Closed(#[from] ClosedReason),
 }

@@ -1,6 +1,6 @@
-//! A keyed job at its worker: who takes part, and which parts have come.
+//! A keyed job at its worker: the participating clients, and the parts received.
 //!
-//! Each client waits for the end of the job with one open request, and brings its parts chunk by chunk.
+//! Each client waits for the end of the job with one pending request, and sends its parts chunk by chunk.
 //! A chunk is answered once the program has read it, so that a client is never more than one chunk ahead.
 //! *Invariant: a client hears of a result only if the program has taken all that this client sent before.*
 
@@ -12,31 +12,30 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Limits;
-use rolecast_queue::{Answer, JobKey, Question, Released, RunId};
+use rolecast_queue::{Answer, JobKey, Query, Released, RunId};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep;
 
 use super::ask;
 use super::packet::{Attend, ChunkEnd, ChunkHead, HEAD_BYTES_MAX, JobEnd, pack};
+use crate::calls::responder::Responder;
 use crate::channel::Channel;
-use crate::encoding::encode;
-use crate::responder::Responder;
-use crate::watch;
+use crate::runtime::{encode, watch};
 
-/// A client that is out of reach in the middle of a part has so long to come back.
+/// How long a client that becomes unreachable in the middle of a part has to come back.
 pub(super) const BACK_WITHIN: Duration = Duration::from_secs(10);
-/// The first chunk of a part has at most so many bytes.
+/// The largest first chunk of a part.
 pub(super) const FIRST_CHUNK_BYTES_MAX: usize = 64 << 10;
-/// No chunk has more.
+/// The largest chunk.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
-/// The later chunks of all parts that a worker receives at one time have so many bytes together, as long as each may have as many as a first one.
+/// The budget for the later chunks of all parts that a worker receives at once. A chunk may always be as large as a first one.
 const CHUNKS_BYTES: usize = 64 << 20;
-/// So many clients take part in one job; more have to wait.
+/// The most clients in one job; further ones have to wait.
 const SOURCES_MAX: usize = 1_000_000;
-/// The time between two questions to one that has just begun.
+/// The pause between two queries to a dispatcher that has just started.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What one client sends for one job: the client, and its name for that.
+/// Identifies one client's contribution to one job: the client, and its number for the contribution.
 pub(super) type Submission = (NodeId, u64);
 
 /// A keyed job.
@@ -44,22 +43,22 @@ pub(super) struct Assembly {
     pub(super) key: JobKey,
     pub(super) run: RunId,
     state: Mutex<State>,
-    /// A part has come, or none will any more.
+    /// Signalled when a part arrives, or no more parts will.
     changed: Notify,
-    /// Whether nobody waits for the job here any more.
+    /// Whether this worker has lost the job.
     is_lost: watch::Sender<bool>,
 }
 
 #[derive(Default)]
 struct State {
     sources: BTreeMap<Submission, Source>,
-    /// Those that the program has not taken.
+    /// The parts that the program has not taken.
     parts: VecDeque<Incoming>,
     /// How many parts there have been.
     begun: u64,
-    /// How many it has taken.
+    /// How many parts the program has taken.
     taken: u64,
-    /// How many there are to be, if a client has said so.
+    /// The expected number of parts, if a client has given it.
     wanted: Option<u64>,
     is_ending: bool,
 }
@@ -69,15 +68,15 @@ struct State {
 struct Source {
     /// Waits for the end of the job.
     waits: Option<Responder>,
-    /// Counts how often it came.
+    /// How often the client has attended.
     visits: u64,
     /// The number of its next chunk.
     next: u64,
-    /// The program has read all before this one.
+    /// The program has read all chunks before this one.
     read: Arc<AtomicU64>,
     /// The part that is coming.
     part: Option<mpsc::Sender<Chunk>>,
-    /// Whether it stayed away in the middle of a part.
+    /// Whether the client disappeared in the middle of a part.
     is_broken: bool,
 }
 
@@ -98,11 +97,11 @@ pub(super) struct Incoming {
     _long: Option<Long>,
 }
 
-/// How long the next chunks may be: the more parts come at one time, the shorter.
+/// Sizes the next chunks: the more parts arrive at once, the smaller the chunks.
 pub(super) struct Room {
     /// Parts that come in more than one chunk.
     long: AtomicUsize,
-    /// What travels in one piece.
+    /// The largest payload that travels in one piece.
     bytes_max: usize,
 }
 
@@ -144,7 +143,7 @@ impl Drop for Long {
 }
 
 impl Chunk {
-    /// The program has read it, or does not want it.
+    /// Takes the chunk, which the program has read or does not want, and acknowledges it.
     pub(super) fn take(self, room: &Room) -> Bytes {
         self.read.store(self.number + 1, Ordering::Release);
         reply(self.client, ChunkEnd::Taken { room: room.bytes() });
@@ -153,11 +152,11 @@ impl Chunk {
 }
 
 fn reply(client: Responder, end: ChunkEnd) {
-    // It may have gone.
+    // The client may have gone.
     let _ = client.send_reply(encode(&end));
 }
 
-/// A client that came, as long as it stays.
+/// One attendance of a client.
 pub(super) struct Visit {
     submission: Submission,
     number: u64,
@@ -218,7 +217,7 @@ impl Assembly {
         })
     }
 
-    /// A client has not come back: what it has begun is broken off.
+    /// Breaks off the open part of a client that has not come back.
     pub(super) fn give_up(&self, visit: &Visit) {
         let mut state = self.state();
         let source = state.sources.get_mut(&visit.submission);
@@ -250,7 +249,7 @@ impl Assembly {
         let source = state.sources.get_mut(&submission);
         let source = source.filter(|source| !is_ending && !source.is_broken);
         let Some(source) = source.filter(|source| head.number >= source.next) else {
-            // It came before, and its client did not hear that; or it is too late.
+            // The chunk is a duplicate whose answer the client missed, or it is too late.
             let read = state.sources.get(&submission);
             let read = read.map_or(0, |source| source.read.load(Ordering::Acquire));
             drop(guard);
@@ -284,7 +283,7 @@ impl Assembly {
         let (part, chunks) = mpsc::channel(1);
         let _ = part.try_send(chunk);
         source.part = Some(part).filter(|_| !head.ends);
-        // Its client has given up what the program has not read before.
+        // The client has abandoned its earlier parts that the program has not read.
         state.parts.retain(|part| part.submission != submission);
         state.begun += 1;
         state.parts.push_back(Incoming {
@@ -297,7 +296,7 @@ impl Assembly {
         self.changed.notify_one();
     }
 
-    /// The next part; nothing if all that there are to be have come, or the job is lost. Cancel safe.
+    /// The next part; `None` if all expected parts have arrived, or the job is lost. Cancel safe.
     pub(super) async fn next_part(&self) -> Option<Incoming> {
         loop {
             {
@@ -320,21 +319,21 @@ impl Assembly {
         }
     }
 
-    /// The job is another worker's, or nobody's.
+    /// Marks the job as lost: another worker has it, or none does.
     pub(super) fn lose(&self) {
         self.is_lost.send_replace(true);
         self.changed.notify_one();
         self.tell(&JobEnd::Again, &[]);
     }
 
-    /// Resolves when nobody waits for the job here any more. Cancel safe.
+    /// Resolves when this worker has lost the job. Cancel safe.
     pub(super) async fn lost(&self) {
         let mut lost = self.is_lost.subscribe();
-        // The sender is part of this.
+        // `self` owns the sender, so the wait cannot fail.
         let _ = lost.wait_for(|lost| *lost).await;
     }
 
-    /// Ends the job if the dispatcher agrees, and tells the clients; says whether it did.
+    /// Ends the job if the dispatcher agrees, and tells the clients; returns whether it did.
     pub(super) async fn end(&self, dispatcher: &Channel, end: &JobEnd, result: &[u8]) -> bool {
         self.state().is_ending = true;
         self.changed.notify_one();
@@ -353,22 +352,22 @@ impl Assembly {
 
     /// Asks the dispatcher whether this worker may end the job, as long as that takes.
     async fn release(&self, dispatcher: &Channel, has_ended: bool) -> bool {
-        let question = Question::Release {
+        let query = Query::Release {
             key: self.key.clone(),
             run: self.run,
             has_ended,
         };
         loop {
-            match ask(dispatcher, &question, Duration::ZERO).await {
+            match ask(dispatcher, &query, Duration::ZERO).await {
                 Some(Answer::Released(Released::Yes)) => return true,
                 Some(Answer::Released(Released::No)) => return false,
-                // It wants to hear first what there is, or is not there.
+                // The dispatcher is still collecting reports, or is absent.
                 _ => sleep(PAUSE).await,
             }
         }
     }
 
-    /// Tells all clients how the job has ended, but for those that sent something of which the program knows nothing.
+    /// Tells the clients how the job has ended, except those with parts that the program has not seen.
     fn tell(&self, end: &JobEnd, result: &[u8]) {
         let mut state = self.state();
         state.is_ending = true;
@@ -394,7 +393,7 @@ impl Assembly {
         }
     }
 
-    /// The names of all that was sent.
+    /// All submissions to this job.
     pub(super) fn submissions(&self) -> Vec<Submission> {
         self.state().sources.keys().copied().collect()
     }
@@ -407,6 +406,6 @@ impl Assembly {
 
 /// Tells a client at once.
 pub(super) fn answer(responder: Responder, end: &JobEnd) {
-    // It may have gone.
+    // The client may have gone.
     let _ = responder.send_reply(pack(end, &[]));
 }

@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Answer, Demand, Grants, HEADS_MAX, Head, Question, WAIT_FOR};
+use rolecast_queue::{Answer, Demand, Grants, HEADS_MAX, Head, Query, WAIT_FOR};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use crate::channel::Channel;
-use crate::shared::Shared;
-use crate::together::Together;
+use crate::driver::shared::Shared;
+use crate::runtime::together::Together;
 
-/// The task of a queue without jobs waits so long for the next one.
+/// How long the task of an empty queue waits for the next job.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// The jobs of one node take no more room than this, in units of [`UNIT_BYTES`]: a million small ones, or 1 GiB.
@@ -24,14 +24,14 @@ const ROOM: usize = 1 << 20;
 /// Each job takes one unit at least, for what there is beside its payload.
 const UNIT_BYTES: usize = 1_024;
 
-/// A job's place in the queue: the most urgent one comes first, and of equals the one that has waited longest.
+/// A job's place in the queue: by priority, and then by age.
 type Place = (Reverse<u8>, Instant, u64);
 
 /// The backlogs of all queues to which this node submits.
 #[derive(Debug)]
 pub(crate) struct Backlogs {
     queues: Mutex<BTreeMap<RoleName, Weak<Backlog>>>,
-    /// For the jobs that have not ended.
+    /// Bounds the jobs that have not ended.
     room: Arc<Semaphore>,
 }
 
@@ -45,10 +45,10 @@ impl Default for Backlogs {
 }
 
 impl Backlogs {
-    /// Room for a job of so many bytes, until it is dropped; waits for it. Cancel safe.
+    /// Reserves room for a job of this size, until the permit is dropped. Cancel safe.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         let cost = (1 + bytes / UNIT_BYTES).min(ROOM) as u32;
-        // Nobody closes it.
+        // The semaphore is never closed.
         Arc::clone(&self.room).acquire_many_owned(cost).await.ok()
     }
 
@@ -89,7 +89,7 @@ impl Slot {
 /// The jobs of one queue that wait on this node.
 #[derive(Debug)]
 pub(super) struct Backlog {
-    /// The node keeps its backlogs, and not the other way round.
+    /// Weak, because the node owns its backlogs.
     shared: Weak<Shared>,
     queue: RoleName,
     state: Mutex<State>,
@@ -99,11 +99,11 @@ pub(super) struct Backlog {
 #[derive(Debug, Default)]
 struct State {
     waiting: BTreeMap<Place, oneshot::Sender<Box<Slot>>>,
-    /// Workers that may be used again, the last one that was free at the end.
+    /// Slots that may be reused; the most recently freed one is last.
     free: Vec<Slot>,
     /// Counts the jobs.
     jobs: u64,
-    /// Whether the task runs that speaks for them.
+    /// Whether the queue's task is running.
     is_served: bool,
     /// The priority of the most urgent job of which the dispatcher knows.
     told: Option<Reverse<u8>>,
@@ -115,7 +115,7 @@ impl State {
         let now = Instant::now();
         let slot = self.free.pop()?;
         if slot.until <= now {
-            // The others were free before it.
+            // The other slots were freed earlier, and may have expired.
             self.free.retain(|slot| slot.until > now);
             return self.free.pop();
         }
@@ -124,7 +124,7 @@ impl State {
 }
 
 impl Backlog {
-    /// Has a job wait that was submitted at this time, until it is its turn.
+    /// Queues a job that was submitted at this time.
     pub(super) fn enter(self: &Arc<Self>, priority: u8, submitted: Instant) -> Turn {
         let (turn, worker) = oneshot::channel();
         let mut state = self.state();
@@ -159,7 +159,7 @@ impl Backlog {
         }
     }
 
-    /// A job has ended, and its worker has room again: the next one may go there at once, for a while.
+    /// Offers the slot of a finished job to the next job, for a limited time.
     pub(super) fn reuse(&self, slot: Slot) {
         let slot = Slot {
             is_granted: false,
@@ -177,14 +177,14 @@ impl Backlog {
         }
     }
 
-    /// Gives a worker to the most urgent job; false if none waits.
+    /// Gives a worker to the most urgent job; returns false if none waits.
     fn grant(&self, slot: Slot) -> bool {
         loop {
             let next = self.state().waiting.pop_first();
             let Some((_, turn)) = next else {
                 return false;
             };
-            // If nobody waits for that one any more, the next one has its turn.
+            // If that job has stopped waiting, the next one gets the slot.
             if turn.send(Box::new(slot)).is_ok() {
                 return true;
             }
@@ -223,7 +223,7 @@ impl Backlog {
     }
 }
 
-/// A job that waits for its turn. Dropped, it waits no more.
+/// A job that waits for its turn. Dropping it removes the job from the backlog.
 pub(super) struct Turn {
     backlog: Arc<Backlog>,
     place: Place,
@@ -231,7 +231,7 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// The worker that is free for it; nothing if the node is closed. Cancel safe.
+    /// The worker that is free for it; `None` if the node is closed. Cancel safe.
     pub(super) async fn wait(&mut self) -> Option<Box<Slot>> {
         (&mut self.worker).await.ok()
     }
@@ -248,7 +248,7 @@ impl Drop for Turn {
     }
 }
 
-/// The task that speaks for the jobs of a queue. If it ends otherwise than for want of jobs, the node is closed, and none has its turn any more.
+/// Guards the task of a queue. Unless the task ends for lack of jobs, the node is closed, and no job gets a worker.
 struct Served(Option<Arc<Backlog>>);
 
 impl Drop for Served {
@@ -259,10 +259,10 @@ impl Drop for Served {
     }
 }
 
-/// What a question to the dispatcher has led to.
+/// The result of a query to the dispatcher.
 type Answered = Option<Grants>;
 
-/// Speaks for the jobs of one queue until none waits for a while.
+/// Requests workers for the jobs of one queue, until the queue has been empty for a while.
 async fn serve(backlog: Arc<Backlog>, shared: Arc<Shared>, mut served: Served) {
     let dispatcher = super::dispatcher(&shared, &backlog.queue);
     let mut closed = shared.watch_closed();
@@ -280,7 +280,7 @@ async fn serve(backlog: Arc<Backlog>, shared: Arc<Shared>, mut served: Served) {
             asked.push(ask(dispatcher.clone(), demand));
             open += 1;
         }
-        // The next question is due when there is an answer, or a job that is more urgent.
+        // The next query is due when there is an answer, or a job that is more urgent.
         loop {
             tokio::select! {
                 biased;
@@ -342,7 +342,7 @@ impl Backlog {
 
 /// Asks the dispatcher for workers; waits for one if there is none.
 async fn ask(dispatcher: Channel, demand: Demand) -> Answered {
-    match super::ask(&dispatcher, &Question::Demand(demand), WAIT_FOR).await {
+    match super::ask(&dispatcher, &Query::Demand(demand), WAIT_FOR).await {
         Some(Answer::Grants(grants)) => Some(grants),
         _ => None,
     }

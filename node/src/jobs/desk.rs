@@ -1,4 +1,4 @@
-//! How many jobs a worker takes, and what it says of that.
+//! A worker's capacity for jobs, and its reports to the dispatcher.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Answer, JobKey, Question, Report, RunId};
+use rolecast_queue::{Answer, JobKey, Query, Report, RunId};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -16,36 +16,36 @@ use super::packet::{
     Attend, ChunkEnd, JobEnd, JobHead, REASON_BYTES_MAX, ToWorker, pack, shorten, unpack,
 };
 use super::worker::Job;
+use crate::calls::responder::Responder;
 use crate::channel::Channel;
-use crate::encoding::encode;
+use crate::driver::shared::Shared;
 use crate::error::RegisterError;
+use crate::inbox::message::Message;
+use crate::inbox::register::hold;
 use crate::inbox::{Inbox, InboxItem};
-use crate::message::Message;
-use crate::register::hold;
-use crate::responder::Responder;
-use crate::shared::Shared;
-use crate::together::Together;
+use crate::runtime::encode;
+use crate::runtime::together::Together;
 
-/// A program that has taken a job is taken to come for the next one so soon.
+/// A program that has taken a job is expected to ask for the next one within this time.
 const COMES_WITHIN: Duration = Duration::from_millis(10);
-/// As long as no client waits, the dispatcher hears this often that there is room.
+/// While no client waits, free slots are reported at this interval.
 const UNWANTED_EVERY: Duration = Duration::from_millis(2);
-/// Room is kept for so long for the next job of the same client.
+/// How long a slot is kept for the next job of the same client.
 const KEPT_FOR: Duration = Duration::from_millis(1);
-/// What a worker has done is told this often, if nothing is more urgent.
+/// The interval of reports that only update the statistics.
 const FIGURES_EVERY: Duration = Duration::from_millis(100);
-/// A worker is new for so long.
+/// How long a worker counts as newly started.
 const NEW_FOR: Duration = Duration::from_secs(2);
-/// A worker says how it is this often, though nothing has changed.
+/// The interval of reports when nothing has changed.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// A worker that was dropped has given up its role so soon, if it had no job left.
+/// A dropped worker without jobs gives up its role within this time.
 const FREE_WITHIN: Duration = Duration::from_millis(250);
-/// So many keyed jobs are remembered that have ended: clients may be on their way to them.
+/// How many ended keyed jobs are remembered, because requests of clients may still be in flight to them.
 const ENDED_MAX: usize = 1_024;
-/// So many jobs are looked at together.
+/// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 64;
 
-/// On what terms a worker works.
+/// A worker's settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub(super) at_once: u32,
@@ -81,14 +81,14 @@ impl Ended {
 pub(super) struct Desk {
     pub(super) shared: Arc<Shared>,
     dispatcher: Channel,
-    /// How many jobs a second all workers may begin, if this one says so.
+    /// The limit on jobs started per second by all workers, if this worker sets one.
     rate: Option<u32>,
     state: Mutex<State>,
     assemblies: Mutex<Assemblies>,
     room: Arc<Room>,
     /// There is a job for the program, or there will be none.
     arrived: Notify,
-    /// There is something to say to the dispatcher.
+    /// There is something to report to the dispatcher.
     changed: Notify,
 }
 
@@ -102,7 +102,7 @@ struct State {
     is_over: bool,
     /// Until when room is kept for the next job of a client whose last one has just ended.
     kept: VecDeque<Instant>,
-    /// What the dispatcher is to hear, but for how many jobs are free.
+    /// The next report, except for the number of free slots.
     report: Report,
 }
 
@@ -115,7 +115,7 @@ enum Waiting {
     },
     Keyed {
         assembly: Arc<Assembly>,
-        /// Of the client with which it began.
+        /// The head sent by the client that began the job.
         head: JobHead,
         from: NodeId,
     },
@@ -191,7 +191,7 @@ impl Desk {
             room: Arc::new(Room::new(&shared.limits)),
             state: Mutex::new(State {
                 at_once: terms.at_once,
-                // It begins for a program that wants jobs.
+                // A worker starts on the assumption that the program wants jobs.
                 program: Program::Left(Instant::now()),
                 ..State::default()
             }),
@@ -204,7 +204,7 @@ impl Desk {
         Ok(desk)
     }
 
-    /// The next job for the program; nothing if there will be none.
+    /// The next job for the program; `None` if there will be none.
     pub(super) async fn next(self: &Arc<Self>) -> Option<Job> {
         let _waits = Waits::begin(self);
         loop {
@@ -243,7 +243,7 @@ impl Desk {
             } => {
                 // Its client may have gone: the job goes on.
                 let _ = responder.send_reply(pack(&JobEnd::Done, &[]));
-                Job::new((head, payload), from, Arc::clone(self), Awaited::ByNobody)
+                Job::new((head, payload), from, Arc::clone(self), Awaited::Unawaited)
             }
             Waiting::Keyed {
                 assembly,
@@ -275,7 +275,7 @@ impl Desk {
         self.changed.notify_one();
     }
 
-    /// The program may have so many jobs.
+    /// Sets how many jobs the program may have at once.
     pub(super) fn take_at_once(&self, jobs: u32) {
         let before = std::mem::replace(&mut self.state().at_once, jobs);
         if before != jobs {
@@ -294,10 +294,10 @@ impl Desk {
         self.changed.notify_one();
     }
 
-    /// Something has come from a client.
+    /// Handles a client's message.
     fn receive(self: &Arc<Self>, message: Message, now: Instant) {
         let from = message.origin();
-        // What makes no sense is refused as its responder is dropped.
+        // A malformed message is refused when its responder is dropped.
         let (packet, Some(responder)) = message.into_parts() else {
             return;
         };
@@ -327,7 +327,7 @@ impl Desk {
         }
     }
 
-    /// A job has come; without room it goes back.
+    /// Accepts a job, or gives it back if there is no room.
     fn take_in(self: &Arc<Self>, job: Waiting, now: Instant) {
         let is_granted = match &job {
             Waiting::Single { head, .. } | Waiting::Keyed { head, .. } => head.is_granted,
@@ -357,7 +357,7 @@ impl Desk {
         let refusal = match () {
             () if !begins => None,
             () if is_over || head.has_sent => Some(JobEnd::Over),
-            // The client with which it begins is on its way.
+            // The request of the client that begins the job is still in flight.
             () => Some(JobEnd::Busy).filter(|_| !head.begins),
         };
         if let Some(refusal) = refusal {
@@ -385,7 +385,7 @@ impl Desk {
         }
         drop(assemblies);
         if begins {
-            // The dispatcher took this worker for dead meanwhile: its earlier run is over.
+            // The dispatcher declared this worker down meanwhile, so its earlier run is over.
             if let Some(earlier) = open {
                 earlier.lose();
                 self.forget(&earlier);
@@ -436,11 +436,11 @@ impl Desk {
                     desk.forget(&assembly);
                 });
             }
-            Awaited::ByNobody => {}
+            Awaited::Unawaited => {}
         }
     }
 
-    /// Ends a keyed job that the program had, whether it waits for that or not; says whether the clients have heard of it.
+    /// Ends a keyed job that the program had. The receiver, which the program may drop, says whether the clients were told.
     pub(super) fn end_keyed(
         self: &Arc<Self>,
         assembly: Arc<Assembly>,
@@ -516,14 +516,14 @@ impl Desk {
         open.map(|open| (open.key.clone(), open.run)).collect()
     }
 
-    /// When it may look otherwise though nothing happens.
+    /// When the report may change without any event.
     fn changes_at(&self) -> Option<Instant> {
         let state = self.state();
         let kept = state.kept.front().copied();
         state.comes_until().into_iter().chain(kept).min()
     }
 
-    /// Whether it takes no more jobs, and all have ended.
+    /// Whether the worker has stopped, and all its jobs have ended.
     fn is_cleared(&self) -> bool {
         let state = self.state();
         state.is_over && state.report.running == 0
@@ -544,10 +544,10 @@ impl Desk {
 
 /// Who waits for the end of a job.
 pub(super) enum Awaited {
-    /// Its client has gone on when the program took it.
-    ByNobody,
+    /// The client stopped waiting when the program took the job.
+    Unawaited,
     By(Responder),
-    /// All that send parts of it, or ask for its result.
+    /// All clients that send parts of the job, or ask for its result.
     Together(Arc<Assembly>),
 }
 
@@ -582,51 +582,26 @@ async fn attend(desk: Arc<Desk>, mut inbox: Inbox, _ends: oneshot::Sender<()>) {
     let mut stopping = desk.shared.watch_stopping();
     let mut is_stopping = false;
     let mut items = Vec::new();
-    let (mut telling, mut is_telling) = (Together::new(), false);
-    let mut told: Option<Report> = None;
-    let mut told_at = Instant::now();
-    let mut is_wanted = true;
-    // Others may hear late that a former worker of this node has gone, and forget this one with it.
-    let new_until = Instant::now() + NEW_FOR;
-    let refresh_every = |now| match now < new_until {
-        true => FIGURES_EVERY,
-        false => REPORT_EVERY,
-    };
-    let mut refresh_at = Instant::now() + FIGURES_EVERY;
+    let mut telling = Together::new();
+    let mut reports = Reports::new();
     loop {
         let now = Instant::now();
         desk.give_back_late(now);
         let report = desk.report(now);
-        let news_at = match &told {
-            None => Some(now),
-            Some(told) if *told == report => None,
-            Some(_) if desk.is_cleared() => Some(now),
-            Some(told) if is_urgent(told, &report) => Some(match is_wanted {
-                true => now,
-                false => told_at + UNWANTED_EVERY,
-            }),
-            Some(_) => Some(told_at + FIGURES_EVERY),
-        };
-        if !is_telling && news_at.is_some_and(|at| at <= now) {
-            // It names its keyed jobs from time to time, and hears which of them it has lost.
-            let keys = told.is_none().then(|| desk.keys());
-            let full = Report {
-                keys,
-                ..report.clone()
-            };
-            if full.keys.is_some() {
-                refresh_at = now + refresh_every(now);
-            }
+        let news_at = reports.due_at(&desk, &report, now);
+        if !reports.is_in_flight && news_at.is_some_and(|at| at <= now) {
+            let full = reports.begin(&desk, report, now);
             telling.push(tell(desk.dispatcher.clone(), full));
-            (told, told_at, is_telling) = (Some(report), now, true);
         }
-        if desk.is_cleared() && !is_telling {
+        if desk.is_cleared() && !reports.is_in_flight {
             return;
         }
         let look_at = desk.changes_at().filter(|at| *at > now);
         let news_at = news_at.filter(|at| *at > now);
-        let look_at = look_at.into_iter().chain(news_at).chain([refresh_at]).min();
-        let look_at = look_at.unwrap_or(refresh_at);
+        let look_at = look_at
+            .into_iter()
+            .chain(news_at)
+            .fold(reports.refresh_at, Instant::min);
         tokio::select! {
             biased;
             _ = closed.wait_for(|closed| *closed) => return desk.stop(),
@@ -646,34 +621,105 @@ async fn attend(desk: Arc<Desk>, mut inbox: Inbox, _ends: oneshot::Sender<()>) {
                 }
             }
             heard = telling.next() => {
-                is_telling = false;
+                reports.is_in_flight = false;
                 for answer in heard {
-                    match answer {
-                        Some(Answer::Noted { lost, is_wanted: wanted }) => {
-                            desk.lose(&lost);
-                            is_wanted = wanted;
-                        }
-                        _ => told = None,
-                    }
+                    reports.on_answer(&desk, answer);
                 }
             }
             // Another dispatcher knows nothing yet.
             change = dispatchers.next() => match change {
-                Some(_) => told = None,
+                Some(_) => reports.told = None,
                 None => return desk.stop(),
             },
             () = desk.changed.notified() => {}
-            () = sleep_until(look_at) => {
-                let now = Instant::now();
-                if now >= refresh_at {
-                    (told, refresh_at) = (None, now + refresh_every(now));
-                }
-            }
+            () = sleep_until(look_at) => reports.refresh_if_due(Instant::now()),
         }
     }
 }
 
-/// Whether the dispatcher has to hear at once how a worker is: it takes it for nearly busy, or sends jobs in vain.
+/// What a worker has reported to its dispatcher, and when the next report is due.
+struct Reports {
+    /// The last report; `None` if a full report is due.
+    told: Option<Report>,
+    told_at: Instant,
+    /// Whether a report awaits its answer.
+    is_in_flight: bool,
+    /// Whether the dispatcher's last answer asked for free workers.
+    is_wanted: bool,
+    /// Until then, full reports are more frequent: peers may learn late that a previous worker of this node has gone, and forget this worker with it.
+    new_until: Instant,
+    /// When the next full report is due.
+    refresh_at: Instant,
+}
+
+impl Reports {
+    fn new() -> Self {
+        Reports {
+            told: None,
+            told_at: Instant::now(),
+            is_in_flight: false,
+            is_wanted: true,
+            new_until: Instant::now() + NEW_FOR,
+            refresh_at: Instant::now() + FIGURES_EVERY,
+        }
+    }
+
+    /// When `report` should be sent; `None` if the dispatcher already has it.
+    fn due_at(&self, desk: &Desk, report: &Report, now: Instant) -> Option<Instant> {
+        match &self.told {
+            None => Some(now),
+            Some(told) if told == report => None,
+            Some(_) if desk.is_cleared() => Some(now),
+            Some(told) if is_urgent(told, report) => Some(match self.is_wanted {
+                true => now,
+                false => self.told_at + UNWANTED_EVERY,
+            }),
+            Some(_) => Some(self.told_at + FIGURES_EVERY),
+        }
+    }
+
+    /// Records `report` as sent, and returns what to send.
+    fn begin(&mut self, desk: &Desk, report: Report, now: Instant) -> Report {
+        // A full report lists the worker's keyed jobs, and the answer says which of them the worker has lost.
+        let keys = self.told.is_none().then(|| desk.keys());
+        let full = Report {
+            keys,
+            ..report.clone()
+        };
+        if full.keys.is_some() {
+            self.schedule_refresh(now);
+        }
+        (self.told, self.told_at, self.is_in_flight) = (Some(report), now, true);
+        full
+    }
+
+    fn on_answer(&mut self, desk: &Arc<Desk>, answer: Option<Answer>) {
+        match answer {
+            Some(Answer::Noted { lost, is_wanted }) => {
+                desk.lose(&lost);
+                self.is_wanted = is_wanted;
+            }
+            _ => self.told = None,
+        }
+    }
+
+    fn refresh_if_due(&mut self, now: Instant) {
+        if now >= self.refresh_at {
+            self.told = None;
+            self.schedule_refresh(now);
+        }
+    }
+
+    fn schedule_refresh(&mut self, now: Instant) {
+        self.refresh_at = now
+            + match now < self.new_until {
+                true => FIGURES_EVERY,
+                false => REPORT_EVERY,
+            };
+    }
+}
+
+/// Whether a report is urgent: the dispatcher underestimates the worker's free slots, or grants slots that the worker does not have.
 fn is_urgent(told: &Report, report: &Report) -> bool {
     let arrived = report.arrived.saturating_sub(told.arrived);
     let believed = u64::from(told.free).saturating_sub(arrived);
@@ -684,9 +730,9 @@ fn is_urgent(told: &Report, report: &Report) -> bool {
     }
 }
 
-/// Tells the dispatcher how a worker is; nothing, if that may not have heard.
+/// Sends a report to the dispatcher; `None` if it may not have arrived.
 async fn tell(dispatcher: Channel, report: Report) -> Option<Answer> {
-    super::ask(&dispatcher, &Question::Report(report), Duration::ZERO).await
+    super::ask(&dispatcher, &Query::Report(report), Duration::ZERO).await
 }
 
 /// The time between two attempts to take up a role.

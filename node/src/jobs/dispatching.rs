@@ -1,7 +1,8 @@
 //! Which worker is the dispatcher of a queue, and what it does as such.
 //!
 //! Where there are electors, the dispatcher is the owner of a unique role.
-//! Without them, the workers agree from what they see: one takes the role up that ranks first for this queue, unless another one has it, and of two the one with the smaller id stays.
+//! Without electors, the workers decide from their own views: the worker that ranks first for the queue takes the role up, unless another one has it.
+//! Of two dispatchers, the one with the smaller id stays.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,25 +10,25 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Gap;
-use rolecast_queue::{Dispatcher, Question, QuestionId};
+use rolecast_queue::{Dispatcher, Query, QueryId};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use crate::calls::responder::Responder;
 use crate::channel::Channel;
-use crate::encoding::{decode, encode};
-use crate::holders::HolderChange;
+use crate::driver::shared::Shared;
+use crate::electors::unique::{Ownership, claim};
+use crate::inbox::register::hold;
 use crate::inbox::{Inbox, InboxItem};
-use crate::register::hold;
-use crate::responder::Responder;
-use crate::shared::Shared;
-use crate::unique::{Ownership, claim};
+use crate::mesh::holders::HolderChange;
+use crate::runtime::{decode, encode};
 
 /// The worker that ranks first takes the role up within this time; after that any worker may.
 const TAKEN_WITHIN: Duration = Duration::from_millis(500);
-/// So many questions are answered together.
+/// The most queries that one turn handles.
 const ITEMS_MAX: usize = 256;
 
-/// Is the dispatcher of a queue whenever it is this node's turn, until the worker has gone.
+/// Serves as the dispatcher of a queue whenever it is this node's turn, until the worker has gone.
 pub(super) async fn dispatch(shared: Arc<Shared>, queue: RoleName, over: oneshot::Receiver<()>) {
     let mut closed = shared.watch_closed();
     tokio::select! {
@@ -49,7 +50,7 @@ async fn take_turns(shared: &Arc<Shared>, queue: &RoleName) {
     }
 }
 
-/// Is the dispatcher as often as the electors make this node the owner of that role.
+/// Serves as the dispatcher whenever the electors make this node the owner of that role.
 async fn serve_as_owner(shared: &Arc<Shared>, queue: &RoleName) {
     let Ok(role) = super::role(super::DISPATCHER_PREFIX, queue) else {
         return;
@@ -64,7 +65,7 @@ async fn serve_as_owner(shared: &Arc<Shared>, queue: &RoleName) {
     }
 }
 
-/// Is the dispatcher if no other worker is, until another one has the role too, or there are electors.
+/// Serves as the dispatcher if no other worker does, until another worker has the role too, or electors appear.
 async fn serve_alone(shared: &Arc<Shared>, queue: &RoleName) {
     let (post, workers) = (
         super::dispatcher(shared, queue),
@@ -107,7 +108,7 @@ async fn has_others(shared: &Arc<Shared>, post: &Channel) -> bool {
     holders.iter().any(|holder| *holder != shared.id)
 }
 
-/// Resolves when another node with a smaller id has the role too: both see both.
+/// Resolves when a node with a smaller id holds the role too. Both nodes see each other, so exactly one yields.
 async fn is_displaced(shared: &Arc<Shared>, post: &Channel) {
     let Ok(mut changes) = post.holder_changes() else {
         return;
@@ -140,8 +141,8 @@ async fn serve(shared: &Arc<Shared>, queue: &RoleName, mut inbox: Inbox) {
     let mut dispatcher = Dispatcher::new();
     let there = super::workers(shared, queue).holders().await;
     dispatcher.expect(shared.clock.now(), there.unwrap_or_default());
-    let mut askers: BTreeMap<QuestionId, Responder> = BTreeMap::new();
-    let (mut items, mut questions) = (Vec::new(), 0);
+    let mut askers: BTreeMap<QueryId, Responder> = BTreeMap::new();
+    let (mut items, mut queries) = (Vec::new(), 0);
     loop {
         let wake = shared.clock.instant(dispatcher.poll_timeout());
         tokio::select! {
@@ -163,18 +164,18 @@ async fn serve(shared: &Arc<Shared>, queue: &RoleName, mut inbox: Inbox) {
         for item in items.drain(..) {
             let message = match item {
                 InboxItem::Message(message) => message,
-                // The others have gone on without this node, and know more than it does.
+                // This node was declared down, so its state is stale.
                 InboxItem::Gap(Gap::DeclaredDown { .. }) => return,
                 _ => continue,
             };
             let from = message.origin();
-            // What makes no sense is refused as its responder is dropped.
+            // A malformed query is refused when its responder is dropped.
             if let (payload, Some(responder)) = message.into_parts()
-                && let Some(question) = decode::<Question>(&payload)
+                && let Some(query) = decode::<Query>(&payload)
             {
-                questions += 1;
-                askers.insert(QuestionId(questions), responder);
-                dispatcher.handle_question(now, QuestionId(questions), from, question);
+                queries += 1;
+                askers.insert(QueryId(queries), responder);
+                dispatcher.handle_query(now, QueryId(queries), from, query);
             }
         }
         while let Some((id, answer)) = dispatcher.poll_answer() {

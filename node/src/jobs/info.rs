@@ -1,20 +1,20 @@
-//! How queues are.
+//! The state of queues and their workers.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Answer, Question, Status};
+use rolecast_queue::{Answer, Query, Status};
 
-use crate::encoding::{decode, encode};
+use crate::driver::shared::Shared;
 use crate::node::Node;
-use crate::shared::Shared;
-use crate::together::Together;
+use crate::runtime::together::Together;
+use crate::runtime::{decode, encode};
 
-/// A dispatcher that does not answer for so long is between two nodes.
+/// A dispatcher that does not answer within this time is assumed to be moving to another node.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 
-/// How a queue is, as its workers and clients tell; see [`Node::queues`].
+/// The state of a queue, as its workers and clients report it; see [`Node::queues`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -43,7 +43,7 @@ pub struct QueueInfo {
     pub oldest: Duration,
     /// How many jobs are worked on.
     pub running: u64,
-    /// How many its present workers have done.
+    /// How many its current workers have done.
     pub done: u64,
     /// How many have failed at them.
     pub failed: u64,
@@ -53,7 +53,7 @@ pub struct QueueInfo {
     pub workers: Vec<WorkerInfo>,
 }
 
-/// How a worker is.
+/// The state of a worker.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -138,8 +138,8 @@ impl Node {
 
 async fn info(shared: Arc<Shared>, name: RoleName) -> QueueInfo {
     let dispatcher = super::dispatcher(&shared, &name);
-    let question = encode(&Question::Status);
-    let reply = dispatcher.request(question).timeout(ANSWERED_WITHIN).await;
+    let query = encode(&Query::Status);
+    let reply = dispatcher.request(query).timeout(ANSWERED_WITHIN).await;
     let answer = reply.ok().and_then(|reply| decode(&reply.payload));
     let status = match answer {
         Some(Answer::Status(status)) => status,
@@ -167,7 +167,7 @@ async fn info(shared: Arc<Shared>, name: RoleName) -> QueueInfo {
     }
 }
 
-/// Adds up what workers say, which may be anything.
+/// Sums a count that the workers report, which may have any value.
 fn total(workers: &[WorkerInfo], count: impl Fn(&WorkerInfo) -> u64) -> u64 {
     workers.iter().map(count).fold(0, u64::saturating_add)
 }

@@ -1,20 +1,17 @@
 //! Jobs to which many clients send parts.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::future::poll_fn;
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::canary::{Canary, is_planted};
-use rolecast_queue::{
-    Answer, Head, JobKey, KEY_BYTES_MAX, Place, Placed, Question, RunId, WAIT_FOR,
-};
+use rolecast_queue::{Answer, Head, JobKey, KEY_BYTES_MAX, Place, Placed, Query, RunId, WAIT_FOR};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -25,14 +22,14 @@ use super::packet::{Attend, REASON_BYTES_MAX, shorten};
 use super::participation::{End, Participation};
 use super::submit::{ATTEMPTS, Queue, closed, pause_after};
 use super::{ask, dispatcher, workers};
-use crate::clock::pause;
 use crate::error::NotSent;
+use crate::runtime::clock::pause;
 
 impl Queue {
-    /// A handle on the job with this key, to which many clients send parts: all of them come to one worker.
+    /// A handle on the job with this key, to which many clients send parts. All parts go to one worker.
     ///
-    /// The first part has the job begin at a worker that is free.
-    /// A worker takes as many such jobs at the same time as it [said](super::StartWorker::at_once), so let it take all that clients fill side by side.
+    /// The first part starts the job at a free worker.
+    /// A worker takes at most [`at_once`](super::StartWorker::at_once) such jobs at a time, so set that to the number of jobs that clients fill concurrently.
     /// Once the job has ended, its key names the next one.
     ///
     /// ```
@@ -130,16 +127,16 @@ type Placement = (NodeId, RunId);
 struct Without {
     worker: NodeId,
     run: RunId,
-    /// Whether it may have ended with what this client sent.
+    /// Whether the run may have ended with this client's parts.
     asks_for_end: bool,
 }
 
-/// What this client does for the job.
+/// This client's state for the job.
 #[derive(Default)]
 struct Taking {
-    /// Nothing before it has sent something or asked for the result.
+    /// `None` until the client has sent a part or asked for the result.
     participation: Option<Participation>,
-    /// The last run in which it took part, if it cannot go on in that.
+    /// The last run in which the client took part, if it cannot continue in that run.
     without: Option<Without>,
     /// The runs that have parts of this client, and were lost; a new dispatcher may take one of them up again.
     left: BTreeSet<RunId>,
@@ -148,7 +145,7 @@ struct Taking {
 }
 
 impl KeyedJob {
-    /// Lets the job begin before all that have a smaller priority. Without this, it has 0.
+    /// Sets the priority: the job begins before all jobs with a smaller one. The default is 0.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -193,7 +190,7 @@ impl KeyedJob {
         KeyedJob { parts, ..self }
     }
 
-    /// How often [`submit_all`](Self::submit_all) sends its parts at most, if workers die or give the job up. Without this, three times.
+    /// Sets how often [`submit_all`](Self::submit_all) sends its parts at most, if workers die or give the job up. The default is 3.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -272,7 +269,7 @@ impl KeyedJob {
         self.bring(Source::Read(&mut reader)).await
     }
 
-    /// What came of the job, once the worker has ended it. Every client that asks before gets it, also one that has sent nothing.
+    /// Waits for the job's result. Every client that asks before the job ends gets it, even one that has sent nothing.
     ///
     /// Cancel safe.
     ///
@@ -307,7 +304,7 @@ impl KeyedJob {
             let without = taking.without;
             drop(taking);
             let Some(mut end) = end else {
-                // Others may begin the job, and this client meanwhile, too.
+                // Another client may begin the job meanwhile, and so may this one.
                 let found = self.find(None, without).await;
                 if found.is_err() {
                     self.taking.lock().await.without = None;
@@ -320,7 +317,7 @@ impl KeyedJob {
                 }
                 continue;
             };
-            // A closed node says nothing in the end.
+            // Only a closed node reports no end.
             let _ = end.wait_for(Option::is_some).await;
             if let Some(end) = self.hear_end(&mut *self.taking.lock().await) {
                 return end;
@@ -414,7 +411,7 @@ impl KeyedJob {
         }
     }
 
-    /// What this client does for the job; begins with it if need be.
+    /// This client's participation in the job, started if necessary.
     async fn participate<'a>(
         &self,
         taking: &'a mut Taking,
@@ -437,7 +434,7 @@ impl KeyedJob {
                 let since = Instant::now();
                 loop {
                     let found = self.find(Some(since), taking.without).await;
-                    // What it knows of the job before ends here.
+                    // What the client knew of the previous job ends here.
                     if found.is_err() {
                         taking.without = None;
                     }
@@ -493,20 +490,20 @@ impl KeyedJob {
                 if has_sent && !is_planted(Canary::SentTwice) {
                     taking.left.insert(run);
                 }
-                // What sent nothing has nothing to send again.
+                // A client that sent nothing has nothing to send again.
                 has_sent.then_some(Err(JobError::SendAgain { worker }))
             }
         }
     }
 
-    /// Asks once which worker has the job; if it is to begin, since when this client wants that.
+    /// Asks the dispatcher once which worker has the job. If the job is to begin, the query says since when this client has waited.
     async fn find(
         &self,
         since: Option<Instant>,
         without: Option<Without>,
     ) -> Result<Option<Placement>, JobError> {
         let shared = &self.queue.shared;
-        let question = Question::Place(Place {
+        let query = Query::Place(Place {
             key: self.key.clone()?,
             head: since.map(|since| Head {
                 priority: self.priority,
@@ -515,7 +512,7 @@ impl KeyedJob {
             without: without.map(|without| without.run),
             asks_for_end: without.is_some_and(|without| without.asks_for_end),
         });
-        let answer = ask(&dispatcher(shared, self.name()?), &question, WAIT_FOR).await;
+        let answer = ask(&dispatcher(shared, self.name()?), &query, WAIT_FOR).await;
         if *shared.watch_closed().borrow() {
             return Err(closed(shared));
         }
@@ -524,7 +521,7 @@ impl KeyedJob {
             _ => Placed::NotYet,
         };
         match (placed, without) {
-            // A new dispatcher has just heard of it; it begins anew when this client asks again.
+            // A new dispatcher has just learned of the run; the job begins anew when this client asks again.
             (Placed::At { run, .. }, Some(without)) if run == without.run => Ok(None),
             (Placed::At { worker, run }, _) => Ok(Some((worker, run))),
             (Placed::Ended, Some(Without { worker, .. })) => Err(JobError::Missed { worker }),

@@ -1,4 +1,4 @@
-//! What can become of a job.
+//! The results and errors of jobs.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use crate::error::NotSent;
 
-/// What came of a job.
+/// The result of a job.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -29,7 +29,7 @@ use crate::error::NotSent;
 pub struct JobResult {
     /// What the worker gave to [`Job::done`](super::Job::done).
     pub payload: Bytes,
-    /// Who has done it.
+    /// The worker that did the job.
     pub worker: NodeId,
     /// How many attempts it took.
     pub attempts: u32,
@@ -67,7 +67,7 @@ pub enum JobError {
         worker: NodeId,
         /// How many attempts there were.
         attempts: u32,
-        /// In the last worker's words.
+        /// The reason that the last worker gave.
         reason: String,
     },
     /// The worker has died with the job, or was cut off, and no attempt was left. It may have done it.
@@ -153,7 +153,7 @@ impl JobError {
         }
     }
 
-    /// Says after how many attempts it came to this.
+    /// Sets the number of attempts.
     pub(super) fn after(mut self, count: u32) -> Self {
         if let JobError::Failed { attempts, .. } | JobError::WorkerLost { attempts, .. } = &mut self
         {

@@ -5,9 +5,9 @@ use rolecast_queue::{JobKey, RunId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// No head is longer, besides the words of a worker.
+/// The longest head, without a failure reason.
 pub(super) const HEAD_BYTES_MAX: usize = 64;
-/// A worker's words of why a job has failed are cut off behind so many bytes.
+/// A failure reason is truncated to this many bytes.
 pub(super) const REASON_BYTES_MAX: usize = 4_096;
 
 /// What a client tells a worker.
@@ -27,7 +27,7 @@ pub(super) struct JobHead {
     /// Which attempt it is, from 1.
     pub(super) attempt: u32,
     pub(super) priority: u8,
-    /// Whether somebody waits for its result, and not only until it is taken.
+    /// Whether the client waits for the result, and not only until the job is taken.
     pub(super) is_awaited: bool,
     /// Whether the dispatcher has granted the worker for this job, and not for an earlier one.
     pub(super) is_granted: bool,
@@ -40,7 +40,7 @@ pub(super) struct JobHead {
 pub(super) enum JobEnd {
     /// The result follows.
     Done,
-    /// In the worker's words.
+    /// With the worker's reason.
     Failed(String),
     /// The worker did not begin with it; or a keyed job is about to end, and the client asks again.
     Busy,
@@ -62,7 +62,7 @@ pub(super) struct Attend {
     pub(super) parts: Option<u64>,
     /// Whether the job begins with this client if it has not begun yet.
     pub(super) begins: bool,
-    /// Whether this worker may have something of this client: then it is to be the same job.
+    /// Whether this worker may already have data from this client; if so, the run must be the same.
     pub(super) has_sent: bool,
 }
 
@@ -76,7 +76,7 @@ pub(super) struct ChunkHead {
     pub(super) begins: bool,
     /// Whether it is the last one of its part.
     pub(super) ends: bool,
-    /// Whether it is none, but says that the rest of the part will not come.
+    /// Whether this is no chunk, but a notice that the rest of the part will not come.
     pub(super) breaks: bool,
 }
 
@@ -96,7 +96,7 @@ pub(super) fn pack(head: &impl Serialize, payload: &[u8]) -> Bytes {
     packet.into()
 }
 
-/// The head and what follows; nothing, if it makes no sense.
+/// Splits a packet into its head and its payload; `None` if it is malformed.
 pub(super) fn unpack<T: DeserializeOwned>(packet: &Bytes) -> Option<(T, Bytes)> {
     let (head, payload) = postcard::take_from_bytes(packet).ok()?;
     Some((head, packet.slice(packet.len() - payload.len()..)))

@@ -13,15 +13,14 @@ use tokio::time::sleep;
 
 use super::assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
 use super::packet::{Attend, ChunkEnd, ChunkHead, JobEnd, ToWorker, pack, unpack};
+use crate::calls::request::Reply;
 use crate::channel::Channel;
-use crate::clock::{deadline_in, timeout_at};
-use crate::encoding::decode;
+use crate::driver::shared::Shared;
 use crate::error::{NotSent, SendError};
-use crate::request::Reply;
-use crate::shared::Shared;
-use crate::watch;
+use crate::runtime::clock::{deadline_in, timeout_at};
+use crate::runtime::{decode, watch};
 
-/// A worker that this node does not see after so long has gone.
+/// A worker that this node does not see within this time has gone.
 const SEEN_WITHIN: Duration = Duration::from_millis(500);
 /// The time between two attempts to reach one.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -39,7 +38,7 @@ pub(super) enum End {
     Lost,
 }
 
-/// What a client does for a job at one worker. Dropped, it does nothing more.
+/// A client's participation in a job at one worker. Dropping it ends the participation.
 pub(super) struct Participation {
     shared: Arc<Shared>,
     workers: Channel,
@@ -54,7 +53,7 @@ pub(super) struct Participation {
     is_open: bool,
     /// Whether the worker may have something.
     has_sent: Arc<AtomicBool>,
-    /// Whether the worker is being told of this client, which is to come first.
+    /// Whether the `Attend` request is in flight, which has to precede the chunks.
     asked: watch::Receiver<bool>,
     end: watch::Receiver<Option<End>>,
 }
@@ -103,7 +102,7 @@ impl Participation {
     /// How the job has ended, if it has.
     pub(super) fn ended(&self) -> Option<End> {
         match self.end.has_changed() {
-            // Only a closed node says nothing in the end.
+            // Only a closed node reports no end.
             Err(_) => Some(self.end.borrow().clone().unwrap_or(End::Lost)),
             Ok(_) => self.end.borrow().clone(),
         }
@@ -119,7 +118,7 @@ impl Participation {
         self.room
     }
 
-    /// Brings a chunk, and waits until the worker's program has read it; false if the job has ended before.
+    /// Brings a chunk, and waits until the worker's program has read it; returns false if the job has ended before.
     ///
     /// Dropped before it resolved, it may be read or not, and the next chunk has to begin a part.
     pub(super) async fn send(&mut self, chunk: &Bytes, begins: bool, ends: bool) -> bool {
@@ -178,7 +177,7 @@ impl Participation {
                 self.room = room.clamp(1, bytes_max);
                 return true;
             }
-            // Whether the worker is still there, and knows this client, shows in how the job ends.
+            // The end of the job shows whether the worker is still there and knows this client.
             let paused = timeout_at(
                 &self.shared,
                 deadline_in(pause),
@@ -200,7 +199,7 @@ fn room_after(reply: &Reply) -> Option<usize> {
     }
 }
 
-/// Stays in touch with a worker until the job has ended there, or nobody waits for that.
+/// Stays in touch with a worker until the job has ended there, or the client stops waiting.
 async fn attend(
     workers: Channel,
     worker: NodeId,
@@ -216,7 +215,7 @@ async fn attend(
             });
             let request = workers.request(pack(&head, &[])).to(worker);
             let mut request = request.timeout(Duration::MAX).into_future();
-            // It is on its way once it was polled.
+            // The request is in flight once it has been polled.
             let at_once = poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx))).await;
             asks.send_replace(true);
             let reply = match at_once {
@@ -237,7 +236,7 @@ async fn attend(
                 },
                 Err(SendError::NotSent(NotSent::Closed(_))) => return End::Lost,
                 Err(_) if !is_seen(&workers, worker).await => return End::Lost,
-                // It was out of reach for a moment.
+                // The worker was unreachable for a moment.
                 Err(_) => {}
             }
             sleep(PAUSE).await;
@@ -254,7 +253,7 @@ async fn attend(
 async fn is_seen(workers: &Channel, worker: NodeId) -> bool {
     let is_seen = async {
         let mut changes = workers.holder_changes().ok()?;
-        while changes.next().await? != crate::holders::HolderChange::Came(worker) {}
+        while changes.next().await? != crate::mesh::holders::HolderChange::Came(worker) {}
         Some(())
     };
     let seen = tokio::time::timeout(SEEN_WITHIN, is_seen).await;

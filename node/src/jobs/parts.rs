@@ -55,7 +55,7 @@ impl Parts {
 
     /// The next part, as soon as it begins to come.
     ///
-    /// Nothing comes back after as many parts as the clients [said](super::KeyedJob::parts), after the job has ended, and if another worker has it.
+    /// Returns `None` after the [announced number](super::KeyedJob::parts) of parts, after the job has ended, and if another worker has the job.
     /// Cancel safe.
     ///
     /// ```
@@ -94,7 +94,7 @@ impl fmt::Debug for Parts {
 
 /// A part of a keyed job, while it comes: gather it with [`into_bytes`](Part::into_bytes), or read it as an [`AsyncRead`].
 ///
-/// Dropped, the rest of it is not wanted.
+/// Dropping it discards the rest.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -197,7 +197,7 @@ impl Part {
         }
     }
 
-    /// All of it.
+    /// Waits for the whole part.
     ///
     /// Dropped before it resolved, the part is lost.
     ///

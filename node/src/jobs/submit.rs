@@ -19,14 +19,14 @@ use super::packet::{
     HEAD_BYTES_MAX, JobEnd, JobHead, REASON_BYTES_MAX, ToWorker, pack, shorten, unpack,
 };
 use crate::channel::Channel;
-use crate::clock::{self, deadline_in, timeout_at};
+use crate::driver::shared::Shared;
 use crate::error::{NotSent, SendError};
-use crate::holders::HolderChange;
+use crate::mesh::holders::HolderChange;
 use crate::node::Node;
-use crate::shared::Shared;
-use crate::watch;
+use crate::runtime::clock::{deadline_in, timeout_at};
+use crate::runtime::{clock, watch};
 
-/// A worker that this node does not see after so long has gone.
+/// A worker that this node does not see within this time has gone.
 const SEEN_WITHIN: Duration = Duration::from_millis(500);
 /// How often a job is tried unless it says otherwise.
 pub(super) const ATTEMPTS: u32 = 3;
@@ -98,9 +98,9 @@ pub struct Queue {
 }
 
 impl Queue {
-    /// Submits a job, and gives its result once a worker has done it.
+    /// Submits a job, and resolves to its result once a worker has done it.
     ///
-    /// It waits in this process until a worker is free, however long that takes; [`timeout`](Submit::timeout) and [`deadline`](Submit::deadline) limit it.
+    /// The job waits in this process until a worker is free, without a limit unless [`timeout`](Submit::timeout) or [`deadline`](Submit::deadline) sets one.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -170,7 +170,7 @@ pub struct Submit {
 }
 
 impl Submit {
-    /// Lets the job go before all that have a smaller priority. Without this, it has 0.
+    /// Sets the priority: the job goes before all jobs with a smaller one. The default is 0.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -231,7 +231,7 @@ impl Submit {
         Submit { timeout, ..self }
     }
 
-    /// How often the job is tried at most, if a worker says that it has failed, or dies with it. Without this, three times.
+    /// Sets how often the job is tried at most, if a worker reports a failure or dies with it. The default is 3.
     ///
     /// With one attempt it runs at most once.
     ///
@@ -280,7 +280,7 @@ impl Submit {
         }
     }
 
-    /// Submits the job and goes on; the ticket says what becomes of it.
+    /// Submits the job without waiting for it; the ticket tracks its progress.
     ///
     /// Dropped before it resolved, nothing is submitted.
     ///
@@ -300,7 +300,7 @@ impl Submit {
     /// ```
     ///
     /// # Errors
-    /// Nothing was submitted: the name of the queue is none, the payload is too large, or the node is closed.
+    /// Nothing was submitted: the name of the queue is invalid, the payload is too large, or the node is closed.
     pub async fn later(self) -> Result<Ticket, JobError> {
         let shared = Arc::clone(&self.queue.shared);
         self.check()?;
@@ -366,7 +366,7 @@ impl Submit {
         self.bring(|_| ()).await
     }
 
-    /// Brings the job to workers until one has done it, and says how far it is.
+    /// Sends the job to workers until one has done it, and reports its progress.
     async fn bring(&self, says: impl Fn(TicketState)) -> Result<JobResult, JobError> {
         let shared = &self.queue.shared;
         let backlog = shared.backlogs.of(shared, self.check()?);
@@ -375,7 +375,7 @@ impl Submit {
         loop {
             says(TicketState::Waits);
             let mut turn = backlog.enter(self.priority, submitted);
-            // A million jobs may wait at a time, so what few need has a place of its own.
+            // A million jobs may wait at a time, so state that few of them need is boxed.
             let waited = match self.begin_by(submitted) {
                 Some(begin_by) => Box::pin(timeout_at(shared, begin_by, turn.wait())).await,
                 None => Some(turn.wait().await),
@@ -518,7 +518,7 @@ pub(super) fn closed(shared: &Shared) -> JobError {
     JobError::NotSent(NotSent::Closed(shared.closed_reason()))
 }
 
-/// How far a job is.
+/// The progress of a job.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -566,7 +566,7 @@ struct Progress {
     result: Option<Box<Result<JobResult, JobError>>>,
 }
 
-/// Ends the ticket of a job, at the latest when its task does: that of a closed node may end at any time.
+/// Ends a job's ticket at the latest when its task ends, which may happen at any time on a closed node.
 struct Ending(watch::Sender<Progress>);
 
 impl Ending {
@@ -588,7 +588,7 @@ impl Drop for Ending {
     }
 }
 
-/// Whether a job is cancelled, and if so, whether a worker may have begun with it; if not, its task is woken when that changes.
+/// If the job is cancelled, whether a worker may have begun it. Otherwise registers the task to be woken on cancellation.
 fn is_cancelled(state: &watch::Sender<Progress>, cx: &Context<'_>) -> Option<bool> {
     let mut cancelled = None;
     state.send_if_modified(|progress| {
@@ -605,7 +605,7 @@ fn is_cancelled(state: &watch::Sender<Progress>, cx: &Context<'_>) -> Option<boo
     cancelled
 }
 
-/// A job that was submitted; see [`Submit::later`]. Dropped, it changes nothing: the job goes on.
+/// A job that was submitted; see [`Submit::later`]. Dropping the ticket does not cancel the job.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -629,7 +629,7 @@ pub struct Ticket {
 }
 
 impl Ticket {
-    /// How far the job is.
+    /// The progress of the job.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -648,7 +648,7 @@ impl Ticket {
         self.progress.borrow().state
     }
 
-    /// What came of the job, once it has ended.
+    /// Waits for the job's result.
     ///
     /// Cancel safe.
     ///

@@ -74,7 +74,7 @@ pub struct StartWorker<'a> {
 }
 
 impl StartWorker<'_> {
-    /// Takes so many jobs at once, instead of one after the other: each in a task of its own.
+    /// Takes up to this many jobs at once, for a program that runs each in its own task. The default is one at a time.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -96,7 +96,7 @@ impl StartWorker<'_> {
         self
     }
 
-    /// Has all workers of the queue together begin no more jobs a second than this. The worker that spoke last counts.
+    /// Limits how many jobs all workers of the queue together begin per second. The most recently reported limit applies.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -136,7 +136,7 @@ impl fmt::Debug for StartWorker<'_> {
 
 /// A worker of a queue; see [`Node::worker`].
 ///
-/// Dropped, it takes no more jobs; those that it has go on.
+/// Once dropped, it takes no more jobs; running jobs continue.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -163,9 +163,9 @@ pub struct Worker {
 }
 
 impl Worker {
-    /// The next job, once there is one; nothing after [`stop`](Worker::stop), or when the node is closed.
+    /// Waits for the next job; `None` after [`stop`](Worker::stop), or when the node is closed.
     ///
-    /// Jobs come only while this is awaited, or shortly after: a program that is busy with something else keeps none from other workers.
+    /// Jobs arrive only while this is awaited, or shortly after, so a busy program keeps no jobs from other workers.
     /// Cancel safe.
     ///
     /// ```
@@ -186,7 +186,7 @@ impl Worker {
         self.desk.next().await
     }
 
-    /// Takes so many jobs at once from here on; those that the program has go on, if they are more.
+    /// Changes how many jobs are taken at once. Running jobs continue, even above the limit.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -206,7 +206,7 @@ impl Worker {
         self.desk.take_at_once(jobs);
     }
 
-    /// Takes no more jobs; those that the program has go on.
+    /// Takes no more jobs; running jobs continue.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -238,7 +238,7 @@ impl fmt::Debug for Worker {
 
 /// A job to be done; see [`Node::worker`].
 ///
-/// Dropped without a word, it has failed.
+/// A job that is dropped without being ended has failed.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -263,7 +263,7 @@ pub struct Job {
     payload: Bytes,
     from: NodeId,
     desk: Arc<Desk>,
-    /// Until it has ended.
+    /// `None` once the job has ended.
     awaited: Option<Awaited>,
 }
 
@@ -283,7 +283,7 @@ impl Job {
         }
     }
 
-    /// What was submitted; nothing, if many clients [send parts](Self::parts).
+    /// The submitted payload; empty if clients [send parts](Self::parts).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -359,8 +359,8 @@ impl Job {
         self.head.priority
     }
 
-    /// Ends the job with a result; resolves when that is on its way.
-    /// Dropped before it resolved, the result may have been sent or not.
+    /// Ends the job with a result; resolves when that is in flight.
+    /// Dropped before it resolved, the result may or may not have been sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -376,13 +376,13 @@ impl Job {
     /// ```
     ///
     /// # Errors
-    /// Nobody gets the result: it is too large ([`ReplyError::TooLarge`]), the client no longer waits for it ([`ReplyError::Gone`]), or this node is closed.
+    /// The result is not delivered: it is too large ([`ReplyError::TooLarge`]), the client no longer waits for it ([`ReplyError::Gone`]), or this node is closed.
     pub async fn done(mut self, result: impl Into<Bytes>) -> Result<(), ReplyError> {
         self.end(Ended::Done, result.into()).await
     }
 
     /// Ends the job, which has failed for this reason. It is tried again, unless this was its last attempt.
-    /// Dropped before it resolved, that may have been sent or not.
+    /// Dropped before it resolved, that may or may not have been sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -406,7 +406,7 @@ impl Job {
 
     /// Gives the job back undone: another worker gets it, or this one later, and it counts as no attempt.
     ///
-    /// If its client waits only [until it is taken](super::Submit::until_taken), nobody has it any more, and it has failed.
+    /// If its client waits only [until it is taken](super::Submit::until_taken), the client cannot resend the job, and it has failed.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -425,7 +425,7 @@ impl Job {
     /// ```
     pub fn give_back(mut self) {
         match self.awaited.take() {
-            Some(Awaited::ByNobody) => self.awaited = Some(Awaited::ByNobody),
+            Some(Awaited::Unawaited) => self.awaited = Some(Awaited::Unawaited),
             Some(awaited) => self.desk.take_back(awaited),
             None => {}
         }
@@ -473,7 +473,7 @@ impl Job {
         }
     }
 
-    /// The key of a job to which many clients send parts; nothing, if it is one that a single client submitted.
+    /// The key of a job to which many clients send parts; `None` if a single client submitted the job.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -526,7 +526,7 @@ impl Job {
         })
     }
 
-    /// Resolves when nobody waits for the job any more: its client has cancelled it or has gone, or another worker has the keyed job.
+    /// Resolves when the job is not awaited any more: its client has cancelled it or has gone, or another worker has the keyed job.
     ///
     /// Cancel safe.
     ///

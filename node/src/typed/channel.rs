@@ -7,12 +7,13 @@ use rolecast_membership::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::codec::encode;
+use super::encode;
 use super::request::{TypedRequest, TypedRequestAll};
+use crate::calls::request::{Anycast, Request};
+use crate::calls::request_all::RequestAll;
 use crate::channel::Channel;
+use crate::mesh::holders::WaitForHolders;
 use crate::multicast::Multicast;
-use crate::request::{Anycast, Request, RequestAll};
-use crate::wait_for_holders::WaitForHolders;
 
 /// A [`Channel`] for values of type `T`.
 ///
@@ -44,8 +45,8 @@ impl<T: Serialize> TypedChannel<T> {
     /// # use rolecast::{MeshSecret, Node};
     /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
     /// let channel = node.channel_of::<u32>("numbers");
-    /// let nobody_yet = channel.untyped().wait_for_holders(1).timeout(std::time::Duration::from_millis(10)).await;
-    /// assert!(nobody_yet.is_err());
+    /// let no_holder_yet = channel.untyped().wait_for_holders(1).timeout(std::time::Duration::from_millis(10)).await;
+    /// assert!(no_holder_yet.is_err());
     /// # Ok(())
     /// # }
     /// ```
@@ -122,13 +123,13 @@ impl<T: Serialize> TypedChannel<T> {
     /// ```
     ///
     /// # Errors
-    /// As [`Channel::multicast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be written as bytes.
+    /// As [`Channel::multicast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn multicast(&self, value: &T) -> Multicast<'_> {
         Multicast::new(&self.channel, encode(value))
     }
 
     /// Sends a value to any one holder; see [`Channel::anycast`].
-    /// Dropped before it resolved, the message may have arrived or not; if it had not left this node, it is not sent.
+    /// Dropped before it resolved, the message may or may not have arrived; if it had not left this node, it is not sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -143,13 +144,13 @@ impl<T: Serialize> TypedChannel<T> {
     /// ```
     ///
     /// # Errors
-    /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be written as bytes.
+    /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn anycast(&self, value: &T) -> Anycast<'_> {
         Anycast::new(&self.channel, encode(value))
     }
 
-    /// Sends a value to one certain node; see [`Channel::unicast`].
-    /// Dropped before it resolved, the message may have arrived or not; if it had not left this node, it is not sent.
+    /// Sends a value to one given node; see [`Channel::unicast`].
+    /// Dropped before it resolved, the message may or may not have arrived; if it had not left this node, it is not sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -168,7 +169,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// ```
     ///
     /// # Errors
-    /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be written as bytes.
+    /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn unicast(&self, node: NodeId, value: &T) -> Anycast<'_> {
         self.anycast(value).to(node)
     }
@@ -197,7 +198,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// ```
     ///
     /// # Errors
-    /// - [`TypedRequestError::Send`](crate::TypedRequestError::Send): as [`Channel::request`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be written as bytes.
+    /// - [`TypedRequestError::Send`](crate::TypedRequestError::Send): as [`Channel::request`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     /// - [`TypedRequestError::Decode`](crate::TypedRequestError::Decode): the holder has acted, but its reply is no `R`.
     pub fn request<R: DeserializeOwned>(&self, value: &T) -> TypedRequest<'_, R> {
         let request = Request::new(&self.channel, encode(value));
@@ -233,7 +234,7 @@ impl<T: Serialize> TypedChannel<T> {
     /// ```
     ///
     /// # Errors
-    /// As [`Channel::request_all`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be written as bytes.
+    /// As [`Channel::request_all`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn request_all<R: DeserializeOwned>(&self, value: &T) -> TypedRequestAll<'_, R> {
         let request = RequestAll::new(&self.channel, encode(value));
         TypedRequestAll {

@@ -13,12 +13,11 @@ use rolecast_protocol::{Gap, Lagged, Seq, Started};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::codec::{DecodeError, decode};
+use super::{DecodeError, decode};
 use crate::error::{ClosedReason, ReplyError};
+use crate::inbox::message::{Message, MessageId, Source};
 use crate::inbox::{Inbox, InboxItem};
 use crate::large::{Gathering, LargeMessage, PayloadError};
-use crate::message::{Message, Source};
-use crate::message_id::MessageId;
 
 /// What comes out of a [`TypedInbox`].
 ///
@@ -57,14 +56,14 @@ pub enum TypedItem<T> {
         /// What is wrong with it.
         error: DecodeError,
     },
-    /// A value so large that it came in parts, of which the last ones did not come.
+    /// A large value whose last chunks did not arrive.
     Incomplete {
-        /// Who sent it.
+        /// The node that sent it.
         origin: NodeId,
         /// Why they did not come.
         error: PayloadError,
     },
-    /// Messages that were meant for this inbox and will never come.
+    /// Messages that were addressed to this inbox and will never arrive.
     Gap(Gap),
     /// A sender had sent to the role before this node held it; as [`InboxItem::Started`].
     Started(Started),
@@ -273,7 +272,7 @@ impl<T> TypedMessage<T> {
     }
 
     /// Answers a request with a value; as [`Message::reply`].
-    /// Dropped before it resolved, the answer may have been sent or not.
+    /// Dropped before it resolved, the answer may or may not have been sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -294,7 +293,7 @@ impl<T> TypedMessage<T> {
     /// ```
     ///
     /// # Errors
-    /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be written as bytes; the request is refused then.
+    /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
     pub async fn reply<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
         self.message.reply_with(value).await
     }
@@ -353,7 +352,7 @@ impl<T> TypedMessage<T> {
 
 impl Message {
     /// Answers a request with a value; as [`Message::reply`].
-    /// Dropped before it resolved, the answer may have been sent or not.
+    /// Dropped before it resolved, the answer may or may not have been sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -375,7 +374,7 @@ impl Message {
     /// ```
     ///
     /// # Errors
-    /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be written as bytes; the request is refused then.
+    /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
     pub async fn reply_with<R: Serialize>(self, value: &R) -> Result<(), ReplyError> {
         let payload = postcard::to_stdvec(value).map_err(ReplyError::Encode)?;
         self.reply(payload).await
@@ -384,7 +383,7 @@ impl Message {
 
 /// An [`Inbox`] of values of type `T`.
 ///
-/// It gives one value after the other, in the order in which they begin.
+/// It yields one value after the other, in the order in which they begin to arrive.
 /// While a large value arrives, the values behind it wait, and large ones among them gather in memory.
 /// If others may send long streams to the role, use [`Node::register`](crate::Node::register), with which messages do not wait for each other.
 ///

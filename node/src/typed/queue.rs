@@ -9,7 +9,7 @@ use rolecast_membership::NodeId;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::codec::{DecodeError, decode, encode};
+use super::{DecodeError, decode, encode};
 use crate::error::{NotSent, ReplyError};
 use crate::jobs::{Job, JobError, Queue, Submit, Worker};
 
@@ -100,7 +100,7 @@ pub struct TypedSubmit<R> {
 }
 
 impl<R> TypedSubmit<R> {
-    /// The same with what can be said of any job: its priority, its deadline, its attempts.
+    /// Sets the options of the untyped job: its priority, its deadline, its attempts.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -234,7 +234,7 @@ pub struct TypedWorker<T> {
 }
 
 impl<T: DeserializeOwned> TypedWorker<T> {
-    /// The next job, as [`Worker::next`]. What is no `T` fails, with that as the reason.
+    /// The next job, as [`Worker::next`]. A job that is not a `T` fails, with the decoding error as the reason.
     ///
     /// Cancel safe.
     ///
@@ -289,7 +289,7 @@ impl<T> fmt::Debug for TypedWorker<T> {
 
 /// A job that is a value of type `T`; see [`TypedWorker::next`].
 ///
-/// Dropped without a word, it has failed.
+/// A job that is dropped without being ended has failed.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -318,7 +318,7 @@ pub struct TypedJob<T> {
 
 impl<T> TypedJob<T> {
     /// Ends the job with a result; as [`Job::done`].
-    /// Dropped before it resolved, the result may have been sent or not.
+    /// Dropped before it resolved, the result may or may not have been sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -336,7 +336,7 @@ impl<T> TypedJob<T> {
     /// ```
     ///
     /// # Errors
-    /// As for [`Job::done`], and [`ReplyError::Encode`] if the value cannot be written as bytes: then the job has failed.
+    /// As for [`Job::done`], and [`ReplyError::Encode`] if the value cannot be encoded: then the job has failed.
     pub async fn done<R: Serialize>(self, result: &R) -> Result<(), ReplyError> {
         match postcard::to_stdvec(result) {
             Ok(result) => self.job.done(result).await,
@@ -348,7 +348,7 @@ impl<T> TypedJob<T> {
     }
 
     /// Ends the job, which has failed for this reason; as [`Job::failed`].
-    /// Dropped before it resolved, that may have been sent or not.
+    /// Dropped before it resolved, that may or may not have been sent.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -12,14 +12,15 @@ use rolecast_membership::{Epoch, NodeId};
 use rolecast_protocol::Pick;
 use serde::de::DeserializeOwned;
 
-use super::codec::{DecodeError, decode};
-use crate::answers::Answers;
+use super::{DecodeError, decode};
+use crate::calls::request::Request;
+use crate::calls::request_all::Answers;
+use crate::calls::request_all::RequestAll;
 use crate::error::{NoAnswer, SendError};
-use crate::message_id::MessageId;
-use crate::request::{Request, RequestAll};
+use crate::inbox::message::MessageId;
 
 /// A request with a typed reply, to be awaited; see [`TypedChannel::request`](crate::TypedChannel::request).
-/// Dropped before it resolved, it is given up, as a [`Request`](crate::Request) is.
+/// Dropped before it resolved, it is given up, as a [`Request`] is.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -240,7 +241,7 @@ impl<'a, R> TypedRequest<'a, R> {
 pub struct TypedReply<R> {
     /// The holder.
     pub node: NodeId,
-    /// The epoch of its incarnation; [`Node::ended`](crate::Node::ended) says when that is over.
+    /// The epoch of the holder's incarnation; [`Node::ended`](crate::Node::ended) reports when that incarnation ends.
     pub epoch: Epoch,
     /// Its answer.
     pub value: R,
@@ -362,7 +363,7 @@ impl<'a, R: DeserializeOwned> IntoFuture for TypedRequest<'a, R> {
 }
 
 /// A request to all with typed replies, to be awaited; see [`TypedChannel::request_all`](crate::TypedChannel::request_all).
-/// Dropped before it resolved, it is given up, as a [`RequestAll`](crate::RequestAll) is.
+/// Dropped before it resolved, it is given up, as a [`RequestAll`] is.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -511,10 +512,10 @@ pub struct TypedAnswer<R> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TypedNoAnswer {
-    /// It did not answer.
+    /// The holder did not answer.
     #[error(transparent)]
     NoAnswer(#[from] NoAnswer),
-    /// It replied with something else.
+    /// The holder's reply is not of the expected type.
     #[error(transparent)]
     Decode(#[from] DecodeError),
 }

@@ -31,7 +31,9 @@ async fn what_is_sent_into_a_site_reaches_the_holders_there() {
         let news = mesh[0].channel("news");
         let ams = news.clone().in_site("ams");
         assert_eq!(ams.holders().await.expect("open"), [mesh[1].id()]);
-        ams.multicast("in ams").await.expect("somebody is there");
+        ams.multicast("in ams")
+            .await
+            .expect("the site has a holder");
         news.multicast("everywhere").await.expect("two hold it");
         let got = [
             message(&mut inboxes[0]).await,
@@ -44,7 +46,7 @@ async fn what_is_sent_into_a_site_reaches_the_holders_there() {
         let nobody = news.clone().in_site("oslo").multicast("hello").await;
         let role = "news [site=oslo]".to_owned();
         assert_eq!(
-            nobody.expect_err("nobody is there"),
+            nobody.expect_err("the site has no holder"),
             NotSent::NoHolder { role }.into()
         );
         let too_long = news.in_site("x".repeat(300)).multicast("hello").await;
@@ -58,7 +60,7 @@ async fn what_is_sent_into_a_site_reaches_the_holders_there() {
 }
 
 #[tokio::test]
-async fn a_site_that_is_preferred_chooses_among_those_that_are_meant() {
+async fn a_preferred_site_chooses_within_the_destination_set() {
     within(async {
         let mesh = in_sites(&["ams", "ams", "fra"]).await;
         let _never_asked = register_on(&mesh, &[1], "list:a").await;
@@ -125,14 +127,14 @@ async fn a_node_finds_itself_where_it_has_just_gone_and_not_where_it_was() {
             }
             inbox.unregister().await.expect("the node is open");
             let sent = there[1].multicast("nobody").await;
-            sent.expect_err("nobody holds the role");
+            sent.expect_err("the role has no holder");
         }
     })
     .await;
 }
 
 #[tokio::test]
-async fn calls_go_near_as_long_as_somebody_is_there() {
+async fn calls_go_to_the_preferred_site_while_it_has_a_holder() {
     within(async {
         let mesh = in_sites(&["ams", "fra", "fra"]).await;
         for inbox in register_on(&mesh, &[0, 1, 2], "cache").await {

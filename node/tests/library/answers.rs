@@ -13,7 +13,7 @@ use crate::mesh::{builder, mesh, mesh_of, message, narrow_mesh, register_on, wit
 
 const LONG: Duration = Duration::from_secs(30);
 
-/// Asks from a node of its own, in a runtime of its own, which dies without a word.
+/// Sends a request from a node in a runtime of its own, which then crashes.
 async fn ask_from_a_doomed_node(
     secret: &MeshSecret,
     seed: &Node,
@@ -36,7 +36,7 @@ async fn ask_from_a_doomed_node(
 }
 
 #[tokio::test]
-async fn a_request_is_cancelled_when_whoever_asked_dies() {
+async fn a_request_is_cancelled_when_the_caller_dies() {
     within(async {
         let secret = MeshSecret::generate();
         let holder = builder(&secret).start().await.expect("it starts");
@@ -52,7 +52,7 @@ async fn a_request_is_cancelled_when_whoever_asked_dies() {
 }
 
 #[tokio::test]
-async fn a_request_is_cancelled_when_whoever_asked_leaves() {
+async fn a_request_is_cancelled_when_the_caller_leaves() {
     within(async {
         let mesh = mesh(2).await;
         let mut inboxes = register_on(&mesh, &[1], "slow").await;
@@ -184,7 +184,7 @@ async fn holders_that_did_not_answer_are_named_when_the_node_closes() {
 }
 
 #[tokio::test]
-async fn a_question_to_all_that_never_went_out_was_not_sent() {
+async fn a_request_to_all_that_never_went_out_was_not_sent() {
     within(async {
         let mesh = narrow_mesh().await;
         let _not_read = register_on(&mesh, &[1], "slow").await;
@@ -196,7 +196,7 @@ async fn a_question_to_all_that_never_went_out_was_not_sent() {
             .await
             .is_ok()
         {}
-        // There is room for it in this process, and none on the way.
+        // The outbox has room for the request, and the window has none.
         let asking = async { channel.request_all("?").timeout(LONG).await.map(drop) };
         let closing = mesh[0].shutdown_within(Duration::ZERO);
         let (asked, reason) = tokio::join!(asking, closing);

@@ -13,7 +13,7 @@ use rolecast::{
 
 use crate::mesh::{builder, mesh, message, narrow_mesh, register_on, within};
 
-/// Polls a future, lets others run and polls it again, so many times, and drops it; gives what it resolved to, if it did.
+/// Polls a future, lets others run and polls it again, so many times, and drops it; returns what it resolved to, if it did.
 pub(crate) async fn dropped_after<F: IntoFuture>(polls: usize, future: F) -> Option<F::Output> {
     let mut future = pin!(future.into_future());
     for _ in 0..polls {
@@ -30,7 +30,7 @@ pub(crate) async fn dropped_after<F: IntoFuture>(polls: usize, future: F) -> Opt
     }
 }
 
-/// So often is a future polled in vain at most before it is dropped.
+/// The most polls before a future is dropped.
 pub(crate) const POLLS_MAX: usize = 4;
 
 /// Gives other tasks, such as the node's, time to see that a future was dropped, or that one was not.
@@ -78,7 +78,7 @@ async fn a_role_is_free_after_its_registration_was_dropped_or_its_inbox_given_up
             drop(dropped_after(polls, mesh[1].register("role")).await);
             let mut inbox = free().await;
             mesh[0].wait_for("role", 1).await.expect("it is not closed");
-            // To give it up cannot be called off.
+            // Unregistering cannot be cancelled.
             let _ = dropped_after(polls, inbox.unregister()).await;
             let closed = inbox.next().await;
             assert!(matches!(closed, Some(InboxItem::Closed(_))), "{closed:?}");
@@ -106,7 +106,7 @@ async fn the_inbox_of_broadcasts_is_free_after_a_future_of_it_was_dropped() {
         let node = &mesh[0];
         // The node hears of both at once.
         drop(dropped_after(0, node.broadcasts()).await);
-        drop(node.broadcasts().await.expect("nobody has it"));
+        drop(node.broadcasts().await.expect("the inbox is free"));
         others_run().await;
         for polls in 0..POLLS_MAX {
             // The node's task answers between the last poll and the drop.
@@ -119,7 +119,7 @@ async fn the_inbox_of_broadcasts_is_free_after_a_future_of_it_was_dropped() {
             }
             drop(dropped_after(polls, node.broadcasts()).await);
             others_run().await;
-            let mut inbox = node.broadcasts().await.expect("nobody has it");
+            let mut inbox = node.broadcasts().await.expect("the inbox is free");
             node.broadcast("news").await.expect("it is sent");
             assert_eq!(message(&mut inbox).await.payload(), "news");
             drop(inbox);
@@ -129,7 +129,7 @@ async fn the_inbox_of_broadcasts_is_free_after_a_future_of_it_was_dropped() {
     .await;
 }
 
-/// Polls a future once, and drops it a moment later, without giving way to others on this thread.
+/// Polls a future once, and drops it a moment later, without yielding to other tasks on this thread.
 async fn dropped_soon(future: impl IntoFuture, spins: usize) {
     let mut future = pin!(future.into_future());
     poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx).is_ready())).await;
@@ -137,7 +137,7 @@ async fn dropped_soon(future: impl IntoFuture, spins: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_given_up_while_the_node_answered_is_free_for_whoever_asks_next() {
+async fn what_was_given_up_while_the_node_answered_is_free_for_the_next_caller() {
     within(async {
         let mesh = mesh(1).await;
         let node = &mesh[0];
@@ -145,16 +145,16 @@ async fn what_was_given_up_while_the_node_answered_is_free_for_whoever_asks_next
             // On its own thread, the node is anywhere between hearing of it and having answered.
             let spins = turn % 200 * 40;
             dropped_soon(node.register("role"), spins).await;
-            drop(node.register("role").await.expect("nobody holds it"));
+            drop(node.register("role").await.expect("the role has no holder"));
             dropped_soon(node.broadcasts(), spins).await;
-            drop(node.broadcasts().await.expect("nobody has it"));
+            drop(node.broadcasts().await.expect("the inbox is free"));
         }
     })
     .await;
 }
 
 #[tokio::test]
-async fn nothing_is_lost_by_whoever_looks_at_it_and_goes_away() {
+async fn polling_and_dropping_a_future_loses_nothing() {
     within(async {
         let (mesh, mut inbox) = pair("role").await;
         let mut events = mesh[0].watch();
@@ -252,7 +252,7 @@ async fn a_large_payload_that_is_dropped_is_cut_short_and_gives_its_place_back()
     within(async {
         let (mesh, mut inbox) = pair("films").await;
         let channel = mesh[0].channel("films");
-        // More than may be on their way at once.
+        // More payloads than may be in flight at once.
         for round in 0..24 {
             let sending = channel.multicast_stream(stuck());
             let reading = async {
@@ -260,7 +260,7 @@ async fn a_large_payload_that_is_dropped_is_cut_short_and_gives_its_place_back()
                     panic!("a large payload was expected");
                 };
                 let mut film = film.into_reader();
-                // Nothing is lost by whoever looks and goes away.
+                // Polling and then dropping the future loses nothing.
                 let first = loop {
                     let polls = round % POLLS_MAX;
                     if let Some(chunk) = dropped_after(polls, film.chunk()).await {
@@ -312,7 +312,7 @@ async fn a_large_payload_that_is_dropped_is_cut_short_and_gives_its_place_back()
 }
 
 #[tokio::test]
-async fn whoever_stops_gathering_a_large_payload_holds_nobody_up() {
+async fn a_holder_that_stops_gathering_a_large_payload_blocks_no_sender() {
     within(async {
         let (mesh, mut inbox) = pair("films").await;
         let channel = mesh[0].channel("films");
@@ -400,7 +400,7 @@ async fn answers_are_given_once_at_most_and_none_is_lost_by_looking() {
                 if number % 2 == 0 {
                     let _ = dropped_after(0, request.reply("dropped")).await;
                 } else {
-                    request.reply("awaited").await.expect("somebody waits");
+                    request.reply("awaited").await.expect("the caller waits");
                 }
             }
         });

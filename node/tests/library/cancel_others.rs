@@ -43,7 +43,7 @@ async fn a_service_is_free_after_its_registration_was_dropped() {
             drop(dropped_after(polls, mesh[0].register_service()).await);
             others_run().await;
             let again = mesh[0].register_service().await;
-            drop(again.expect("nobody holds it"));
+            drop(again.expect("the role has no holder"));
         }
     })
     .await;

@@ -1,4 +1,4 @@
-//! A node that dies without a word: its runtime is gone, and with it every task and socket.
+//! A node that crashes: its runtime is gone, and with it every task and socket.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -141,7 +141,7 @@ async fn a_full_window_opens_when_the_holder_that_filled_it_is_gone() {
 }
 
 #[tokio::test]
-async fn the_answer_to_whoever_gave_up_does_not_wait_behind_others() {
+async fn the_answer_to_a_cancelled_request_does_not_wait_behind_others() {
     within(async {
         let secret = MeshSecret::generate();
         let limits = Limits {
@@ -184,7 +184,7 @@ async fn the_answer_to_whoever_gave_up_does_not_wait_behind_others() {
 }
 
 #[tokio::test]
-async fn what_was_given_up_counts_as_taken_by_nobody() {
+async fn what_was_given_up_counts_as_taken_by_no_holder() {
     within(async {
         let secret = MeshSecret::generate();
         let limits = Limits {

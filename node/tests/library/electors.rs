@@ -30,7 +30,7 @@ async fn wait_until_all_vote(node: &Node) {
     }
 }
 
-/// Owns a role, and sends a message in order; gives the fence and the position.
+/// Owns a role, and sends a message in order; returns the fence and the position.
 async fn use_electors(node: &Node) -> (u64, u64) {
     let role = node.register_unique("db:master").await;
     let mut role = role.expect("there are electors");

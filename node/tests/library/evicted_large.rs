@@ -1,4 +1,4 @@
-//! Large payloads of a sender that goes on without whoever stops reading them.
+//! Large payloads of a sender that evicts the holders that stop reading them.
 
 use std::future::IntoFuture as _;
 use std::time::Duration;
@@ -33,7 +33,7 @@ async fn film(inbox: &mut Inbox) -> LargeMessage {
 }
 
 #[tokio::test]
-async fn a_reader_that_stops_is_gone_on_without_and_is_meant_again_by_what_follows() {
+async fn a_reader_that_stops_is_evicted_and_readmitted_for_later_messages() {
     within(async {
         let (mesh, mut inboxes, channel) = films().await;
         let sending = channel.multicast(vec![7; 4 << 20]).into_future();
@@ -51,11 +51,11 @@ async fn a_reader_that_stops_is_gone_on_without_and_is_meant_again_by_what_follo
         assert_eq!(outcome.evicted, [mesh[2].id()]);
         assert_eq!((outcome.acknowledged, outcome.lost.len()), (1, 0));
 
-        // Whoever stopped reading learns it when it goes on, and not before what it got is clear.
+        // The holder that stopped reading learns of its eviction when it reads on, after the chunks that it had received.
         let error = loop {
             match reader.chunk().await {
                 Ok(Some(_)) => {}
-                Ok(None) => panic!("nobody takes a part for the whole"),
+                Ok(None) => panic!("a partial payload must not end as complete"),
                 Err(error) => break error,
             }
         };
@@ -72,7 +72,7 @@ async fn a_reader_that_stops_is_gone_on_without_and_is_meant_again_by_what_follo
 }
 
 #[tokio::test]
-async fn payloads_that_nobody_takes_keep_no_others_from_beginning() {
+async fn unread_payloads_keep_no_others_from_beginning() {
     const FILMS: usize = 20;
     within(async {
         let (mesh, mut inboxes, channel) = films().await;
@@ -84,7 +84,7 @@ async fn payloads_that_nobody_takes_keep_no_others_from_beginning() {
             }
             reads
         });
-        // Each of them fits into a window, and sixteen may be under way.
+        // Each of them fits into a window, and sixteen may be in flight.
         let mut receipts = Vec::new();
         for _ in 0..FILMS {
             let sent = channel.multicast(vec![7; 100 << 10]).await;

@@ -1,4 +1,4 @@
-//! Keys, whichever way a message is sent.
+//! Keys, with every method of sending a message.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use rolecast::{
 use crate::mesh::{mesh_of, message, register_on, within};
 
 #[tokio::test]
-async fn the_last_of_each_key_comes_whichever_way_it_was_sent() {
+async fn the_last_of_each_key_comes_however_it_was_sent() {
     const MESSAGES: usize = 1_200;
     const KEYS: usize = 4;
     within(async {

@@ -170,7 +170,7 @@ async fn what_is_broken_off_is_cut_short_for_its_readers() {
         let cut = large(&mut inbox).await.into_bytes().await;
         assert_eq!(cut, Err(PayloadError::CutShort));
 
-        // As is one that nobody waits for any more.
+        // So is a payload whose future is dropped.
         let dropped = tokio::time::timeout(
             Duration::from_millis(50),
             channel
@@ -259,11 +259,8 @@ async fn a_reader_is_cut_short_when_its_role_is_dropped() {
         let film = large(&mut inbox).await;
         inbox.unregister().await.expect("the node is not closed");
         assert_eq!(film.into_bytes().await, Err(PayloadError::CutShort));
-        // With nobody left to read, the sender stops, and its receipt says who went.
-        let receipt = sending
-            .await
-            .expect("no panic")
-            .expect("it was sent to somebody");
+        // With no reader left, the sender stops, and its receipt names the holders that went.
+        let receipt = sending.await.expect("no panic").expect("it had a holder");
         let outcome = receipt.acked().await.expect("the node is not closed");
         assert_eq!(
             (outcome.acknowledged, outcome.lost),
@@ -339,7 +336,7 @@ async fn a_reader_that_fails_once_is_not_taken_for_complete() {
 }
 
 #[tokio::test]
-async fn whoever_gives_up_its_broadcasts_holds_up_no_large_one() {
+async fn a_node_that_drops_its_broadcast_inbox_holds_up_no_large_broadcast() {
     within(async {
         let limits = Limits {
             flow_window_bytes: 256 << 10,
@@ -347,11 +344,11 @@ async fn whoever_gives_up_its_broadcasts_holds_up_no_large_one() {
         };
         let secret = MeshSecret::generate();
         let mesh = mesh_of(&secret, 2, |builder| builder.limits(limits.clone())).await;
-        let mut inbox = mesh[1].broadcasts().await.expect("nobody has it");
+        let mut inbox = mesh[1].broadcasts().await.expect("the inbox is free");
         let (sent, read) = tokio::join!(mesh[0].broadcast(vec![7; 4 << 20]), async {
             let film = large(&mut inbox).await;
             drop(inbox);
-            // Whoever still reads it gets all of it.
+            // A holder that still reads gets the whole payload.
             film.into_bytes().await
         });
         assert_eq!(read.expect("it is complete").len(), 4 << 20);
@@ -370,7 +367,7 @@ async fn whoever_gives_up_its_broadcasts_holds_up_no_large_one() {
 }
 
 #[tokio::test]
-async fn a_silent_source_is_let_go_when_nobody_takes_any_more() {
+async fn a_silent_source_is_dropped_when_no_holder_is_left() {
     within(async {
         let mesh = mesh(3).await;
         let mut inboxes = register_on(&mesh, &[1], "films").await;

@@ -54,7 +54,7 @@ async fn members_say_what_they_are() {
 }
 
 #[tokio::test]
-async fn links_that_nobody_uses_rest_and_carry_what_is_sent_all_the_same() {
+async fn idle_links_are_closed_and_reopen_for_the_next_message() {
     within(async {
         let limits = Limits {
             links_max: 1,
@@ -67,14 +67,14 @@ async fn links_that_nobody_uses_rest_and_carry_what_is_sent_all_the_same() {
         .await;
         let mut inboxes = register_on(&mesh, &[1, 2, 3, 4], "sink").await;
         let mut events = mesh[0].watch();
-        let resting = |member: &MemberInfo| member.link == LinkState::Resting;
+        let idle_closed = |member: &MemberInfo| member.link == LinkState::Resting;
         for number in 0..5_u8 {
-            while !mesh[0].members().await.iter().any(resting) {
+            while !mesh[0].members().await.iter().any(idle_closed) {
                 let event = events.next().await.expect("the node goes on");
                 assert!(!matches!(event, MeshEvent::Down(_)), "{event:?}");
             }
             let sent = mesh[0].channel("sink").multicast(vec![number]).await;
-            let receipt = sent.expect("nobody is slow");
+            let receipt = sent.expect("no holder is slow");
             for inbox in &mut inboxes {
                 assert_eq!(message(inbox).await.payload()[..], [number]);
             }
@@ -154,7 +154,7 @@ async fn what_is_asked_of_a_closed_node_fails_with_the_reason() {
             .await
             .expect("there is a holder");
         let mut watch = mesh[0].watch();
-        // Nobody takes the message, so that the patience runs out.
+        // No holder takes the message, so the shutdown times out.
         let reason = mesh[0].shutdown_within(Duration::from_millis(100)).await;
         assert_eq!(reason, ClosedReason::Shutdown);
 
@@ -218,7 +218,7 @@ async fn dropping_the_last_handle_leaves_the_mesh() {
 }
 
 #[tokio::test]
-async fn a_node_with_a_state_directory_is_the_same_node_in_a_later_life() {
+async fn a_node_with_a_state_directory_is_the_same_node_in_a_later_incarnation() {
     within(async {
         let secret = MeshSecret::generate();
         let state = tempfile::tempdir().expect("a temporary directory");
@@ -316,7 +316,7 @@ async fn of_two_processes_from_copies_of_one_directory_one_goes_on() {
         };
         let former = start(&original).await.expect("it starts");
         former.shutdown().await;
-        // Ahead of every clock, so that no clock tells which life is the later one.
+        // Ahead of every clock, so that no clock tells which incarnation is the later one.
         let far = (u64::MAX / 2).to_string();
         std::fs::write(original.path().join("epoch"), far).expect("it is writable");
         for file in ["epoch", "node.key"] {
@@ -428,7 +428,7 @@ async fn nothing_is_asked_in_vain_of_a_node_that_is_closing() {
         assert_eq!(lost, SendError::Unknown(Unknown::Closed(why)));
         let refused = channel.request("behind").await.expect_err("it is closing");
         assert_eq!(refused, NotSent::Closed(why).into());
-        assert!(!closing.is_finished(), "nobody waited for the end");
+        assert!(!closing.is_finished(), "the shutdown ended early");
         assert_eq!(closing.await.expect("no panic"), why);
     })
     .await;
@@ -476,7 +476,7 @@ async fn limits_that_are_none_work() {
 }
 
 #[tokio::test]
-async fn whoever_has_less_patience_need_not_wait_for_whoever_has_more() {
+async fn a_shorter_shutdown_does_not_wait_for_a_longer_one() {
     within(async {
         let mesh = mesh(2).await;
         let _not_read = register_on(&mesh, &[1], "work").await;
@@ -489,7 +489,7 @@ async fn whoever_has_less_patience_need_not_wait_for_whoever_has_more() {
         let patient =
             tokio::spawn(async move { node.shutdown_within(Duration::from_secs(3_600)).await });
         tokio::time::sleep(Duration::from_millis(50)).await;
-        assert!(!patient.is_finished(), "nobody has taken it");
+        assert!(!patient.is_finished(), "no holder has taken it");
         mesh[0].shutdown_within(Duration::ZERO).await;
         assert_eq!(patient.await.expect("no panic"), ClosedReason::Shutdown);
     })

@@ -49,7 +49,7 @@ pub(crate) async fn mesh_of(
     mesh
 }
 
-/// Two nodes of which one has 64 KiB on the way to a slow holder at most.
+/// Two nodes, of which one has at most 64 KiB in flight to a slow holder.
 pub(crate) async fn narrow_mesh() -> Vec<Node> {
     let limits = Limits {
         flow_window_bytes: 64 << 10,
@@ -102,7 +102,7 @@ pub(crate) fn answer(mut inbox: Inbox, reply: impl Fn(&[u8]) -> Vec<u8> + Send +
         while let Some(item) = inbox.next().await {
             if let Some(message) = item.into_message() {
                 let payload = reply(message.payload());
-                // Whoever asked may have given up.
+                // The caller may have given up.
                 let _ = message.reply(payload).await;
             }
         }

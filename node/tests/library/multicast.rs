@@ -96,7 +96,10 @@ async fn without_a_holder_nothing_is_sent() {
     within(async {
         let mesh = mesh(2).await;
         let channel = mesh[0].channel("nobody");
-        let error = channel.multicast("x").await.expect_err("nobody holds it");
+        let error = channel
+            .multicast("x")
+            .await
+            .expect_err("the role has no holder");
         assert_eq!(
             error,
             SendError::NotSent(NotSent::NoHolder {
@@ -116,7 +119,7 @@ async fn without_a_holder_nothing_is_sent() {
 async fn broadcasts_reach_every_node_that_takes_them_and_are_acknowledged_by_the_others() {
     within(async {
         let mesh = mesh(3).await;
-        let mut taken = mesh[2].broadcasts().await.expect("nobody has it");
+        let mut taken = mesh[2].broadcasts().await.expect("the inbox is free");
         assert!(mesh[2].broadcasts().await.is_none());
         let receipt = mesh[0].broadcast("all").await.expect("there are nodes");
         assert_eq!(message(&mut taken).await.payload(), "all");
@@ -286,7 +289,7 @@ async fn an_inbox_is_a_stream() {
 }
 
 #[tokio::test]
-async fn whoever_comes_later_is_told_where_it_begins() {
+async fn a_late_holder_is_told_where_it_begins() {
     within(async {
         let mesh = mesh(2).await;
         let mut inboxes = register_on(&mesh, &[0], "news").await;
@@ -348,7 +351,10 @@ async fn gossip_that_cannot_be_is_refused() {
         let channel = |spread| mesh[0].channel("rumours").dissemination(spread);
 
         let nowhere = channel(Dissemination::Gossip { fanout: 0 });
-        let error = nowhere.multicast("x").await.expect_err("it goes to nobody");
+        let error = nowhere
+            .multicast("x")
+            .await
+            .expect_err("it has no destination");
         assert_eq!(error, SendError::NotSent(NotSent::NoFanout));
 
         let causal = channel(Dissemination::gossip()).order(Order::Causal);
@@ -368,7 +374,7 @@ async fn gossip_that_cannot_be_is_refused() {
 }
 
 #[tokio::test]
-async fn whoever_reads_without_a_pause_leaves_time_for_others() {
+async fn a_reader_that_never_pauses_yields_to_other_tasks() {
     within(async {
         let mesh = mesh(1).await;
         let mut inbox = register_on(&mesh, &[0], "news").await.remove(0);

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use rolecast::{Bytes, MeshSecret, Node};
 use rolecast_transport::{
-    Class, Events, Limits, NodeKey, Transport, TransportConfig, TransportEvent, Trust,
+    Events, Limits, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
 };
 
 use crate::mesh::{builder, mesh, message, register_on, within};
@@ -107,7 +107,7 @@ async fn what_the_transport_finds_wrong_is_counted_too() {
     within(async {
         let secret = MeshSecret::generate();
         let node = builder(&secret).start().await.expect("it starts");
-        for (number, class) in [(1, Class::Control), (2, Class::Data)] {
+        for (number, stream) in [(1, StreamKind::Control), (2, StreamKind::Data)] {
             let trust = Trust::from_secret(&secret, &NodeKey::generate());
             let mut config = TransportConfig::new(([127, 0, 0, 1], 0).into(), trust, 1);
             config.limits = Limits {
@@ -120,13 +120,13 @@ async fn what_the_transport_finds_wrong_is_counted_too() {
             let TransportEvent::LinkUp { link, .. } = next(&mut events).await else {
                 panic!("there is no link");
             };
-            link.send_frame(class, Bytes::from(vec![0; 32 << 20]), Bytes::new());
+            link.send_frame(stream, Bytes::from(vec![0; 32 << 20]), Bytes::new());
             let TransportEvent::LinkDown { why, .. } = next(&mut events).await else {
                 panic!("there is no second link");
             };
             let why = why.to_string();
             assert!(why.contains("a frame claims"), "{why}");
-            // Whoever is told knows it before the node counts.
+            // The peer may see the close before the node counts the violation.
             while kept.of(&node, "violations_total") < number {
                 tokio::task::yield_now().await;
             }

@@ -29,7 +29,7 @@ async fn each_holder_is_named_once_with_what_became_of_the_message_there() {
         let receipt = mesh[0].channel("news").multicast("hello").await;
         let receipt = receipt.expect("there are holders");
         let mut outcomes = receipt.outcomes();
-        assert_eq!(outcomes.next().now_or_never(), None, "nobody has it");
+        assert_eq!(outcomes.next().now_or_never(), None, "no holder has it");
         // One after the other, as it becomes known.
         for taker in [1, 0] {
             message(&mut inboxes[taker]).await;
@@ -50,7 +50,7 @@ async fn each_holder_is_named_once_with_what_became_of_the_message_there() {
         assert_eq!(sorted(outcome.lost), ids([&mesh[2], &mesh[3]]));
         assert_eq!(outcome.left, ids([&mesh[2]]));
         assert_eq!(outcome.declared_down, []);
-        // Who asks later is told the same.
+        // A later stream reports the same.
         let again: BTreeMap<_, _> = receipt.outcomes().collect().await;
         assert_eq!(again.len(), 4);
         assert_eq!(again[&mesh[3].id()], HolderOutcome::Unregistered);

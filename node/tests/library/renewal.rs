@@ -1,6 +1,7 @@
-//! A node that is declared down while it lives: the only thread of its runtime is held up until the others have given it up.
+//! A node that is declared down while it is alive: the only thread of its runtime is blocked until its peers have declared it down.
 
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
 use std::time::Duration;
@@ -11,6 +12,20 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::mesh::{builder, message, within};
+
+fn one_worker_runtime() -> Runtime {
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .expect("a runtime")
+}
+
+/// Creates a named pipe, which blocks a writer until a reader opens it.
+fn make_fifo(path: &Path) {
+    let made = Command::new("mkfifo").arg(path).status();
+    assert!(made.expect("mkfifo is there").success());
+}
 
 /// Holds up everything that runs there, until the answer is sent or dropped.
 fn hold_up(runtime: &Runtime) -> mpsc::Sender<()> {
@@ -35,15 +50,11 @@ async fn multicast(channel: &Channel, payload: &'static str) -> Receipt {
 }
 
 #[tokio::test]
-async fn a_node_that_was_given_up_goes_on_in_another_life_and_says_what_may_be_lost() {
+async fn a_node_declared_down_renews_its_incarnation_and_reports_a_gap() {
     within(async {
         let secret = MeshSecret::generate();
         let state = tempfile::tempdir().expect("a temporary directory");
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(1)
-            .enable_all()
-            .build()
-            .expect("a runtime");
+        let runtime = one_worker_runtime();
         let other = builder(&secret).start().await.expect("it starts");
         let mut heard = other.register("other").await.expect("the role is free");
         let start = builder(&secret)
@@ -71,10 +82,8 @@ async fn a_node_that_was_given_up_goes_on_in_another_life_and_says_what_may_be_l
             (Seq(1), Some(Seq(1)))
         );
 
-        // Whoever writes there waits until somebody reads.
         let draft = state.path().join("epoch.new");
-        let made = Command::new("mkfifo").arg(&draft).status();
-        assert!(made.expect("mkfifo is there").success());
+        make_fifo(&draft);
 
         let mut watch = other.watch();
         let go_on = hold_up(&runtime);
@@ -95,18 +104,15 @@ async fn a_node_that_was_given_up_goes_on_in_another_life_and_says_what_may_be_l
         let received = message(&mut heard).await;
         assert_eq!((received.seq(), received.epoch()), (Some(Seq(2)), present));
 
-        // It is not over before its new life is written down.
+        // The shutdown does not end before the new epoch is stored.
         let mut shutdown = runtime.spawn(async move { node.shutdown().await });
         let early = timeout(Duration::from_secs(3), &mut shutdown).await;
-        early.expect_err("nobody has read it");
+        early.expect_err("the pipe has no reader");
         let read = spawn_blocking(move || fs::read_to_string(&draft).and(fs::remove_file(&draft)));
         read.await.expect("no panic").expect("it is written");
         shutdown.await.expect("no panic");
-        let again = builder(&secret)
-            .state_dir(state.path())
-            .start()
-            .await
-            .expect("it starts");
+        let again = builder(&secret).state_dir(state.path());
+        let again = again.start().await.expect("it starts");
         assert!(again.id() == id && again.epoch() > present);
         runtime.shutdown_background();
     })

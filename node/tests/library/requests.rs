@@ -125,7 +125,10 @@ async fn a_request_without_an_answer_says_why() {
     within(async {
         let mesh = mesh(2).await;
         let channel = mesh[0].channel("db");
-        let error = channel.request("x").await.expect_err("nobody holds it");
+        let error = channel
+            .request("x")
+            .await
+            .expect_err("the role has no holder");
         assert_eq!(
             error,
             SendError::NotSent(NotSent::NoHolder { role: "db".into() })

@@ -45,7 +45,7 @@ async fn the_own_address_among_the_seeds_does_no_harm() {
 }
 
 #[tokio::test]
-async fn a_seed_that_nobody_answers_at_holds_nobody_up() {
+async fn a_silent_seed_does_not_delay_joining() {
     within(async {
         let secret = MeshSecret::generate();
         let first = builder(&secret).start().await.expect("it starts");
@@ -58,7 +58,7 @@ async fn a_seed_that_nobody_answers_at_holds_nobody_up() {
 }
 
 #[tokio::test]
-async fn nodes_that_are_each_others_seeds_meet_whoever_is_first() {
+async fn nodes_that_are_each_others_seeds_meet_in_any_start_order() {
     within(async {
         let secret = MeshSecret::generate();
         let addrs = [free("127.0.0.1"), free("127.0.0.1")];
@@ -95,7 +95,7 @@ async fn a_name_with_several_addresses_leads_to_the_one_that_answers() {
     within(async {
         let secret = MeshSecret::generate();
         let first = builder(&secret).start().await.expect("it starts");
-        // Where there is IPv6, this is ::1 too, at which nobody listens.
+        // Where there is IPv6, this is ::1 too, at which no node listens.
         let name = format!("localhost:{}", first.addr().port());
         let second = builder(&secret).seeds([name]).start().await;
         meet(&[&first, &second.expect("it starts")]).await;

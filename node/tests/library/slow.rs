@@ -24,7 +24,7 @@ async fn narrow(nodes: usize) -> Vec<Node> {
     mesh_of(&secret, nodes, |builder| builder.limits(limits.clone())).await
 }
 
-/// Sends until there is no room; gives how many messages were sent and why the next one was not.
+/// Sends until there is no room; returns how many messages were sent and why the next one was not.
 async fn fill(channel: &Channel) -> (u64, TrySendError) {
     drop(channel.reserve(0).await.expect("there is a holder"));
     let mut sent = 0;
@@ -46,7 +46,7 @@ async fn fill_on(channel: &Channel, sent: &mut u64) -> TrySendError {
 }
 
 #[tokio::test]
-async fn whoever_keeps_the_window_shut_is_named_and_the_payload_comes_back() {
+async fn the_slowest_holder_is_named_and_the_payload_comes_back() {
     within(async {
         let mesh = narrow(3).await;
         let mut inboxes = register_on(&mesh, &[1, 2], "news").await;
@@ -82,7 +82,7 @@ async fn whoever_keeps_the_window_shut_is_named_and_the_payload_comes_back() {
         }
         assert_eq!(channel.slowest(), Some(mesh[2].id()));
 
-        // When it reads, there is room again, and whoever waits for it gets it.
+        // When the holder reads, there is room again, and the waiting sender gets it.
         let (permit, ()) = tokio::join!(channel.reserve(8), async {
             for _ in 0..sent {
                 assert_eq!(message(&mut inboxes[0]).await.payload().len(), 1_000);
@@ -92,7 +92,7 @@ async fn whoever_keeps_the_window_shut_is_named_and_the_payload_comes_back() {
         let last = last.expect("there is room");
         assert_eq!(last.seq().0, sent + 1);
         assert_eq!(message(&mut inboxes[0]).await.payload(), "the last");
-        // Whoever drops its inbox at once may not have said that it has taken the last message.
+        // A holder that drops its inbox at once may not have acknowledged the last message.
         let (taken, reads) = reading.await.expect("no panic");
         assert_eq!(taken, sent);
         assert_eq!(last.acked().await.expect("not closed").acknowledged, 2);
@@ -112,7 +112,7 @@ async fn a_channel_that_waits_up_to_a_deadline_sends_nothing_after_it() {
             deadline: Some(patience),
         });
         let (sent, _) = fill(&channel).await;
-        // Any message is too much, whichever way it is sent.
+        // Any message is too much, however it is sent.
         let late = "x".repeat(1_000);
         let not_sent = SendError::NotSent(NotSent::TimedOut);
         assert_eq!(channel.multicast(late.clone()).await.err(), Some(not_sent));
@@ -142,7 +142,7 @@ async fn a_large_payload_waits_as_long_for_each_part_and_is_cut_short() {
         for bytes in [200_000, 1 << 20] {
             let sending = channel.multicast(vec![1; bytes]).into_future();
             let (sent, item) = tokio::join!(sending, inboxes[0].next());
-            let error = sent.expect_err("nobody reads it");
+            let error = sent.expect_err("no holder reads it");
             assert_eq!(error, SendError::CutShort(CutShort::TimedOut));
             let Some(InboxItem::Large(film)) = item else {
                 panic!("it was announced: {item:?}");
@@ -164,7 +164,7 @@ async fn a_large_payload_waits_as_long_for_each_part_and_is_cut_short() {
             bytes
         };
         let (sent, read) = tokio::join!(sending, reading);
-        sent.expect("it is on its way");
+        sent.expect("it is in flight");
         assert_eq!(read, 1 << 20);
     })
     .await;
@@ -205,17 +205,17 @@ async fn what_cannot_be_sent_at_once_says_why() {
     within(async {
         let mesh = narrow(2).await;
         let channel = mesh[0].channel("nobody");
-        let error = channel.try_send("x").expect_err("nobody is known");
+        let error = channel.try_send("x").expect_err("no holder is known");
         assert!(matches!(error, TrySendError::NotReady { .. }), "{error:?}");
         // The node looks without being waited for.
         let error = loop {
             match channel.try_send("x") {
                 Err(TrySendError::NotReady { .. }) => tokio::task::yield_now().await,
-                other => break other.expect_err("nobody holds it"),
+                other => break other.expect_err("the role has no holder"),
             }
         };
         let TrySendError::NotSent { why, payload } = error else {
-            panic!("nobody holds it: {error:?}");
+            panic!("the role has no holder: {error:?}");
         };
         assert_eq!(
             (why, payload.len()),
@@ -300,7 +300,7 @@ async fn a_holder_that_is_too_slow_is_left_out_told_so_and_comes_back() {
         let outcome = last.acked().await.expect("not closed");
         assert_eq!((outcome.acknowledged, outcome.is_complete()), (2, true));
 
-        // What it had got and not taken it is named for; what was sent meanwhile was not meant for it.
+        // The holder is named for the messages that it had received and not taken; those sent meanwhile were not addressed to it.
         for receipt in receipts {
             let outcome = receipt.acked().await.expect("not closed");
             let missed = receipt.seq() >= lagged.first;
@@ -346,7 +346,7 @@ impl Display {
 }
 
 #[tokio::test]
-async fn a_slow_holder_gets_the_last_of_each_key_and_holds_nobody_up() {
+async fn a_slow_holder_gets_the_last_of_each_key_and_blocks_no_sender() {
     const MESSAGES: u64 = 3_000;
     within(async {
         let mesh = narrow(3).await;
@@ -358,7 +358,7 @@ async fn a_slow_holder_gets_the_last_of_each_key_and_holds_nobody_up() {
         let reading = tokio::spawn(async move {
             let mut display = Display::default();
             display.show_until(&mut reads, MESSAGES + 1).await;
-            // Whoever drops its inbox at once may not have said that it has taken the last message.
+            // A holder that drops its inbox at once may not have acknowledged the last message.
             (display, reads)
         });
         let mut receipts = Vec::new();
@@ -452,8 +452,8 @@ async fn what_cannot_be_left_out_is_refused() {
     .await;
 }
 
-/// Polls a future a few times, now and then letting others work, and drops it half way.
-async fn drop_half_way<T>(future: impl Future<Output = T>, polls: usize) -> Option<T> {
+/// Polls a future a few times, now and then letting others work, and drops it midway.
+async fn drop_midway<T>(future: impl Future<Output = T>, polls: usize) -> Option<T> {
     let mut future = std::pin::pin!(future);
     for _ in 0..polls {
         let once = poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx)));
@@ -466,7 +466,7 @@ async fn drop_half_way<T>(future: impl Future<Output = T>, polls: usize) -> Opti
 }
 
 #[tokio::test]
-async fn whatever_is_dropped_half_way_is_neither_lost_nor_sent_twice() {
+async fn whatever_is_dropped_midway_is_neither_lost_nor_sent_twice() {
     within(async {
         let mesh = narrow(2).await;
         let mut inboxes = register_on(&mesh, &[1], "news").await;
@@ -479,10 +479,10 @@ async fn whatever_is_dropped_half_way_is_neither_lost_nor_sent_twice() {
             let payload = format!("{round:0>600}");
             // What resolved was sent, and what was dropped before was not.
             let resolved = match round % 3 {
-                0 => drop_half_way(channel.multicast(payload.clone()).into_future(), round % 5)
+                0 => drop_midway(channel.multicast(payload.clone()).into_future(), round % 5)
                     .await
                     .map(|sent| sent.expect("there is a holder")),
-                1 => drop_half_way(channel.reserve(payload.len()), round % 5)
+                1 => drop_midway(channel.reserve(payload.len()), round % 5)
                     .await
                     .map(|permit| permit.expect("there is a holder"))
                     .map(|permit| permit.send(payload.clone()).expect("there is room")),
@@ -491,8 +491,8 @@ async fn whatever_is_dropped_half_way_is_neither_lost_nor_sent_twice() {
             if let Some(receipt) = resolved {
                 sent.push(payload);
                 // To wait for what becomes of it changes nothing.
-                drop_half_way(receipt.acked(), round % 3).await;
-                drop_half_way(receipt.stable(), round % 2).await;
+                drop_midway(receipt.acked(), round % 3).await;
+                drop_midway(receipt.stable(), round % 2).await;
             }
             // A ready future wins the race now and then: the inbox keeps what it had.
             tokio::select! {
@@ -501,7 +501,7 @@ async fn whatever_is_dropped_half_way_is_neither_lost_nor_sent_twice() {
                 item = inbox.next() => items.extend(item),
                 () = std::future::ready(()) => {}
             }
-            drop_half_way(inbox.next_many(&mut items, 3), round % 4).await;
+            drop_midway(inbox.next_many(&mut items, 3), round % 4).await;
         }
         channel.multicast("the end").await.expect("a holder reads");
         sent.push("the end".to_owned());
@@ -524,7 +524,7 @@ async fn whatever_is_dropped_half_way_is_neither_lost_nor_sent_twice() {
 }
 
 #[tokio::test]
-async fn a_holder_of_one_role_holds_up_nobody_who_sends_to_another_that_a_pattern_names_too() {
+async fn a_slow_role_in_a_pattern_does_not_block_senders_to_its_other_roles() {
     within(async {
         let mesh = narrow(2).await;
         let mut reads = register_on(&mesh, &[1], "list:a").await.remove(0);

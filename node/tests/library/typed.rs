@@ -107,7 +107,7 @@ async fn a_value_that_cannot_be_written_as_bytes_is_not_sent() {
         let channel = mesh[0].channel_of("values");
         let asked = channel.request::<()>(&Unwritable).await;
         let TypedRequestError::Send(asked) = asked.expect_err("it has no bytes") else {
-            panic!("nobody was asked");
+            panic!("no holder was asked");
         };
         let asked_all = channel.request_all::<()>(&Unwritable).await;
         for error in [

@@ -5,11 +5,11 @@
 /// A bug that can be planted to show that a check finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Canary {
-    /// A client sends its parts to a run again that has them.
+    /// A client resends its parts to a run that already has them.
     SentTwice,
     /// A job is tried once more than its client allows.
     OneAttemptMore,
-    /// A client takes a worker that was cut off for one that has not begun.
+    /// A client treats a worker that was cut off as one that refused the job.
     LostIsRefused,
 }
 
@@ -39,7 +39,7 @@ pub fn is_planted(canary: Canary) -> bool {
     PLANTED.get() == Some(canary)
 }
 
-/// No bugs are planted in what people use.
+/// Production builds have no planted bugs.
 #[cfg(not(feature = "canaries"))]
 pub const fn is_planted(_: Canary) -> bool {
     false

@@ -1,4 +1,4 @@
-//! Brings clients whose jobs wait and workers that are free together.
+//! Matches waiting jobs with free workers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -8,26 +8,26 @@ use rolecast_membership::{NodeId, Time};
 
 use crate::keys::Keys;
 use crate::messages::{
-    Answer, Demand, Grants, HEADS_MAX, Head, Question, Report, Status, WAIT_FOR, WorkerStatus,
+    Answer, Demand, Grants, HEADS_MAX, Head, Query, Report, Status, WAIT_FOR, WorkerStatus,
 };
 use crate::pace::{Ended, Pace};
 
-/// A worker says no more about a failure: all who ask for the queue get it.
+/// The longest failure reason that is kept, because every status answer includes it.
 const FAILURE_BYTES_MAX: usize = 1_024;
-/// The time between two looks at what has waited for too long.
+/// The interval between checks for timeouts.
 const BEAT: Duration = Duration::from_millis(250);
-/// A grant that has led to no job after so long is taken back: its client has gone.
+/// A grant that has led to no job within this time is revoked: its client has gone.
 const GRANT_MAX: Duration = Duration::from_secs(1);
-/// The clients of a dispatcher that has just begun tell it of their jobs within this time.
+/// Clients report their jobs to a new dispatcher within this time.
 const HEARD_WITHIN: Duration = Duration::from_secs(1);
-/// A client may use a worker again for so long: others that come meanwhile wait no longer.
+/// How long a client may reuse a worker, which bounds the wait of other clients.
 const REUSE: Duration = Duration::from_millis(20);
-/// A client that has not asked for so long has no jobs, or has gone.
+/// A client that is silent for this long has no jobs, or has gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
-/// A question that waits for its answer: the driver's name for it.
+/// The driver's id for a pending query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct QuestionId(pub u64);
+pub struct QueryId(pub u64);
 
 /// How urgent a job is: its priority, and since when it waits.
 pub(crate) type Urgency = (Reverse<u8>, Time);
@@ -36,12 +36,12 @@ pub(crate) type Urgency = (Reverse<u8>, Time);
 struct Client {
     /// Its next jobs.
     heads: VecDeque<Urgency>,
-    /// The question that waits for a free worker.
-    open: Option<QuestionId>,
+    /// The query that waits for a free worker.
+    open: Option<QueryId>,
     asked: Time,
     /// The number of its last answer.
     number: u64,
-    /// Answers that it may not have got yet, with how many workers they named.
+    /// Answers that the client may not have received yet, with how many workers each granted.
     unseen: VecDeque<(u64, usize)>,
     waiting: u64,
     oldest: Time,
@@ -50,30 +50,30 @@ struct Client {
 #[derive(Debug, Default)]
 struct Worker {
     report: Report,
-    /// How many jobs were granted, of which none has come yet when the first report came.
+    /// How many jobs were granted since the worker's first report.
     granted: u64,
-    /// What the first report said to have arrived.
+    /// The count of arrived jobs in the first report.
     arrived_before: u64,
-    /// Since when there were always some of which none has come.
+    /// Since when there have been granted jobs in flight without a break.
     granted_at: Time,
-    /// When it was its turn last.
+    /// When the worker was last chosen.
     turn: u64,
 }
 
 impl Worker {
-    /// How many granted jobs are on their way.
-    fn under_way(&self) -> u64 {
+    /// How many granted jobs are in flight.
+    fn in_flight(&self) -> u64 {
         let arrived = self.report.arrived.saturating_sub(self.arrived_before);
         self.granted.saturating_sub(arrived)
     }
 
-    fn forget_under_way(&mut self) {
-        self.granted -= self.under_way();
+    fn forget_in_flight(&mut self) {
+        self.granted -= self.in_flight();
     }
 
-    /// Its place among those that would take a job: who has most room comes first, and of equals who has waited longest.
+    /// The worker's rank among the free ones: by free slots, and then by longest wait.
     fn place(&self, node: NodeId) -> Option<(Reverse<u64>, u64, NodeId)> {
-        let room = u64::from(self.report.free).saturating_sub(self.under_way());
+        let room = u64::from(self.report.free).saturating_sub(self.in_flight());
         (room > 0).then_some((Reverse(room), self.turn, node))
     }
 }
@@ -82,22 +82,22 @@ impl Worker {
 #[derive(Debug, Default)]
 pub struct Dispatcher {
     clients: BTreeMap<NodeId, Client>,
-    /// Clients with an open question and a job, the most urgent one first.
+    /// Clients with a pending query and a job, the most urgent one first.
     waiting: BTreeSet<(Urgency, NodeId)>,
     workers: BTreeMap<NodeId, Worker>,
     free: BTreeSet<(Reverse<u64>, u64, NodeId)>,
     turns: u64,
     keys: Keys,
-    /// From then on, all clients have told of their jobs.
+    /// By this time, all clients have reported their jobs.
     knows_all_at: Time,
     pace: Pace,
     ended: Ended,
     next_beat: Time,
-    answers: VecDeque<(QuestionId, Answer)>,
+    answers: VecDeque<(QueryId, Answer)>,
 }
 
 impl Dispatcher {
-    /// A dispatcher that knows of nobody.
+    /// A dispatcher that knows no clients and no workers.
     pub fn new() -> Self {
         Dispatcher::default()
     }
@@ -108,16 +108,16 @@ impl Dispatcher {
         self.keys.expect(now, workers);
     }
 
-    /// A node asks or tells something. Every question gets one answer.
-    pub fn handle_question(&mut self, now: Time, id: QuestionId, from: NodeId, question: Question) {
-        match question {
-            Question::Demand(demand) => self.on_demand(now, id, from, demand),
-            Question::Place(place) => {
+    /// Handles a node's query. Every query gets one answer.
+    pub fn handle_query(&mut self, now: Time, id: QueryId, from: NodeId, query: Query) {
+        match query {
+            Query::Demand(demand) => self.on_demand(now, id, from, demand),
+            Query::Place(place) => {
                 let urgency = place.head.map(|head| urgency(now, head));
                 let answer = self.keys.ask(now, id, place, urgency);
                 self.answers.extend(answer.map(|answer| (id, answer)));
             }
-            Question::Release {
+            Query::Release {
                 key,
                 run,
                 has_ended,
@@ -125,7 +125,7 @@ impl Dispatcher {
                 let released = self.keys.release(from, (key, run), has_ended);
                 self.answers.push_back((id, Answer::Released(released)));
             }
-            Question::Report(mut report) => {
+            Query::Report(mut report) => {
                 let keys = report.keys.take();
                 self.on_report(now, from, report);
                 let (lost, answers) = keys.map_or_else(Default::default, |keys| {
@@ -137,7 +137,7 @@ impl Dispatcher {
                 self.answers
                     .push_back((id, Answer::Noted { lost, is_wanted }));
             }
-            Question::Status => {
+            Query::Status => {
                 let status = self.status(now);
                 self.answers.push_back((id, Answer::Status(status)));
             }
@@ -146,7 +146,7 @@ impl Dispatcher {
     }
 
     /// What to answer.
-    pub fn poll_answer(&mut self) -> Option<(QuestionId, Answer)> {
+    pub fn poll_answer(&mut self) -> Option<(QueryId, Answer)> {
         self.answers.pop_front()
     }
 
@@ -176,14 +176,14 @@ impl Dispatcher {
         }
         self.keys.remove(node);
         self.unlist(node);
-        // It may only have stopped to work, and asks again then.
+        // The node may only have stopped being a worker, and then asks again.
         if let Some(client) = self.clients.remove(&node) {
             let open = client.open.map(|id| (id, none(client.number)));
             self.answers.extend(open);
         }
     }
 
-    fn on_demand(&mut self, now: Time, id: QuestionId, from: NodeId, demand: Demand) {
+    fn on_demand(&mut self, now: Time, id: QueryId, from: NodeId, demand: Demand) {
         self.unlist(from);
         for worker in &demand.returned {
             self.change_worker(*worker, |worker| {
@@ -191,12 +191,12 @@ impl Dispatcher {
             });
         }
         let client = self.clients.entry(from).or_default();
-        // It is the answer to a question that its client does not wait for any more.
+        // The client has stopped waiting for the answer to its earlier query.
         let earlier = client.open.replace(id);
         self.answers
             .extend(earlier.map(|id| (id, none(client.number))));
         client.unseen.retain(|(number, _)| *number > demand.seen);
-        // For what is on its way to it, it has jobs already.
+        // Grants that are in flight to the client already cover some of its jobs.
         let granted = client.unseen.iter().map(|(_, count)| count).sum();
         let heads = demand.heads.into_iter().take(HEADS_MAX).skip(granted);
         client.heads = heads.map(|head| urgency(now, head)).collect();
@@ -224,7 +224,7 @@ impl Dispatcher {
                 before = worker.report.done.saturating_add(worker.report.failed);
             }
             worker.report = report;
-            // A grant that was taken back has led to a job after all.
+            // A revoked grant has led to a job after all.
             let arrived = arrived.saturating_sub(worker.arrived_before);
             worker.granted = worker.granted.max(arrived);
         });
@@ -241,7 +241,7 @@ impl Dispatcher {
         }
     }
 
-    /// Puts a client among those that wait, if it has a job and an open question.
+    /// Puts a client among those that wait, if it has a job and an open query.
     fn list(&mut self, node: NodeId) {
         let client = self.clients.get(&node);
         let client = client.filter(|client| client.open.is_some());
@@ -276,7 +276,7 @@ impl Dispatcher {
             self.turns += 1;
             let turn = self.turns;
             self.change_worker(worker, |worker| {
-                if worker.under_way() == 0 {
+                if worker.in_flight() == 0 {
                     worker.granted_at = now;
                 }
                 worker.granted += 1;
@@ -303,7 +303,7 @@ impl Dispatcher {
         }
     }
 
-    /// For how long a client may use its workers again without asking: only if no other one has jobs, and all may begin at once.
+    /// How long a client may reuse its workers without asking. Zero unless no other client has jobs, and all jobs may begin at once.
     fn reuse_ms(&self, now: Time, client: NodeId) -> u32 {
         let mut clients = self.clients.iter();
         let others_wait = clients.any(|(node, other)| *node != client && !other.heads.is_empty());
@@ -322,7 +322,7 @@ impl Dispatcher {
         self.list(client);
     }
 
-    /// Answers clients that have waited long enough, and forgets who has gone.
+    /// Answers the queries that have timed out, and forgets silent clients.
     fn give_up(&mut self, now: Time) {
         let late = |client: &Client| client.open.is_some() && now.since(client.asked) >= WAIT_FOR;
         let clients = self.clients.iter().filter(|(_, client)| late(client));
@@ -339,11 +339,11 @@ impl Dispatcher {
             .retain(|_, client| now.since(client.asked) < SILENCE_MAX);
         self.answers.extend(self.keys.give_up(now));
         let lost =
-            |worker: &Worker| worker.under_way() > 0 && now.since(worker.granted_at) >= GRANT_MAX;
+            |worker: &Worker| worker.in_flight() > 0 && now.since(worker.granted_at) >= GRANT_MAX;
         let workers = self.workers.iter().filter(|(_, worker)| lost(worker));
         let workers: Vec<NodeId> = workers.map(|(node, _)| *node).collect();
         for node in workers {
-            self.change_worker(node, Worker::forget_under_way);
+            self.change_worker(node, Worker::forget_in_flight);
         }
     }
 
@@ -396,9 +396,9 @@ mod tests {
         NodeId::from_bytes([number; 32])
     }
 
-    fn demand(heads: &[(u8, u64)]) -> Question {
+    fn demand(heads: &[(u8, u64)]) -> Query {
         let heads = heads.iter();
-        Question::Demand(Demand {
+        Query::Demand(Demand {
             heads: heads
                 .map(|&(priority, age_ms)| Head { priority, age_ms })
                 .collect(),
@@ -407,17 +407,17 @@ mod tests {
         })
     }
 
-    fn report(free: u32, arrived: u64) -> Question {
-        Question::Report(Report {
+    fn report(free: u32, arrived: u64) -> Query {
+        Query::Report(Report {
             free,
             arrived,
             ..Report::default()
         })
     }
 
-    /// Asks something as a node; gives all answers that follow, with the numbers of the nodes that asked.
-    fn ask(dispatcher: &mut Dispatcher, from: u8, question: Question) -> Vec<(u64, Vec<NodeId>)> {
-        dispatcher.handle_question(NOW, QuestionId(from.into()), node(from), question);
+    /// Asks something as a node; returns all answers that follow, with the numbers of the nodes that asked.
+    fn ask(dispatcher: &mut Dispatcher, from: u8, query: Query) -> Vec<(u64, Vec<NodeId>)> {
+        dispatcher.handle_query(NOW, QueryId(from.into()), node(from), query);
         grants(dispatcher)
     }
 
@@ -470,15 +470,15 @@ mod tests {
         let late = grants(&mut dispatcher);
         assert_eq!(late, [(2, vec![])], "it has waited for a second");
         ask(&mut dispatcher, 2, demand(&[(0, 0)]));
-        assert_eq!(dispatcher.workers[&node(100)].under_way(), 1);
+        assert_eq!(dispatcher.workers[&node(100)].in_flight(), 1);
 
-        let returned = Question::Demand(Demand {
+        let returned = Query::Demand(Demand {
             returned: vec![node(100)],
             seen: 1,
             ..Demand::default()
         });
         ask(&mut dispatcher, 2, returned);
-        assert_eq!(dispatcher.workers[&node(100)].under_way(), 0);
+        assert_eq!(dispatcher.workers[&node(100)].in_flight(), 0);
     }
 
     #[test]
@@ -505,9 +505,9 @@ mod tests {
         assert_eq!((status.waiting, status.workers.len()), (0, 1));
     }
 
-    /// Asks something as a node; gives what is said about keyed jobs.
-    fn keyed(dispatcher: &mut Dispatcher, from: u8, question: Question) -> Vec<(u64, Answer)> {
-        dispatcher.handle_question(NOW, QuestionId(from.into()), node(from), question);
+    /// Asks something as a node; returns what is said about keyed jobs.
+    fn keyed(dispatcher: &mut Dispatcher, from: u8, query: Query) -> Vec<(u64, Answer)> {
+        dispatcher.handle_query(NOW, QueryId(from.into()), node(from), query);
         let answers = std::iter::from_fn(|| dispatcher.poll_answer());
         answers.map(|(id, answer)| (id.0, answer)).collect()
     }
@@ -516,8 +516,8 @@ mod tests {
         JobKey::try_from(text.to_owned()).unwrap()
     }
 
-    fn place(text: &str, without: Option<RunId>) -> Question {
-        Question::Place(Place {
+    fn place(text: &str, without: Option<RunId>) -> Query {
+        Query::Place(Place {
             key: key(text),
             head: Some(Head {
                 priority: 0,
@@ -533,17 +533,17 @@ mod tests {
         RunId(NOW.as_micros() + number)
     }
 
-    fn has(keys: &[(&str, RunId)]) -> Question {
+    fn has(keys: &[(&str, RunId)]) -> Query {
         let keys = keys.iter().map(|(text, run)| (key(text), *run));
-        Question::Report(Report {
+        Query::Report(Report {
             free: 9,
             keys: Some(keys.collect()),
             ..Report::default()
         })
     }
 
-    fn release(text: &str, run: RunId) -> Question {
-        Question::Release {
+    fn release(text: &str, run: RunId) -> Query {
+        Query::Release {
             key: key(text),
             run,
             has_ended: true,
@@ -610,7 +610,7 @@ mod tests {
             answers[1..],
             [(2, Answer::Placed(Placed::At { .. })), (100, _)]
         ));
-        // What a worker has without this dispatcher's word is lost.
+        // A job that this dispatcher has not placed at the worker is lost.
         let others = [("friday", earlier), ("monday", RunId(8))];
         assert_eq!(keyed(d, 102, has(&others)), [(102, noted(&others))]);
     }
@@ -639,7 +639,7 @@ mod tests {
     }
 
     #[test]
-    fn workers_are_used_again_as_long_as_nobody_else_waits() {
+    fn workers_are_reused_while_no_other_client_waits() {
         let mut dispatcher = Dispatcher::new();
         let d = &mut dispatcher;
         let reuse = |answers: Vec<(u64, Answer)>| match &answers[..] {

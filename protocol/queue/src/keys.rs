@@ -3,30 +3,30 @@
 //! All parts of a keyed job go to one worker: the first client that names its key has the job placed where there is room, and every other client is sent there.
 //! *Invariant: a key is placed again only after its worker has released it or has gone.*
 //!
-//! A dispatcher that has just begun does not know what its predecessor placed, so it asks the workers first.
-//! From then on it alone knows: a worker that was taken for dead, or that served another dispatcher, loses the jobs that it does not find here.
+//! A new dispatcher does not know what its predecessor placed, so it asks the workers first.
+//! From then on it is authoritative: a worker that was declared down, or that served another dispatcher, loses the jobs that are not recorded here.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 
-use crate::dispatcher::{QuestionId, Urgency};
+use crate::dispatcher::{QueryId, Urgency};
 use crate::messages::{Answer, JobKey, Place, Placed, Released, RunId, WAIT_FOR};
 
-/// A worker that has not said after so long what it has is not waited for.
+/// How long to wait for a worker's list of keyed jobs.
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
-/// After so long, a job of which its worker knows nothing has lost its clients on the way there.
+/// A placed job that its worker has not reported within this time has lost its clients.
 const OPENED_WITHIN: Duration = Duration::from_secs(5);
-/// So many jobs wait here; the clients of further ones ask again.
+/// The most waiting jobs; the clients of further ones ask again.
 const WAITING_MAX: usize = 100_000;
-/// So many jobs are remembered that have ended.
+/// How many ended jobs are remembered.
 const ENDED_MAX: usize = 4_096;
 
 /// A run of a job, with the job's key.
 type KeyedRun = (JobKey, RunId);
-/// What to answer to whom.
-type Answers = Vec<(QuestionId, Answer)>;
+/// Answers, each with its query.
+type Answers = Vec<(QueryId, Answer)>;
 
 /// The keyed jobs of one queue.
 #[derive(Debug, Default)]
@@ -36,7 +36,7 @@ pub(crate) struct Keys {
     /// Those that a client wants to begin, the most urgent one first.
     order: BTreeSet<(Urgency, JobKey)>,
     ended: Ended,
-    /// Workers that have not said yet what they have.
+    /// Workers that have not reported their keyed jobs yet.
     unheard: BTreeSet<NodeId>,
     unheard_until: Time,
     /// The number of the last run.
@@ -58,12 +58,12 @@ impl Placement {
     }
 }
 
-/// A job that no worker has.
+/// A job without a worker.
 #[derive(Debug, Default)]
 struct Waiting {
-    /// Unless all who ask only wait for others to begin it.
+    /// `None` if all its clients only wait for others to begin it.
     urgency: Option<Urgency>,
-    askers: Vec<(QuestionId, Time)>,
+    askers: Vec<(QueryId, Time)>,
 }
 
 /// The runs that have ended lately.
@@ -96,7 +96,7 @@ impl Keys {
     pub(crate) fn ask(
         &mut self,
         now: Time,
-        id: QuestionId,
+        id: QueryId,
         place: Place,
         urgency: Option<Urgency>,
     ) -> Option<Answer> {
@@ -112,7 +112,7 @@ impl Keys {
         }
         match self.placed.get_mut(&key) {
             Some(placement) if Some(placement.run) != without => {
-                // Who only waits for the result does not open it.
+                // A client that only waits for the result does not begin the job.
                 if urgency.is_some() {
                     placement.at = now;
                 }
@@ -144,7 +144,7 @@ impl Keys {
         Some(*urgency)
     }
 
-    /// Places that job at a worker; gives the answers to all who asked for it.
+    /// Places that job at a worker; returns the answers to all who asked for it.
     pub(crate) fn place_first(&mut self, now: Time, worker: NodeId) -> Answers {
         let Some((_, key)) = self.order.first().cloned() else {
             return Vec::new();
@@ -200,7 +200,7 @@ impl Keys {
             let is_open = placement.worker != worker || has.contains(&(key.clone(), placement.run));
             is_open || now.since(placement.at) < OPENED_WITHIN
         });
-        // What has just ended may be in a report that was under way.
+        // A report that was in flight may list a job that has just ended.
         let is_lost = |(key, run): &KeyedRun| {
             !self.is_at(key, *run, worker) && !self.ended.runs.contains(run)
         };
@@ -223,7 +223,7 @@ impl Keys {
         if self.unheard.contains(&worker) {
             return Released::NotYet;
         }
-        // It may ask again, because it did not get the answer.
+        // The worker may repeat the query, because it did not get the answer.
         if self.ended.runs.contains(&run) {
             return Released::Yes;
         }
@@ -244,14 +244,14 @@ impl Keys {
             .retain(|_, placement| placement.worker != worker);
     }
 
-    /// Answers those that have waited long enough.
+    /// Answers the queries that have timed out.
     pub(crate) fn give_up(&mut self, now: Time) -> Answers {
         if now >= self.unheard_until {
             self.unheard.clear();
         }
         let mut answers = Vec::new();
         self.waiting.retain(|key, waiting| {
-            let is_late = |(_, asked): &mut (QuestionId, Time)| now.since(*asked) >= WAIT_FOR;
+            let is_late = |(_, asked): &mut (QueryId, Time)| now.since(*asked) >= WAIT_FOR;
             let late = waiting.askers.extract_if(.., is_late);
             answers.extend(late.map(|(id, _)| (id, Answer::Placed(Placed::NotYet))));
             let stays = !waiting.askers.is_empty();

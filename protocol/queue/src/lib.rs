@@ -2,7 +2,8 @@
 //!
 //! One node is the **dispatcher** of a queue.
 //! Clients tell it how urgent their next jobs are, workers how many they would take, and it hands out **grants**: a client that has one sends its most urgent job straight to that worker.
-//! So no payload passes the dispatcher, a million waiting jobs cost it nothing, and nothing is lost with it: the next one is told again.
+//! So no payload passes the dispatcher, and a million waiting jobs cost it nothing.
+//! Nothing is lost when it dies: clients and workers report to its successor.
 //!
 //! Only the client of a job says where it runs, so that it never runs twice at the same time, however many dispatchers there are for a moment.
 //! A worker takes no more jobs than it said, whatever a dispatcher believes.
@@ -15,8 +16,8 @@ mod keys;
 mod messages;
 mod pace;
 
-pub use dispatcher::{Dispatcher, QuestionId};
+pub use dispatcher::{Dispatcher, QueryId};
 pub use messages::{
     Answer, Demand, Grants, HEADS_MAX, Head, JobKey, KEY_BYTES_MAX, KeyTooLong, Place, Placed,
-    Question, Released, Report, RunId, Status, WAIT_FOR, WorkerStatus,
+    Query, Released, Report, RunId, Status, WAIT_FOR, WorkerStatus,
 };

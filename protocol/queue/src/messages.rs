@@ -6,15 +6,15 @@ use std::time::Duration;
 use rolecast_membership::NodeId;
 use serde::{Deserialize, Serialize};
 
-/// A client names so many of its next jobs at most.
+/// The most jobs that a client lists in one demand.
 pub const HEADS_MAX: usize = 256;
-/// A client hears after so long that no worker was free, so that it notices when another node is the dispatcher.
+/// After this long a client is told that no worker was free, so that it notices a change of the dispatcher.
 pub const WAIT_FOR: Duration = Duration::from_secs(1);
 
-/// A key has no more bytes.
+/// The longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 256;
 
-/// What a keyed job is called.
+/// The key of a keyed job.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct JobKey(String);
@@ -65,12 +65,12 @@ impl std::error::Error for KeyTooLong {}
 
 /// What a dispatcher is asked or told.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum Query {
     /// A client has jobs.
     Demand(Demand),
     /// A client asks which worker has a keyed job.
     Place(Place),
-    /// A worker asks whether it may end a keyed job: only the one that has it by the dispatcher's word may.
+    /// A worker asks whether it may end a keyed job. Only the worker at which the dispatcher placed the job may.
     Release {
         /// Which one.
         key: JobKey,
@@ -79,9 +79,9 @@ pub enum Question {
         /// Whether it has ended, or is given back for another worker.
         has_ended: bool,
     },
-    /// What a worker does.
+    /// A worker reports its state.
     Report(Report),
-    /// How the queue is.
+    /// Asks for the state of the queue.
     Status,
 }
 
@@ -103,7 +103,7 @@ pub struct Demand {
 /// A job that waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Head {
-    /// The larger, the sooner.
+    /// Jobs with a larger priority go first.
     pub priority: u8,
     /// For how many milliseconds it has waited.
     pub age_ms: u64,
@@ -114,11 +114,11 @@ pub struct Head {
 pub struct Place {
     /// Which one.
     pub key: JobKey,
-    /// How urgent the job is if no worker has it; nothing, if the client only waits for others to begin it.
+    /// How urgent the job is if no worker has it; `None` if the client only waits for others to begin it.
     pub head: Option<Head>,
     /// The last run to which the client was sent, if it cannot take part in that: its worker does not have it, or is out of reach.
     pub without: Option<RunId>,
-    /// Whether the client wants to know if that run has ended all the same.
+    /// Whether the client wants to know if that run has ended nevertheless.
     pub asks_for_end: bool,
 }
 
@@ -129,7 +129,7 @@ pub struct Report {
     pub free: u32,
     /// How many it works on.
     pub running: u32,
-    /// How many have come to it since it began by this dispatcher's or another one's word, with those that it refused.
+    /// How many jobs, granted by any dispatcher, have arrived since the worker started, including those that it refused.
     pub arrived: u64,
     /// How many jobs a second all workers together may begin, if that is limited.
     pub rate: Option<u32>,
@@ -139,7 +139,7 @@ pub struct Report {
     pub failed: u64,
     /// Why the last one failed.
     pub last_failure: String,
-    /// The keyed jobs that it has, if it says so this time.
+    /// The worker's keyed jobs, if this is a full report.
     pub keys: Option<Vec<(JobKey, RunId)>>,
 }
 
@@ -159,7 +159,7 @@ pub enum Answer {
     Placed(Placed),
     /// Whether it is over.
     Released(Released),
-    /// How the queue is.
+    /// The state of the queue.
     Status(Status),
 }
 
@@ -186,7 +186,7 @@ pub enum Released {
     Yes,
     /// The job is another worker's.
     No,
-    /// The dispatcher has just begun, and wants to hear first which jobs the worker has.
+    /// The dispatcher has just started, and needs the worker's list of jobs first.
     NotYet,
 }
 
@@ -195,13 +195,13 @@ pub enum Released {
 pub struct Grants {
     /// Rises with every answer to this client.
     pub number: u64,
-    /// Each is to get one job, and is named again for another one.
+    /// One entry per granted job; a worker may appear several times.
     pub workers: Vec<NodeId>,
-    /// For so many milliseconds, a worker that has done such a job may get the client's next one at once: nobody else waits.
+    /// For this many milliseconds, the client may send its next job to a worker that has finished one, because no other client waits.
     pub reuse_ms: u32,
 }
 
-/// How a queue is.
+/// The state of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// How many jobs wait.
@@ -216,7 +216,7 @@ pub struct Status {
     pub workers: Vec<WorkerStatus>,
 }
 
-/// What a worker said last.
+/// A worker's last report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerStatus {
     /// Which one.

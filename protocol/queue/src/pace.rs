@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 
-/// Jobs may begin so much ahead of their time, so that a rate is reached though they come in bundles.
+/// Jobs may begin this much early, so that the rate is reached although they come in bursts.
 const AHEAD: Duration = Duration::from_millis(50);
 
 /// Limits how many jobs begin.
@@ -44,7 +44,7 @@ impl Pace {
     }
 }
 
-/// Over so many seconds is counted how many jobs end.
+/// The window over which ended jobs are counted, in seconds.
 const SECONDS: u64 = 10;
 
 /// How many jobs ended lately.

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The longest message that has a position, in bytes.
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
-/// A batch takes no further message once it has so many bytes.
+/// A batch of this many bytes takes no further message.
 const BATCH_BYTES_FULL: usize = 256 << 10;
 /// Each message has its length before it.
 const LENGTH_BYTES: usize = size_of::<u32>();
@@ -31,9 +31,9 @@ impl Batch {
         self.bytes.len()
     }
 
-    /// Whether it holds as many messages as it says, and no longer ones than there may be.
+    /// Whether the batch holds as many messages as it claims, and none that is too long.
     ///
-    /// What comes from a peer is asked this before it is used.
+    /// A batch from a peer is checked with this before it is used.
     pub fn is_sound(&self) -> bool {
         let mut messages = self.messages();
         let mut count = 0_u32;

@@ -10,7 +10,7 @@ macro_rules! planted {
     };
 }
 
-/// No bugs are planted in what people use.
+/// Production builds have no planted bugs.
 #[cfg(not(feature = "canaries"))]
 macro_rules! planted {
     ($bug:ident) => {
@@ -41,13 +41,13 @@ mod list {
         StaleAcknowledgement,
         /// Entries are appended behind the one that closes a group.
         AppendAfterClose,
-        /// A leader renews leases without asking whether others follow it still.
+        /// A leader renews leases without confirming that it still leads.
         RenewedAlone,
-        /// A new leader takes clients for gone of which it has not heard.
+        /// A new leader at once expires the clients that it has not heard from.
         ExpiredAtOnce,
         /// A new founding counts fences from one.
         FenceStartsOver,
-        /// A follower takes for decided what it and its leader have, however many voters there are.
+        /// A follower treats as decided what it and its leader have, however many voters there are.
         DecidedByTwo,
         /// A command that is repeated counts again.
         RepeatCounts,

@@ -1,6 +1,6 @@
-//! The part of a process that wants something done: roles to own, and messages to be put in order.
+//! The client side of a process: it claims roles, and submits messages to be ordered.
 //!
-//! It owns a role from when an elector says so until its own lease ends, whatever anybody else believes.
+//! The process owns a role from the elector's grant until its own lease ends, regardless of what other nodes believe.
 //! The lease counts from when the renewal was *sent*, on a clock that goes on while the machine sleeps.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -11,7 +11,7 @@ use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::batch::Batch;
 use crate::contact::{Ask, Contact, Open, pause_after};
-use crate::elector::{Answer, Question};
+use crate::elector::{Answer, Query};
 use crate::leases::LEASE;
 use crate::listeners::{LISTEN_FOR, Listen, News};
 use crate::owners::Grant;
@@ -19,16 +19,16 @@ use crate::state::{Action, Client, Done};
 
 /// The time between two renewals.
 const RENEW_EVERY: Duration = Duration::from_millis(500);
-/// A renewal without an answer for so long is sent again, to another elector.
+/// A renewal that is not answered within this time is resent to another elector.
 const RENEWED_WITHIN: Duration = Duration::from_millis(400);
-/// As [`RENEWED_WITHIN`], for what may be large.
+/// As [`RENEWED_WITHIN`], for actions, which may be large.
 const DONE_WITHIN: Duration = Duration::from_millis(1_000);
-/// Without a word from the electors for so long, nobody can say who owns a role.
+/// Without an answer from the electors for this long, the owners of roles count as unknown.
 const SILENCE_MAX: Duration = Duration::from_millis(900);
-/// A process that wants nothing keeps its name for so long, so that its next message need not wait for another one.
+/// An idle process keeps its client name for this long, so that its next message need not wait for another one.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// What happens to what a process wants.
+/// An event about this process's claims and messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
     /// This process owns the role from now on.
@@ -37,7 +37,7 @@ pub enum Change {
     Lost(Grant),
     /// Another process owns a role for which this one waits.
     Taken(Grant),
-    /// Nobody can say who owns the roles for which this process waits.
+    /// The owners of the roles for which this process waits are unknown.
     NoQuorum,
     /// The electors have no room for the claim.
     Refused(RoleName),
@@ -45,7 +45,7 @@ pub enum Change {
     Appended(Ticket, Outcome),
 }
 
-/// Names messages that were handed in to be put in order.
+/// Identifies a batch that was submitted to be ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
@@ -66,7 +66,7 @@ struct Wish {
     /// The number of its claim, once it was sent.
     claim: Option<u64>,
     owned: Option<Grant>,
-    /// The fence of the other owner that was told last.
+    /// The fence of the other owner that was reported last.
     taken: Option<u64>,
 }
 
@@ -77,13 +77,13 @@ struct Task {
     ticket: Option<Ticket>,
 }
 
-/// The task that they are asked to do.
+/// The task in flight.
 #[derive(Clone, Debug)]
 struct Doing {
     number: u64,
     task: Task,
     open: Option<Open>,
-    /// How often it was asked for.
+    /// How often it was sent.
     times: u32,
 }
 
@@ -111,11 +111,11 @@ pub struct Claimant {
     listen_at: Time,
     /// Up to which fence it knows what it owns.
     fence: u64,
-    /// Until when it keeps its name though it wants nothing.
+    /// Until when the process keeps its client name while it is idle.
     wanted_until: Time,
     /// Whether it had something to do when it was asked last.
     is_in_use: bool,
-    /// When an elector was of use last.
+    /// When an elector last gave a useful answer.
     helped_at: Time,
     has_said_no_quorum: bool,
     changes: VecDeque<Change>,
@@ -171,7 +171,7 @@ impl Claimant {
         }
     }
 
-    /// Gives a role up, or wants it no more. The program has stopped to act as its owner.
+    /// Releases a role, or withdraws its claim. The program has stopped acting as its owner.
     pub fn release(&mut self, now: Time, role: &RoleName) {
         if self.wishes.remove(role).is_some() {
             self.wake(now);
@@ -197,7 +197,7 @@ impl Claimant {
         self.client.is_some() && self.contact.electors() > 0
     }
 
-    /// Wants messages to be put into the order of a channel. What is handed in first comes first.
+    /// Submits a batch to a channel's order. Batches are ordered as they are submitted.
     pub fn append(&mut self, now: Time, channel: RoleName, batch: Batch) -> Ticket {
         self.wake(now);
         self.tickets += 1;
@@ -210,14 +210,14 @@ impl Claimant {
         ticket
     }
 
-    /// Messages that wait have not been sent to anybody: takes them back, unless they have.
+    /// Withdraws a batch that has not been sent to any elector; returns whether it did.
     pub fn take_back(&mut self, ticket: Ticket) -> bool {
         let before = self.appends.len();
         self.appends.retain(|task| task.ticket != Some(ticket));
         self.appends.len() < before
     }
 
-    /// Whether nobody can say who owns the roles for which it waits.
+    /// Whether the owners of the roles for which the process waits are unknown.
     pub fn has_no_quorum(&self) -> bool {
         self.has_said_no_quorum
     }
@@ -235,7 +235,7 @@ impl Claimant {
             .map(|grant| grant.fence)
     }
 
-    /// Until when the roles are its own that it owns.
+    /// When the lease on the owned roles ends.
     pub fn lease_until(&self) -> Time {
         self.lease_until
     }
@@ -272,7 +272,7 @@ impl Claimant {
         Time::first_of([Some(renewal), action, listening, lease, silence])
     }
 
-    /// Time has passed. To be called before anything else is done in the name of an owner.
+    /// Handles timeouts. Call this before any action as an owner.
     pub fn handle_timeout(&mut self, now: Time) {
         if now >= self.lease_until {
             self.lose_all();
@@ -303,18 +303,18 @@ impl Claimant {
 
     fn renew(&mut self, now: Time) {
         if self.renewal.is_none() && now >= self.renew_at {
-            let question = match self.client {
-                Some(client) => Question::Renew(client),
-                None => Question::Begin {
+            let query = match self.client {
+                Some(client) => Query::Renew(client),
+                None => Query::Begin {
                     node: self.node,
                     heard: self.heard,
                 },
             };
-            self.renewal = Some(self.contact.ask(now, question, RENEWED_WITHIN));
+            self.renewal = Some(self.contact.ask(now, query, RENEWED_WITHIN));
         }
     }
 
-    /// Asks for the next thing to be done, or again for the present one.
+    /// Asks for the next thing to be done, or again for the current one.
     fn act(&mut self, now: Time) {
         let Some(client) = self.client.filter(|_| now >= self.act_at) else {
             return;
@@ -338,23 +338,23 @@ impl Claimant {
             });
         }
         if let Some(doing) = self.doing.as_mut().filter(|doing| doing.open.is_none()) {
-            let question = Question::Do {
+            let query = Query::Do {
                 client,
                 number: doing.number,
                 action: doing.task.action.clone(),
             };
             doing.times += 1;
-            doing.open = Some(self.contact.ask(now, question, DONE_WITHIN));
+            doing.open = Some(self.contact.ask(now, query, DONE_WITHIN));
         }
     }
 
-    /// Asks to be told as soon as one of the roles is its own for which it waits.
+    /// Asks to be told as soon as one of the awaited roles is granted.
     fn listen(&mut self, now: Time) {
         let is_open = self.listening.is_some() || now < self.listen_at;
         if self.client.is_none() || is_open || !self.waits_for_any() {
             return;
         }
-        let question = Question::Listen(Listen {
+        let query = Query::Listen(Listen {
             listener: (self.node, LISTENER),
             client: self.client,
             fence: self.fence,
@@ -362,10 +362,10 @@ impl Claimant {
             channels: Vec::new(),
         });
         let within = LISTEN_FOR + RENEWED_WITHIN;
-        self.listening = Some(self.contact.ask(now, question, within));
+        self.listening = Some(self.contact.ask(now, query, within));
     }
 
-    /// An elector has answered; nothing, if it could not be reached.
+    /// Handles an elector's answer; `None` if the elector was unreachable.
     pub fn handle_answer(&mut self, now: Time, id: u64, answer: Option<Answer>) {
         let doing = self.doing.as_ref().and_then(|doing| doing.open);
         if let Some(open) = self.renewal.filter(|open| open.id == id) {
@@ -379,7 +379,7 @@ impl Claimant {
                 }
                 Some(Answer::Renewed { owned, ahead }) => {
                     self.on_renewed(now, open.sent, (owned, ahead));
-                    // Whoever was asked for something else may not answer any more.
+                    // The electors that have this process's other queries may be unresponsive too.
                     self.ask_where(now, open.seat);
                 }
                 Some(Answer::Gone) => self.begin_anew(),
@@ -388,7 +388,7 @@ impl Claimant {
         } else if let Some(open) = doing.filter(|open| open.id == id) {
             match answer {
                 Some(Answer::Done(Done::Unknown)) => {
-                    // What was asked for once, and refused, was not done.
+                    // An action that was sent only once and refused was not done.
                     let refused = self.doing.take_if(|doing| doing.times == 1);
                     let refused = refused.map(|doing| doing.task);
                     self.begin_anew();
@@ -451,7 +451,7 @@ impl Claimant {
         }
     }
 
-    /// Owns a role if it was granted to the present claim.
+    /// Owns a role if it was granted to the current claim.
     fn own(&mut self, grant: Grant) {
         self.hear(grant.fence);
         let wish = self.wishes.get_mut(&grant.role);
@@ -510,11 +510,11 @@ impl Claimant {
         self.wanted_until = now + IDLE_MAX;
     }
 
-    /// An elector was of use.
+    /// Notes a useful answer.
     fn note_help(&mut self, now: Time) {
         self.helped_at = now;
         if mem::take(&mut self.has_said_no_quorum) {
-            // Who owns the roles is news again.
+            // The owners of the roles have to be reported again.
             self.wishes.values_mut().for_each(|wish| wish.taken = None);
         }
     }
@@ -528,7 +528,7 @@ impl Claimant {
         self.changes.push_back(Change::NoQuorum);
     }
 
-    /// The electors take this client for gone: it asks for everything again under another name.
+    /// The electors have expired this client, so it submits everything again under another name.
     fn begin_anew(&mut self) {
         self.lose_all();
         self.client = None;
@@ -566,7 +566,7 @@ impl Claimant {
         }
     }
 
-    /// Asks again whatever another elector than this one was asked.
+    /// Resends the queries that are pending at electors other than this one.
     fn ask_where(&mut self, now: Time, seat: u8) {
         if let Some(doing) = &mut self.doing
             && doing.open.is_some_and(|open| open.seat != seat)
@@ -580,5 +580,5 @@ impl Claimant {
     }
 }
 
-/// What it listens to is told apart from what a [`Receiver`](crate::Receiver) listens to.
+/// Distinguishes this listener from those of a [`Receiver`](crate::Receiver).
 const LISTENER: u8 = 2;

@@ -1,13 +1,13 @@
 //! Which elector a process asks.
 //!
-//! It stays with the one that leads, as far as it knows, and goes on to the next one when that does not answer.
+//! The process stays with the elector that it believes to lead, and moves to the next one when that does not answer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use rolecast_membership::Time;
 
-use crate::elector::{Answer, Question};
+use crate::elector::{Answer, Query};
 
 /// How long to wait before the next attempt when this one has not led to anything.
 pub(crate) fn pause_after(answer: Option<&Answer>) -> Duration {
@@ -17,20 +17,20 @@ pub(crate) fn pause_after(answer: Option<&Answer>) -> Duration {
     }
 }
 
-/// A question to the elector in a seat. The answer is handed in with the same number.
+/// A query to the elector in a seat. The answer is handed in with the same number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ask {
-    /// Names the question.
+    /// The id of the query.
     pub id: u64,
-    /// Whom to ask.
+    /// The elector to ask.
     pub seat: u8,
-    /// What.
-    pub question: Question,
+    /// The query.
+    pub query: Query,
     /// How long an answer is waited for.
     pub within: Duration,
 }
 
-/// A question that waits for its answer.
+/// A pending query.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Open {
     pub(crate) id: u64,
@@ -45,7 +45,7 @@ pub(crate) struct Open {
 pub(crate) struct Contact {
     /// The seats that are taken.
     seats: Vec<u8>,
-    /// Whom to ask.
+    /// The elector to ask.
     seat: u8,
     ids: u64,
     asks: VecDeque<Ask>,
@@ -65,13 +65,13 @@ impl Contact {
         self.seats.len()
     }
 
-    pub(crate) fn ask(&mut self, now: Time, question: Question, within: Duration) -> Open {
+    pub(crate) fn ask(&mut self, now: Time, query: Query, within: Duration) -> Open {
         self.ids += 1;
         let (id, seat) = (self.ids, self.seat);
         self.asks.push_back(Ask {
             id,
             seat,
-            question,
+            query,
             within,
         });
         Open {
@@ -88,7 +88,7 @@ impl Contact {
 
     /// This elector does not answer.
     pub(crate) fn give_up(&mut self, seat: u8) {
-        // Another question may have led elsewhere.
+        // Another query may have led elsewhere.
         if self.seat == seat {
             self.go_on();
         }

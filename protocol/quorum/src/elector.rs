@@ -2,7 +2,7 @@
 //!
 //! Every elector can be asked. One that does not lead names the leader, and one that reaches no majority says so at once.
 //! Of three electors, those that follow know of a decision before the leader does: holders of ordered channels get their messages from them.
-//! The leader answers a renewal, or a question for what is decided, only after a majority has confirmed since that it follows no other one.
+//! The leader answers a renewal, or a read of the decided state, only after a majority has confirmed its leadership since the query arrived.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -26,15 +26,15 @@ use crate::voter::{SEATS_MAX, Voter};
 
 /// The time between two beats of an elector.
 const BEAT: Duration = Duration::from_millis(50);
-/// So many questions wait for an answer at most.
-const QUESTIONS_MAX: usize = 32_768;
-/// A question that waits for its answer: the driver's name for it.
+/// The most pending queries.
+const QUERIES_MAX: usize = 32_768;
+/// The driver's id for a pending query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct QuestionId(pub u64);
+pub struct QueryId(pub u64);
 
 /// What a client asks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum Query {
     /// To become a client.
     Begin {
         /// The node of the process.
@@ -46,11 +46,11 @@ pub enum Question {
     Renew(Client),
     /// To have something done.
     Do {
-        /// Who wants it.
+        /// The client.
         client: Client,
-        /// Counts what this client wants, from 1: see [`Command::Do`].
+        /// The client's sequence number for this action, from 1: see [`Command::Do`].
         number: u64,
-        /// What it wants.
+        /// The action.
         action: Action,
     },
     /// Who owns a role.
@@ -81,10 +81,10 @@ pub enum Answer {
     Owner {
         /// The owner, if there is one.
         grant: Option<Grant>,
-        /// Whether there is one or will be, since somebody waits for the role.
+        /// Whether the role has an owner or a waiting claim.
         is_claimed: bool,
     },
-    /// What is new; nothing, if there was none for a while.
+    /// What is new; `None` if there was none for a while.
     News(News),
     /// What this elector knows.
     Status(Status),
@@ -118,9 +118,9 @@ pub struct Status {
 /// What an elector sends to another one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Mail {
-    /// Of the votes.
+    /// A message of the consensus protocol.
     Letter(Box<Letter<State>>),
-    /// Of kept messages, with the seat of the sender.
+    /// A transfer of kept messages, with the seat of the sender.
     Recall(u8, Recall),
 }
 
@@ -129,23 +129,23 @@ pub enum Mail {
 pub enum Output {
     /// Send this to a seat.
     Send(u8, Mail),
-    /// Answer a question.
-    Answer(QuestionId, Answer),
+    /// Answer a query.
+    Answer(QueryId, Answer),
 }
 
-/// By what the effect of a command is known.
+/// Matches the effect of a command to its query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Ticket {
-    /// The lot of a process that becomes a client.
+    /// The random number of a process that becomes a client.
     Join(u64),
-    /// A client, and the number of what it wants.
+    /// A client, and the sequence number of its action.
     Do(Client, u64),
 }
 
 /// What an elector can answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Service {
-    /// Whom to ask instead.
+    /// Only redirections.
     Redirects,
     /// What comes next in a channel: see [`Replica::is_informed`].
     Tells,
@@ -153,11 +153,11 @@ enum Service {
     Leads,
 }
 
-/// A question that the leader answers once it is confirmed.
+/// A query that is answered once the leadership is confirmed.
 struct Confirming {
     round: u64,
-    id: QuestionId,
-    question: Question,
+    id: QueryId,
+    query: Query,
 }
 
 /// One elector.
@@ -166,8 +166,8 @@ pub struct Elector {
     next_beat: Time,
     leases: Leases,
     confirming: VecDeque<Confirming>,
-    /// Questions whose commands are not decided yet.
-    deciding: BTreeMap<Ticket, QuestionId>,
+    /// Queries whose commands are not decided yet.
+    deciding: BTreeMap<Ticket, QueryId>,
     feed: Feed,
     /// What this elector could answer when something happened last.
     service: Service,
@@ -192,7 +192,7 @@ impl Elector {
         }
     }
 
-    /// Has it join the others, and found no group with them: another process had the seat while this one waited for it, and may be cut off.
+    /// Forbids founding a group, so that the process only joins one: another process had the seat while this one waited for it, and may be cut off.
     #[must_use]
     pub fn only_joining(mut self) -> Self {
         self.seat.only_join();
@@ -269,40 +269,40 @@ impl Elector {
         seats.filter(|seat| *seat != self.voter().seat).collect()
     }
 
-    /// A client asks something. Every question gets one answer.
-    pub fn handle_question(&mut self, now: Time, id: QuestionId, question: Question) {
+    /// A client asks something. Every query gets one answer.
+    pub fn handle_query(&mut self, now: Time, id: QueryId, query: Query) {
         self.follow(now);
-        if question == Question::Status {
+        if query == Query::Status {
             let status = self.status();
             return self.answer(id, Answer::Status(status));
         }
-        let refusal = match &question {
-            Question::Listen(listen) if self.tells_as_follower(listen) => None,
+        let refusal = match &query {
+            Query::Listen(listen) if self.tells_as_follower(listen) => None,
             _ => self.redirect(),
         };
-        let has_room = self.has_room(&question) && !self.has_to_wait(now, &question);
+        let has_room = self.has_room(&query) && !self.has_to_wait(now, &query);
         let refusal = refusal.or((!has_room).then_some(Answer::Later));
         if let Some(answer) = refusal {
             self.answer(id, answer);
             return;
         }
-        match question {
-            Question::Begin { node, heard } => {
+        match query {
+            Query::Begin { node, heard } => {
                 let lot = self.rng.random();
                 let join = Command::Join { node, lot, heard };
                 self.append(id, Ticket::Join(lot), join);
             }
-            // Of two foundings, only the one that can decide something is the present one.
-            Question::Listen(listen) if self.is_of_another_founding(&listen) => {
-                self.confirm(now, id, Question::Listen(listen));
+            // Of two foundings, only the one that can decide something is the current one.
+            Query::Listen(listen) if self.is_of_another_founding(&listen) => {
+                self.confirm(now, id, Query::Listen(listen));
             }
-            Question::Listen(listen) => {
+            Query::Listen(listen) => {
                 if let Some(earlier) = self.feed.listeners.push(now, id, listen) {
                     self.answer(earlier, Answer::Later);
                 }
                 self.tell(now, id, false);
             }
-            Question::Do {
+            Query::Do {
                 client,
                 number,
                 action,
@@ -314,30 +314,30 @@ impl Elector {
                 };
                 self.append(id, Ticket::Do(client, number), command);
             }
-            question => self.confirm(now, id, question),
+            query => self.confirm(now, id, query),
         }
         self.follow(now);
     }
 
-    /// Whether a question may wait for its answer, which one that makes no sense may not.
-    fn has_room(&self, question: &Question) -> bool {
+    /// Whether a query is well-formed, and there is room for it to wait.
+    fn has_room(&self, query: &Query) -> bool {
         let waiting = self.confirming.len() + self.deciding.len() + self.feed.listeners.len();
-        let is_taken = match question {
-            Question::Listen(listen) => self.feed.listeners.has_room(listen.channels.len()),
-            Question::Do {
+        let is_taken = match query {
+            Query::Listen(listen) => self.feed.listeners.has_room(listen.channels.len()),
+            Query::Do {
                 action: Action::Append { batch, .. },
                 ..
             } => batch.is_sound(),
             _ => true,
         };
-        is_taken && waiting < QUESTIONS_MAX
+        is_taken && waiting < QUERIES_MAX
     }
 
     /// Whether messages would come faster than clients can get them.
-    fn has_to_wait(&mut self, now: Time, question: &Question) -> bool {
+    fn has_to_wait(&mut self, now: Time, query: &Query) -> bool {
         let appends = matches!(
-            question,
-            Question::Do {
+            query,
+            Query::Do {
                 action: Action::Append { .. },
                 ..
             }
@@ -364,7 +364,7 @@ impl Elector {
     }
 
     /// Tells a listener what is new, if there is something or it has waited long enough.
-    fn tell(&mut self, now: Time, id: QuestionId, is_due: bool) {
+    fn tell(&mut self, now: Time, id: QueryId, is_due: bool) {
         let Some(listen) = self.feed.listeners.get(id) else {
             return;
         };
@@ -388,7 +388,7 @@ impl Elector {
         self.answer(id, answer);
     }
 
-    /// As the leader, the follower that tells a node sooner what comes next: each of them serves some nodes.
+    /// As the leader, the follower that can serve this node's listeners sooner. The nodes are spread over the followers.
     fn sooner_for(&self, node: NodeId) -> Option<u8> {
         let seats = self.seat.informed_seats();
         let lot = usize::from(node.as_bytes()[0]);
@@ -425,10 +425,10 @@ impl Elector {
         }
     }
 
-    fn append(&mut self, id: QuestionId, ticket: Ticket, command: Command) {
+    fn append(&mut self, id: QueryId, ticket: Ticket, command: Command) {
         // The effect may follow at once, where one elector decides alone.
         if let Some(earlier) = self.deciding.insert(ticket, id) {
-            // It was asked again, and gets its answer there.
+            // The query was repeated, and the repetition gets the real answer.
             self.answer(earlier, Answer::Later);
         }
         if self.seat.append([command]) == 0 {
@@ -437,24 +437,20 @@ impl Elector {
         }
     }
 
-    /// Asks a majority whether this voter leads still, and keeps the question until then.
-    fn confirm(&mut self, now: Time, id: QuestionId, question: Question) {
-        if let Question::Renew(client) = question
+    /// Asks a majority whether this voter still leads, and keeps the query until then.
+    fn confirm(&mut self, now: Time, id: QueryId, query: Query) {
+        if let Query::Renew(client) = query
             && !self.leases.renew(now, client)
         {
             return self.answer(id, Answer::Gone);
         }
         match self.seat.confirm() {
-            Some(round) => self.confirming.push_back(Confirming {
-                round,
-                id,
-                question,
-            }),
+            Some(round) => self.confirming.push_back(Confirming { round, id, query }),
             None => self.answer(id, Answer::Later),
         }
     }
 
-    /// Carries on what the voter has come to.
+    /// Passes on the seat's letters and effects.
     fn follow(&mut self, now: Time) {
         let group = self.seat.group().map(|(group, _)| group);
         let ballot = self.seat.replica().and_then(|replica| replica.leads_in());
@@ -477,14 +473,14 @@ impl Elector {
         self.answer_confirmed();
         let service = self.service();
         if mem::replace(&mut self.service, service) != service {
-            // Clients ask again, and hear whom.
+            // Clients ask again, and are redirected.
             let answer = self.redirect().unwrap_or(Answer::Later);
-            self.give_up_questions(&answer);
+            self.give_up_queries(&answer);
         }
     }
 
-    /// Answers whoever asked for it, and notes who has waited for it.
-    fn on_effect(&mut self, effect: Effect, awaited: &mut BTreeSet<QuestionId>) {
+    /// Answers the query that caused an effect, and collects the listeners that wait for it.
+    fn on_effect(&mut self, effect: Effect, awaited: &mut BTreeSet<QueryId>) {
         let Effect {
             joined,
             answer,
@@ -524,17 +520,17 @@ impl Elector {
             if next.round > confirmed {
                 break;
             }
-            let answer = match &next.question {
-                Question::Renew(client) if state.knows(*client) => Answer::Renewed {
+            let answer = match &next.query {
+                Query::Renew(client) if state.knows(*client) => Answer::Renewed {
                     owned: state.owned_by(*client).cloned().collect(),
                     ahead: state.ahead_of(*client).cloned().collect(),
                 },
-                Question::Renew(_) => Answer::Gone,
-                Question::Owner(role) => Answer::Owner {
+                Query::Renew(_) => Answer::Gone,
+                Query::Owner(role) => Answer::Owner {
                     grant: state.owner(role).cloned(),
                     is_claimed: state.is_claimed(role),
                 },
-                Question::Listen(listen) => {
+                Query::Listen(listen) => {
                     let ahead = listen.ahead_of(state);
                     let news = self.feed.news(state, listen);
                     let news = news.filter(|_| ahead.is_empty());
@@ -552,8 +548,8 @@ impl Elector {
         }
     }
 
-    /// Answers all that waits: this voter does not lead any more.
-    fn give_up_questions(&mut self, answer: &Answer) {
+    /// Answers all pending queries, because this voter has stopped leading.
+    fn give_up_queries(&mut self, answer: &Answer) {
         let confirming = mem::take(&mut self.confirming).into_iter();
         let deciding = mem::take(&mut self.deciding).into_values();
         let listening = self.feed.listeners.ids();
@@ -566,7 +562,7 @@ impl Elector {
             .extend(ids.map(|id| Output::Answer(id, answer.clone())));
     }
 
-    /// As the leader, declares clients gone whose leases have run out, and begins to grant roles once all earlier ones have.
+    /// As the leader, expires the clients whose leases have run out, and begins to grant roles once all earlier leases have.
     fn expire_clients(&mut self, now: Time) {
         let Some(replica) = self.seat.replica().filter(|replica| replica.is_leader()) else {
             return;
@@ -584,7 +580,7 @@ impl Elector {
         }
     }
 
-    fn answer(&mut self, id: QuestionId, answer: Answer) {
+    fn answer(&mut self, id: QueryId, answer: Answer) {
         self.outputs.push_back(Output::Answer(id, answer));
     }
 }
@@ -599,11 +595,11 @@ mod tests {
     use crate::state::Ordered;
 
     /// Asks the only elector something, and gives its answer if there is one.
-    fn ask(elector: &mut Elector, now: Time, id: u64, question: Question) -> Option<Answer> {
-        elector.handle_question(now, QuestionId(id), question);
+    fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<Answer> {
+        elector.handle_query(now, QueryId(id), query);
         let mut answers = std::iter::from_fn(|| elector.poll_output());
         answers.find_map(|output| match output {
-            Output::Answer(QuestionId(of), answer) if of == id => Some(answer),
+            Output::Answer(QueryId(of), answer) if of == id => Some(answer),
             _ => None,
         })
     }
@@ -618,7 +614,7 @@ mod tests {
             now = now + BEAT;
             elector.handle_timeout(now);
         }
-        let begin = Question::Begin { node, heard: 0 };
+        let begin = Query::Begin { node, heard: 0 };
         let Some(Answer::Begun(client)) = ask(&mut elector, now, 1, begin) else {
             panic!("it leads alone");
         };
@@ -626,14 +622,14 @@ mod tests {
             let mut batch = BatchBuilder::default();
             batch.push(&vec![0; 1 << 20]);
             let (channel, batch) = (ledger.clone(), batch.finish(Epoch(1)));
-            Question::Do {
+            Query::Do {
                 client,
                 number,
                 action: Action::Append { channel, batch },
             }
         };
         let listen = |position| {
-            Question::Listen(Listen {
+            Query::Listen(Listen {
                 listener: (node, 0),
                 client: None,
                 fence: 0,
@@ -663,7 +659,7 @@ mod tests {
         // Four messages at a time: no more than 24 MiB are left after the fifth answer.
         let first = waits.iter().position(|waits| !waits);
         assert_eq!(first, Some(4), "{waits:?}");
-        // Nobody waits for one that does not ask for more.
+        // Senders do not wait for a listener that stops asking.
         ask(&mut elector, now, 300, listen(0));
         assert!(elector.has_to_wait(now, &append(41)));
         assert!(!elector.has_to_wait(now + Duration::from_millis(500), &append(41)));

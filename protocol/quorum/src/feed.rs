@@ -10,15 +10,15 @@ use crate::listeners::{Listen, Listeners, News, Since};
 use crate::recall::{Recall, Recalling};
 use crate::state::{Ordered, State};
 
-/// Senders wait while a client that listens is so much behind: well before anything is forgotten that it has not got.
+/// Senders wait while a listener lags by this much, which is well before the history drops what it lacks.
 const BEHIND_BYTES_MAX: usize = 24 << 20;
-/// They do not wait for one that has not asked for more for so long.
+/// Senders do not wait for a listener that has been silent for this long.
 const BEHIND_FOR: Duration = Duration::from_millis(500);
-/// A client that is so much behind gets its messages from the leader, which has senders wait for it.
+/// A client that lags by this much gets its messages from the leader, which makes senders wait for it.
 const TOLD_BY_FOLLOWER_BYTES_MAX: usize = 8 << 20;
-/// One that is no more behind than this may ask a follower.
+/// A client that lags by at most this much may ask a follower.
 const NEAR_BYTES_MAX: usize = 1 << 20;
-/// News take no further messages once they have so many bytes.
+/// An answer of this many bytes takes no further messages.
 const NEWS_BYTES_FULL: usize = 4 << 20;
 
 /// The clients that listen to one elector, and what it can tell them.
@@ -55,14 +55,14 @@ impl Feed {
         asked
     }
 
-    /// Another elector asks for messages, or has them; gives what to send to whom.
+    /// Another elector asks for messages, or has them; returns what to send to whom.
     pub(crate) fn on_recall(
         &mut self,
         state: &State,
         from: u8,
         recall: Recall,
     ) -> Option<(u8, Recall)> {
-        if recall.is_question() {
+        if recall.is_query() {
             return Some((from, recall.answer(state.founded(), &self.history)));
         }
         let recalling = self.recalling.as_mut()?;
@@ -77,7 +77,7 @@ impl Feed {
         !self.behind.is_empty()
     }
 
-    /// Notes how far behind a client is that is told these news; says whether it is near the end.
+    /// Notes how far behind a client is that is told these news; returns whether it is near the end.
     pub(crate) fn note_told(&mut self, now: Time, listener: (NodeId, u8), news: &News) -> bool {
         let left = news.messages.iter();
         let left = left.map(|ordered| self.history.bytes_since(&ordered.channel, ordered.next()));
@@ -106,7 +106,7 @@ impl Feed {
         listen.client.is_none() && has_all && behind <= TOLD_BY_FOLLOWER_BYTES_MAX
     }
 
-    /// What a client does not know yet; nothing, if this elector is about to get messages that it lacks.
+    /// What a client does not know yet; `None` if this elector is about to get messages that it lacks.
     pub(crate) fn news(&self, state: &State, listen: &Listen) -> Option<News> {
         let mut news = News {
             fence: state.last_fence(),

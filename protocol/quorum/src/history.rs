@@ -6,7 +6,7 @@ use rolecast_membership::RoleName;
 
 use crate::state::Ordered;
 
-/// So much memory the messages of all channels take together.
+/// The memory bound for the messages of all channels.
 const KEPT_BYTES: usize = 64 << 20;
 /// What a batch takes besides its messages.
 const BATCH_BYTES: usize = 256;
@@ -16,7 +16,7 @@ const BATCH_BYTES: usize = 256;
 pub(crate) struct History {
     /// The last batches of the founding, one after the other.
     batches: VecDeque<Ordered>,
-    /// The number of the first one. A peer may say any number: none is too large to go on from.
+    /// The number of the first batch. A peer may send any number, so no value may cause an overflow.
     first: u64,
     /// The numbers of the batches of each channel.
     channels: BTreeMap<RoleName, VecDeque<u64>>,
@@ -88,7 +88,7 @@ impl History {
         before
     }
 
-    /// Puts batches before the first one; false if they do not fit there, or there is no room for more.
+    /// Puts batches before the first one; returns false if they do not fit there, or there is no room for more.
     pub(crate) fn prepend(&mut self, batches: Vec<Ordered>) -> bool {
         for ordered in batches.into_iter().rev() {
             let fits = ordered.number.wrapping_add(1) == self.first;

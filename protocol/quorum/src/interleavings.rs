@@ -34,14 +34,14 @@ impl Machine for Journal {
     }
 }
 
-/// From whom, to whom, what.
+/// The sender, the receiver and the message.
 type Sent = (usize, usize, Message<Journal>);
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     voters: Vec<Replica<Journal>>,
-    /// Messages on their way, in an order that follows from what they say.
-    under_way: Vec<Sent>,
+    /// Messages in flight, in an order that follows from what they say.
+    in_flight: Vec<Sent>,
     campaigns: u8,
     appended: u8,
 }
@@ -69,18 +69,18 @@ impl World {
         self.voters[voter].take_effects();
         self.voters[voter].forget_counters();
         for (to, mut message) in self.voters[voter].take_messages() {
-            // Two worlds that differ in these only are one.
+            // Two worlds that differ only in these numbers are equivalent.
             if let Message::Accept { round, .. } | Message::Accepted { round, .. } = &mut message {
                 *round = 0;
             }
-            self.under_way.push((voter, to, message));
+            self.in_flight.push((voter, to, message));
         }
         let voters = &self.voters;
-        self.under_way
+        self.in_flight
             .retain(|(from, to, message)| !voters[*to].is_past(*from, message));
-        self.under_way
+        self.in_flight
             .sort_by_cached_key(|sent| format!("{sent:?}"));
-        self.under_way.dedup();
+        self.in_flight.dedup();
     }
 
     fn agree(&self) -> bool {
@@ -100,7 +100,7 @@ impl Model for Case {
         let voter = |me| Replica::new(me, VOTERS, 0, Journal::default());
         vec![World {
             voters: (0..VOTERS).map(voter).collect(),
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             campaigns: 0,
             appended: 0,
         }]
@@ -115,7 +115,7 @@ impl Model for Case {
             let leaders = (0..VOTERS).filter(|voter| world.voters[*voter].is_leader());
             actions.extend(leaders.map(Action::Append));
         }
-        actions.extend((0..world.under_way.len()).map(Action::Deliver));
+        actions.extend((0..world.in_flight.len()).map(Action::Deliver));
     }
 
     fn next_state(&self, world: &World, action: Action) -> Option<World> {
@@ -135,7 +135,7 @@ impl Model for Case {
                 voter
             }
             Action::Deliver(place) => {
-                let (from, to, message) = next.under_way.remove(place);
+                let (from, to, message) = next.in_flight.remove(place);
                 next.voters[to].handle(from, message);
                 to
             }

@@ -6,9 +6,9 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A voter of which nothing came for so many beats is out of reach.
+/// A voter that is silent for this many beats is unreachable.
 const SILENT_BEATS: u8 = 4;
-/// So many beats a candidate, and a leader that has just won, has time to find followers.
+/// How many beats a candidate, or a leader that has just won, has to find followers.
 const TRIAL_BEATS: u8 = 8;
 
 /// The number of an attempt to lead; of two attempts the larger one wins.
@@ -18,7 +18,7 @@ const TRIAL_BEATS: u8 = 8;
 pub struct Ballot {
     /// Rises with every attempt. Zero if there was none.
     pub number: u64,
-    /// The place of the voter that wants to lead, among its group.
+    /// The candidate's index in its group.
     pub voter: usize,
 }
 
@@ -32,11 +32,11 @@ pub struct Heartbeat {
     pub hears_leader: bool,
     /// Whether it leads with a majority behind it, or follows a voter that does.
     pub is_content: bool,
-    /// Up to where it knows what is decided.
+    /// The end of the entries that it knows to be decided.
     pub decided: u64,
 }
 
-/// What a voter is in its present ballot.
+/// What a voter is in its current ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Office {
     Follower,
@@ -125,7 +125,7 @@ impl Leadership {
 
     /// One beat of the clock: what to tell the others, and whether to try to lead.
     ///
-    /// `lot` spreads those that would try at the same time.
+    /// `lot` is a random number that spreads simultaneous campaigns.
     pub(crate) fn beat(&mut self, promised: Ballot, office: Office, lot: u64) -> (Heartbeat, bool) {
         for heard in &mut self.heard {
             heard.beats_ago = heard.beats_ago.saturating_add(1);

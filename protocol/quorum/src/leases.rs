@@ -1,6 +1,6 @@
-//! Which clients a leader takes for gone.
+//! When a leader expires a client.
 //!
-//! A client counts its lease from when it *sent* the renewal, and the leader from when that came, so that the client's ends first.
+//! A client counts its lease from when it *sent* the renewal, and the leader from when the renewal arrived, so the client's lease ends first.
 //! The two spans leave room for clocks that run a fifth apart: 2 s on the slowest clock are over before 3.5 s on the fastest.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,9 +15,9 @@ use crate::voter::GroupId;
 
 /// How long a client owns its roles after it sent a renewal that was confirmed.
 pub const LEASE: Duration = Duration::from_millis(2_000);
-/// How long after its last renewal a client is taken for gone.
+/// How long after its last renewal a client is expired.
 pub const EXPIRY: Duration = Duration::from_millis(3_500);
-/// A leader that looks less often than this stood still, and may have missed renewals.
+/// A leader that checks less often than this was paused, and may have missed renewals.
 const STOOD_STILL: Duration = Duration::from_millis(1_000);
 
 /// Which leadership it is: of which group, in which ballot.
@@ -27,7 +27,7 @@ pub(crate) type Term = (GroupId, Ballot);
 #[derive(Default)]
 pub(crate) struct Leases {
     term: Option<Term>,
-    /// No client is taken for gone sooner than [`EXPIRY`] after this.
+    /// No client is expired sooner than [`EXPIRY`] after this.
     since: Time,
     looked_at: Time,
     renewed: BTreeMap<Client, Time>,
@@ -58,7 +58,7 @@ impl Leases {
         self.term.is_some() && now.since(self.since) >= EXPIRY
     }
 
-    /// A client has renewed its lease; false if it comes too late.
+    /// A client has renewed its lease; returns false if it comes too late.
     pub(crate) fn renew(&mut self, now: Time, client: Client) -> bool {
         let is_in_time = !self.expiring.contains(&client);
         if is_in_time {
@@ -76,7 +76,7 @@ impl Leases {
         let clients: BTreeSet<Client> = clients.collect();
         self.renewed.retain(|client, _| clients.contains(client));
         self.expiring.retain(|client| clients.contains(client));
-        // One that has just begun, or that an earlier leader knew, has its full time from here on.
+        // A client that has just begun, or that an earlier leader knew, gets a full lease from here on.
         let from = match planted!(ExpiredAtOnce) {
             true => Time::ZERO,
             false => now,

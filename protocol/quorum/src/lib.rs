@@ -1,20 +1,20 @@
-//! One answer for all nodes of a mesh: a replicated log that a few voters keep in memory.
+//! Consensus for a mesh: a replicated log that a few voters keep in memory.
 //!
 //! [`Elector`] is one voter that answers clients, without I/O, clock or entropy: its driver tells it what time it is, what other seats sent and what clients ask, and carries its outputs.
 //!
-//! | file | question |
+//! | file | contents |
 //! | --- | --- |
-//! | `elector.rs` | what do clients hear? |
-//! | `listeners.rs`, `history.rs` | what is new, and what was? |
-//! | `claimant.rs` | what does a process own? |
-//! | `receiver.rs` | which messages does it have? |
-//! | `contact.rs` | which elector does it ask? |
-//! | `leases.rs` | which clients are gone? |
-//! | `state.rs`, `owners.rs` | what do decided commands mean? |
-//! | `seat.rs` | who votes? |
-//! | `replica.rs` | what is decided? |
-//! | `leadership.rs` | who leads, and since when does nobody? |
-//! | `log.rs` | what does this voter have, and what has it led to? |
+//! | `elector.rs` | the queries of clients, and their answers |
+//! | `listeners.rs`, `history.rs` | waiting clients, and the kept messages |
+//! | `claimant.rs` | the client that claims roles and submits messages |
+//! | `receiver.rs` | the client that receives ordered messages |
+//! | `contact.rs` | which elector a client asks |
+//! | `leases.rs` | the expiry of clients |
+//! | `state.rs`, `owners.rs` | the replicated state machine |
+//! | `seat.rs` | the membership of the voting group |
+//! | `replica.rs` | log replication |
+//! | `leadership.rs` | detecting a failed leader |
+//! | `log.rs` | one voter's log, and the state that it leads to |
 
 mod batch;
 #[cfg(feature = "canaries")]
@@ -44,7 +44,7 @@ mod voter;
 pub use batch::{Batch, BatchBuilder, MESSAGE_BYTES_MAX, Messages};
 pub use claimant::{Change, Claimant, Outcome, Ticket};
 pub use contact::Ask;
-pub use elector::{Answer, Elector, Mail, Output, Question, QuestionId, Status};
+pub use elector::{Answer, Elector, Mail, Output, Query, QueryId, Status};
 pub use leadership::{Ballot, Heartbeat};
 pub use leases::{EXPIRY, LEASE};
 pub use listeners::{LISTEN_FOR, Listen, News, Since};

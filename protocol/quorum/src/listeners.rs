@@ -1,7 +1,7 @@
 //! Clients that wait until there is something to tell them: messages in an order, or a role that is theirs.
 //!
 //! A client asks with [`Listen`] and gets [`News`], at once if there are some and otherwise as soon as there are.
-//! So it takes no more than it has room for, says itself from where it goes on, and finds the next leader by asking.
+//! So the client takes no more than it has room for, names its own resume position, and finds the next leader by asking.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -9,19 +9,19 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 use serde::{Deserialize, Serialize};
 
-use crate::elector::QuestionId;
+use crate::elector::QueryId;
 use crate::owners::Grant;
 use crate::state::{Client, Ordered, POSITION_MAX, State};
 
-/// A client hears after so long that there is nothing new, so that it notices when its elector does not lead any more.
+/// After this long a client is told that there is no news, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
-/// So many channels wait for messages at most, of all clients.
+/// The most channels that all waiting clients listen to together.
 const CHANNELS_MAX: usize = 262_144;
 
 /// What a client wants to hear of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listen {
-    /// The node that asks, and a number for what it asks: a later question takes the place of an earlier one.
+    /// The node that asks, and a number for what it asks: a later query takes the place of an earlier one.
     pub listener: (NodeId, u8),
     /// Who it is, if it claims roles.
     pub client: Option<Client>,
@@ -65,7 +65,7 @@ pub enum Since {
         /// The position.
         position: u64,
     },
-    /// It begins, so many messages before the next one, as far as they are kept.
+    /// The client is starting, this many messages before the next one, as far as they are kept.
     Back(u32),
 }
 
@@ -95,9 +95,9 @@ impl News {
 /// The clients that wait.
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
-    waiting: BTreeMap<QuestionId, (Time, Listen)>,
-    by_listener: BTreeMap<(NodeId, u8), QuestionId>,
-    by_channel: BTreeMap<RoleName, BTreeSet<QuestionId>>,
+    waiting: BTreeMap<QueryId, (Time, Listen)>,
+    by_listener: BTreeMap<(NodeId, u8), QueryId>,
+    by_channel: BTreeMap<RoleName, BTreeSet<QueryId>>,
     channels: usize,
 }
 
@@ -111,8 +111,8 @@ impl Listeners {
         self.channels + channels <= CHANNELS_MAX
     }
 
-    /// Has a client wait; gives its earlier question, which nobody waits for any more.
-    pub(crate) fn push(&mut self, now: Time, id: QuestionId, listen: Listen) -> Option<QuestionId> {
+    /// Adds a waiting client; returns its earlier query, which this one replaces.
+    pub(crate) fn push(&mut self, now: Time, id: QueryId, listen: Listen) -> Option<QueryId> {
         let earlier = self.by_listener.get(&listen.listener).copied();
         earlier.into_iter().for_each(|earlier| self.remove(earlier));
         self.by_listener.insert(listen.listener, id);
@@ -125,11 +125,11 @@ impl Listeners {
         earlier
     }
 
-    pub(crate) fn get(&self, id: QuestionId) -> Option<&Listen> {
+    pub(crate) fn get(&self, id: QueryId) -> Option<&Listen> {
         self.waiting.get(&id).map(|(_, listen)| listen)
     }
 
-    pub(crate) fn remove(&mut self, id: QuestionId) {
+    pub(crate) fn remove(&mut self, id: QueryId) {
         let Some((_, listen)) = self.waiting.remove(&id) else {
             return;
         };
@@ -145,26 +145,26 @@ impl Listeners {
         }
     }
 
-    /// Who waits for messages of a channel.
-    pub(crate) fn of_channel(&self, channel: &RoleName) -> impl Iterator<Item = QuestionId> {
+    /// The queries that wait for messages of a channel.
+    pub(crate) fn of_channel(&self, channel: &RoleName) -> impl Iterator<Item = QueryId> {
         self.by_channel.get(channel).into_iter().flatten().copied()
     }
 
-    /// Who waits for roles of a client.
-    pub(crate) fn of_client(&self, client: Client) -> impl Iterator<Item = QuestionId> {
+    /// The queries that wait for roles of a client.
+    pub(crate) fn of_client(&self, client: Client) -> impl Iterator<Item = QueryId> {
         let waiting = self.waiting.iter();
         let waiting = waiting.filter(move |(_, (_, listen))| listen.client == Some(client));
         waiting.map(|(id, _)| *id)
     }
 
-    /// Who has waited long enough.
-    pub(crate) fn due(&self, now: Time) -> Vec<QuestionId> {
+    /// The queries that have timed out.
+    pub(crate) fn due(&self, now: Time) -> Vec<QueryId> {
         let waiting = self.waiting.iter();
         let due = waiting.filter(|(_, (until, _))| *until <= now);
         due.map(|(id, _)| *id).collect()
     }
 
-    pub(crate) fn ids(&self) -> Vec<QuestionId> {
+    pub(crate) fn ids(&self) -> Vec<QueryId> {
         self.waiting.keys().copied().collect()
     }
 }

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::machine::{Entry, Machine};
 
-/// Decided entries are kept for voters that are behind until they take so much memory.
+/// The memory bound for decided entries that are kept for lagging voters.
 const KEPT_BYTES: usize = 1 << 20;
-/// So many decided entries are kept at most.
+/// The most decided entries that are kept.
 const KEPT_MAX: u64 = 4_096;
 
 /// The entries of a log from some place on.
@@ -125,7 +125,7 @@ impl<M: Machine> Log<M> {
         self.entries.push_back(entry);
     }
 
-    /// Appends what is new of a suffix of the same leader's log; false if something is missing before it.
+    /// Appends what is new of a suffix of the same leader's log; returns false if something is missing before it.
     pub(crate) fn extend(&mut self, suffix: Suffix<M>) -> bool {
         if suffix.start > self.end() {
             return suffix.state.is_some() && self.adopt(suffix);
@@ -136,7 +136,7 @@ impl<M: Machine> Log<M> {
         true
     }
 
-    /// Replaces all that is not decided by another voter's log; false if something is missing before it.
+    /// Replaces all that is not decided by another voter's log; returns false if something is missing before it.
     pub(crate) fn adopt(&mut self, suffix: Suffix<M>) -> bool {
         if suffix.start > self.decided {
             let Some(state) = suffix.state else {

@@ -1,4 +1,4 @@
-//! Who owns a role, and who is next.
+//! The owner of each unique role, and the queue of its claimants.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use crate::canary::planted;
 use crate::state::Client;
 
-/// So many claims wait or hold at most, of all clients.
+/// The most claims of all clients together, granted or waiting.
 const CLAIMS_MAX: usize = 65_536;
 
 /// A client owns a role.
@@ -59,7 +59,7 @@ impl Claims {
 }
 
 impl Owners {
-    /// Nobody owns anything; fences go on after this number.
+    /// A state without owners, whose fences continue after this number.
     pub(crate) fn new(fence: u64) -> Self {
         Owners {
             fence: match planted!(FenceStartsOver) {
@@ -85,7 +85,7 @@ impl Owners {
         self.fence
     }
 
-    /// How many claims there are, of those who own a role and those who wait.
+    /// The number of claims, granted or waiting.
     pub(crate) fn claims(&self) -> usize {
         self.claims
     }
@@ -127,7 +127,7 @@ impl Owners {
         roles.iter().filter_map(|role| self.grant(role)).collect()
     }
 
-    /// A client wants to own a role; false if there are too many claims.
+    /// A client wants to own a role; returns false if there are too many claims.
     pub(crate) fn claim(
         &mut self,
         (client, number): (Client, u64),
@@ -182,7 +182,7 @@ impl Owners {
         grants.flatten().collect()
     }
 
-    /// Gives a role that nobody owns to who has waited longest.
+    /// Grants an unowned role to the client that has waited longest.
     fn grant(&mut self, role: &RoleName) -> Option<Grant> {
         let claims = self.roles.get_mut(role).filter(|_| self.is_open)?;
         if claims.owner.is_some() {

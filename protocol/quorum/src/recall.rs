@@ -1,26 +1,26 @@
 //! How an elector that has just joined gets the messages that the others keep.
 //!
-//! The log tells it how far all channels are, and not what was said in them.
-//! It asks one member after the other for what came before that which it has, a piece at a time, until none has more.
+//! The log gives it the position of each channel, but not the earlier messages.
+//! It asks one member after the other for the batches before its own, a piece at a time, until none has more.
 
 use serde::{Deserialize, Serialize};
 
 use crate::history::History;
 use crate::state::Ordered;
 
-/// One piece has about so many bytes.
+/// The approximate size of one piece.
 const PIECE_BYTES: usize = 4 << 20;
-/// A member that has not answered after so many beats is not waited for.
+/// How many beats to wait for a member's answer.
 const PATIENCE_BEATS: u8 = 6;
 
 /// What electors say to each other about kept messages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Recall {
-    /// The founding of which both have to be.
+    /// The founding to which both electors must belong.
     founded: u64,
     /// The number of the first batch that the asking elector has.
     before: u64,
-    /// What comes before it; nothing in a question.
+    /// The batches before it; `None` in a query.
     batches: Option<Vec<Ordered>>,
 }
 
@@ -40,12 +40,12 @@ impl Recalling {
         }
     }
 
-    /// Whether nobody is left to ask.
+    /// Whether no member is left to ask.
     pub(crate) fn is_over(&self) -> bool {
         self.whom.is_empty()
     }
 
-    /// One beat of the clock: whom to ask for what, if somebody is to be asked.
+    /// Handles a beat; returns the next query and its destination, if one is due.
     pub(crate) fn beat(&mut self, founded: u64, history: &History) -> Option<(u8, Recall)> {
         let is_late = self.silent_beats >= PATIENCE_BEATS;
         if is_late {
@@ -53,19 +53,19 @@ impl Recalling {
         }
         let asks = is_late || self.silent_beats == 0;
         self.silent_beats = if is_late { 1 } else { self.silent_beats + 1 };
-        asks.then(|| self.question(founded, history)).flatten()
+        asks.then(|| self.query(founded, history)).flatten()
     }
 
-    fn question(&self, founded: u64, history: &History) -> Option<(u8, Recall)> {
-        let question = Recall {
+    fn query(&self, founded: u64, history: &History) -> Option<(u8, Recall)> {
+        let query = Recall {
             founded,
             before: history.first(),
             batches: None,
         };
-        Some((*self.whom.last()?, question))
+        Some((*self.whom.last()?, query))
     }
 
-    /// A member has answered; gives the next question.
+    /// A member has answered; returns the next query.
     pub(crate) fn take(
         &mut self,
         from: u8,
@@ -85,13 +85,13 @@ impl Recalling {
             self.whom.clear();
         }
         self.silent_beats = 1;
-        self.question(founded, history)
+        self.query(founded, history)
     }
 }
 
 impl Recall {
     /// Whether it asks for something.
-    pub(crate) fn is_question(&self) -> bool {
+    pub(crate) fn is_query(&self) -> bool {
         self.batches.is_none()
     }
 

@@ -10,16 +10,16 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::contact::{Ask, Contact, Open, pause_after};
-use crate::elector::{Answer, Question};
+use crate::elector::{Answer, Query};
 use crate::listeners::{LISTEN_FOR, Listen, News, Since};
 use crate::state::Ordered;
 
-/// An elector that does not answer so long after it should have is given up.
+/// How long past its deadline an elector's answer is awaited.
 const GRACE: Duration = Duration::from_millis(500);
-/// A channel without a message for so long is asked for together with all others that are quiet.
+/// A channel without a message for this long counts as quiet; all quiet channels share one query.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 
-/// No channel gets as far.
+/// No channel reaches this position.
 const POSITION_MAX: u64 = 1 << 62;
 
 /// What a process gets.
@@ -27,7 +27,7 @@ const POSITION_MAX: u64 = 1 << 62;
 pub enum Receipt {
     /// A channel begins here.
     Begins(RoleName, u64),
-    /// The next messages of a channel, without so many of the first ones.
+    /// The next messages of a channel, and how many of the first ones to skip.
     Messages(Ordered, u32),
     /// What was at these positions of a channel is not kept any more.
     Missed(RoleName, std::ops::Range<u64>),
@@ -43,9 +43,9 @@ struct Progress {
     is_full: bool,
 }
 
-/// One of two questions that are open at the same time.
+/// One of two queries that are open at the same time.
 ///
-/// What is asked for busy channels comes back often, and does not name all that are quiet.
+/// The query for busy channels is repeated often, and so does not list the quiet ones.
 #[derive(Clone, Copy, Debug, Default)]
 struct Listening {
     open: Option<Open>,
@@ -174,18 +174,18 @@ impl Receiver {
             .collect();
         listening.ask_at = now + LISTEN_FOR;
         if !channels.is_empty() {
-            let question = Question::Listen(Listen {
+            let query = Query::Listen(Listen {
                 listener: (self.node, u8::from(busy)),
                 client: None,
                 fence: 0,
                 bytes_max: self.bytes_max,
                 channels,
             });
-            listening.open = Some(self.contact.ask(now, question, LISTEN_FOR + GRACE));
+            listening.open = Some(self.contact.ask(now, query, LISTEN_FOR + GRACE));
         }
     }
 
-    /// An elector has answered; nothing, if it could not be reached.
+    /// Handles an elector's answer; `None` if the elector was unreachable.
     pub fn handle_answer(&mut self, now: Time, id: u64, answer: Option<Answer>) {
         for listening in &mut self.listening {
             let Some(open) = listening.open.filter(|open| open.id == id) else {
@@ -232,7 +232,7 @@ impl Receiver {
             let Since::Position { position: next, .. } = progress.since else {
                 continue;
             };
-            // An answer to an earlier question may say again what is known, and a peer may say anything.
+            // An answer to an earlier query may say again what is known, and a peer may say anything.
             let makes_sense = ordered.batch.is_sound() && ordered.first < POSITION_MAX;
             if ordered.next() <= next || !makes_sense {
                 continue;
@@ -254,7 +254,7 @@ impl Receiver {
         }
     }
 
-    /// The busy channels are others than before, or the quiet ones: what was asked for them is not right any more.
+    /// Replaces the query for the busy or the quiet channels, because that set has changed.
     fn ask_anew(&mut self, now: Time, busy: bool) {
         self.listening[usize::from(busy)] = Listening {
             open: None,

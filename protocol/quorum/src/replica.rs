@@ -4,7 +4,7 @@
 //! As in Viewstamped Replication (Oki and Liskov), a follower takes over the whole log of its leader, so that one number, `accepted`, says in which ballot all its entries were accepted.
 //! Voters keep everything in memory. One that starts again is another voter, with another name, and does not take part in this group.
 //!
-//! Any message may be lost, late, doubled or overtaken by others.
+//! Any message may be lost, delayed, duplicated or reordered.
 
 use std::mem;
 
@@ -15,13 +15,13 @@ use crate::leadership::{Ballot, Heartbeat, Leadership, Office};
 use crate::log::{Log, Suffix};
 use crate::machine::{Entry, Machine};
 
-/// A leader appends nothing more while so much is not decided.
+/// A leader appends nothing while this many bytes are undecided.
 const UNDECIDED_BYTES_MAX: usize = 8 << 20;
-/// Entries of so many bytes go to a follower at once that need not have them to decide: well before they are forgotten.
+/// A follower that is not needed for the quorum is sent its entries at once when this many bytes are unsent, well before the log drops them.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
-/// No log gets as far: a million entries a second would take 290,000 years.
+/// No log reaches this place: a million entries a second would take 290,000 years.
 const PLACE_MAX: u64 = 1 << 63;
-/// A follower that said nothing for so many beats is sent again what it has not acknowledged.
+/// A follower that is silent for this many beats is resent its unacknowledged entries.
 const RESEND_BEATS: u8 = 4;
 
 /// What voters of one group say to each other.
@@ -87,7 +87,7 @@ pub enum Message<M: Machine> {
 }
 
 impl<M: Machine> Message<M> {
-    /// Whether the places in it are such as a log comes to.
+    /// Whether the log places in the message are plausible.
     fn is_sane(&self) -> bool {
         match self {
             Message::Promise { report, .. } => report.entries.start < PLACE_MAX,
@@ -229,7 +229,7 @@ impl<M: Machine> Replica<M> {
         mem::take(&mut self.messages)
     }
 
-    /// Appends entries if this voter leads and has room; says how many it took.
+    /// Appends entries if this voter leads and has room; returns how many it took.
     pub(crate) fn append(&mut self, entries: impl IntoIterator<Item = Entry<M::Command>>) -> usize {
         if !self.is_leader() || self.log.undecided_bytes() > UNDECIDED_BYTES_MAX {
             return 0;
@@ -249,7 +249,7 @@ impl<M: Machine> Replica<M> {
 
     /// Asks all followers whether they still follow.
     ///
-    /// As soon as [`confirmed`](Self::confirmed) is as large as the number that this gives, no other voter had become leader when this was called, and [`state`](Self::state) has all that was decided by then.
+    /// Once [`confirmed`](Self::confirmed) reaches the returned number, no other voter had become leader at the time of this call, and [`state`](Self::state) includes everything decided by then.
     pub fn confirm(&mut self) -> Option<u64> {
         let Part::Leads(lead) = &mut self.part else {
             return None;
@@ -298,7 +298,7 @@ impl<M: Machine> Replica<M> {
         self.repeat();
     }
 
-    /// Says again what may have been lost.
+    /// Resends what may have been lost.
     fn repeat(&mut self) {
         let mut again = Vec::new();
         match &mut self.part {
@@ -392,7 +392,7 @@ impl<M: Machine> Replica<M> {
         self.count();
     }
 
-    /// Sends as many followers as it takes what they have not been sent; the others get it with the next beat.
+    /// Sends unsent entries to as many followers as a quorum needs; the others get them with the next beat.
     fn send_news(&mut self) {
         let end = self.log.end();
         for voter in 0..self.voters {
@@ -428,7 +428,7 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Sends a follower what it has not been sent, or just word of what is decided.
+    /// Sends a follower its unsent entries, or only the end of the decided ones.
     fn send(&mut self, voter: usize) {
         let Part::Leads(lead) = &self.part else {
             return;
@@ -526,7 +526,7 @@ impl<M: Machine> Replica<M> {
         quorum(self.voters) <= 2 || planted!(DecidedByTwo)
     }
 
-    /// Whether this voter follows a leader and knows no later than that what is decided.
+    /// Whether this voter follows a leader, and learns of decisions no later than the leader.
     pub fn is_informed(&self) -> bool {
         matches!(self.part, Part::Follows)
             && self.decides_with_leader()
@@ -662,7 +662,7 @@ impl<M: Machine> Replica<M> {
     }
 }
 
-/// How many of so many voters decide.
+/// The quorum size for this many voters.
 fn quorum(voters: usize) -> usize {
     let majority = voters / 2 + 1;
     match planted!(QuorumOneShort) {
@@ -671,7 +671,7 @@ fn quorum(voters: usize) -> usize {
     }
 }
 
-/// The largest number that so many of these have reached.
+/// The largest number that at least `count` of these have reached.
 fn reached_by(count: usize, numbers: impl Iterator<Item = u64>) -> u64 {
     let mut numbers: Vec<u64> = numbers.collect();
     numbers.sort_unstable_by(|a, b| b.cmp(a));
@@ -720,7 +720,7 @@ mod tests {
             messages.filter(|(voter, _)| to.contains(voter)).collect()
         }
 
-        /// Hands a voter's words to these, and their answers to it.
+        /// Delivers a voter's messages to these voters, and their answers to it.
         fn talk(&mut self, from: usize, to: &[usize]) {
             for (voter, message) in self.said_to(from, to) {
                 self.0[voter].handle(from, message);

@@ -1,10 +1,10 @@
-//! Who votes: one group of voters after the other.
+//! The membership of the voting group, through its founding and its reconfigurations.
 //!
 //! **Founding.** A process that belongs to no group binds itself to the set of all voters that it hears, once every seat is taken by one that is free, or bound to the same set.
 //! The group exists as soon as all of them are bound to it.
-//! A voter binds itself once in its life: a process that leaves a founding goes on under another name, and so does one whose group has lost its majority for good.
+//! A voter binds itself only once: a process that leaves a founding continues under another name, and so does one whose group has lost its majority for good.
 //! So no name is in two foundings, and of two groups of different foundings one can decide nothing.
-//! A process that waited for its seat while another one had it cannot know whether that is dead or cut off: it joins a group, and founds none before.
+//! A process that waited for its seat while another process had it cannot know whether that one is dead or cut off, so it founds no group before it has joined one.
 //!
 //! **Successors.** The last entry of a group names the members of the next one, which goes on from its state.
 //! That is how a restarted process gets its vote back, and how a group changes its size.
@@ -22,10 +22,10 @@ use crate::machine::{Entry, Machine};
 use crate::replica::{Message, Replica};
 use crate::voter::{Founding, GroupId, SEATS_MAX, Voter};
 
-/// A seat of which nothing came for so many beats counts as empty.
+/// A seat that is silent for this many beats counts as empty.
 const SILENT_BEATS: u8 = 4;
 
-/// A process that has a seat for so long is its present one, even if its number is lower than that of a former one.
+/// A process that has had a seat for this many beats is its current occupant, even if its number is lower than a former one's.
 const SETTLED_BEATS: u8 = 40;
 
 /// What one seat sends to another one.
@@ -95,9 +95,9 @@ impl Bond {
 /// What is known of another seat.
 #[derive(Clone)]
 struct Seen {
-    /// Since something came.
+    /// Beats since the last letter.
     beats_ago: u8,
-    /// Since something came for the first time.
+    /// Beats since the first letter.
     known_beats: u8,
     voter: Voter,
     said: Presence,
@@ -156,12 +156,12 @@ impl<M: Machine> Seat<M> {
         }
     }
 
-    /// Has it found no group before it was in one.
+    /// Forbids founding a group until this voter has been a member of one.
     pub(crate) fn only_join(&mut self) {
         self.founds = false;
     }
 
-    /// The present name of this voter.
+    /// The current name of this voter.
     pub fn voter(&self) -> Voter {
         self.me
     }
@@ -216,7 +216,7 @@ impl<M: Machine> Seat<M> {
         mem::take(&mut self.effects)
     }
 
-    /// Appends commands if this voter leads and has room; says how many it took.
+    /// Appends commands if this voter leads and has room; returns how many it took.
     pub fn append(&mut self, commands: impl IntoIterator<Item = M::Command>) -> usize {
         let State::Votes(group) = &mut self.state else {
             return 0;
@@ -298,7 +298,7 @@ impl<M: Machine> Seat<M> {
         self.follow_replica();
     }
 
-    /// Notes who has a seat; false if it is a former process.
+    /// Notes who has a seat; returns false if it is a former process.
     fn see(&mut self, from: Voter) -> bool {
         let seen = &mut self.others[usize::from(from.seat)];
         match seen {

@@ -10,15 +10,15 @@ use crate::canary::planted;
 use crate::machine::Machine;
 use crate::owners::{Grant, Owners};
 
-/// So many clients are known at one time.
+/// The most clients at one time.
 const CLIENTS_MAX: usize = 16_384;
-/// So many channels have an order.
+/// The most ordered channels.
 const CHANNELS_MAX: usize = 16_384;
-/// No fence of which a process has heard counts if it is so far above that of the founding: a hundred years of milliseconds.
+/// A fence that a process reports is ignored if it is this far above the founding's: a hundred years of milliseconds.
 const HEARD_MAX: u64 = 1 << 42;
 /// No founding begins at a larger position, and none goes on above one of which it has heard.
 pub(crate) const POSITION_MAX: u64 = 1 << 60;
-/// So many messages a millisecond may a channel get for ever, and the positions of the next founding are above its own.
+/// At up to this many messages per millisecond in a channel, the positions of the next founding are above those of this one.
 const POSITIONS_PER_NUMBER: u64 = 1 << 11;
 
 /// One process that claims roles and appends messages.
@@ -40,7 +40,7 @@ pub enum Command {
     Join {
         /// Its node.
         node: NodeId,
-        /// Drawn by lot by the elector that was asked.
+        /// A random number, drawn by the elector that was asked.
         lot: u64,
         /// The largest fence of which the process has heard, in earlier foundings too.
         heard: u64,
@@ -53,11 +53,11 @@ pub enum Command {
     Open,
     /// A client wants something.
     Do {
-        /// Who.
+        /// The client.
         client: Client,
-        /// Counts what this client wants, from 1. It wants one thing at a time, and may say so again.
+        /// The client's sequence number for this action, from 1. A client has one action in flight at a time, and may repeat it.
         number: u64,
-        /// What.
+        /// The action.
         action: Action,
     },
 }
@@ -221,7 +221,7 @@ impl State {
         ]
     }
 
-    /// Whether somebody owns a role or waits for it.
+    /// Whether a role has an owner or a waiting claim.
     pub fn is_claimed(&self, role: &RoleName) -> bool {
         self.owners.is_claimed(role)
     }
@@ -263,7 +263,7 @@ impl State {
             return Effect::of(answer(Done::Unknown));
         };
         if number <= last.number && !planted!(RepeatCounts) {
-            // Only the last one is asked again; who said something before has its answer.
+            // Only the last action is repeated; the client already has the answers to earlier ones.
             return Effect::of(answer(last.done).filter(|_| number == last.number));
         }
         let (done, grant, ordered) = match action {

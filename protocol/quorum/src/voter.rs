@@ -14,7 +14,7 @@ pub struct Voter {
     pub seat: u8,
     /// Larger than the name of every earlier voter of this seat, and than every fence of which its process had heard.
     pub number: u64,
-    /// Drawn by lot, so that no two voters have the same name even if a clock was set back.
+    /// A random number, so that no two voters have the same name even if a clock was set back.
     pub lot: u64,
 }
 

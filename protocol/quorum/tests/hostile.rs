@@ -1,10 +1,10 @@
-//! Whatever a peer says, an elector and a client neither panic nor stop to work.
+//! Whatever a peer sends, an elector and a client neither panic nor stop working.
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
-    Answer, BatchBuilder, Claimant, Elector, Mail, Output, Question, QuestionId, Receiver,
+    Answer, BatchBuilder, Claimant, Elector, Mail, Output, Query, QueryId, Receiver,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -74,11 +74,11 @@ impl Mesh {
             let Some(elector) = self.electors.get_mut(usize::from(ask.seat).wrapping_sub(1)) else {
                 continue;
             };
-            if let Some(question) = spoil::<Question>(&mut self.rng, &ask.question) {
-                elector.handle_question(now, QuestionId(u64::MAX - self.spoilt), question);
+            if let Some(query) = spoil::<Query>(&mut self.rng, &ask.query) {
+                elector.handle_query(now, QueryId(u64::MAX - self.spoilt), query);
                 self.spoilt += 1;
             }
-            elector.handle_question(now, QuestionId(ask.id * 2 + part), ask.question);
+            elector.handle_query(now, QueryId(ask.id * 2 + part), ask.query);
         }
         let mut mails: Vec<(u8, Mail)> = Vec::new();
         let mut answers: Vec<(u64, Answer)> = Vec::new();
@@ -87,7 +87,7 @@ impl Mesh {
             while let Some(output) = elector.poll_output() {
                 match output {
                     Output::Send(seat, mail) => mails.push((seat, mail)),
-                    Output::Answer(QuestionId(id), answer) => answers.push((id, answer)),
+                    Output::Answer(QueryId(id), answer) => answers.push((id, answer)),
                 }
             }
         }
@@ -119,7 +119,7 @@ impl Mesh {
 }
 
 #[test]
-fn nothing_that_a_peer_says_makes_anybody_panic() {
+fn nothing_that_a_peer_sends_causes_a_panic() {
     let mut spoilt = 0;
     for seed in 0..40 {
         let mut mesh = Mesh::new(seed);

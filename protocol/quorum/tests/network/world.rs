@@ -51,8 +51,8 @@ pub(crate) struct World {
     rng: ChaCha8Rng,
     now: u64,
     seats: Vec<Option<Seat<Chain>>>,
-    /// Letters on their way, by when they arrive.
-    under_way: BTreeMap<(u64, u64), Sent>,
+    /// Letters in flight, by when they arrive.
+    in_flight: BTreeMap<(u64, u64), Sent>,
     old: Vec<Sent>,
     letters: u64,
     cut: Vec<Vec<bool>>,
@@ -72,7 +72,7 @@ impl World {
             rng: ChaCha8Rng::seed_from_u64(seed),
             now: 1,
             seats: (0..seats).map(|_| None).collect(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             old: Vec::new(),
             letters: 0,
             cut: vec![vec![false; seats]; seats],
@@ -106,7 +106,7 @@ impl World {
         self.check_progress(self.decided - before)
     }
 
-    /// Most of what was proposed since everything healed is decided, and every voter has it but for what is under way.
+    /// Most of what was proposed since everything healed is decided, and every voter has it but for what is in flight.
     fn check_progress(&self, decided: u64) -> Result<(), String> {
         if decided < HEALED_STEPS / COMMAND_STEPS / 2 {
             return Err(format!("stuck: only {decided} commands were decided"));
@@ -134,7 +134,7 @@ impl World {
 
     fn step(&mut self) -> Result<(), String> {
         self.now += 1;
-        while let Some(entry) = self.under_way.first_entry() {
+        while let Some(entry) = self.in_flight.first_entry() {
             if entry.key().0 > self.now {
                 break;
             }
@@ -211,7 +211,7 @@ impl World {
                     // In both directions, and in one.
                     2 if to < from => self.cut[to][from],
                     2 | 3 => self.one_in(3),
-                    // One voter reaches the others, and nobody else does.
+                    // One voter reaches the others, which do not reach each other.
                     4 => from != one && to != one,
                     5 => around(from).abs_diff(around(to)) > 1,
                     _ => (sides >> from ^ sides >> to) & 1 == 1,
@@ -287,7 +287,7 @@ impl World {
 
     fn send(&mut self, delay: u64, letter: Sent) {
         self.letters += 1;
-        self.under_way
+        self.in_flight
             .insert((self.now + delay, self.letters), letter);
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// A message that nobody has sent before.
+    /// A message that has not been sent before.
     pub(crate) fn next_text(&mut self) -> u64 {
         self.texts += 1;
         self.texts

@@ -1,4 +1,5 @@
-//! At no true moment two processes own a role, and all receivers of a channel have the same messages in the same order, with clocks that run a fifth apart, processes that stand still, cuts, and crashes of anybody.
+//! Two processes never own a role at the same true time, and all receivers of a channel have the same messages in the same order.
+//! The faults are clocks that run a fifth apart, paused processes, partitions, and crashes of any process.
 //!
 //! `QUORUM_SEEDS=100000 cargo test -p rolecast-quorum --test owners` tries more.
 

@@ -6,8 +6,8 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
-    Answer, BatchBuilder, Change, Claimant, Elector, Grant, Mail, Output, Question, QuestionId,
-    Receiver, Ticket,
+    Answer, BatchBuilder, Change, Claimant, Elector, Grant, Mail, Output, Query, QueryId, Receiver,
+    Ticket,
 };
 
 use crate::clock::{Clock, Instant};
@@ -25,11 +25,11 @@ enum Event {
     /// Counts the wakes of a machine: an earlier one takes the place of a later one.
     Wake(u64),
     Mail(Mail),
-    Question(Asker, Question),
+    Query(Asker, Query),
     Answer(Asker, Answer),
 }
 
-/// Which machine asks, which part of its program, and what that calls the question.
+/// Which machine asks, which part of its program, and what that calls the query.
 type Asker = (usize, Part, u64);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -180,10 +180,10 @@ impl World {
             (Program::Elector(elector, ..), Event::Mail(mail)) => {
                 elector.handle_mail(now, mail);
             }
-            (Program::Elector(elector, askers, count), Event::Question(asker, question)) => {
+            (Program::Elector(elector, askers, count), Event::Query(asker, query)) => {
                 *count += 1;
                 askers.insert(*count, asker);
-                elector.handle_question(now, QuestionId(*count), question);
+                elector.handle_query(now, QueryId(*count), query);
             }
             (Program::Process(process), event) => {
                 // It notices what time it is before it does anything.
@@ -220,7 +220,7 @@ impl World {
                         Output::Send(seat, mail) => {
                             sent.push((usize::from(seat) - 1, Event::Mail(mail)));
                         }
-                        Output::Answer(QuestionId(id), answer) => {
+                        Output::Answer(QueryId(id), answer) => {
                             let asker = askers.remove(&id).expect("it is answered once");
                             sent.push((asker.0, Event::Answer(asker, answer)));
                         }
@@ -240,10 +240,7 @@ impl World {
                 let receives = receives.map(|ask| (Part::Receiver, ask));
                 for (part, ask) in claims.chain(receives) {
                     let asker = (machine, part, ask.id);
-                    sent.push((
-                        usize::from(ask.seat) - 1,
-                        Event::Question(asker, ask.question),
-                    ));
+                    sent.push((usize::from(ask.seat) - 1, Event::Query(asker, ask.query)));
                 }
                 while let Some(change) = claimant.poll_change() {
                     match change {
@@ -322,7 +319,7 @@ impl World {
         owns.collect()
     }
 
-    /// Something goes wrong, or somebody changes its mind.
+    /// Injects a fault, or makes a process change its claims.
     fn trouble(&mut self) {
         let machine = self.rng.random_range(0..self.machines.len());
         let role = ROLES[self.rng.random_range(0..ROLES.len())];

@@ -1,0 +1,397 @@
+//! One order for the messages of all senders.
+
+use std::future::{Future, IntoFuture};
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use std::{fmt, mem};
+
+use bytes::Bytes;
+use rolecast_membership::{RoleName, RoleNameError};
+use rolecast_quorum::MESSAGE_BYTES_MAX;
+use tokio::sync::oneshot;
+
+use super::{Order, Stage, Wish, find_electors};
+use crate::channel::Channel;
+use crate::driver::shared::Shared;
+use crate::error::{NotSent, SendError, Unknown};
+use crate::runtime::clock::{deadline_in, timeout_at};
+
+impl Channel {
+    /// The same channel with one order for the messages of all senders.
+    ///
+    /// Every holder of the role gets the same messages in the same order, and each message has a position ([`Message::position`](crate::Message::position)).
+    /// The electors of the mesh agree on the order, and keep the last 64 MiB for holders that were cut off or are slow.
+    /// Messages sent with [`Channel::multicast`] to the same role have no position, and are not ordered relative to these.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{InboxItem, MeshSecret, Node};
+    ///
+    /// // One elector is enough to try it; three on three machines tolerate the loss of one.
+    /// let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    ///
+    /// let mut inbox = node.register("ledger").await?;
+    /// let ledger = node.channel("ledger").total_order();
+    /// let receipt = ledger.multicast("add 5").await?;
+    ///
+    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+    /// assert_eq!(message.payload(), "add 5");
+    /// assert_eq!(message.position(), Some(receipt.position()));
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn total_order(self) -> TotalOrder {
+        let role = self.outbox.map(|outbox| outbox.role.name.clone());
+        TotalOrder {
+            shared: self.shared,
+            role,
+        }
+    }
+}
+
+/// A handle that sends to a role in total order; cheap to clone. See [`Channel::total_order`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+/// use rolecast::{SendError, TotalOrder};
+///
+/// async fn book(ledger: &TotalOrder, amount: i64) -> Result<u64, SendError> {
+///     let receipt = ledger.multicast(amount.to_string()).await?;
+///     Ok(receipt.position())
+/// }
+///
+/// let ledger = node.channel("ledger").total_order();
+/// let first = book(&ledger, 5).await?;
+/// assert_eq!(book(&ledger, -3).await?, first + 1);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct TotalOrder {
+    shared: Arc<Shared>,
+    role: Result<RoleName, RoleNameError>,
+}
+
+impl TotalOrder {
+    /// Sends to every current and future holder, in the role's total order.
+    ///
+    /// Resolves when a majority of the electors has the message: then every holder that stays up gets it.
+    /// Messages that are sent while others are in flight are batched, so concurrent sends are much faster than sequential ones.
+    /// Their order is that in which their futures were first polled.
+    /// The role need not have a holder.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// let ledger = node.channel("ledger").total_order();
+    /// let (first, second) = tokio::try_join!(ledger.multicast("add 5"), ledger.multicast("add 6"))?;
+    /// assert_eq!(first.position() + 1, second.position());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`SendError::NotSent`]: no holder gets it, and trying again is safe. Most often [`NoElectors`](crate::NotSent::NoElectors), or [`TimedOut`](crate::NotSent::TimedOut) if no majority of the electors was reachable.
+    /// - [`SendError::Unknown`]: the timeout expired, or this node was cut off from the electors, before they confirmed the message: it may or may not have a position.
+    pub fn multicast(&self, payload: impl Into<Bytes>) -> OrderedMulticast<'_> {
+        OrderedMulticast {
+            channel: self,
+            payload: payload.into(),
+            timeout: None,
+        }
+    }
+
+    /// The channel's role, if its messages can be totally ordered.
+    fn ordered_role(&self) -> Result<RoleName, NotSent> {
+        let role = self.role.clone()?;
+        let is_plain = !role.is_pattern() && !role.is_narrowed();
+        match is_plain && role != RoleName::everyone() && role != RoleName::service() {
+            true => Ok(role),
+            false => Err(NotSent::NotOrdered),
+        }
+    }
+}
+
+impl fmt::Debug for TotalOrder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TotalOrder")
+            .field("role", &self.role)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A totally ordered multicast, to be awaited; see [`TotalOrder::multicast`].
+///
+/// Dropped before it resolved, it may or may not have been sent.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+/// use rolecast::OrderedMulticast;
+/// use std::time::Duration;
+///
+/// // How long a program waits for the electors.
+/// fn bounded(multicast: OrderedMulticast<'_>) -> OrderedMulticast<'_> {
+///     multicast.timeout(Duration::from_secs(2))
+/// }
+///
+/// bounded(node.channel("ledger").total_order().multicast("add 5")).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "nothing is sent before this is awaited"]
+pub struct OrderedMulticast<'a> {
+    channel: &'a TotalOrder,
+    payload: Bytes,
+    timeout: Option<Duration>,
+}
+
+impl<'a> OrderedMulticast<'a> {
+    /// Gives up after this time; without it, the multicast waits until a majority of the electors is in reach.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// use std::time::Duration;
+    ///
+    /// let ledger = node.channel("ledger").total_order();
+    /// ledger.multicast("add 5").timeout(Duration::from_secs(5)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn timeout(self, timeout: Duration) -> Self {
+        OrderedMulticast {
+            timeout: Some(timeout),
+            ..self
+        }
+    }
+
+    /// Hands the message over if nothing has to be waited for.
+    fn begin(self) -> Progress<'a> {
+        let shared = &self.channel.shared;
+        let is_usual = self.timeout.is_none()
+            && shared.has_had_electors()
+            && self.payload.len() <= MESSAGE_BYTES_MAX;
+        let role = self.channel.ordered_role().ok().filter(|_| is_usual);
+        if let Some(channel) = role
+            && let Some(cost) = shared.try_reserve_order(self.payload.len())
+        {
+            let (done, position) = oneshot::channel();
+            let order = Order {
+                channel,
+                payload: self.payload,
+                stage: None,
+                done,
+                cost,
+            };
+            // If the node is closed, the sender is dropped here, which reports the closure.
+            let _ = shared.wish(Wish::Order(order));
+            return Progress::Sent(shared, position);
+        }
+        Progress::Boxed(Box::pin(self.run()))
+    }
+
+    async fn run(self) -> Result<OrderedReceipt, SendError> {
+        let shared = &self.channel.shared;
+        let role = self.channel.ordered_role()?;
+        let (bytes, max) = (self.payload.len(), MESSAGE_BYTES_MAX);
+        if bytes > max {
+            return Err(NotSent::TooLarge { bytes, max }.into());
+        }
+        let stage = Arc::new(Stage::default());
+        let send = send_if_possible(shared, role, self.payload, &stage);
+        let position = match self.timeout {
+            None => send.await,
+            Some(timeout) => {
+                let sent = timeout_at(shared, deadline_in(timeout), send).await;
+                sent.unwrap_or_else(|| match stage.call_back() {
+                    true => Err(NotSent::TimedOut.into()),
+                    false => Err(Unknown::TimedOut.into()),
+                })
+            }
+        };
+        Ok(OrderedReceipt {
+            position: position?,
+        })
+    }
+}
+
+/// Sends a message, unless there are no electors.
+async fn send_if_possible(
+    shared: &Arc<Shared>,
+    channel: RoleName,
+    payload: Bytes,
+    stage: &Arc<Stage>,
+) -> Result<u64, SendError> {
+    let mut sent = pin!(send(shared, channel, payload, Arc::clone(stage)));
+    tokio::select! {
+        // The message takes its place in the order before the first wait.
+        biased;
+        sent = &mut sent => return sent,
+        found = find_electors(shared) => {
+            if !found && stage.call_back() {
+                return Err(NotSent::NoElectors.into());
+            }
+        }
+    }
+    sent.await
+}
+
+/// Hands a message to the node's agent, in turn, and waits for its position.
+async fn send(
+    shared: &Arc<Shared>,
+    channel: RoleName,
+    payload: Bytes,
+    stage: Arc<Stage>,
+) -> Result<u64, SendError> {
+    let cost = shared.reserve_order(payload.len()).await?;
+    let (done, position) = oneshot::channel();
+    let order = Order {
+        channel,
+        payload,
+        stage: Some(Arc::clone(&stage)),
+        done,
+        cost,
+    };
+    let closed = || shared.closed_reason();
+    if shared.wish(Wish::Order(order)).is_err() {
+        return Err(NotSent::Closed(closed()).into());
+    }
+    position.await.unwrap_or_else(|_| match stage.call_back() {
+        true => Err(NotSent::Closed(closed()).into()),
+        false => Err(Unknown::Closed(closed()).into()),
+    })
+}
+
+impl<'a> IntoFuture for OrderedMulticast<'a> {
+    type Output = Result<OrderedReceipt, SendError>;
+    type IntoFuture = OrderedMulticasting<'a>;
+
+    fn into_future(self) -> OrderedMulticasting<'a> {
+        OrderedMulticasting {
+            progress: Progress::New(self),
+        }
+    }
+}
+
+/// An ordered multicast in progress; see [`OrderedMulticast`].
+/// Dropped before it resolved, the message may or may not have been sent.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+/// use rolecast::OrderedMulticasting;
+///
+/// let ledger = node.channel("ledger").total_order();
+/// // A future with a name can be kept in a list, without a box for each.
+/// let booking: Vec<OrderedMulticasting<'_>> = (1..=3).map(|n| ledger.multicast(format!("add {n}")).into_future()).collect();
+/// let receipts = futures_util::future::try_join_all(booking).await?;
+/// assert_eq!(receipts[0].position() + 2, receipts[2].position());
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "nothing is sent before this is awaited"]
+pub struct OrderedMulticasting<'a> {
+    progress: Progress<'a>,
+}
+
+type Boxed<'a> = Pin<Box<dyn Future<Output = Result<OrderedReceipt, SendError>> + Send + 'a>>;
+
+/// The progress of an ordered multicast.
+enum Progress<'a> {
+    New(OrderedMulticast<'a>),
+    /// The message was handed over at once, as most are.
+    Sent(&'a Arc<Shared>, oneshot::Receiver<Result<u64, SendError>>),
+    /// The message has to wait first, or has a timeout.
+    Boxed(Boxed<'a>),
+    Over,
+}
+
+impl Future for OrderedMulticasting<'_> {
+    type Output = Result<OrderedReceipt, SendError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        if let Progress::New(_) = self.progress
+            && let Progress::New(new) = mem::replace(&mut self.progress, Progress::Over)
+        {
+            self.progress = new.begin();
+        }
+        let result = match &mut self.progress {
+            Progress::Sent(shared, position) => {
+                let position = ready!(Pin::new(position).poll(cx));
+                let closed = |_| Err(Unknown::Closed(shared.closed_reason()).into());
+                let position = position.unwrap_or_else(closed);
+                position.map(|position| OrderedReceipt { position })
+            }
+            Progress::Boxed(sending) => ready!(sending.as_mut().poll(cx)),
+            Progress::New(_) | Progress::Over => unreachable!("it is polled until it resolves"),
+        };
+        self.progress = Progress::Over;
+        Poll::Ready(result)
+    }
+}
+
+impl fmt::Debug for OrderedMulticast<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("OrderedMulticast")
+            .field("channel", &self.channel)
+            .field("bytes", &self.payload.len())
+            .finish_non_exhaustive()
+    }
+}
+
+/// Confirms that a message has its position, and that a majority of the electors has the message.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+/// use rolecast::OrderedReceipt;
+///
+/// let receipt: OrderedReceipt = node.channel("ledger").total_order().multicast("add 5").await?;
+/// println!("a copy of the ledger that is at {} has it", receipt.position());
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OrderedReceipt {
+    position: u64,
+}
+
+impl OrderedReceipt {
+    /// The position of the message among all ordered messages of the role: one more than that of the message before.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// let ledger = node.channel("ledger").total_order();
+    /// let first = ledger.multicast("add 5").await?;
+    /// let second = ledger.multicast("add 6").await?;
+    /// assert_eq!(first.position() + 1, second.position());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+}

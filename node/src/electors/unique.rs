@@ -1,0 +1,645 @@
+//! Roles that have one owner in the whole mesh.
+
+use std::fmt;
+use std::future::{Future, IntoFuture, poll_fn};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, Waker};
+
+use futures_core::Stream;
+use rolecast_membership::{NodeId, Place, RoleName, RoleNameError};
+use tokio::sync::oneshot;
+
+use super::{Lease, Wish, find_electors};
+use crate::driver::shared::Shared;
+use crate::error::RegisterError;
+use crate::inbox::Inbox;
+use crate::node::Node;
+
+impl Node {
+    /// Claims a role that has only one owner in the mesh.
+    ///
+    /// The electors grant the role to one node at a time.
+    /// When the owner releases it, dies or is cut off from the electors, the role goes to the node that has waited longest.
+    /// Senders reach the owner as they reach any holder, with [`Node::channel`].
+    ///
+    /// An owner that is paused or cut off loses the role after two seconds, and its inbox ends before it yields another item.
+    /// Work that the program has already taken continues: a database or a file that must refuse a former owner compares the [`Owner::fence`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node, Ownership};
+    ///
+    /// // One elector is enough to try it; three on three machines tolerate the loss of one.
+    /// let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    ///
+    /// let mut role = node.register_unique("db:master").await?;
+    /// while let Some(event) = role.next().await {
+    ///     match event {
+    ///         Ownership::Owner(owner) => {
+    ///             println!("this node is the master, with fence {}", owner.fence());
+    ///             break;
+    ///         }
+    ///         Ownership::Taken { by, fence } => println!("{by} is the master, with fence {fence}"),
+    ///         Ownership::NoQuorum => println!("the master is unknown"),
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`RegisterError::NoElectors`] if there are none, and otherwise as [`Node::register`].
+    pub fn register_unique(&self, role: impl AsRef<str>) -> RegisterUnique<'_> {
+        RegisterUnique {
+            node: self,
+            role: RoleName::new(role.as_ref()),
+            in_own_site: false,
+        }
+    }
+}
+
+/// A unique role that is being claimed, to be awaited; see [`Node::register_unique`].
+/// Cancel safe: dropped before it resolved, the role is given up again if it was claimed.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").site("ams").elector(1, 1).start().await?;
+/// use rolecast::RegisterUnique;
+///
+/// /// A program's own policy: one scheduler for each site.
+/// fn scheduler(node: &Node) -> RegisterUnique<'_> {
+///     node.register_unique("scheduler").in_own_site()
+/// }
+///
+/// let role = scheduler(&node).await?;
+/// assert_eq!(role.role().as_str(), "scheduler");
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "no role is claimed before this is awaited"]
+pub struct RegisterUnique<'a> {
+    node: &'a Node,
+    role: Result<RoleName, RoleNameError>,
+    in_own_site: bool,
+}
+
+impl RegisterUnique<'_> {
+    /// Claims the role only within this node's current site; every site has its own owner.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").site("ams").elector(1, 1).start().await?;
+    /// let mut scheduler = node.register_unique("scheduler").in_own_site().await?;
+    /// assert!(scheduler.next().await.is_some());
+    /// // Senders in any site reach it so.
+    /// let scheduler_in_ams = node.channel("scheduler").in_site("ams");
+    /// scheduler_in_ams.anycast("go").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn in_own_site(self) -> Self {
+        RegisterUnique {
+            in_own_site: true,
+            ..self
+        }
+    }
+
+    async fn run(self) -> Result<UniqueRole, RegisterError> {
+        let shared = self.node.shared();
+        let mut role = self.role?;
+        let members = self.node.members().await;
+        let own = members.into_iter().find(|member| member.id == shared.id);
+        let own = own.ok_or_else(|| RegisterError::Closed(shared.closed_reason()))?;
+        if own.roles.contains(&role) {
+            return Err(RegisterError::Held {
+                role: role.to_string(),
+            });
+        }
+        if self.in_own_site {
+            role = role.narrowed(&Place {
+                site: Some(own.site),
+                ..Place::default()
+            })?;
+        }
+        if !find_electors(shared).await {
+            return Err(RegisterError::NoElectors);
+        }
+        claim(shared, role).await
+    }
+}
+
+/// Queues this node's claim of a role at the electors.
+pub(crate) async fn claim(
+    shared: &Arc<Shared>,
+    role: RoleName,
+) -> Result<UniqueRole, RegisterError> {
+    let events = Arc::new(Ownerships::default());
+    let (done, claimed) = oneshot::channel();
+    let wish = Wish::Claim {
+        role: role.clone(),
+        events: Arc::clone(&events),
+        done,
+    };
+    let closed = || RegisterError::Closed(shared.closed_reason());
+    shared.agent().send(wish).map_err(|_| closed())?;
+    match claimed.await {
+        Ok(true) => Ok(UniqueRole {
+            shared: Arc::clone(shared),
+            role: role.base(),
+            claimed: role,
+            events,
+        }),
+        Ok(false) => Err(RegisterError::Held {
+            role: role.to_string(),
+        }),
+        Err(_) => Err(closed()),
+    }
+}
+
+impl<'a> IntoFuture for RegisterUnique<'a> {
+    type Output = Result<UniqueRole, RegisterError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
+    }
+}
+
+impl fmt::Debug for RegisterUnique<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RegisterUnique")
+            .field("role", &self.role)
+            .field("in_own_site", &self.in_own_site)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A role that this node owns or waits for, as a stream of ownership changes.
+///
+/// Dropping it releases the role, and the next claimant gets it shortly after.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let secret = MeshSecret::generate();
+/// # let node = Node::builder().secret(&secret).listen("127.0.0.1:0").elector(1, 1).start().await?;
+/// # let other = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([node.addr()]).start().await?;
+/// use rolecast::{Ownership, UniqueRole};
+///
+/// async fn own(role: &mut UniqueRole) -> Option<u64> {
+///     loop {
+///         if let Ownership::Owner(owner) = role.next().await? {
+///             return Some(owner.fence());
+///         }
+///     }
+/// }
+///
+/// let mut first = node.register_unique("db:master").await?;
+/// let fence = own(&mut first).await;
+/// let mut second = other.register_unique("db:master").await?;
+/// first.release().await;
+/// assert!(own(&mut second).await > fence);
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "dropped, it gives the role up"]
+pub struct UniqueRole {
+    shared: Arc<Shared>,
+    /// The name under which the electors know the role.
+    claimed: RoleName,
+    role: RoleName,
+    events: Arc<Ownerships>,
+}
+
+impl UniqueRole {
+    /// The role's name.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// let master = node.register_unique("db:master").await?;
+    /// assert_eq!(master.role().as_str(), "db:master");
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn role(&self) -> &RoleName {
+        &self.role
+    }
+
+    /// Waits for the next change of ownership; `None` if the node is closed.
+    ///
+    /// Between two calls only the last change is kept.
+    /// Cancel safe: nothing is lost when the future is dropped before it resolved.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// use rolecast::Ownership;
+    ///
+    /// let mut master = node.register_unique("db:master").await?;
+    /// assert!(matches!(master.next().await, Some(Ownership::Owner(_))));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn next(&mut self) -> Option<Ownership> {
+        poll_fn(|cx| self.events.poll_next(cx)).await
+    }
+
+    /// Releases the role, or withdraws the claim; resolves when the electors know, or after a second.
+    ///
+    /// Cancel safe: the role is given up even if the future is dropped.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// let master = node.register_unique("db:master").await?;
+    /// master.release().await;
+    /// let again = node.register_unique("db:master").await?;
+    /// # drop(again);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn release(self) {
+        let (done, released) = oneshot::channel();
+        let shared = Arc::clone(&self.shared);
+        let wish = Wish::Release {
+            role: self.claimed.clone(),
+            events: Arc::clone(&self.events),
+            done: Some(done),
+        };
+        // A closed node has given everything up.
+        if shared.agent().send(wish).is_ok() {
+            let deadline = crate::runtime::clock::deadline_in(RELEASED_WITHIN);
+            let _ = crate::runtime::clock::timeout_at(&shared, deadline, released).await;
+        }
+    }
+}
+
+impl Stream for UniqueRole {
+    type Item = Ownership;
+
+    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Ownership>> {
+        self.events.poll_next(cx)
+    }
+}
+
+impl Drop for UniqueRole {
+    fn drop(&mut self) {
+        // A closed node has given everything up.
+        let _ = self.shared.agent().send(Wish::Release {
+            role: self.claimed.clone(),
+            events: Arc::clone(&self.events),
+            done: None,
+        });
+    }
+}
+
+impl fmt::Debug for UniqueRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("UniqueRole")
+            .field("role", &self.role)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Who owns a role that this node wants; see [`Node::register_unique`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+/// use rolecast::Ownership;
+///
+/// fn say(event: &Ownership) -> String {
+///     match event {
+///         Ownership::Owner(owner) => format!("we are the master, with fence {}", owner.fence()),
+///         Ownership::Taken { by, .. } => format!("{by} is the master"),
+///         Ownership::NoQuorum => "the master is unknown".to_owned(),
+///     }
+/// }
+///
+/// let mut master = node.register_unique("db:master").await?;
+/// let event = master.next().await.expect("the node is up");
+/// assert!(say(&event).starts_with("we are the master"));
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub enum Ownership {
+    /// This node owns the role from now on.
+    Owner(Owner),
+    /// Another node owns it, or another process on this one. This node is told when its turn comes.
+    Taken {
+        /// The owner.
+        by: NodeId,
+        /// The number of its ownership.
+        fence: u64,
+    },
+    /// No majority of the electors answers, so the owner is unknown.
+    NoQuorum,
+}
+
+/// This node's ownership of a role: its inbox, its fence and its end.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+/// use rolecast::{InboxItem, Owner, Ownership};
+///
+/// async fn serve(owner: Owner) {
+///     let mut inbox = owner.inbox();
+///     while let Some(item) = inbox.next().await {
+///         if let InboxItem::Message(message) = item {
+///             // The disk refuses a write with a smaller fence than the last one.
+///             println!("write {:?} with fence {}", message.payload(), owner.fence());
+///             # break;
+///         }
+///     }
+/// }
+///
+/// let mut master = node.register_unique("db:master").await?;
+/// let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
+/// let serving = tokio::spawn(serve(owner));
+/// node.channel("db:master").anycast("a = 5").await?;
+/// serving.await?;
+/// # Ok(())
+/// # }
+/// ```
+pub struct Owner {
+    owned: Arc<Owned>,
+}
+
+impl fmt::Debug for Owner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Owner")
+            .field("role", &self.owned.role)
+            .field("fence", &self.owned.fence)
+            .finish_non_exhaustive()
+    }
+}
+
+impl From<Arc<Owned>> for Owner {
+    fn from(owned: Arc<Owned>) -> Self {
+        Owner { owned }
+    }
+}
+
+impl Owner {
+    /// The inbox of the role, which ends with the ownership.
+    ///
+    /// A second call returns an inbox that has ended.
+    /// Dropping the inbox while the node owns the role releases the role: the other claimants have their turn, and then this node again.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node, Ownership};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// # let mut master = node.register_unique("db:master").await?;
+    /// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
+    /// let mut inbox = owner.inbox();
+    /// node.channel("db:master").anycast("a = 5").await?;
+    /// let message = inbox.next().await.and_then(|item| item.into_message());
+    /// assert_eq!(message.expect("it was sent").payload(), "a = 5");
+    /// assert!(owner.inbox().next().await.is_none());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use = "dropped, it gives the role up"]
+    pub fn inbox(&self) -> Inbox {
+        let taken = self.owned.inbox().take();
+        taken.unwrap_or_else(|| Inbox::ended(&self.owned.shared, &self.owned.role))
+    }
+
+    /// The fencing token of this ownership: larger than that of every earlier owner of any role.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node, Ownership};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// # let mut master = node.register_unique("db:master").await?;
+    /// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
+    /// assert!(owner.fence() > 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn fence(&self) -> u64 {
+        self.owned.fence
+    }
+
+    /// Whether this node still owns the role, by its own clock.
+    ///
+    /// Cheap enough to call before every action that only the owner may take.
+    /// A process may be paused between the check and the action; only the fence protects against that.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node, Ownership};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// # let mut master = node.register_unique("db:master").await?;
+    /// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
+    /// assert!(owner.is_owner());
+    /// master.release().await;
+    /// assert!(!owner.is_owner());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn is_owner(&self) -> bool {
+        !self.owned.lease.is_over()
+    }
+
+    /// Resolves when this node loses the role, with the reason.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node, Ownership};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// # let mut master = node.register_unique("db:master").await?;
+    /// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
+    /// use rolecast::LostReason;
+    ///
+    /// let lost = owner.lost();
+    /// master.release().await;
+    /// assert_eq!(lost.await, LostReason::Released);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn lost(&self) -> Lost {
+        let mut watch = self.owned.lease.watch();
+        Lost {
+            reason: Box::pin(async move {
+                let lost = watch.wait_for(Option::is_some).await;
+                lost.ok()
+                    .and_then(|lost| *lost)
+                    .unwrap_or(LostReason::Closed)
+            }),
+        }
+    }
+}
+
+/// The end of an ownership, to be awaited; see [`Owner::lost`].
+/// Cancel safe: it only waits.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node, Ownership};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+/// # let mut master = node.register_unique("db:master").await?;
+/// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
+/// use rolecast::Lost;
+/// use std::time::Duration;
+///
+/// async fn compact(lost: Lost) {
+///     tokio::select! {
+///         reason = lost => println!("stopped: {reason}"),
+///         () = tokio::time::sleep(Duration::from_millis(5)) => println!("done"),
+///     }
+/// }
+///
+/// compact(owner.lost()).await;
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "it does nothing unless it is awaited"]
+pub struct Lost {
+    reason: Pin<Box<dyn Future<Output = LostReason> + Send>>,
+}
+
+impl Future for Lost {
+    type Output = LostReason;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<LostReason> {
+        self.reason.as_mut().poll(cx)
+    }
+}
+
+impl fmt::Debug for Lost {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lost").finish_non_exhaustive()
+    }
+}
+
+/// Why a node lost a role.
+///
+/// ```
+/// use rolecast::LostReason;
+///
+/// assert_eq!(LostReason::Released.to_string(), "the program gave it up");
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LostReason {
+    /// The program gave it up.
+    #[error("the program gave it up")]
+    Released,
+    /// No majority of the electors renewed the lease in time: the node was cut off from them, or was paused.
+    #[error("the electors did not renew it in time")]
+    Lease,
+    /// The node is closed.
+    #[error("the node is closed")]
+    Closed,
+}
+
+/// The state of a role that this node owns.
+pub(crate) struct Owned {
+    shared: Arc<Shared>,
+    role: RoleName,
+    fence: u64,
+    lease: Arc<Lease>,
+    /// Until the program takes it.
+    inbox: Mutex<Option<Inbox>>,
+}
+
+impl Owned {
+    pub(crate) fn new(inbox: Inbox, fence: u64, lease: Arc<Lease>) -> Self {
+        Owned {
+            shared: Arc::clone(inbox.shared()),
+            role: inbox.role().clone(),
+            fence,
+            lease,
+            inbox: Mutex::new(Some(inbox)),
+        }
+    }
+
+    fn inbox(&self) -> std::sync::MutexGuard<'_, Option<Inbox>> {
+        self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The last change that a program has not seen.
+#[derive(Debug, Default)]
+pub(crate) struct Ownerships {
+    state: Mutex<Pending>,
+}
+
+#[derive(Debug, Default)]
+struct Pending {
+    last: Option<Ownership>,
+    is_closed: bool,
+    program: Option<Waker>,
+}
+
+impl Ownerships {
+    pub(crate) fn push(&self, event: Ownership) {
+        let before = self.change(|pending| pending.last.replace(event));
+        // An inbox that the program did not take is dropped outside the lock.
+        drop(before);
+    }
+
+    /// Ends the stream of changes.
+    pub(crate) fn close(&self) {
+        self.change(|pending| pending.is_closed = true);
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut Pending) -> T) -> T {
+        let mut pending = self.lock();
+        let result = change(&mut pending);
+        let program = pending.program.take();
+        drop(pending);
+        program.into_iter().for_each(Waker::wake);
+        result
+    }
+
+    fn poll_next(&self, cx: &mut Context<'_>) -> Poll<Option<Ownership>> {
+        let mut pending = self.lock();
+        if let Some(event) = pending.last.take() {
+            return Poll::Ready(Some(event));
+        }
+        if pending.is_closed {
+            return Poll::Ready(None);
+        }
+        pending.program = Some(cx.waker().clone());
+        Poll::Pending
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, Pending> {
+        // A panic while the lock is held leaves an event that is still well-formed.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The longest wait for the electors to confirm a release.
+const RELEASED_WITHIN: std::time::Duration = std::time::Duration::from_secs(1);

@@ -1,0 +1,13 @@
+//! The mesh as this node sees it: its members, and the holders of each role.
+//!
+//! Begin with `members.rs`.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `members.rs` | the API for members, mesh events and the end of an incarnation |
+//! | `holders.rs` | the API that lists, follows and awaits the holders of a channel |
+//! | `role.rs` | the holders of one role, which the driver keeps up to date for the handles |
+
+pub(crate) mod holders;
+pub(crate) mod members;
+pub(crate) mod role;

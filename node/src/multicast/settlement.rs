@@ -1,0 +1,393 @@
+//! Settlement: which multicasts of one flow every holder has taken, and which holders were lost before that.
+//!
+//! The driver writes it and receipts read it.
+//! `history.rs` is the bounded record behind it, and `numbers.rs` maps the outbox's sequence numbers to those that holders see.
+
+mod history;
+mod numbers;
+
+use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use rolecast_membership::NodeId;
+use rolecast_protocol::Seq;
+use tokio::sync::Notify;
+
+use super::receipt::HolderOutcome;
+use super::settlement::history::History;
+use super::settlement::numbers::Numbers;
+
+/// What the driver knows of a flow's acknowledgements.
+#[derive(Default)]
+pub(crate) struct Settlement {
+    settled: AtomicU64,
+    stable: AtomicU64,
+    closed: AtomicBool,
+    changed: Notify,
+    history: Mutex<History>,
+    pub(crate) numbers: Numbers,
+    /// How many streams follow each holder's acknowledgements.
+    followers: AtomicUsize,
+}
+
+/// How a wait ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Waited {
+    /// The awaited condition holds.
+    Done,
+    /// The message was never sent, because too few nodes hold the role.
+    Refused,
+    /// The message was given up.
+    GivenUp,
+    /// All remaining members were evicted.
+    Evicted,
+    /// All other members got a later message instead.
+    Superseded,
+    /// The message is too old to be remembered.
+    Forgotten,
+    /// The node closed, so the outcome will never be known.
+    Closed,
+}
+
+/// The known outcomes of a message, and whether they are complete.
+pub(crate) type Fates = (Vec<(NodeId, HolderOutcome)>, bool);
+
+impl Settlement {
+    /// Records that messages `first..=last` went to this version of the destination set, which `nodes` lists.
+    pub(crate) fn sent(
+        &self,
+        (first, last): (Seq, Seq),
+        (version, members): (u32, Members),
+        nodes: impl FnOnce() -> Arc<[NodeId]>,
+    ) {
+        self.history()
+            .on_sent((first, last), (version, members), nodes);
+    }
+
+    /// Whether a stream follows each holder's acknowledgements.
+    pub(crate) fn is_followed(&self) -> bool {
+        self.followers.load(Ordering::Acquire) > 0
+    }
+
+    /// Adds or removes a follower of the acknowledgements.
+    pub(crate) fn count_follower(&self, follows: bool) {
+        if follows {
+            self.followers.fetch_add(1, Ordering::AcqRel);
+        } else if self.followers.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.history().forget_acknowledged();
+        }
+    }
+
+    /// These members have acknowledged everything up to these messages.
+    pub(crate) fn acknowledged(&self, members: impl Iterator<Item = (NodeId, Seq)>) {
+        if self.history().on_acknowledged(members) {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// The known outcomes of message `seq`, and whether they are complete.
+    fn fates(&self, seq: Seq, k_safe: u8) -> Fates {
+        // A message that was given up is settled too.
+        let sure = k_safe <= 1 || self.stability_of(seq, k_safe).is_some();
+        let settled = match self.settlement_of(seq) {
+            Some(Waited::Refused) => return (Vec::new(), true),
+            settled => settled.is_some() && sure,
+        };
+        if !self.history().is_sent(seq) {
+            return (Vec::new(), false);
+        }
+        let Some(ends) = self.outcome(seq) else {
+            return (Vec::new(), true);
+        };
+        let history = self.history();
+        let has_taken = |node| settled || sure && history.has_acknowledged(node, seq);
+        let fate = |&node: &NodeId| {
+            let taken = || has_taken(node).then_some(HolderOutcome::Acknowledged);
+            Some((node, ends.of_missing(node).or_else(taken)?))
+        };
+        let known: Vec<_> = ends.nodes.iter().filter_map(fate).collect();
+        let all = settled || known.len() == ends.nodes.len();
+        (known, all)
+    }
+
+    /// Waits until more than `known` outcomes of message `seq` are known, or all are; `None` if no more will ever be known.
+    pub(crate) async fn wait_fates(&self, seq: Seq, k_safe: u8, known: usize) -> Option<Fates> {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            changed.as_mut().enable();
+            let closed = self.closed.load(Ordering::Acquire);
+            let fates = self.fates(seq, k_safe);
+            if fates.1 || fates.0.len() > known {
+                return Some(fates);
+            }
+            if closed {
+                return None;
+            }
+            changed.await;
+        }
+    }
+
+    /// A member is gone before it took the messages above `after` and up to `upto`.
+    pub(crate) fn lost(&self, node: NodeId, how: HolderOutcome, after: Seq, upto: Seq) {
+        self.history().on_lost((node, how), after, upto);
+        self.changed.notify_waiters();
+    }
+
+    /// A member was evicted before it took the messages above `after` and up to `upto`.
+    pub(crate) fn evicted(&self, node: NodeId, after: Seq, upto: Seq) {
+        self.history().on_evicted(node, after, upto);
+        self.changed.notify_waiters();
+    }
+
+    /// A member does not get these messages, because later ones took their place.
+    pub(crate) fn superseded(&self, node: NodeId, first: Seq, last: Seq) {
+        self.history().on_superseded(node, first, last);
+        self.changed.notify_waiters();
+    }
+
+    /// Everything up to `upto` is taken, or lost.
+    pub(crate) fn settle(&self, upto: Seq) {
+        self.settled.fetch_max(upto.0, Ordering::AcqRel);
+        self.changed.notify_waiters();
+    }
+
+    /// As many members as were asked for hold everything up to `upto` that was not given up.
+    pub(crate) fn stable(&self, upto: Seq) {
+        self.stable.fetch_max(upto.0, Ordering::AcqRel);
+        self.changed.notify_waiters();
+    }
+
+    /// These messages are given up before enough members hold them.
+    pub(crate) fn unstable(&self, first: Seq, upto: Seq) {
+        self.history().on_unstable(first, upto);
+        self.changed.notify_waiters();
+    }
+
+    /// These messages were never sent.
+    pub(crate) fn refused(&self, first: Seq, last: Seq) {
+        self.history().on_refused(first, last);
+        self.numbers.skipped(last);
+        self.changed.notify_waiters();
+    }
+
+    /// Nothing more will be settled.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::Release);
+        self.numbers.close();
+        self.changed.notify_waiters();
+    }
+
+    /// Waits until `seq` is settled.
+    pub(crate) async fn wait(&self, seq: Seq) -> Waited {
+        self.wait_for(|| self.settlement_of(seq)).await
+    }
+
+    fn settlement_of(&self, seq: Seq) -> Option<Waited> {
+        let history = self.history();
+        if history.is_refused(seq) {
+            return Some(Waited::Refused);
+        }
+        if self.settled.load(Ordering::Acquire) >= seq.0 {
+            return Some(Waited::Done);
+        }
+        // A refused message whose refusal has been forgotten would never be settled.
+        history.is_forgotten(seq).then_some(Waited::Forgotten)
+    }
+
+    /// Waits until `k_safe` members hold `seq`; with `k_safe` of one, until any member has taken it, if that comes first.
+    pub(crate) async fn wait_stable(&self, seq: Seq, k_safe: u8) -> Waited {
+        self.wait_for(|| self.stability_of(seq, k_safe)).await
+    }
+
+    fn stability_of(&self, seq: Seq, k_safe: u8) -> Option<Waited> {
+        let stable = self.stable.load(Ordering::Acquire) >= seq.0;
+        let settled = self.settlement_of(seq);
+        if matches!(settled, Some(Waited::Refused | Waited::Forgotten)) {
+            return settled;
+        }
+        if self.history().is_unstable(seq) {
+            return Some(Waited::GivenUp);
+        }
+        if (k_safe > 1 || settled.is_none()) && !stable {
+            return None;
+        }
+        let Some(ends) = self.outcome(seq) else {
+            return Some(Waited::Forgotten);
+        };
+        // A later message may have superseded this one.
+        if !ends.superseded.is_empty() && ends.missing() >= ends.members.others {
+            return Some(Waited::Superseded);
+        }
+        // A message that was lost with all its members is not stable merely because later ones are.
+        if stable && (k_safe > 1 || settled.is_none()) {
+            return Some(Waited::Done);
+        }
+        Some(match ends.members.others > ends.missing() {
+            true => Waited::Done,
+            false if ends.evicted.is_empty() => Waited::GivenUp,
+            false => Waited::Evicted,
+        })
+    }
+
+    async fn wait_for(&self, look: impl Fn() -> Option<Waited>) -> Waited {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            changed.as_mut().enable();
+            // Known outcomes stay valid after the node has closed.
+            let closed = self.closed.load(Ordering::Acquire);
+            if let Some(waited) = look() {
+                return waited;
+            }
+            if closed {
+                return Waited::Closed;
+            }
+            changed.await;
+        }
+    }
+
+    /// The members that message `seq` went to, if that is remembered.
+    pub(crate) fn nodes(&self, seq: Seq) -> Option<Arc<[NodeId]>> {
+        self.history().nodes(seq)
+    }
+
+    /// How many members message `seq` went to, and what became of those that have not taken it; `None` if not all of that is remembered.
+    pub(crate) fn outcome(&self, seq: Seq) -> Option<Ends> {
+        self.history().ends(seq)
+    }
+
+    fn history(&self) -> MutexGuard<'_, History> {
+        // The lists are well-formed at every point.
+        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// How many members a message went to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Members {
+    pub(crate) all: usize,
+    /// Without this node.
+    pub(crate) others: usize,
+}
+
+/// How a message ended.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Ends {
+    /// How many members it went to.
+    pub(crate) members: Members,
+    /// Which ones.
+    pub(crate) nodes: Arc<[NodeId]>,
+    /// Those that were lost before they took it, and how.
+    pub(crate) lost: Vec<(NodeId, HolderOutcome)>,
+    /// The members that were evicted before they took it.
+    pub(crate) evicted: Vec<NodeId>,
+    /// Those that got a later one instead.
+    pub(crate) superseded: Vec<NodeId>,
+}
+
+impl Ends {
+    /// How many members did not take it.
+    pub(crate) fn missing(&self) -> usize {
+        let lost = self.lost.iter().map(|(node, _)| node);
+        // A member that got a later message instead may also be lost before that is settled.
+        let missing: BTreeSet<&NodeId> =
+            lost.chain(&self.evicted).chain(&self.superseded).collect();
+        missing.len()
+    }
+
+    /// What became of a member that did not take it.
+    pub(crate) fn of_missing(&self, node: NodeId) -> Option<HolderOutcome> {
+        let lost = self.lost.iter().find(|(lost, _)| *lost == node);
+        let evicted = self.evicted.contains(&node);
+        let superseded = self.superseded.contains(&node);
+        lost.map(|&(_, how)| how)
+            .or(evicted.then_some(HolderOutcome::Evicted))
+            .or(superseded.then_some(HolderOutcome::Superseded))
+    }
+
+    /// The members that took the message, once all outcomes are known.
+    pub(crate) fn takers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let nodes = self.nodes.iter().copied();
+        nodes.filter(|&node| self.of_missing(node).is_none())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn outcomes_name_the_members_of_the_time_and_the_lost() {
+        let node = |byte| NodeId::from_bytes([byte; 32]);
+        let settlement = Settlement::default();
+        let members = |all| Members { all, others: all };
+        let nodes = |count: u8| (0..count).map(|number| node(7 - number)).collect();
+        let sent = |first, version, count: u8| {
+            let range = (Seq(first), Seq(first + 3));
+            settlement.sent(range, (version, members(count.into())), || nodes(count));
+        };
+        sent(1, 1, 3);
+        sent(5, 1, 3);
+        sent(9, 2, 2);
+        let down = (node(7), HolderOutcome::DeclaredDown);
+        settlement.lost(down.0, down.1, Seq(4), Seq(8));
+        for (seq, all, lost) in [
+            (1, 3, vec![]),
+            (4, 3, vec![]),
+            (5, 3, vec![down]),
+            (8, 3, vec![down]),
+            (9, 2, vec![]),
+        ] {
+            let ends = Ends {
+                members: members(all.into()),
+                nodes: nodes(all),
+                lost,
+                evicted: Vec::new(),
+                superseded: Vec::new(),
+            };
+            assert_eq!(settlement.outcome(Seq(seq)), Some(ends), "message {seq}");
+        }
+    }
+
+    #[test]
+    fn what_was_superseded_everywhere_else_is_not_stable_however_far_the_others_are() {
+        let node = |byte| NodeId::from_bytes([byte; 32]);
+        let settlement = Settlement::default();
+        let members = Members { all: 3, others: 2 };
+        settlement.sent((Seq(1), Seq(8)), (1, members), || Arc::from([]));
+        settlement.superseded(node(7), Seq(2), Seq(4));
+        settlement.superseded(node(7), Seq(6), Seq(7));
+        settlement.superseded(node(8), Seq(4), Seq(4));
+        settlement.stable(Seq(8));
+        let superseded = |seq| settlement.outcome(Seq(seq)).map(|ends| ends.superseded);
+        assert_eq!(superseded(1), Some(vec![]));
+        assert_eq!(superseded(4), Some(vec![node(7), node(8)]));
+        assert_eq!(superseded(5), Some(vec![]));
+        assert_eq!(superseded(7), Some(vec![node(7)]));
+        for (seq, waited) in [
+            (2, Waited::Done),
+            (4, Waited::Superseded),
+            (8, Waited::Done),
+        ] {
+            assert_eq!(settlement.stability_of(Seq(seq), 1), Some(waited), "{seq}");
+        }
+        assert_eq!(settlement.stability_of(Seq(9), 1), None);
+    }
+
+    #[test]
+    fn what_was_lost_everywhere_is_not_stable_because_later_messages_are() {
+        let node = |byte| NodeId::from_bytes([byte; 32]);
+        let settlement = Settlement::default();
+        let members = Members { all: 1, others: 1 };
+        settlement.sent((Seq(1), Seq(1)), (1, members), || Arc::from([node(1)]));
+        settlement.sent((Seq(2), Seq(2)), (2, members), || Arc::from([node(2)]));
+        settlement.lost(node(1), HolderOutcome::DeclaredDown, Seq(0), Seq(1));
+        settlement.settle(Seq(1));
+        settlement.stable(Seq(2));
+        let stable = |seq| settlement.stability_of(Seq(seq), 1);
+        assert_eq!(
+            (stable(1), stable(2)),
+            (Some(Waited::GivenUp), Some(Waited::Done))
+        );
+    }
+}

@@ -1,0 +1,762 @@
+//! [`NodeBuilder`]: the settings of a node.
+//!
+//! In this order: addresses and runtime, the description that peers see, seeds, and credentials.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::Ordering;
+
+use rolecast_membership::{Profile, Service};
+use rolecast_protocol::Limits;
+use rolecast_transport::{MeshSecret, ParseSecretError};
+
+use super::Node;
+use super::start::{start, start_apart};
+use crate::error::StartError;
+use crate::runtime::surroundings::Surroundings;
+#[cfg(feature = "simulation")]
+use crate::simulation::Environment;
+
+/// Configures and starts a node; see [`Node::builder`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use rolecast::{MeshSecret, Node, NodeBuilder, Profile};
+///
+/// let state = tempfile::tempdir()?;
+/// let builder: NodeBuilder = Node::builder()
+///     .secret(MeshSecret::generate())
+///     .listen("127.0.0.1:0")
+///     .site("ams")
+///     .host("rack-7")
+///     .service("db", 1)
+///     .label("version", "1.2")
+///     .state_dir(state.path())
+///     .profile(Profile::Lan);
+/// let node = builder.start().await?;
+/// assert_eq!(node.members().await[0].service.name, "db");
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[must_use = "nothing happens before `start` is awaited"]
+pub struct NodeBuilder {
+    pub(crate) trust: TrustSource,
+    pub(crate) seeds: Vec<String>,
+    pub(crate) listen: Listen,
+    pub(crate) advertise: Option<String>,
+    pub(crate) site: String,
+    pub(crate) host: String,
+    pub(crate) service: Service,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) state_dir: Option<PathBuf>,
+    pub(crate) profile: Profile,
+    pub(crate) limits: Limits,
+    pub(crate) own_thread: bool,
+    pub(crate) elector: Option<(u8, u8)>,
+    pub(crate) surroundings: Surroundings,
+}
+
+/// Where a node is to listen.
+#[derive(Debug)]
+pub(crate) enum Listen {
+    /// At all addresses of the host, of the IP versions that the seeds have.
+    Everywhere {
+        /// The port; 0 for any free one.
+        port: u16,
+    },
+    /// At this address or name.
+    At(String),
+}
+
+impl NodeBuilder {
+    pub(crate) fn new() -> Self {
+        NodeBuilder {
+            trust: TrustSource::None,
+            seeds: Vec::new(),
+            listen: Listen::Everywhere { port: DEFAULT_PORT },
+            advertise: None,
+            site: String::new(),
+            host: String::new(),
+            service: Service::default(),
+            labels: BTreeMap::new(),
+            state_dir: None,
+            profile: Profile::default(),
+            limits: Limits::default(),
+            own_thread: false,
+            elector: None,
+            surroundings: Surroundings::default(),
+        }
+    }
+
+    /// Adds an address at which some other node may be found, as `HOST:PORT`, or a list of them.
+    ///
+    /// A name with several addresses counts as all of them.
+    /// A name that does not resolve yet is not an error: the node keeps resolving names as long as it runs, frequently while it is alone.
+    /// One reachable seed is enough, the order in which nodes start does not matter, and without any seed the node starts a mesh of its own.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node, StartError};
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
+    /// let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds(first.addr()).start().await?;
+    /// second.wait_for("*", 2).await?;
+    ///
+    /// let malformed = Node::builder().secret(&secret).seeds(["10.0.0.1"]).start().await;
+    /// assert!(matches!(malformed, Err(StartError::Seed { .. })));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn seeds<Kind>(mut self, seeds: impl IntoSeeds<Kind>) -> Self {
+        self.seeds.extend(seeds.into_seeds());
+        self
+    }
+
+    /// Listens at this address instead of [`DEFAULT_LISTEN`]; port 0 takes any free one.
+    ///
+    /// If a name has several addresses, as `localhost:7400` may, the node takes the one that fits the seeds: with the same reach (loopback or not) and of the same IP version, and IPv4 if both versions fit.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let node = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
+    /// assert_ne!(node.addr().port(), 0);
+    ///
+    /// // The error says what to do about an address that is in use.
+    /// let second = Node::builder().secret(&secret).listen(node.addr()).start().await;
+    /// assert!(second.unwrap_err().to_string().contains("listen on another port"));
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "a caller has an address or a text"
+    )]
+    pub fn listen(self, addr: impl ToString) -> Self {
+        NodeBuilder {
+            listen: Listen::At(addr.to_string()),
+            ..self
+        }
+    }
+
+    /// Listens at this port of all addresses of the host, as it does by default at port 7400; 0 takes any free one.
+    ///
+    /// These are the IPv4 addresses, and also the IPv6 ones if a seed has an IPv6 address or is a name that is not known yet.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// // A second node on a machine where one has the usual port.
+    /// let second = Node::builder().secret(MeshSecret::generate()).listen_port(0).start().await?;
+    /// assert_ne!(second.addr().port(), 0);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn listen_port(self, port: u16) -> Self {
+        NodeBuilder {
+            listen: Listen::Everywhere { port },
+            ..self
+        }
+    }
+
+    /// Tells the others to dial this address.
+    ///
+    /// The default is the address that the node listens at.
+    /// If that is `0.0.0.0` or `[::]`, the default is the address of the interface that leads to the first seed, or the loopback address when there is no seed.
+    /// A port of 0 stands for the port that the node listens at.
+    /// If the address is a name that resolves to a loopback address here, as a machine's own name often does, the address of that interface is advertised instead.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let node = Node::builder()
+    ///     .secret(MeshSecret::generate())
+    ///     .listen("0.0.0.0:0")
+    ///     .advertise("127.0.0.1:0")
+    ///     .start()
+    ///     .await?;
+    /// assert!(node.addr().ip().is_loopback());
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[expect(
+        clippy::needless_pass_by_value,
+        reason = "a caller has an address or a text"
+    )]
+    pub fn advertise(self, addr: impl ToString) -> Self {
+        NodeBuilder {
+            advertise: Some(addr.to_string()),
+            ..self
+        }
+    }
+
+    /// Keeps the node's key and epoch in this directory, which is created if need be.
+    ///
+    /// A node that restarts with the same directory is the same node with a higher epoch.
+    /// Without a directory, every start creates a different node.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let state = tempfile::tempdir()?;
+    /// let start = || Node::builder().secret(&secret).listen("127.0.0.1:0").state_dir(state.path()).start();
+    ///
+    /// let first_run = start().await?;
+    /// first_run.shutdown().await;
+    /// let second_run = start().await?;
+    /// assert_eq!(first_run.id(), second_run.id());
+    /// assert!(first_run.epoch() < second_run.epoch());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn state_dir(self, path: impl Into<PathBuf>) -> Self {
+        NodeBuilder {
+            state_dir: Some(path.into()),
+            ..self
+        }
+    }
+
+    /// Sets the timing of failure detection; use the same profile on all nodes of a mesh.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node, Profile};
+    ///
+    /// // All on one machine: a crash is known in about three seconds.
+    /// let describe = || Node::builder().listen("127.0.0.1:0").profile(Profile::Local);
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let first = describe().secret(&secret).start().await?;
+    /// let second = describe().secret(&secret).seeds([first.addr()]).start().await?;
+    /// assert_eq!(second.wait_for("*", 2).await?, 2);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn profile(self, profile: Profile) -> Self {
+        NodeBuilder { profile, ..self }
+    }
+
+    /// Sets the bounds of everything that the node keeps.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{Limits, MeshSecret, Node};
+    ///
+    /// let limits = Limits { payload_bytes_max: 1 << 20, ..Limits::default() };
+    /// let node = Node::builder()
+    ///     .secret(MeshSecret::generate())
+    ///     .listen("127.0.0.1:0")
+    ///     .limits(limits)
+    ///     .start()
+    ///     .await?;
+    /// let _inbox = node.register("sink").await?;
+    /// assert!(node.channel("sink").anycast(vec![0; 2 << 20]).await.is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn limits(self, limits: Limits) -> Self {
+        NodeBuilder { limits, ..self }
+    }
+
+    /// Runs the node on a thread and in a runtime of its own, instead of the current runtime.
+    ///
+    /// The node then answers its peers whatever the program does with its own threads.
+    /// Use it if the program blocks or computes for long, and [`tokio::task::spawn_blocking`] is not an option.
+    /// Such a node needs no tokio runtime around it: the node and its handles work under any executor.
+    ///
+    /// The thread ends with the node.
+    /// Outside of a tokio runtime, dropping the last [`Node`] handle blocks until the node has left the mesh.
+    /// Inside a runtime it does not block: await [`Node::shutdown`] before the program ends.
+    /// In a simulation, the node runs where the simulator says.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    /// use std::time::Duration;
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let node = Node::builder().secret(&secret).listen("127.0.0.1:0").own_thread().start().await?;
+    ///
+    /// // Nothing else runs in this program meanwhile, and the others still do not declare the node down.
+    /// std::thread::sleep(Duration::from_millis(100));
+    /// node.shutdown().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn own_thread(self) -> Self {
+        NodeBuilder {
+            own_thread: true,
+            ..self
+        }
+    }
+
+    /// Makes the node an elector, in seat `seat` of `seats`, counted from 1.
+    ///
+    /// Electors agree on who owns a role ([`Node::register_unique`]) and on one order for messages ([`Channel::total_order`](crate::Channel::total_order)); no other node needs any setting for that.
+    /// One elector is enough to try it. Three on three machines tolerate the loss of one, five of two, seven of three.
+    /// Electors keep everything in memory, and a restarted one gets its state from the others.
+    /// Start a seat on another machine only when its former process is dead.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node, StartError};
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let node = Node::builder().secret(&secret).listen("127.0.0.1:0").elector(1, 3).start().await?;
+    /// let mistaken = Node::builder().secret(&secret).listen("127.0.0.1:0").elector(1, 2).start().await;
+    /// assert!(matches!(mistaken, Err(StartError::Elector { seats: 2, .. })));
+    /// # drop(node);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn elector(self, seat: u8, seats: u8) -> Self {
+        NodeBuilder {
+            elector: Some((seat, seats)),
+            ..self
+        }
+    }
+
+    /// Takes socket, key, epoch and random numbers from this environment instead of from the operating system: for simulators.
+    ///
+    /// The node listens at the address of the environment's socket, and uses no state directory.
+    #[cfg(feature = "simulation")]
+    pub fn environment(mut self, environment: Environment) -> Self {
+        self.surroundings.simulated = Some(environment);
+        self
+    }
+
+    /// Starts the node in the current tokio runtime, or on [a thread of its own](NodeBuilder::own_thread).
+    ///
+    /// Resolves when the node listens; it finds the others by itself.
+    /// Cancel safe: a start that was dropped leaves no task behind.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node, StartError};
+    ///
+    /// let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// println!("{} can be dialled at {}", node.id(), node.addr());
+    ///
+    /// // A node needs a secret or a certificate.
+    /// let open_to_all = Node::builder().listen("127.0.0.1:0").start().await;
+    /// assert!(matches!(open_to_all, Err(StartError::NoTrust)));
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`StartError`] says what is wrong and what to do; nothing was sent.
+    pub async fn start(self) -> Result<Node, StartError> {
+        let seedless = self.seeds.is_empty();
+        let node = match self.own_thread && !self.surroundings.are_simulated() {
+            true => start_apart(self).await?,
+            false => start(self).await?,
+        };
+        node.shared().seedless.store(seedless, Ordering::Release);
+        Ok(node)
+    }
+}
+
+impl NodeBuilder {
+    /// Sets the node's site: the place where it is, such as `ams`.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let first = Node::builder().secret(&secret).listen("127.0.0.1:0").site("ams").start().await?;
+    /// let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).site("fra").start().await?;
+    /// second.wait_for("*", 2).await?;
+    ///
+    /// let elsewhere = second.members().await.into_iter().find(|member| member.site != "fra");
+    /// assert_eq!(elsewhere.map(|member| member.id), Some(first.id()));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn site(self, site: impl Into<String>) -> Self {
+        NodeBuilder {
+            site: site.into(),
+            ..self
+        }
+    }
+
+    /// Sets the node's host: the machine on which it runs.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let node = Node::builder()
+    ///     .secret(MeshSecret::generate())
+    ///     .listen("127.0.0.1:0")
+    ///     .host("rack-7")
+    ///     .start()
+    ///     .await?;
+    /// assert_eq!(node.members().await[0].host, "rack-7");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn host(self, host: impl Into<String>) -> Self {
+        NodeBuilder {
+            host: host.into(),
+            ..self
+        }
+    }
+
+    /// Sets the node's service, such as `db`, and its instance number among the nodes of that service on its host.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let node = Node::builder()
+    ///     .secret(MeshSecret::generate())
+    ///     .listen("127.0.0.1:0")
+    ///     .service("db", 2)
+    ///     .start()
+    ///     .await?;
+    /// let service = &node.members().await[0].service;
+    /// assert_eq!((service.name.as_str(), service.instance), ("db", 2));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn service(self, name: impl Into<String>, instance: u32) -> Self {
+        NodeBuilder {
+            service: Service {
+                name: name.into(),
+                instance,
+            },
+            ..self
+        }
+    }
+
+    /// Adds a label, which every node of the mesh can see.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let node = Node::builder()
+    ///     .secret(&secret)
+    ///     .listen("127.0.0.1:0")
+    ///     .label("version", "1.2")
+    ///     .label("disk", "ssd")
+    ///     .start()
+    ///     .await?;
+    /// assert_eq!(node.members().await[0].labels["disk"], "ssd");
+    ///
+    /// // Labels are small: what is large belongs into a message.
+    /// let large = Node::builder().secret(&secret).label("motto", "x".repeat(300)).start().await;
+    /// assert!(large.is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.labels.insert(key.into(), value.into());
+        self
+    }
+}
+
+/// What [`NodeBuilder::seeds`] takes: one address, or a list of addresses.
+///
+/// `Kind` says which, and is inferred.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use rolecast::{IntoSeeds, MeshSecret, Node, NodeBuilder};
+///
+/// /// How all nodes of a program begin.
+/// fn described<Kind>(seeds: impl IntoSeeds<Kind>) -> NodeBuilder {
+///     Node::builder().listen("127.0.0.1:0").seeds(seeds)
+/// }
+///
+/// let secret = MeshSecret::generate();
+/// let one = described("127.0.0.1:7400").secret(&secret).start().await?;
+/// let another = described(["127.0.0.1:7400".to_owned(), one.addr().to_string()]).secret(&secret).start().await?;
+/// another.wait_for("*", 2).await?;
+/// # Ok(())
+/// # }
+/// ```
+pub trait IntoSeeds<Kind> {
+    /// The addresses as texts.
+    fn into_seeds(self) -> impl Iterator<Item = String>;
+}
+
+/// The [`IntoSeeds`] of one address.
+///
+/// ```
+/// use rolecast::{IntoSeeds, OneSeed};
+///
+/// fn only(seed: impl IntoSeeds<OneSeed>) -> Option<String> {
+///     seed.into_seeds().next()
+/// }
+/// assert_eq!(only("10.0.0.1:7400").as_deref(), Some("10.0.0.1:7400"));
+/// ```
+#[derive(Debug)]
+pub enum OneSeed {}
+
+/// The [`IntoSeeds`] of a list of addresses.
+///
+/// ```
+/// use rolecast::{IntoSeeds, ManySeeds};
+///
+/// fn count(seeds: impl IntoSeeds<ManySeeds>) -> usize {
+///     seeds.into_seeds().count()
+/// }
+/// assert_eq!(count(["10.0.0.1:7400", "10.0.0.2:7400"]), 2);
+/// ```
+#[derive(Debug)]
+pub enum ManySeeds {}
+
+impl<Seeds: IntoIterator<Item: ToString>> IntoSeeds<ManySeeds> for Seeds {
+    fn into_seeds(self) -> impl Iterator<Item = String> {
+        self.into_iter().map(|seed| seed.to_string())
+    }
+}
+
+impl IntoSeeds<OneSeed> for &str {
+    fn into_seeds(self) -> impl Iterator<Item = String> {
+        std::iter::once(self.to_owned())
+    }
+}
+
+impl IntoSeeds<OneSeed> for String {
+    fn into_seeds(self) -> impl Iterator<Item = String> {
+        std::iter::once(self)
+    }
+}
+
+impl IntoSeeds<OneSeed> for &String {
+    fn into_seeds(self) -> impl Iterator<Item = String> {
+        std::iter::once(self.clone())
+    }
+}
+
+impl IntoSeeds<OneSeed> for SocketAddr {
+    fn into_seeds(self) -> impl Iterator<Item = String> {
+        std::iter::once(self.to_string())
+    }
+}
+
+/// Where a node's trust comes from.
+#[derive(Debug)]
+pub(crate) enum TrustSource {
+    None,
+    Secret(Result<MeshSecret, ParseSecretError>),
+    Pem {
+        ca: String,
+        chain: String,
+        key: String,
+    },
+    Files {
+        ca: PathBuf,
+        chain: PathBuf,
+        key: PathBuf,
+    },
+}
+
+/// A mesh secret, or the text of one; see [`NodeBuilder::secret`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// use rolecast::{MeshSecret, Node, NodeBuilder, SecretText};
+///
+/// // A program's own way to describe its nodes takes whatever the builder takes.
+/// fn describe(secret: impl Into<SecretText>) -> NodeBuilder {
+///     Node::builder().secret(secret).listen("127.0.0.1:0").service("db", 1)
+/// }
+///
+/// let secret = MeshSecret::generate();
+/// let first = describe(&secret).start().await?;
+/// let second = describe(secret.to_string()).seeds([first.addr()]).start().await?;
+/// assert_eq!(second.wait_for("*", 2).await?, 2);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct SecretText(Result<MeshSecret, ParseSecretError>);
+
+impl From<MeshSecret> for SecretText {
+    fn from(secret: MeshSecret) -> Self {
+        SecretText(Ok(secret))
+    }
+}
+
+impl From<&MeshSecret> for SecretText {
+    fn from(secret: &MeshSecret) -> Self {
+        SecretText(Ok(secret.clone()))
+    }
+}
+
+impl From<&str> for SecretText {
+    fn from(text: &str) -> Self {
+        SecretText(text.parse())
+    }
+}
+
+impl From<String> for SecretText {
+    fn from(text: String) -> Self {
+        SecretText(text.parse())
+    }
+}
+
+impl NodeBuilder {
+    /// Trusts every node that has this secret: a [`MeshSecret`], or its text, which is checked by [`NodeBuilder::start`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let text = MeshSecret::generate().to_string();
+    /// let node = Node::builder().secret(text).listen("127.0.0.1:0").start().await?;
+    /// let mistyped = Node::builder().secret("rolecast1-oops").listen("127.0.0.1:0").start().await;
+    /// assert!(mistyped.is_err());
+    /// # drop(node);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn secret(self, secret: impl Into<SecretText>) -> Self {
+        NodeBuilder {
+            trust: TrustSource::Secret(secret.into().0),
+            ..self
+        }
+    }
+
+    /// Trusts every node with a certificate from one of the CAs in `ca_pem`.
+    ///
+    /// `chain_pem` starts with this node's own certificate, to which the private key in `key_pem` belongs; its hash is the node's identity.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+    /// use rolecast::Node;
+    ///
+    /// // Usually done once, elsewhere: a CA, and a certificate for this node that it signs.
+    /// let mut ca = CertificateParams::default();
+    /// ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    /// let ca_key = KeyPair::generate()?;
+    /// let ca_pem = ca.self_signed(&ca_key)?.pem();
+    /// let mut params = CertificateParams::default();
+    /// params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+    /// let key = KeyPair::generate()?;
+    /// let certificate = params.signed_by(&key, &Issuer::new(ca, ca_key))?;
+    ///
+    /// let node = Node::builder()
+    ///     .certificates(ca_pem, certificate.pem(), key.serialize_pem())
+    ///     .listen("127.0.0.1:0")
+    ///     .start()
+    ///     .await?;
+    ///
+    /// // A mistake is found before anything is sent.
+    /// let mistaken = Node::builder().certificates("no PEM", "no PEM", "no PEM").listen("127.0.0.1:0").start().await;
+    /// assert_eq!(mistaken.unwrap_err().to_string(), "the CA file holds no certificate in PEM");
+    /// # drop(node);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn certificates(
+        self,
+        ca_pem: impl Into<String>,
+        chain_pem: impl Into<String>,
+        key_pem: impl Into<String>,
+    ) -> Self {
+        let (ca, chain, key) = (ca_pem.into(), chain_pem.into(), key_pem.into());
+        NodeBuilder {
+            trust: TrustSource::Pem { ca, chain, key },
+            ..self
+        }
+    }
+
+    /// As [`NodeBuilder::certificates`], from files, which are read by [`NodeBuilder::start`].
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{Node, StartError};
+    ///
+    /// # use rcgen::{BasicConstraints, CertificateParams, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair};
+    /// # let mut ca = CertificateParams::default();
+    /// # ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    /// # let ca_key = KeyPair::generate()?;
+    /// # let dir = tempfile::tempdir()?;
+    /// # let path = dir.path();
+    /// # std::fs::write(path.join("ca.pem"), ca.self_signed(&ca_key)?.pem())?;
+    /// # let mut params = CertificateParams::default();
+    /// # params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
+    /// # let key = KeyPair::generate()?;
+    /// # let chain = params.signed_by(&key, &Issuer::new(ca, ca_key))?.pem();
+    /// # std::fs::write(path.join("node.pem"), chain)?;
+    /// # std::fs::write(path.join("node.key"), key.serialize_pem())?;
+    /// let node = Node::builder()
+    ///     .certificate_files(path.join("ca.pem"), path.join("node.pem"), path.join("node.key"))
+    ///     .listen("127.0.0.1:0")
+    ///     .start()
+    ///     .await?;
+    ///
+    /// // The error names the file that cannot be read.
+    /// let missing = Node::builder()
+    ///     .certificate_files(path.join("ca.pem"), path.join("node.pem"), path.join("nobody.key"))
+    ///     .start()
+    ///     .await;
+    /// assert!(matches!(missing, Err(StartError::File { path, .. }) if path.ends_with("nobody.key")));
+    /// # drop(node);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn certificate_files(
+        self,
+        ca: impl Into<PathBuf>,
+        chain: impl Into<PathBuf>,
+        key: impl Into<PathBuf>,
+    ) -> Self {
+        let (ca, chain, key) = (ca.into(), chain.into(), key.into());
+        NodeBuilder {
+            trust: TrustSource::Files { ca, chain, key },
+            ..self
+        }
+    }
+}
+
+/// Where a node listens unless it is told otherwise: at all IPv4 addresses of its host.
+///
+/// If one of its seeds has an IPv6 address, or is a name that is not known yet, it listens at `[::]:7400` instead, which takes IPv4 too.
+///
+/// ```
+/// use rolecast::DEFAULT_LISTEN;
+///
+/// // The default of a program's own setting.
+/// let listen = std::env::var("INVENTORY_LISTEN").unwrap_or_else(|_| DEFAULT_LISTEN.to_owned());
+/// assert_eq!(listen, "0.0.0.0:7400");
+/// ```
+pub const DEFAULT_LISTEN: &str = "0.0.0.0:7400";
+const DEFAULT_PORT: u16 = 7400;

@@ -1,0 +1,512 @@
+//! Where a node looks for its mesh: the names it was given, and the addresses behind them.
+//!
+//! A name may be unknown when the node starts and known later, and its addresses may change.
+//! So names are looked up again as long as the node runs: soon, while the node is alone or a name was never known, and once in a long while otherwise.
+//! A name that cannot be looked up keeps the addresses it had.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::Node;
+use super::resolve::{Resolver, is_host_and_port};
+use crate::driver::command::Command;
+use crate::driver::shared::Shared;
+use crate::error::StartError;
+
+/// The seeds of one node.
+pub(crate) struct Seeds {
+    seeds: Vec<Seed>,
+    resolver: Resolver,
+    /// The lookups in progress, with the indices of their seeds.
+    answers: JoinSet<(usize, io::Result<Vec<SocketAddr>>)>,
+    /// The address from which they are dialled, once there is one.
+    from: Option<SocketAddr>,
+}
+
+/// One seed, as it was given, with the addresses behind it as far as they are known.
+struct Seed {
+    text: String,
+    addrs: Vec<SocketAddr>,
+    /// Whether it is being looked up.
+    is_asked: bool,
+    /// Whether the failure to resolve the name was logged.
+    missed: bool,
+}
+
+impl Seeds {
+    /// Checks the form of the seeds; looks nothing up.
+    pub(crate) fn parse(texts: &[String], resolver: Resolver) -> Result<Self, StartError> {
+        let parse = |text: &String| {
+            if !is_host_and_port(text) {
+                return Err(StartError::Seed { seed: text.clone() });
+            }
+            Ok(Seed {
+                text: text.clone(),
+                addrs: text.parse().into_iter().collect(),
+                is_asked: false,
+                missed: false,
+            })
+        };
+        let seeds = texts.iter().map(parse).collect::<Result<_, _>>()?;
+        let from = None;
+        Ok(Seeds {
+            seeds,
+            resolver,
+            answers: JoinSet::new(),
+            from,
+        })
+    }
+
+    /// Looks up all names at the same time, and says whenever one is known.
+    ///
+    /// Waits until the deadline at most, and for `grace` at most once there is an address.
+    /// What is not known by then is looked up further, and [`Seeds::hear`] takes the answer.
+    pub(crate) async fn look_up(
+        &mut self,
+        deadline: Instant,
+        grace: Duration,
+        mut known: impl FnMut(&Self),
+    ) {
+        for (place, seed) in self.seeds.iter_mut().enumerate() {
+            if seed.is_name() && !std::mem::replace(&mut seed.is_asked, true) {
+                let (resolver, name) = (self.resolver.clone(), seed.text.clone());
+                let answer = async move { (place, resolver.look_up(&name).await) };
+                self.answers.spawn(answer);
+            }
+        }
+        self.hear(deadline, grace, &mut known).await;
+        if Instant::now() >= deadline && self.are_asked() {
+            for seed in self.seeds.iter_mut().filter(|seed| seed.is_asked) {
+                seed.found(Err(io::ErrorKind::TimedOut.into()));
+            }
+            known(self);
+        }
+    }
+
+    /// Takes the answers for names that are being looked up; ends as [`Seeds::look_up`] does.
+    pub(crate) async fn hear(
+        &mut self,
+        mut until: Instant,
+        grace: Duration,
+        mut known: impl FnMut(&Self),
+    ) {
+        while self.are_asked() {
+            if !self.addrs().is_empty() {
+                until = until.min(Instant::now() + grace);
+            }
+            match timeout_at(until, self.answers.join_next()).await {
+                Ok(Some(Ok((place, found)))) => {
+                    self.seeds[place].is_asked = false;
+                    self.seeds[place].found(found);
+                    known(self);
+                }
+                // The runtime ends, and its tasks with it.
+                Ok(_) => self.seeds.iter_mut().for_each(|seed| seed.is_asked = false),
+                Err(_) => return,
+            }
+        }
+    }
+
+    /// Says from where the seeds are dialled.
+    pub(crate) fn dial_from(&mut self, local: SocketAddr) {
+        self.from = Some(local);
+        for addr in self.addrs() {
+            if matches!(addr, SocketAddr::V6(v6) if v6.ip().is_unicast_link_local() && v6.scope_id() == 0)
+            {
+                tracing::warn!(seed = %addr, "a link-local address cannot be dialled without the interface that leads there, as in [fe80::1%eth0]:7400");
+            }
+        }
+    }
+
+    /// All addresses, in the order of the seeds; of a name with addresses for both IP versions those that can be dialled.
+    pub(crate) fn addrs(&self) -> Vec<SocketAddr> {
+        let addrs = self
+            .seeds
+            .iter()
+            .flat_map(|seed| seed.addrs_from(self.from));
+        addrs.collect()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.seeds.is_empty()
+    }
+
+    /// Whether some are on other machines, or names of which nothing is known yet.
+    pub(crate) fn are_elsewhere(&self) -> bool {
+        let addrs = self.addrs();
+        let far = addrs.iter().any(|addr| !addr.ip().is_loopback());
+        far || addrs.is_empty() && !self.is_empty()
+    }
+
+    /// Whether there is a name among them, whose addresses may change.
+    fn have_names(&self) -> bool {
+        self.seeds.iter().any(Seed::is_name)
+    }
+
+    /// Whether there is a name among them that is being looked up.
+    fn are_asked(&self) -> bool {
+        self.seeds.iter().any(|seed| seed.is_asked)
+    }
+
+    /// The names among them that were never known.
+    pub(crate) fn unknown(&self) -> Vec<String> {
+        let unknown = self.seeds.iter().filter(|seed| seed.addrs.is_empty());
+        unknown.map(|seed| seed.text.clone()).collect()
+    }
+
+    /// Looks the names up again as long as the node runs, and tells its driver when an address changed.
+    ///
+    /// The jitter of the pauses follows from `seed`.
+    pub(crate) async fn follow(mut self, shared: Arc<Shared>, seed: u64) {
+        if !self.have_names() {
+            return;
+        }
+        let mut closed = shared.watch_closed();
+        let mut company = shared.watch_company();
+        let mut told: BTreeSet<SocketAddr> = self.addrs().into_iter().collect();
+        let mut tell = |seeds: &Self| {
+            shared.set_unknown_seeds(seeds.unknown());
+            let addrs = seeds.addrs();
+            let known: BTreeSet<SocketAddr> = addrs.iter().copied().collect();
+            if known != told {
+                tracing::info!(?addrs, "the addresses of the seeds changed");
+                told = known;
+                // A closed node needs no seeds.
+                let _ = shared.submit(Command::Seeds { addrs });
+            }
+        };
+        let mut jitter = Jitter(seed);
+        let mut pause = PAUSE_MIN;
+        loop {
+            let urgent = !*company.borrow_and_update() || !self.unknown().is_empty();
+            let wait = match urgent {
+                // The start did not wait for all answers.
+                _ if self.are_asked() => Duration::ZERO,
+                true => pause,
+                false => PAUSE_IN_COMPANY,
+            };
+            tokio::select! {
+                biased;
+                _ = closed.wait_for(|closed| *closed) => return,
+                _ = company.changed() => {
+                    pause = PAUSE_MIN;
+                    continue;
+                }
+                () = sleep(jitter.of(wait)) => pause = PAUSE_MAX.min(pause * 2),
+            }
+            tokio::select! {
+                biased;
+                _ = closed.wait_for(|closed| *closed) => return,
+                () = self.look_up(Instant::now() + PATIENCE, PATIENCE, &mut tell) => {}
+            }
+        }
+    }
+}
+
+impl Seed {
+    /// Whether it has to be looked up.
+    fn is_name(&self) -> bool {
+        self.text.parse::<SocketAddr>().is_err()
+    }
+
+    /// The addresses that can be dialled from here, or all if none can, so that the reason is told.
+    fn addrs_from(&self, from: Option<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
+        let can = move |addr: &SocketAddr| match from {
+            Some(from) if from.ip() == Ipv6Addr::UNSPECIFIED => true,
+            Some(from) => from.is_ipv6() == addr.is_ipv6(),
+            None => true,
+        };
+        let any = self.addrs.iter().any(can);
+        let addrs = self.addrs.iter().copied();
+        addrs.filter(move |addr| !any || can(addr))
+    }
+
+    /// Records the result of a lookup.
+    fn found(&mut self, found: io::Result<Vec<SocketAddr>>) {
+        let seed = &self.text;
+        match found {
+            Ok(addrs) if !addrs.is_empty() => {
+                self.addrs = addrs;
+                self.missed = false;
+            }
+            Ok(_) => tracing::debug!(%seed, "the seed's name has no address"),
+            Err(error) if self.missed => {
+                tracing::debug!(%seed, %error, "the seed's name is not known");
+            }
+            Err(error) => {
+                tracing::warn!(%seed, %error, "the seed's name is not known: it is looked up again later");
+                self.missed = true;
+            }
+        }
+    }
+}
+
+impl Node {
+    /// The seeds whose names could not be looked up so far, as they were given.
+    ///
+    /// A node without other seeds is alone until the name service knows one of them, or until others find it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// let node = Node::builder()
+    ///     .secret(MeshSecret::generate())
+    ///     .listen("127.0.0.1:0")
+    ///     .seeds(["127.0.0.1:7400", "misspelt.invalid:7400"])
+    ///     .start()
+    ///     .await?;
+    /// assert_eq!(node.unknown_seeds(), ["misspelt.invalid:7400"]);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn unknown_seeds(&self) -> Vec<String> {
+        self.shared().unknown_seeds()
+    }
+}
+
+/// Spreads pauses, so that nodes that started together do not ask together for ever.
+struct Jitter(u64);
+
+impl Jitter {
+    /// A time between half of `wait` and all of it.
+    fn of(&mut self, wait: Duration) -> Duration {
+        // The generator of Knuth's MMIX: its upper bits are random enough for this.
+        let next = self.0.wrapping_mul(6_364_136_223_846_793_005);
+        self.0 = next.wrapping_add(1_442_695_040_888_963_407);
+        wait.mul_f64(0.5 + f64::from((self.0 >> 32) as u32) / f64::from(u32::MAX) / 2.0)
+    }
+}
+
+/// The first pause of a node that is alone, or has a seed that was never known; it doubles with every further one.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+/// The longest pause of such a node.
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The pause of a node that has peers.
+const PAUSE_IN_COMPANY: Duration = Duration::from_secs(300);
+/// How long a name may take.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Mutex;
+    use std::task::Poll;
+
+    use rolecast_membership::{Epoch, Identity, NodeId};
+    use rolecast_protocol::Limits;
+
+    use super::*;
+    use crate::driver::shared::Work;
+    use crate::runtime::clock::Clock;
+    use crate::{MeshSecret, Node, NodeBuilder, Profile};
+
+    /// A name service of which the test says what it knows, and that notes when it is asked.
+    #[derive(Clone, Default)]
+    struct Names {
+        known: Arc<Mutex<BTreeMap<String, SocketAddr>>>,
+        asked: Arc<Mutex<Vec<Instant>>>,
+    }
+
+    impl Names {
+        fn set(&self, name: &str, addr: SocketAddr) {
+            let mut known = self.known.lock().expect("no panic");
+            known.insert(name.to_owned(), addr);
+        }
+
+        fn resolver(&self) -> Resolver {
+            let names = self.clone();
+            Resolver::new(move |name| {
+                let names = names.clone();
+                Box::pin(async move {
+                    names.asked.lock().expect("no panic").push(Instant::now());
+                    let known = names.known.lock().expect("no panic");
+                    let addr = known.get(&name).copied();
+                    addr.map(|addr| vec![addr])
+                        .ok_or_else(|| io::ErrorKind::NotFound.into())
+                })
+            })
+        }
+
+        /// The seconds between the times when it was asked.
+        fn pauses_s(&self) -> Vec<f64> {
+            let asked = self.asked.lock().expect("no panic");
+            asked
+                .windows(2)
+                .map(|pair| (pair[1] - pair[0]).as_secs_f64())
+                .collect()
+        }
+    }
+
+    fn addr(port: u16) -> SocketAddr {
+        SocketAddr::from(([127, 0, 0, 1], port))
+    }
+
+    fn shared() -> Arc<Shared> {
+        let identity = Identity {
+            id: NodeId::from_bytes([1; 32]),
+            epoch: Epoch(1),
+            addr: addr(1),
+        };
+        let (agent, _) = tokio::sync::mpsc::unbounded_channel();
+        Shared::new(identity, Limits::default(), Clock::start(None), agent)
+    }
+
+    /// What the driver is told next.
+    async fn told(shared: &Shared) -> Vec<SocketAddr> {
+        let mut work = Work::default();
+        let heard = std::future::poll_fn(|cx| shared.poll_work(cx, &mut work));
+        let heard = tokio::time::timeout(Duration::from_secs(3_600), heard).await;
+        heard.expect("names are looked up more often than once an hour");
+        match work.commands.pop_back() {
+            Some(Command::Seeds { addrs }) => addrs,
+            _ => panic!("no other command is sent"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn names_are_looked_up_until_they_are_known_and_then_seldom() {
+        let shared = shared();
+        let names = Names::default();
+        let texts = ["127.0.0.1:2".to_owned(), "a.example:3".to_owned()];
+        let mut seeds = Seeds::parse(&texts, names.resolver()).expect("well-formed");
+        let deadline = Instant::now() + PATIENCE;
+        seeds.look_up(deadline, PATIENCE, |_| ()).await;
+        assert_eq!(seeds.addrs(), [addr(2)]);
+        shared.set_company(true);
+        let following = tokio::spawn(seeds.follow(Arc::clone(&shared), 7));
+
+        sleep(Duration::from_secs(120)).await;
+        let pauses = names.pauses_s();
+        assert!(pauses.len() >= 6, "{pauses:?}");
+        assert!((0.5..=1.01).contains(&pauses[0]), "{pauses:?}");
+        assert!(pauses.iter().all(|pause| *pause <= 30.1), "{pauses:?}");
+        names.set("a.example:3", addr(3));
+        assert_eq!(told(&shared).await, [addr(2), addr(3)]);
+
+        // It is known, and the node is not alone.
+        names.asked.lock().expect("no panic").clear();
+        names.set("a.example:3", addr(4));
+        assert_eq!(told(&shared).await, [addr(2), addr(4)]);
+        sleep(Duration::from_secs(600)).await;
+        let pauses = names.pauses_s();
+        assert!(
+            !pauses.is_empty() && pauses.iter().all(|pause| *pause >= 150.0),
+            "{pauses:?}"
+        );
+
+        // Alone, it looks at once; a name that is gone keeps its address.
+        names.known.lock().expect("no panic").clear();
+        names.asked.lock().expect("no panic").clear();
+        shared.set_company(false);
+        sleep(Duration::from_secs(10)).await;
+        assert!(names.pauses_s().len() >= 2, "{:?}", names.pauses_s());
+        let mut work = Work::default();
+        let nothing = std::future::poll_fn(|cx| Poll::Ready(shared.poll_work(cx, &mut work)));
+        assert!(nothing.await.is_pending(), "nothing has changed");
+
+        shared.close();
+        following.await.expect("it ends with the node");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_unanswered_name_holds_up_no_other() {
+        let resolver = Resolver::new(|name| {
+            Box::pin(async move {
+                if name.starts_with("dead") {
+                    std::future::pending::<()>().await;
+                }
+                Ok(vec![addr(2)])
+            })
+        });
+        let texts = ["dead.example:1".to_owned(), "a.example:2".to_owned()];
+        let mut seeds = Seeds::parse(&texts, resolver).expect("well-formed");
+        let start = Instant::now();
+        let mut known_at = Vec::new();
+        let known = |seeds: &Seeds| known_at.push((start.elapsed(), seeds.addrs()));
+        seeds.look_up(start + PATIENCE, PATIENCE, known).await;
+        let at_once = (Duration::ZERO, vec![addr(2)]);
+        assert_eq!(known_at, [at_once, (PATIENCE, vec![addr(2)])]);
+        assert_eq!(seeds.unknown(), ["dead.example:1"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_name_that_takes_long_is_asked_for_further_when_the_start_is_over() {
+        let answer_after = Duration::from_secs(10);
+        let asked = Instant::now();
+        let resolver = Resolver::new(move |_| {
+            Box::pin(async move {
+                // A second call waits for the lookups that the first one started.
+                tokio::time::sleep_until(asked + answer_after).await;
+                Ok(vec![addr(3)])
+            })
+        });
+        let texts = ["a.example:3".to_owned(), "127.0.0.1:2".to_owned()];
+        let mut seeds = Seeds::parse(&texts, resolver).expect("well-formed");
+        let grace = Duration::from_millis(200);
+        seeds.look_up(asked + PATIENCE, grace, |_| ()).await;
+        assert!(asked.elapsed() <= grace * 2, "{:?}", asked.elapsed());
+        assert_eq!(seeds.addrs(), [addr(2)]);
+
+        let shared = shared();
+        let following = tokio::spawn(seeds.follow(Arc::clone(&shared), 7));
+        assert_eq!(told(&shared).await, [addr(3), addr(2)]);
+        let late = asked.elapsed().saturating_sub(answer_after);
+        assert!(late < Duration::from_millis(100), "{late:?}");
+        shared.close();
+        following.await.expect("it ends with the node");
+    }
+
+    #[test]
+    fn of_a_name_with_both_kinds_of_addresses_those_are_dialled_that_can_be() {
+        let texts = ["localhost:1".to_owned(), "[::1]:2".to_owned()];
+        let mut seeds = Seeds::parse(&texts, Resolver::system()).expect("well-formed");
+        let [ipv4, ipv6, only_ipv6]: [SocketAddr; 3] =
+            ["127.0.0.1:1", "[::1]:1", "[::1]:2"].map(|text| text.parse().expect("an address"));
+        seeds.seeds[0].found(Ok(vec![ipv4, ipv6]));
+        for (local, dialled) in [
+            ("0.0.0.0:7400", &[ipv4, only_ipv6][..]),
+            ("[::1]:7400", &[ipv6, only_ipv6]),
+            ("[::]:7400", &[ipv4, ipv6, only_ipv6]),
+        ] {
+            seeds.dial_from(local.parse().expect("an address"));
+            assert_eq!(seeds.addrs(), dialled, "from {local}");
+        }
+    }
+
+    fn builder(secret: &MeshSecret) -> NodeBuilder {
+        Node::builder()
+            .secret(secret)
+            .listen("127.0.0.1:0")
+            .profile(Profile::Local)
+    }
+
+    #[tokio::test]
+    async fn a_node_joins_when_its_seed_becomes_known_and_again_when_it_moved() {
+        let joins = async {
+            let (secret, names) = (MeshSecret::generate(), Names::default());
+            let mut early = builder(&secret).seeds(["mesh.example:7400"]);
+            early.surroundings.resolver = names.resolver();
+            let early = early.start().await.expect("an unknown name is no error");
+            let first = builder(&secret).start().await.expect("it starts");
+            names.set("mesh.example:7400", first.addr());
+            early.wait_for("*", 2).await.expect("it is not closed");
+
+            let second = builder(&secret).start().await.expect("it starts");
+            names.set("mesh.example:7400", second.addr());
+            first.shutdown().await;
+            second.wait_for("*", 2).await.expect("it is not closed");
+            early.shutdown().await;
+        };
+        let patience = Duration::from_secs(20);
+        let joined = tokio::time::timeout(patience, joins).await;
+        joined.expect("it joins within the time");
+    }
+}

@@ -1,0 +1,221 @@
+//! What a node remembers from one incarnation to the next: its key and its epoch.
+
+use std::fs::File;
+use std::io::Write as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::{fs, io};
+
+use rolecast_membership::Epoch;
+use rolecast_transport::NodeKey;
+
+use crate::error::StartError;
+use crate::runtime::clock::wall_clock_ms;
+use crate::runtime::entropy;
+
+/// A directory with two files, each written atomically.
+#[derive(Clone, Debug)]
+pub(crate) struct StateDir {
+    path: PathBuf,
+    /// The epoch that was written last. The lock is held during a write, which serialises the writes.
+    written: Arc<Mutex<Epoch>>,
+}
+
+impl StateDir {
+    /// Uses this directory, and makes it if need be.
+    pub(crate) fn open(path: PathBuf) -> Result<Self, StartError> {
+        match fs::create_dir_all(&path) {
+            Ok(()) => Ok(StateDir {
+                path,
+                written: Arc::default(),
+            }),
+            Err(error) => Err(unusable(&path, "cannot be made a directory", error)),
+        }
+    }
+
+    /// The node's key, made on the first call.
+    pub(crate) fn key(&self) -> Result<NodeKey, StartError> {
+        let path = self.path.join(KEY_FILE);
+        if let Some(pem) = read(&path)? {
+            return NodeKey::from_pem(&pem).map_err(|error| StartError::State {
+                path,
+                problem: format!("holds no node key: {error}; remove it to become another node"),
+                source: None,
+            });
+        }
+        let key = NodeKey::generate();
+        self.write(KEY_FILE, &key.to_pkcs8_pem())
+            .map_err(|error| unusable(&path, "cannot be written", error))?;
+        Ok(key)
+    }
+
+    /// The epoch of the starting incarnation, which exceeds all earlier ones and is stored before it is used.
+    pub(crate) fn next_epoch(&self) -> Result<Epoch, StartError> {
+        let path = self.path.join(EPOCH_FILE);
+        let former = match read(&path)? {
+            None => 0,
+            Some(text) => text.trim().parse::<u64>().map_err(|_| StartError::State {
+                path: path.clone(),
+                problem: "holds no number; remove it if no other process of this node runs".into(),
+                source: None,
+            })?,
+        };
+        let now = wall_clock_ms();
+        let epoch = Epoch(if former < now {
+            now
+        } else {
+            // The step is random: copies of this directory would otherwise reach the same epoch, and not notice that they are two.
+            former.saturating_add(1 + entropy::word() % APART_MS)
+        });
+        self.remember(epoch)
+            .map_err(|error| unusable(&path, "cannot be written", error))?;
+        Ok(epoch)
+    }
+
+    /// Stores the epoch of the current incarnation, unless a later one was stored meanwhile.
+    pub(crate) fn remember(&self, epoch: Epoch) -> io::Result<()> {
+        let mut written = self.written.lock().expect("nothing panics while it writes");
+        if epoch > *written {
+            self.write(EPOCH_FILE, &format!("{epoch}\n"))?;
+            *written = epoch;
+        }
+        Ok(())
+    }
+
+    /// Replaces a file as a whole: after a crash it holds either the former or the new text.
+    fn write(&self, name: &str, text: &str) -> io::Result<()> {
+        let draft = self.path.join(format!("{name}.new"));
+        let mut file = create_private(&draft)?;
+        file.write_all(text.as_bytes())?;
+        file.sync_all()?;
+        fs::rename(&draft, self.path.join(name))?;
+        sync_directory(&self.path)
+    }
+}
+
+/// Runs file I/O on a blocking thread, because the program may have other tasks on the current one.
+pub(crate) async fn beside_the_runtime<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    let span = tracing::Span::current();
+    let done = tokio::task::spawn_blocking(move || span.in_scope(work)).await;
+    done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// The epoch of a node that remembers nothing.
+pub(crate) fn fresh_epoch() -> Epoch {
+    Epoch(wall_clock_ms().max(1))
+}
+
+fn read(path: &Path) -> Result<Option<String>, StartError> {
+    match fs::read_to_string(path) {
+        Ok(text) => Ok(Some(text)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(unusable(path, "cannot be read", error)),
+    }
+}
+
+fn unusable(path: &Path, problem: &str, source: io::Error) -> StartError {
+    StartError::State {
+        path: path.to_owned(),
+        problem: format!("{problem}: {source}"),
+        source: Some(source),
+    }
+}
+
+/// A file that only this user can read.
+#[cfg(unix)]
+fn create_private(path: &Path) -> io::Result<File> {
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let mut options = fs::OpenOptions::new();
+    options
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(path)
+}
+
+#[cfg(not(unix))]
+fn create_private(path: &Path) -> io::Result<File> {
+    File::create(path)
+}
+
+/// A renamed file survives a crash only once its directory is written.
+#[cfg(unix)]
+fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
+}
+
+#[cfg(not(unix))]
+fn sync_directory(_: &Path) -> io::Result<()> {
+    Ok(())
+}
+
+/// If the clock is behind the stored epoch, the next epoch is at most this much above it.
+const APART_MS: u64 = 1_000;
+const KEY_FILE: &str = "node.key";
+const EPOCH_FILE: &str = "epoch";
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(10);
+
+    #[test]
+    fn epochs_rise_with_each_incarnation_and_are_read_back() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let state = StateDir::open(dir.path().join("a/b")).expect("makes it");
+        let first = state.next_epoch().expect("writes it");
+        let far = Epoch(u64::MAX / 2);
+        state.remember(far).expect("writes it");
+        state.remember(first).expect("leaves the later one");
+        let second = state.next_epoch().expect("writes it");
+        assert!(first < far && far < second, "{first} {second}");
+    }
+
+    /// A pipe blocks its reader until there is a writer, like a file server that answers late.
+    #[cfg(unix)]
+    #[tokio::test]
+    async fn other_tasks_of_the_thread_run_while_a_start_waits_for_its_files() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let pipe = dir.path().join(KEY_FILE);
+        let made = std::process::Command::new("mkfifo").arg(&pipe).status();
+        assert!(made.is_ok_and(|status| status.success()));
+        let (told, tells) = std::sync::mpsc::channel();
+        std::thread::spawn(move || {
+            let key = NodeKey::generate().to_pkcs8_pem();
+            let in_time = tells.recv_timeout(PATIENCE).is_ok();
+            let text = if in_time { &key } else { "too late" };
+            fs::write(pipe, text).expect("the pipe has a reader");
+        });
+
+        let builder = crate::Node::builder()
+            .secret(crate::MeshSecret::generate())
+            .listen("127.0.0.1:0")
+            .state_dir(dir.path());
+        let other_task = async { told.send(()).expect("it is awaited") };
+        let (node, ()) = tokio::join!(builder.start(), other_task);
+        node.expect("it has its key").shutdown().await;
+    }
+
+    #[test]
+    fn damaged_state_is_named() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let state = StateDir::open(dir.path().to_owned()).expect("is there");
+        fs::write(dir.path().join(EPOCH_FILE), "soon").expect("writes it");
+        let error = state.next_epoch().expect_err("is no number").to_string();
+        assert!(error.contains("epoch holds no number"), "{error}");
+        fs::create_dir(dir.path().join(KEY_FILE)).expect("makes it");
+        let error = state.key().expect_err("is a directory").to_string();
+        assert!(error.contains("node.key cannot be read"), "{error}");
+        let error = StateDir::open(dir.path().join(EPOCH_FILE)).expect_err("is a file");
+        assert!(
+            error.to_string().contains("cannot be made a directory"),
+            "{error}"
+        );
+    }
+}

@@ -1,0 +1,33 @@
+//! Plumbing that knows nothing of roles or messages.
+//!
+//! This file has the encoding that electors and queues use for their messages. The other files stand alone.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `surroundings.rs` | what a node takes from the operating system, or from a simulation |
+//! | `clock.rs` | the only clock reads of this crate, and timeouts |
+//! | `entropy.rs` | the only source of entropy of this crate |
+//! | `queue.rs` | a queue from the driver to one consumer |
+//! | `watch.rs` | a watch channel that wakes its receivers in a fixed order |
+//! | `together.rs` | a small set of futures that one task polls |
+
+pub(crate) mod clock;
+pub(crate) mod entropy;
+pub(crate) mod queue;
+pub(crate) mod surroundings;
+pub(crate) mod together;
+pub(crate) mod watch;
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
+    let bytes = postcard::to_stdvec(value);
+    bytes.expect("memory takes everything").into()
+}
+
+/// Decodes a peer's message; `None` if it is malformed.
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    postcard::from_bytes(bytes).ok()
+}

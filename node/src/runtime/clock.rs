@@ -1,0 +1,159 @@
+//! The one place at which this crate reads a clock.
+//!
+//! It is tokio's, so that a paused runtime moves it.
+
+use std::fmt;
+use std::future::Future;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rolecast_membership::Time;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep_until};
+
+use crate::driver::shared::Shared;
+use crate::simulation::OwnClock;
+
+/// Turns the runtime's clock into the engine's.
+#[derive(Clone)]
+pub(crate) struct Clock {
+    origin: Instant,
+    /// What a simulated node takes for the time.
+    own: Option<Own>,
+    /// How long the machine had slept before.
+    slept_before: Duration,
+}
+
+/// A clock that is handed in.
+#[derive(Clone)]
+struct Own(Arc<dyn OwnClock>);
+
+// It is only read, so a panic leaves nothing half done.
+impl UnwindSafe for Own {}
+impl RefUnwindSafe for Own {}
+
+impl Clock {
+    pub(crate) fn start(own: Option<Arc<dyn OwnClock>>) -> Self {
+        let now = Instant::now();
+        let origin = own.as_ref().map_or(now, |own| own.shown(now));
+        Clock {
+            origin,
+            own: own.map(Own),
+            slept_before: slept(),
+        }
+    }
+
+    /// As [`Clock::now`], but including the time that the machine was suspended: for leases, which other nodes may take over meanwhile.
+    pub(crate) fn now_with_sleep(&self) -> Time {
+        self.now() + self.slept()
+    }
+
+    /// When [`Clock::now_with_sleep`] shows this, if the machine does not sleep again.
+    pub(crate) fn instant_with_sleep(&self, time: Time) -> Instant {
+        let awake = time.since(Time::ZERO).saturating_sub(self.slept());
+        self.instant(Time::ZERO + awake)
+    }
+
+    /// How long the machine has slept since the node was started.
+    fn slept(&self) -> Duration {
+        match self.own {
+            None => slept().saturating_sub(self.slept_before),
+            // A simulated machine does not sleep: its clock jumps.
+            Some(_) => Duration::ZERO,
+        }
+    }
+
+    pub(crate) fn now(&self) -> Time {
+        self.time(Instant::now())
+    }
+
+    pub(crate) fn time(&self, instant: Instant) -> Time {
+        let shown = (self.own.as_ref()).map_or(instant, |own| own.0.shown(instant));
+        Time::ZERO + shown.saturating_duration_since(self.origin)
+    }
+
+    /// The same point on the runtime's clock; a point that is too far away comes sooner.
+    pub(crate) fn instant(&self, time: Time) -> Instant {
+        let shown = self.origin + time.since(Time::ZERO).min(TIMEOUT_MAX);
+        self.own.as_ref().map_or(shown, |own| own.0.when(shown))
+    }
+
+    /// Whether the clock was set since the last call, which invalidates earlier results of [`Clock::instant`].
+    pub(crate) fn was_set(&self) -> bool {
+        self.own.as_ref().is_some_and(|own| own.0.was_set())
+    }
+}
+
+impl fmt::Debug for Clock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Clock")
+            .field("origin", &self.origin)
+            .finish_non_exhaustive()
+    }
+}
+
+/// How long the machine has slept since it was started.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+fn slept() -> Duration {
+    use nix::time::{ClockId, clock_gettime};
+    let awake = clock_gettime(ClockId::CLOCK_MONOTONIC).map(Duration::from);
+    let all = clock_gettime(ClockId::CLOCK_BOOTTIME).map(Duration::from);
+    match (all, awake) {
+        (Ok(all), Ok(awake)) => all.saturating_sub(awake),
+        _ => Duration::ZERO,
+    }
+}
+
+/// Elsewhere the runtime's clock is all that there is.
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+fn slept() -> Duration {
+    Duration::ZERO
+}
+
+/// When a timeout that starts at this moment ends.
+pub(crate) fn deadline_in(timeout: Duration) -> Instant {
+    Instant::now() + timeout.min(TIMEOUT_MAX)
+}
+
+/// Bounds a wait; `None` on timeout.
+///
+/// The timer runs in the caller's runtime or, if there is none, in the node's own.
+pub(crate) async fn timeout_at<T>(
+    shared: &Shared,
+    deadline: Instant,
+    wait: impl Future<Output = T>,
+) -> Option<T> {
+    let own = shared.runtime.get();
+    let Some(own) = own.filter(|_| Handle::try_current().is_err()) else {
+        return tokio::time::timeout_at(deadline, wait).await.ok();
+    };
+    let over = {
+        let _context = own.enter();
+        sleep_until(deadline)
+    };
+    let mut closed = shared.watch_closed();
+    tokio::select! {
+        biased;
+        waited = wait => Some(waited),
+        // The node's runtime ends with the node, and its timers must not be polled afterwards.
+        _ = closed.wait_for(|closed| *closed) => None,
+        () = over => None,
+    }
+}
+
+/// Waits for so long, by the same clock.
+pub(crate) async fn pause(shared: &Shared, time: Duration) {
+    timeout_at(shared, deadline_in(time), std::future::pending::<()>()).await;
+}
+
+/// Milliseconds since 1970 by the wall clock; 0 if that lies ahead.
+pub(crate) fn wall_clock_ms() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+    since.map_or(0, |since| {
+        u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    })
+}
+
+/// Ten years, which the runtime's clock can still add up.
+const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
