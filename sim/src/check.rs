@@ -1,13 +1,18 @@
-//! The promises, checked from what the protocol cannot see.
+//! The checker: a reference model that verifies the promises with knowledge that the protocol does not have.
 //!
-//! The simulation tells the [`Ghost`] everything that happens at the edge of every engine as an [`Observation`].
-//! The ghost knows what was really sent and who really lives, compares at every observation where it can, and says at the first broken promise which one it was, for which message, at which node.
-//! It never looks into an engine, and a list of observations written by hand is checked the same way.
+//! The simulation reports everything that happens at the boundary of an engine to the [`ReferenceModel`], as an [`Observation`].
+//! The model knows what was really sent and which processes really run.
+//! It checks each observation as it arrives, and reports the first broken promise with its message and its node.
+//! It never looks into an engine, so a list of observations written by hand is checked like a run.
+//!
+//! Begin with `observation`, the input, and `violation`, the output.
+//! `incarnations` tracks processes and their registrations, `flows` checks multicasts, and `calls` checks calls.
+//! `steady`, `views` and `bounds` check routing in quiet periods, convergence and queue limits.
 
 mod bounds;
 mod calls;
 mod flows;
-mod lives;
+mod incarnations;
 mod observation;
 mod steady;
 mod views;
@@ -22,7 +27,7 @@ use rolecast_protocol::{
 pub use bounds::{Bounds, check_link, check_usage, left_over};
 pub use calls::{Called, Callee, Calling};
 pub use flows::{Delivered, Receiving, Sending};
-pub use lives::{Holder, ProcessId};
+pub use incarnations::{Holder, ProcessId};
 pub use observation::{Observation, Recorded};
 pub use views::{Truth, View};
 pub use violation::{Broken, CallName, Instead, MessageName, Name, Violation};
@@ -31,7 +36,7 @@ use crate::clock::Clock;
 use crate::scenario::Scenario;
 use calls::{Answered, Calls};
 use flows::{Arrivals, Flows, OwnTime};
-use lives::{LifeState, Lives};
+use incarnations::{IncarnationState, Incarnations};
 use steady::Steady;
 
 /// Checks a whole run that was recorded, or written by hand, to its end.
@@ -39,72 +44,73 @@ use steady::Steady;
 /// # Errors
 /// The first broken promise.
 pub fn check(run: impl IntoIterator<Item = Recorded>) -> Result<(), Violation> {
-    Ghost::new().check(run)
+    ReferenceModel::new().check(run)
 }
 
-/// What really happened.
+/// The true history of a run, against which each observation is checked.
 #[derive(Debug, Default)]
-pub struct Ghost {
-    lives: Lives,
+pub struct ReferenceModel {
+    incarnations: Incarnations,
     flows: Flows,
     calls: Calls,
     /// The clock of each process, by which it keeps its deadlines.
     clocks: Vec<Clock>,
     /// When each process last came out of a pause, or its clock last jumped, by its own clock.
     resumed: Vec<Time>,
-    /// Whether the mesh is in one piece all the time.
+    /// Whether the mesh stays connected for the whole run.
     whole: bool,
-    /// When nothing changes, if that is known.
+    /// The periods in which nothing changes, if they are known.
     steady: Option<Steady>,
 }
 
-impl Ghost {
+impl ReferenceModel {
     /// A mesh in which nothing has happened.
     #[must_use]
     pub fn new() -> Self {
-        Ghost::default()
+        ReferenceModel::default()
     }
 
-    /// As [`Ghost::new`], of engines with these limits.
+    /// As [`ReferenceModel::new`], for engines with these limits.
     #[must_use]
     pub fn with_limits(limits: &Limits) -> Self {
-        let mut ghost = Ghost::default();
-        ghost.flows.window_bytes = Some(limits.flow_window_bytes);
-        ghost.flows.large_bytes_max = Some(limits.large_bytes_max);
-        ghost.flows.replay_bytes = Some(limits.replay_bytes);
-        ghost.flows.ways.bytes_max = Some(limits.session_bytes_max);
-        ghost
+        let mut model = ReferenceModel::default();
+        model.flows.window_bytes = Some(limits.flow_window_bytes);
+        model.flows.large_bytes_max = Some(limits.large_bytes_max);
+        model.flows.replay_bytes = Some(limits.replay_bytes);
+        model.flows.sessions.bytes_max = Some(limits.session_bytes_max);
+        model
     }
 
-    /// As it is, in a mesh in which nothing breaks: then whoever has taken something is known to have taken it.
+    /// Declares that the run has no faults, so that a sender soon learns what each receiver has taken.
     #[must_use]
     pub fn in_calm(mut self, calm: bool) -> Self {
         self.flows.calm = calm;
         self
     }
 
-    /// As it is, in a mesh that is in one piece all the time: nobody is down, and whoever asks is answered.
+    /// Declares that the mesh stays connected: no node may be declared down, and every call has to be answered.
     #[must_use]
     pub fn in_one_piece(mut self, whole: bool) -> Self {
         self.whole = whole;
         self
     }
 
-    /// As it is, of a run of this scenario: while nothing changes, every call arrives, and each holder gets those whose turn it is.
+    /// Adds the checks for the steady periods of this scenario: every call arrives, and round robin reaches every holder.
     #[must_use]
     pub fn with_steady_times(mut self, scenario: &Scenario) -> Self {
         self.steady = Some(Steady::of(scenario));
         self
     }
 
-    /// As it is, of a run of which it is told what comes to each engine, with [`Ghost::arrived`]: then nothing is delivered before so many members have it as are to hold it.
+    /// Adds the check that no message is delivered before `k_safe` members have it.
+    /// The caller has to report what arrives at each engine, with [`ReferenceModel::arrived`].
     #[must_use]
     pub fn with_arrivals(mut self) -> Self {
         self.flows.arrivals = Some(Arrivals::default());
         self
     }
 
-    /// Whether it wants to be told of arrivals: only what several members are to hold matters.
+    /// Whether the model needs arrivals, which is so only once a k-safe flow exists.
     #[must_use]
     pub fn wants_arrivals(&self) -> bool {
         let arrivals = self.flows.arrivals.as_ref();
@@ -114,27 +120,28 @@ impl Ghost {
     /// These messages of a flow came to the engine of a process, from the first to the last.
     pub fn arrived(&mut self, process: ProcessId, flow: (Origin, FlowId), messages: (Seq, Seq)) {
         let messages = (messages.0.0, messages.1.0);
-        self.flows.arrived(&self.lives, process, flow, messages);
+        self.flows
+            .arrived(&self.incarnations, process, flow, messages);
     }
 
-    /// As it is, but in the end something is promised only among the places of the scenario's core: whatever else there is stays broken for good.
+    /// Restricts the final checks to the scenario's core, because the other places stay broken forever.
     #[must_use]
     pub fn with_core(mut self, scenario: &Scenario) -> Self {
         let core = scenario.core.as_ref();
-        self.lives.core = core.map(|core| core.iter().copied().collect());
-        self.lives.silent = scenario.silent();
+        self.incarnations.core = core.map(|core| core.iter().copied().collect());
+        self.incarnations.silent = scenario.silent();
         self
     }
 
-    /// Whether somebody outside the core lives and is heard of by a part of the mesh, for good.
+    /// Whether a live node outside the core stays reachable from only a part of the mesh.
     ///
-    /// It may never be declared down, and whoever sends to it may wait for good.
+    /// Such a node may never be declared down, and a sender may wait for it forever.
     #[must_use]
     pub fn is_half_in_reach(&self) -> bool {
-        self.lives.is_half_in_reach()
+        self.incarnations.is_half_in_reach()
     }
 
-    /// Takes in a recorded run, and looks at what is owed in the end.
+    /// Checks a recorded run, and then that nothing due is undelivered at its end.
     ///
     /// # Errors
     /// The first promise that is broken.
@@ -144,10 +151,10 @@ impl Ghost {
             now = recorded.at;
             self.observe(now, recorded.process, recorded.observation)?;
         }
-        self.owed(now).map_or(Ok(()), Err)
+        self.undelivered(now).map_or(Ok(()), Err)
     }
 
-    /// Takes in what happened at the edge of one engine; gives what a delivery was made of.
+    /// Checks one observation of one engine. For a delivery, returns what was delivered.
     ///
     /// # Errors
     /// The promise that is broken by it.
@@ -160,7 +167,7 @@ impl Ghost {
         self.take_in(now, process, observation)
             .map_err(|broken| Violation {
                 at: now,
-                node: self.lives.name(process),
+                node: self.incarnations.name(process),
                 broken,
             })
     }
@@ -174,19 +181,61 @@ impl Ghost {
         if let Some(steady) = &mut self.steady {
             steady.see(now, process, &observation);
         }
-        let lives = &mut self.lives;
+        match observation {
+            Observation::Started { .. }
+            | Observation::Crashed
+            | Observation::Left { .. }
+            | Observation::Resumed
+            | Observation::ClockSet { .. }
+            | Observation::Renewed { .. }
+            | Observation::TookUp { .. }
+            | Observation::Dropped { .. } => self.on_process(now, process, observation)?,
+            Observation::AsksForPast { .. }
+            | Observation::Sent(_)
+            | Observation::Refused { .. }
+            | Observation::Announced { .. }
+            | Observation::Ended { .. }
+            | Observation::LargeEnded { .. }
+            | Observation::Gapped { .. }
+            | Observation::Evicts { .. }
+            | Observation::KeepsLast { .. }
+            | Observation::Lagged { .. }
+            | Observation::Begun { .. }
+            | Observation::Consumed { .. } => self.on_flow(now, process, observation)?,
+            Observation::Calls(_)
+            | Observation::Cancels { .. }
+            | Observation::Called(_)
+            | Observation::Replies { .. } => self.on_call(now, process, observation)?,
+            Observation::Delivered(receiving) => return self.deliver(process, receiving),
+            Observation::Told(event) => self.told(now, process, event)?,
+            Observation::AtRest => {
+                self.flows.at_rest(process)?;
+                self.incarnations.at_rest(process)?;
+            }
+        }
+        Ok(Delivered::default())
+    }
+
+    /// Handles an observation about a process, its clock or its roles.
+    fn on_process(
+        &mut self,
+        now: Time,
+        process: ProcessId,
+        observation: Observation,
+    ) -> Result<(), Broken> {
+        let incarnations = &mut self.incarnations;
         match observation {
             Observation::Started { name, identity } => {
-                lives.start(process, name, identity);
+                incarnations.start(process, name, identity);
                 self.clocks.push(Clock::default());
                 self.resumed.push(now);
             }
             Observation::Crashed => {
-                lives.end(process, LifeState::Crashed);
+                incarnations.end(process, IncarnationState::Crashed);
                 self.calls.end_process(process);
             }
             Observation::Left { drained } => {
-                lives.end(process, LifeState::Left { drained });
+                incarnations.end(process, IncarnationState::Left { drained });
                 self.calls.end_process(process);
             }
             Observation::Resumed => {
@@ -200,33 +249,50 @@ impl Ghost {
                 identity,
                 registrations,
             } => {
-                lives.renew(process, identity, &registrations)?;
+                incarnations.renew(process, identity, &registrations)?;
             }
             Observation::TookUp {
                 inbox,
                 role,
                 registration,
             } => {
-                lives.take_up(process, inbox, role, registration)?;
+                incarnations.take_up(process, inbox, role, registration)?;
             }
+            Observation::Dropped { inbox } => incarnations.drop_role(process, inbox),
+            _ => unreachable!("not an observation about a process"),
+        }
+        Ok(())
+    }
+
+    /// Handles an observation about a flow, at its sender or at a receiver.
+    fn on_flow(
+        &mut self,
+        now: Time,
+        process: ProcessId,
+        observation: Observation,
+    ) -> Result<(), Broken> {
+        let incarnations = &mut self.incarnations;
+        match observation {
             Observation::AsksForPast { inbox, messages } => {
-                self.flows.asks_for_past(lives, (process, inbox), messages);
+                self.flows
+                    .asks_for_past(incarnations, (process, inbox), messages);
             }
-            Observation::Dropped { inbox } => lives.drop_role(process, inbox),
             Observation::Sent(sending) => {
                 let own = self.own_time(process);
                 self.flows.reopened((now, own), process, sending.flow)?;
-                self.flows.accept(&self.lives, now, process, sending)?;
+                self.flows
+                    .accept(&self.incarnations, now, process, sending)?;
             }
             Observation::Refused { flow } => {
                 let own = self.own_time(process);
                 self.flows.refused((now, own), process, flow);
             }
             Observation::Announced { flow, length } => {
-                self.flows.announce(lives, now, process, (flow, length));
+                self.flows
+                    .announce(incarnations, now, process, (flow, length));
             }
             Observation::Ended { flow, complete } => {
-                self.flows.end(lives, process, flow, complete);
+                self.flows.end(incarnations, process, flow, complete);
             }
             Observation::LargeEnded {
                 inbox,
@@ -235,23 +301,24 @@ impl Ghost {
                 end,
             } => {
                 self.flows
-                    .large_ended(lives, process, inbox, (origin, flow), end)?;
+                    .large_ended(incarnations, process, inbox, (origin, flow), end)?;
             }
-            Observation::Delivered(receiving) => return self.deliver(process, receiving),
             Observation::Gapped {
                 inbox,
                 gap: Gap::DeclaredDown { epoch },
             } => {
-                lives.tell(process, inbox, epoch)?;
+                incarnations.tell(process, inbox, epoch)?;
             }
-            Observation::Gapped { inbox, gap } => self.flows.gap(lives, process, inbox, gap)?,
+            Observation::Gapped { inbox, gap } => {
+                self.flows.gap(incarnations, process, inbox, gap)?;
+            }
             Observation::Evicts { flow, after } => self.flows.evicts(process, flow, after),
             Observation::KeepsLast { flow } => self.flows.keeps_last(process, flow),
             Observation::Lagged { inbox, lagged } => {
-                self.flows.lag(lives, process, inbox, lagged)?;
+                self.flows.lag(incarnations, process, inbox, lagged)?;
             }
             Observation::Begun { inbox, started } => {
-                self.flows.begin(lives, process, inbox, started)?;
+                self.flows.begin(incarnations, process, inbox, started)?;
             }
             Observation::Consumed {
                 inbox,
@@ -260,38 +327,48 @@ impl Ghost {
                 upto,
             } => {
                 self.flows
-                    .consume(lives, process, inbox, (origin, flow), upto, now);
+                    .consume(incarnations, process, inbox, (origin, flow), upto, now);
             }
+            _ => unreachable!("not an observation about a flow"),
+        }
+        Ok(())
+    }
+
+    /// Handles an observation about a call, at its caller or at a holder.
+    fn on_call(
+        &mut self,
+        now: Time,
+        process: ProcessId,
+        observation: Observation,
+    ) -> Result<(), Broken> {
+        let incarnations = &mut self.incarnations;
+        match observation {
             Observation::Calls(calling) => {
                 self.flows.note_call(calling.len_bytes());
                 self.calls.make(process, calling)?;
             }
             Observation::Cancels { call } => self.calls.cancel(process, call),
             Observation::Called(called) => {
-                self.calls.deliver(lives, process, &called)?;
+                self.calls.deliver(incarnations, process, &called)?;
                 if let Some(steady) = &mut self.steady
-                    && let Some(call) = lives.call_of(called.from)
+                    && let Some(call) = incarnations.call_of(called.from)
                 {
-                    steady.arrive(now, lives, call, process)?;
+                    steady.arrive(now, incarnations, call, process)?;
                 }
             }
             Observation::Replies { to, answer } => {
                 let undone = matches!(answer, Err(Refusal::Busy | Refusal::NotHolder));
                 if let Some(steady) = self.steady.as_mut().filter(|_| undone)
-                    && let Some((caller, call)) = lives.call_of(to)
+                    && let Some((caller, call)) = incarnations.call_of(to)
                 {
                     steady.refuse(caller, call);
                 }
                 self.flows.note_call(answer.as_ref().map_or(0, Bytes::len));
-                self.calls.reply(lives, process, to, answer);
+                self.calls.reply(incarnations, process, to, answer);
             }
-            Observation::Told(event) => self.told(now, process, event)?,
-            Observation::AtRest => {
-                self.flows.at_rest(process)?;
-                lives.at_rest(process)?;
-            }
+            _ => unreachable!("not an observation about a call"),
         }
-        Ok(Delivered::default())
+        Ok(())
     }
 
     fn deliver(&mut self, process: ProcessId, receiving: Receiving) -> Result<Delivered, Broken> {
@@ -302,31 +379,20 @@ impl Ghost {
             .into_messages()
             .filter_map(|message| message.call)
             .collect();
-        let delivered = self.flows.deliver(&mut self.lives, process, receiving)?;
+        let delivered = self
+            .flows
+            .deliver(&mut self.incarnations, process, receiving)?;
         for call in requests {
             self.calls
-                .deliver_gather(&self.lives, process, ReplyTo { origin, call })?;
+                .deliver_gather(&self.incarnations, process, ReplyTo { origin, call })?;
         }
         Ok(delivered)
     }
 
     fn told(&mut self, now: Time, process: ProcessId, event: Event) -> Result<(), Broken> {
-        let lives = &mut self.lives;
+        let incarnations = &mut self.incarnations;
         match event {
-            Event::Membership(event) => match *event {
-                MembershipEvent::Down(identity) if self.whole => Err(Broken::FalseAlarm {
-                    who: lives.name_of(identity)?,
-                }),
-                MembershipEvent::Down(identity) => lives.declare_down(now, process, identity),
-                MembershipEvent::Left(identity) => lives.seen_leaving(identity),
-                MembershipEvent::Superseded(_) => lives.superseded(process),
-                MembershipEvent::Joined(record)
-                | MembershipEvent::Updated { after: record, .. }
-                | MembershipEvent::Replaced { after: record, .. } => {
-                    lives.notice(process, record.identity)
-                }
-                _ => Ok(()),
-            },
+            Event::Membership(event) => self.told_of_member(now, process, *event),
             Event::Answered {
                 call,
                 node,
@@ -351,18 +417,19 @@ impl Ghost {
                     last,
                 };
                 self.calls
-                    .answer(lives, shown, resumed, process, answered)?;
+                    .answer(incarnations, shown, resumed, process, answered)?;
                 match (&mut self.steady, self.calls.one(process, call)) {
                     (Some(steady), Some(one)) => {
-                        steady.end(now, lives, (process, call), one, &answer)
+                        steady.end(now, incarnations, (process, call), one, &answer)
                     }
                     _ => Ok(()),
                 }
             }
-            Event::Settled { flow, upto } => self.flows.settle(lives, process, flow, upto),
-            Event::Stable { flow, upto } => self.flows.stable(lives, process, flow, upto),
+            Event::Settled { flow, upto } => self.flows.settle(incarnations, process, flow, upto),
+            Event::Stable { flow, upto } => self.flows.stable(incarnations, process, flow, upto),
             Event::Unstable { flow, first, upto } => {
-                self.flows.unstable(lives, process, flow, (first, upto))
+                self.flows
+                    .unstable(incarnations, process, flow, (first, upto))
             }
             Event::Lost {
                 flow,
@@ -370,6 +437,47 @@ impl Ghost {
                 after,
                 upto,
             } => self.flows.lost(process, flow, node, (after, upto)),
+            Event::LargeRefused { flow, node } => {
+                self.flows.large_refused(incarnations, process, flow, node)
+            }
+            Event::LargeOver { flow } => self.flows.large_over(process, flow),
+            Event::Cancelled(to) => self.calls.told_cancelled(incarnations, process, to),
+            Event::Violation { peer, what } => Err(Broken::Accusation {
+                peer: peer.to_string(),
+                what: what.to_string(),
+            }),
+            other => self.told_of_slow(now, process, other),
+        }
+    }
+
+    /// Handles a membership event of one process.
+    fn told_of_member(
+        &mut self,
+        now: Time,
+        process: ProcessId,
+        event: MembershipEvent,
+    ) -> Result<(), Broken> {
+        let incarnations = &mut self.incarnations;
+        match event {
+            MembershipEvent::Down(identity) if self.whole => Err(Broken::FalseAlarm {
+                who: incarnations.name_of(identity)?,
+            }),
+            MembershipEvent::Down(identity) => incarnations.declare_down(now, process, identity),
+            MembershipEvent::Left(identity) => incarnations.seen_leaving(identity),
+            MembershipEvent::Superseded(_) => incarnations.superseded(process),
+            MembershipEvent::Joined(record)
+            | MembershipEvent::Updated { after: record, .. }
+            | MembershipEvent::Replaced { after: record, .. } => {
+                incarnations.notice(process, record.identity)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Handles what a sender is told about its slow members, and ignores other events.
+    fn told_of_slow(&mut self, now: Time, process: ProcessId, event: Event) -> Result<(), Broken> {
+        let incarnations = &mut self.incarnations;
+        match event {
             Event::Evicted {
                 flow,
                 node,
@@ -380,7 +488,7 @@ impl Ghost {
                 let flow = (process, flow);
                 let range = (after, upto);
                 self.flows
-                    .evicted(&self.lives, (now, own), flow, node, range)
+                    .evicted(&self.incarnations, (now, own), flow, node, range)
             }
             Event::Writable(flow) => {
                 let own = self.own_time(process);
@@ -391,7 +499,9 @@ impl Ghost {
                 node,
                 after,
                 upto,
-            } => self.flows.lags(lives, (process, flow), node, (after, upto)),
+            } => self
+                .flows
+                .lags(incarnations, (process, flow), node, (after, upto)),
             Event::Superseded {
                 flow,
                 node,
@@ -399,20 +509,13 @@ impl Ghost {
                 last,
             } => {
                 let range = (first, last);
-                self.flows.superseded(lives, (process, flow), node, range)
+                self.flows
+                    .superseded(incarnations, (process, flow), node, range)
             }
             Event::Readmitted { flow, node, start } => {
-                self.flows.readmitted(lives, (process, flow), node, start)
+                self.flows
+                    .readmitted(incarnations, (process, flow), node, start)
             }
-            Event::LargeRefused { flow, node } => {
-                self.flows.large_refused(lives, process, flow, node)
-            }
-            Event::LargeOver { flow } => self.flows.large_over(process, flow),
-            Event::Cancelled(to) => self.calls.told_cancelled(lives, process, to),
-            Event::Violation { peer, what } => Err(Broken::Accusation {
-                peer: peer.to_string(),
-                what: what.to_string(),
-            }),
             _ => Ok(()),
         }
     }
@@ -424,41 +527,41 @@ impl Ghost {
         }
     }
 
-    /// What is owed to somebody if nothing breaks any more; `None` when every promise is kept.
+    /// The first promise that stays unfulfilled if the run ends here; `None` when every promise is kept.
     ///
-    /// While something is still broken or on its way, an answer means nothing: time will tell.
+    /// The result means nothing while a fault is active or messages are in flight.
     #[must_use]
-    pub fn owed(&self, now: Time) -> Option<Violation> {
+    pub fn undelivered(&self, now: Time) -> Option<Violation> {
         self.calls
-            .overdue(&self.lives, &self.clocks, now)
-            .or_else(|| self.flows.owed(&self.lives, now))
-            .or_else(|| self.flows.lost_wrongly(&self.lives, now))
+            .overdue(&self.incarnations, &self.clocks, now)
+            .or_else(|| self.flows.undelivered(&self.incarnations, now))
+            .or_else(|| self.flows.lost_wrongly(&self.incarnations, now))
             .or_else(|| {
-                // A member that is half in reach for good may never acknowledge, and never be taken for dead; and it may hold what others wait for.
+                // A member that stays partly reachable may never acknowledge and never be declared down, and it may hold messages that others wait for.
                 let whole = !self.is_half_in_reach();
                 whole.then(|| {
-                    let out = self.flows.never_readmitted(&self.lives, now);
-                    let waiting = self.flows.never_ended(&self.lives, now);
+                    let out = self.flows.never_readmitted(&self.incarnations, now);
+                    let waiting = self.flows.never_ended(&self.incarnations, now);
                     let waiting = out.or(waiting).or_else(|| self.held_up(now));
-                    waiting.or_else(|| self.flows.unsettled(&self.lives, now))
+                    waiting.or_else(|| self.flows.unsettled(&self.incarnations, now))
                 })?
             })
     }
 
-    /// A flow that goes on without slow members, and whose sender waits all the same.
+    /// A flow that should evict slow members, and whose sender is still blocked.
     fn held_up(&self, now: Time) -> Option<Violation> {
         let up = self.clocks.iter().enumerate().map(|(process, _)| {
             let number = u32::try_from(process).expect("processes are few");
             ProcessId(number)
         });
-        let core = |process: &ProcessId| self.lives.is_core(*process);
-        let mut up = up.filter(|process| self.lives.is_up(*process) && core(process));
+        let core = |process: &ProcessId| self.incarnations.is_core(*process);
+        let mut up = up.filter(|process| self.incarnations.is_up(*process) && core(process));
         up.find_map(|process| {
             let own = self.own_time(process);
             let broken = self.flows.held_up((now, own), process)?;
             Some(Violation {
                 at: now,
-                node: self.lives.name(process),
+                node: self.incarnations.name(process),
                 broken,
             })
         })
@@ -470,27 +573,27 @@ impl Ghost {
         self.calls.open()
     }
 
-    /// What every node is to see.
+    /// The view that every node should have.
     #[must_use]
     pub fn truth(&self) -> Truth {
-        self.lives.truth()
+        self.incarnations.truth()
     }
 
-    /// Who this process is.
+    /// The node id of this process.
     #[must_use]
     pub fn node_of(&self, process: ProcessId) -> NodeId {
-        self.lives.node_of(process)
+        self.incarnations.node_of(process)
     }
 
-    /// How reports call this process.
+    /// The name of this process in reports.
     #[must_use]
     pub fn name(&self, process: ProcessId) -> Name {
-        self.lives.name(process)
+        self.incarnations.name(process)
     }
 
     /// Whether this process runs.
     #[must_use]
     pub fn is_up(&self, process: ProcessId) -> bool {
-        self.lives.is_up(process)
+        self.incarnations.is_up(process)
     }
 }

@@ -40,7 +40,7 @@ impl Clock {
         self.since + Duration::from_micros(clamped(passed_us))
     }
 
-    /// From now on it runs so much faster than before.
+    /// From `now` on, the clock runs faster by `ppm` microseconds a second.
     pub(crate) fn hasten(&mut self, now: Time, ppm: i32) {
         *self = Clock {
             since: now,

@@ -10,50 +10,52 @@
 //! assert!(outcome.violation.is_none());
 //! assert_eq!(outcome.hash, run(&Scenario::draw(42, Some(3))).hash);
 //! ```
+//!
+//! # Where to read
+//!
+//! `run` turns a scenario into an outcome, and is the place to begin.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | `scenario` | a run as data: nodes, fault plan, workload, and the replay line that encodes them |
+//! | `world` | runs a scenario on engines, over a simulated network of links |
+//! | `quic` | runs a scenario on whole nodes, over UDP in memory |
+//! | `check` | the reference model, which checks the promises at both levels |
+//! | `search` | many runs: sweeps, exhaustive searches, shrinking, planted bugs |
+//! | `report` | what a run records: trace, statistics, reach probes, diagrams |
+//! | `harness` | [`check()`] and [`Sim`], with which users test their own programs |
+//! | `swarm` | failure detectors alone, for the figures about membership |
+//! | `clock`, `random` | the clocks of nodes and the seeded random streams, which all of these share |
 
-mod application;
-#[cfg(feature = "canaries")]
-pub mod canary;
 pub mod check;
-mod checked;
 mod clock;
-pub mod exhaust;
-mod film;
-mod network;
-pub mod plan;
-pub mod pool;
-pub mod probe;
-mod process;
+mod harness;
 mod quic;
 pub mod random;
-pub mod replay;
+mod report;
 mod run;
 mod scenario;
-mod schedule;
-pub mod show;
-pub mod shrink;
-mod sim;
-mod statistics;
+mod search;
 pub mod swarm;
-mod sweep;
-mod trace;
-pub mod words;
-pub mod workload;
 mod world;
 
-pub use checked::{Check, Verdict, check, millis, secs};
 pub use clock::Clock;
-pub use film::Passage;
-pub use quic::{LongWay, LongWayBench, QuicBench, bench_long_way, bench_quic};
+pub use harness::{Check, Outage, Sim, Verdict, check, millis, secs};
+pub use quic::{LongPath, LongPathBench, QuicBench, bench_long_path, bench_quic};
+pub use report::film::Passage;
+pub use report::statistics::{Quantiles, Statistics};
+pub use report::trace::TraceHash;
+pub use report::{probe, show};
 #[cfg(feature = "qlog")]
 pub use run::run_qlog;
 pub use run::{Outcome, run, run_filmed, run_recorded, run_traced};
 pub use scenario::{FAMILIES, Family, Impossible, Level, NODES_MAX, NetworkShape, Scenario};
-pub use schedule::Schedule;
-pub use sim::{Outage, Sim};
-pub use statistics::{Quantiles, Statistics};
-pub use sweep::{Effect, Failure, Summary, Sweep};
-pub use trace::TraceHash;
+pub use scenario::{plan, replay, words, workload};
+#[cfg(feature = "canaries")]
+pub use search::canary;
+pub use search::sweep::{Effect, Failure, Summary, Sweep};
+pub use search::{exhaust, pool, shrink};
+pub use world::schedule::Schedule;
 
 /// The examples of the guide are run as they stand there.
 #[cfg(doctest)]

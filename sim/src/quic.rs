@@ -3,13 +3,15 @@
 //! Everything runs on one thread, in tokio's current-thread runtime with a paused clock: when no task has anything to do, time moves on to the next timer.
 //! Sockets, tasks, keys, epochs and seeds are handed to each node as its [`Environment`](rolecast::simulation::Environment); what is left of the operating system's randomness, the secrets of TLS, shows in the bytes of datagrams and not in their times or lengths.
 //! So the trace of a run, which chains when, from where, to where and how much was sent, is the same for each repeat of a seed.
+//!
+//! Begin with `run`, which plays a scenario.
+//! `network`, `rule` and `strays` are the UDP network and its faults; `place`, `process` and `panics` start, pause and kill nodes and notice their panics.
+//! `program` and `electorate` are the programs on the nodes.
+//! `witness`, `watch`, `journal` and `traffic` observe them for the checker, and `bench` measures speed.
 
 mod bench;
 mod electorate;
-mod faults;
 mod journal;
-mod long_way;
-mod mesh;
 mod network;
 mod panics;
 mod place;
@@ -17,9 +19,7 @@ mod process;
 mod program;
 mod rule;
 mod run;
-mod socket;
 mod strays;
-mod trace;
 mod traffic;
 mod watch;
 mod witness;
@@ -33,8 +33,7 @@ use crate::run::Outcome;
 use crate::scenario::Scenario;
 use run::World;
 
-pub use bench::{QuicBench, bench_quic};
-pub use long_way::{LongWay, LongWayBench, bench_long_way};
+pub use bench::{LongPath, LongPathBench, QuicBench, bench_long_path, bench_quic};
 pub(crate) use network::{Network, Shape};
 pub(crate) use panics::Listening;
 pub(crate) use place::{Place, bytes as seeded_bytes};
@@ -64,7 +63,7 @@ pub(crate) fn run_qlog(
 fn run_world<'a>(world: impl FnOnce() -> World<'a>) -> Outcome {
     let listening = Listening::start();
     let mut outcome = runtime().block_on(async { world().run().await });
-    // What panics in a task of its own is kept from everybody by tokio.
+    // Tokio swallows the panics of spawned tasks.
     if let Some(what) = listening.first() {
         outcome.violation = Some(Violation {
             at: Default::default(),

@@ -28,7 +28,7 @@ pub enum Purpose {
     Engine,
     /// The key of one node.
     Key,
-    /// The dice of one fault on one path.
+    /// The random draws of one fault on one path.
     Fault,
     /// The family that a seed draws.
     Family,
@@ -68,7 +68,7 @@ impl Stream {
         self.0.random_range(0..len)
     }
 
-    /// True once in a hundred times `percent`.
+    /// True with a probability of `percent` percent.
     pub fn percent(&mut self, percent: u32) -> bool {
         self.0.random_ratio(percent.min(100), 100)
     }

@@ -6,13 +6,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use crate::check::{Broken, Recorded, Violation};
-use crate::film::{Film, Passage};
-use crate::plan::{FaultKind, Slot};
-use crate::probe::Reached;
 use crate::quic;
+use crate::report::film::{Film, Passage};
+use crate::report::probe::Reached;
+use crate::report::statistics::Statistics;
+use crate::report::trace::{Trace, TraceHash};
+use crate::scenario::plan::{FaultKind, Slot};
 use crate::scenario::{Level, Scenario};
-use crate::statistics::Statistics;
-use crate::trace::{Trace, TraceHash};
 use crate::world::World;
 
 /// What came of a run.
@@ -50,7 +50,7 @@ pub fn run_traced(scenario: &Scenario, sink: Box<dyn Write + Send>) -> Outcome {
     start(scenario, Some(sink), false, Film::off())
 }
 
-/// As [`run`], keeping everything that the ghost was told.
+/// As [`run`], keeping every observation that the reference model got.
 #[must_use]
 pub fn run_recorded(scenario: &Scenario) -> Outcome {
     start(scenario, None, true, Film::off())
@@ -92,7 +92,7 @@ fn start(
     })
 }
 
-/// Runs a world, and says how long that took; what panics has broken a promise like any other.
+/// Runs a world and measures its real time; a panic counts as a broken promise.
 fn timed(scenario: &Scenario, world: impl FnOnce() -> Outcome) -> Outcome {
     let start = Instant::now();
     // Nothing of the world is used after a panic.

@@ -1,10 +1,18 @@
 //! A run before it runs, as data.
+//!
+//! Begin with [`Scenario`], which holds a [`plan`] of faults and a [`workload`] of operations.
+//! `draw` makes a scenario from a seed and a `family`, and `valid` checks one that was read.
+//! [`replay`] encodes a scenario as one line, and [`words`] describes it in sentences.
 
 mod dead_links;
 mod draw;
 mod family;
 mod limits;
+pub mod plan;
+pub mod replay;
 mod valid;
+pub mod words;
+pub mod workload;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,17 +21,17 @@ use rolecast_membership::{Profile, Time};
 use rolecast_protocol::Limits;
 use serde::{Deserialize, Serialize};
 
-use crate::exhaust::{LINKS_FAMILY, joins_all};
-use crate::plan::{Breakage, FOREVER_US, FaultPlan, Slot, Way};
-use crate::workload::Workload;
+use crate::scenario::plan::{Breakage, Edge, FOREVER_US, FaultPlan, Slot};
+use crate::scenario::workload::Workload;
+use crate::search::exhaust::{LINKS_FAMILY, joins_all};
 
 pub use family::{FAMILIES, Family};
 pub use valid::{Impossible, NODES_MAX};
 
 /// A run before it runs: the mesh, what breaks in it, and what is asked of it.
 ///
-/// Everything that a seed draws is expanded here; the seed itself is left with the dice that fall during the run, each purpose and place with its own.
-/// So a scenario means the same wherever it is read, however scenarios are drawn there.
+/// Everything that a seed draws before the run is expanded here; the seed itself only feeds the random streams of the run, one for each purpose and place.
+/// So a scenario means the same to every version of the simulator, however that version draws scenarios.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Scenario {
     /// The family that it was drawn from.
@@ -110,7 +118,7 @@ impl Scenario {
         self.core.as_ref().is_none_or(|core| core.contains(&place))
     }
 
-    /// The places of which nobody hears any more once everything is broken that stays so: paused for good, or cut off from all others.
+    /// The places that no node hears from once all permanent faults have begun: paused forever, or cut off from all others.
     #[must_use]
     pub fn silent(&self) -> BTreeSet<Slot> {
         let for_good = |for_us: u64| for_us == FOREVER_US;
@@ -123,7 +131,7 @@ impl Scenario {
                 }
                 Breakage::Cut { spans, .. } => {
                     let spans = spans.iter().filter(|span| for_good(span.for_us));
-                    cut.extend(spans.flat_map(|span| &span.ways).copied());
+                    cut.extend(spans.flat_map(|span| &span.edges).copied());
                 }
                 _ => {}
             }
@@ -148,20 +156,21 @@ impl Scenario {
             .max(Time::from_micros(started_us.max(begun_us.unwrap_or(0))))
     }
 
-    /// Whether it is one of those in which nothing breaks but links, and those that are never cut join all nodes by ways that are short enough: then nobody is down, and everything gets through all the time.
+    /// Whether only links break, and the links that are never cut connect all nodes by routes that are short enough.
+    /// Then no node may be declared down, and everything has to get through all the time.
     ///
-    /// Of more than five nodes that is asked for only where one node has few links left ([`crate::exhaust::LinkCuts::of_ways`]).
+    /// Of more than five nodes that is asked for only where one node has few links left ([`crate::search::exhaust::LinkCuts::of_edges`]).
     /// Other scenarios are too short, or have requests that cannot wait until a cut is noticed.
     #[must_use]
     pub fn stays_whole(&self) -> bool {
-        let mut whole: Vec<Way> = (0..self.nodes)
+        let mut whole: Vec<Edge> = (0..self.nodes)
             .flat_map(|a| (a + 1..self.nodes).map(move |b| (a, b)))
             .collect();
         for fault in &self.plan.faults {
             let Breakage::Cut { spans, .. } = &fault.what else {
                 return false;
             };
-            let cut = spans.iter().flat_map(|span| &span.ways);
+            let cut = spans.iter().flat_map(|span| &span.edges);
             for &(from, to) in cut {
                 whole.retain(|&pair| pair != (from.min(to), from.max(to)));
             }
@@ -183,7 +192,7 @@ impl Scenario {
     }
 }
 
-/// So many times as long as its bound a mesh may take to come to rest while an application reads.
+/// The factor by which the bound grows while an application reads.
 const READING: u32 = 10;
 
 impl Level {

@@ -48,13 +48,13 @@ pub struct Swarm<D> {
     alarms: Vec<(Place, Place)>,
     renewals: u64,
     bytes_sent: u64,
-    /// Role changes that somebody has not heard of yet, by who made them.
+    /// Role changes that some node has not heard of yet, by the node that made them.
     spreading: BTreeMap<Place, Spreading>,
-    /// How long each of the others took.
+    /// How long each completed role change took to spread.
     spread: Vec<Duration>,
 }
 
-/// A role change on its way.
+/// A role change that is still spreading.
 struct Spreading {
     since: Time,
     version: u64,
@@ -75,10 +75,10 @@ struct Node<D> {
     blocked: Option<Time>,
 }
 
-/// What it is to be blocked.
+/// What blocking a node means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Slowness {
-    /// Lifeguard's way: what arrives waits, and so does what is sent, while timers run on as if nothing were the matter.
+    /// As in Lifeguard: incoming and outgoing packets wait, while timers run on.
     Deaf,
     /// The whole process stands still, as under a debugger, or in a virtual machine that is moved.
     Stopped,
@@ -111,7 +111,7 @@ enum Arrival {
     Hello {
         from: Place,
         link: u64,
-        life: u64,
+        incarnation: u64,
     },
     Unlinked {
         peer: Place,
@@ -139,13 +139,13 @@ impl<D> Node<D> {
     }
 }
 
-/// Who holds whom for alive, and in which life.
+/// Which incarnation of each node is alive in each node's view.
 struct Views {
     /// By observer and observed; zero is not alive.
-    lives: Vec<Vec<u64>>,
-    /// The present life of each node; zero is none.
+    incarnations: Vec<Vec<u64>>,
+    /// The current incarnation of each node; zero is none.
     present: Vec<u64>,
-    /// How many of `lives` are wrong about each node.
+    /// How many entries of `incarnations` are wrong about each node.
     wrong_about: Vec<usize>,
     /// How many of them are wrong together.
     wrong: usize,
@@ -154,7 +154,7 @@ struct Views {
 impl Views {
     fn new(size: usize) -> Self {
         Views {
-            lives: vec![vec![0; size]; size],
+            incarnations: vec![vec![0; size]; size],
             present: vec![0; size],
             wrong_about: vec![0; size],
             wrong: 0,
@@ -165,22 +165,22 @@ impl Views {
     fn is_wrong(&self, observer: Place, who: Place) -> bool {
         observer != who
             && self.present[observer] != 0
-            && self.lives[observer][who] != self.present[who]
+            && self.incarnations[observer][who] != self.present[who]
     }
 
-    fn see(&mut self, observer: Place, who: Place, life: u64) {
+    fn see(&mut self, observer: Place, who: Place, incarnation: u64) {
         self.count_out(observer, who);
-        self.lives[observer][who] = life;
+        self.incarnations[observer][who] = incarnation;
         self.count_in(observer, who);
     }
 
-    fn live(&mut self, who: Place, life: u64) {
+    fn live(&mut self, who: Place, incarnation: u64) {
         let others = (0..self.present.len()).filter(|other| *other != who);
         for other in others.clone() {
             self.count_out(other, who);
             self.count_out(who, other);
         }
-        self.present[who] = life;
+        self.present[who] = incarnation;
         for other in others {
             self.count_in(other, who);
             self.count_in(who, other);
@@ -225,7 +225,7 @@ impl<D: Detector> Swarm<D> {
         for place in 0..size {
             let seed = seed.wrapping_mul(1_000_003) ^ place as u64;
             let detector = D::new(place, 1, size, seed, now);
-            swarm.views.live(place, detector.life());
+            swarm.views.live(place, detector.incarnation());
             swarm.nodes.push(Node {
                 detector: Some(detector),
                 timeout: None,
@@ -282,9 +282,9 @@ impl<D: Detector> Swarm<D> {
         self.push(LINK_IDLE, Happening::IdleLinks(place));
     }
 
-    /// Ends a process and starts it anew at once, with the same key: in its next incarnation, and knowing nobody but its seed.
+    /// Ends a process and restarts it at once with the same key, in its next incarnation and knowing only its seed.
     pub fn restart(&mut self, place: Place, seed: Place) {
-        let life = self.views.present[place] + 1;
+        let incarnation = self.views.present[place] + 1;
         self.crash(place);
         self.hang_up(place);
         let size = self.nodes.len();
@@ -292,8 +292,8 @@ impl<D: Detector> Swarm<D> {
             self.views.see(place, other, 0);
         }
         let random = self.rng.random();
-        self.nodes[place].detector = Some(D::new(place, life, size, random, self.now));
-        self.views.live(place, life);
+        self.nodes[place].detector = Some(D::new(place, incarnation, size, random, self.now));
+        self.views.live(place, incarnation);
         self.drain(place);
         self.meet(place, seed);
     }
@@ -336,7 +336,7 @@ impl<D: Detector> Swarm<D> {
         self.views.wrong == 0
     }
 
-    /// How many observers do not know how it stands with this node.
+    /// How many observers have a wrong view of this node.
     #[must_use]
     pub fn wrong_about(&self, who: Place) -> usize {
         self.views.wrong_about[who]
@@ -356,7 +356,7 @@ impl<D: Detector> Swarm<D> {
         self.drain(place);
     }
 
-    /// Of how many other nodes a node remembers something; the one that remembers most of those that run.
+    /// The most peers that any running node keeps state for.
     #[must_use]
     pub fn remembered_most(&self) -> usize {
         let running = self.nodes.iter().filter_map(|node| node.detector.as_ref());
@@ -489,17 +489,17 @@ impl<D: Detector> Swarm<D> {
             Act::Datagram { to, bytes } => self.send_datagram(from, to, bytes),
             Act::Frame { to, bytes } => self.send_frame(from, to, bytes),
             Act::Dial { to } => self.dial(from, to),
-            Act::Alive { who, life } => self.views.see(from, who, life),
+            Act::Alive { who, incarnation } => self.views.see(from, who, incarnation),
             Act::Down { who } => {
                 if self.nodes[who].detector.is_some() {
                     self.alarms.push((from, who));
                 }
                 self.views.see(from, who, 0);
             }
-            Act::Renewed { life } => {
+            Act::Renewed { incarnation } => {
                 self.renewals += 1;
-                self.views.live(from, life);
-                self.greet_again(from, life);
+                self.views.live(from, incarnation);
+                self.greet_again(from, incarnation);
             }
             Act::Role { who, version } => {
                 if let Some(change) = self.spreading.get_mut(&who)
@@ -528,5 +528,5 @@ const INTERVAL: Duration = Duration::from_millis(64);
 const LINK_IDLE: Duration = Duration::from_secs(5);
 /// Within this time all know all, or something is wrong.
 const JOINING: Duration = Duration::from_secs(120);
-/// What was news when the mesh formed is told to the end within this time.
+/// The rumours from the forming of the mesh die out within this time.
 const SETTLING: Duration = Duration::from_secs(45);

@@ -1,15 +1,25 @@
-//! The simulated world: processes, network, faults and applications, one event after another.
+//! The simulated world of engines: processes, network, faults and applications, one event after another.
 //!
-//! Nothing here knows what the protocol does inside; it drives engines as the real driver does, and tells the ghost what happens at their edges.
+//! The world knows nothing of the protocol's internals.
+//! It drives engines as the real driver does, and reports what happens at their boundaries to the reference model.
+//!
+//! Begin with [`World::run`], which takes one [`Happening`] after another from the `schedule`.
+//! The state is in `process` (an engine and its driver's state), `application` (the program on it) and `network` (links and paths).
+//! The other modules are methods of [`World`]: `places` starts processes, `operations`, `larges` and `sites` play the workload, and `faults` plays the plan.
+//! `outputs` and `links` carry out what engines say, `probes` notes rare situations, and `rest` decides when the run is over.
 
-mod applications;
+pub(crate) mod application;
 mod faults;
 mod larges;
 mod links;
+mod network;
+mod operations;
 mod outputs;
 mod places;
 mod probes;
+pub(crate) mod process;
 mod rest;
+pub(crate) mod schedule;
 mod sites;
 
 use std::collections::BTreeMap;
@@ -21,19 +31,19 @@ use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Engine, FlowId, InboxId, Input, StreamKind};
 
 use crate::check::{
-    Bounds, Broken, Ghost, Name, Observation, ProcessId, Recorded, Violation, check_usage,
+    Bounds, Broken, Name, Observation, ProcessId, Recorded, ReferenceModel, Violation, check_usage,
 };
 use crate::clock::Clock;
-use crate::film::{Film, Stamp};
-use crate::network::{EndId, Network};
-use crate::plan::{Restart, Slot};
-use crate::probe::{Reached, sometimes};
-use crate::process::{Process, State};
+use crate::report::film::{Film, Stamp};
+use crate::report::probe::{Reached, sometimes};
+use crate::report::statistics::{Histogram, Statistics};
+use crate::report::trace::Trace;
 use crate::run::Outcome;
 use crate::scenario::Scenario;
-use crate::schedule::Schedule;
-use crate::statistics::{Histogram, Statistics};
-use crate::trace::Trace;
+use crate::scenario::plan::{Restart, Slot};
+use crate::world::network::{EndId, Network};
+use crate::world::process::{Process, State};
+use crate::world::schedule::Schedule;
 use links::Dial;
 use places::Place;
 
@@ -113,11 +123,11 @@ pub(crate) struct World<'a> {
     bounds: Bounds,
     #[cfg(feature = "canaries")]
     canary: Option<rolecast_protocol::Canary>,
-    ghost: Ghost,
+    model: ReferenceModel,
     trace: Trace,
-    /// What the ghost was told, if somebody wants to know.
+    /// The observations of the run, if they are recorded.
     record: Option<Vec<Recorded>>,
-    /// What travelled, if somebody wants to see it.
+    /// The traffic of the run, if it is filmed.
     film: Film,
     statistics: Statistics,
     reached: Reached,
@@ -137,9 +147,9 @@ pub(crate) struct World<'a> {
     done: bool,
 }
 
-/// So much may happen at one instant, for each node, before it counts as never ending.
+/// The most events at one instant, for each node, before the run counts as a livelock.
 const AT_ONCE_MAX: u32 = 10_000;
-/// At one of how many steps it is added up what an engine keeps, which takes time in proportion to the mesh.
+/// Every how many steps an engine's memory usage is checked, which takes time in proportion to the mesh.
 fn usage_every(nodes: Slot) -> u64 {
     if nodes < 16 { 1 } else { 4 * u64::from(nodes) }
 }
@@ -175,8 +185,11 @@ impl<'a> World<'a> {
             bounds: Bounds::new(&scenario.limits, scenario.workload.flows_max()),
             roles,
             #[cfg(feature = "canaries")]
-            canary: scenario.canary.as_deref().and_then(crate::canary::named),
-            ghost: Ghost::with_limits(&scenario.limits)
+            canary: scenario
+                .canary
+                .as_deref()
+                .and_then(crate::search::canary::named),
+            model: ReferenceModel::with_limits(&scenario.limits)
                 .with_core(scenario)
                 .with_steady_times(scenario)
                 .with_arrivals()
@@ -256,7 +269,7 @@ impl<'a> World<'a> {
             .plan
             .faults
             .iter()
-            .map(crate::plan::Fault::kinds);
+            .map(crate::scenario::plan::Fault::kinds);
         Outcome {
             seed: self.scenario.seed,
             nodes: self.scenario.nodes,
@@ -448,7 +461,7 @@ impl<'a> World<'a> {
             let usage = self.processes[process.0 as usize].engine.usage();
             self.statistics.note_usage(&usage);
             check_usage(&usage, &self.bounds).map_err(|b| self.violation(now, process, b))?;
-            sometimes!(self.reached, SetAside, if usage.quarantined_bytes_max > 0);
+            sometimes!(self.reached, Quarantined, if usage.quarantined_bytes_max > 0);
         }
         self.set_wake(now, process);
         Ok(())
@@ -467,7 +480,7 @@ impl<'a> World<'a> {
                 observation: observation.clone(),
             });
         }
-        let delivered = self.ghost.observe(now, process, observation)?;
+        let delivered = self.model.observe(now, process, observation)?;
         if delivered.messages > 0 {
             self.note_delivery(process, &delivered);
             self.statistics.deliveries += delivered.messages;
@@ -481,7 +494,7 @@ impl<'a> World<'a> {
     fn violation(&self, now: Time, process: ProcessId, broken: Broken) -> Violation {
         Violation {
             at: now,
-            node: self.ghost.name(process),
+            node: self.model.name(process),
             broken,
         }
     }

@@ -1,4 +1,4 @@
-//! What whoever tests a program with the simulator is told when a test fails.
+//! What the harness tells the author of a test that fails.
 
 use std::future::Future;
 use std::panic::catch_unwind;
@@ -33,7 +33,7 @@ fn a_failure_says_where_and_why() {
 
     let deaf = failure(|_| async {
         std::panic::set_hook(Box::new(|_| ()));
-        // Nobody awaits it.
+        // The task is never awaited.
         drop(tokio::spawn(async { panic!("unheard") }));
         tokio::time::sleep(secs(2)).await;
     });

@@ -44,7 +44,7 @@ fn a_holder_that_is_back_at_once_went_and_came() {
 
         again.describe().label("load", "0.7").await.expect("short");
         let more = tokio::time::timeout(secs(30), changes.next()).await;
-        assert!(more.is_err(), "nobody went: {more:?}");
+        assert!(more.is_err(), "no holder went: {more:?}");
     });
 }
 
@@ -54,29 +54,29 @@ fn the_end_of_an_incarnation_is_known_however_soon_the_node_is_back() {
         let (nodes, _inbox) = with_worker(&sim).await;
         let (watcher, worker) = (&nodes[0], &nodes[1]);
         let (id, former) = (worker.id(), worker.epoch());
-        let lives = tokio::time::timeout(secs(60), watcher.ended(id, former)).await;
-        assert!(lives.is_err(), "it is there: {lives:?}");
+        let incarnations = tokio::time::timeout(secs(60), watcher.ended(id, former)).await;
+        assert!(incarnations.is_err(), "it is there: {incarnations:?}");
 
         let watching = watcher.clone();
         let ended = tokio::spawn(async move { watching.ended(id, former).await });
         let again = sim.restart(1).await;
         let ended = ended.await.expect("no panic");
         ended.expect("the watcher goes on");
-        // Whoever asks later hears it at once.
+        // A later caller hears it at once.
         let begun = sim.now();
         watcher.ended(id, former).await.expect("it goes on");
         assert!(sim.now() - begun < millis(10));
 
         let present = again.epoch();
-        let lives = tokio::time::timeout(secs(60), watcher.ended(id, present)).await;
-        assert!(lives.is_err(), "it is another one: {lives:?}");
+        let incarnations = tokio::time::timeout(secs(60), watcher.ended(id, present)).await;
+        assert!(incarnations.is_err(), "it is another one: {incarnations:?}");
         again.shutdown().await;
         watcher.ended(id, present).await.expect("it goes on");
     });
 }
 
 #[test]
-fn an_incarnation_that_nobody_ever_heard_of_does_not_hold_anybody_up() {
+fn an_incarnation_that_no_peer_heard_of_blocks_no_peer() {
     check(|sim| async move {
         let nodes = sim.start(2).await;
         let stranger = MeshStranger::meet(&sim).await;
@@ -108,7 +108,7 @@ fn an_idempotent_request_goes_to_the_next_holder_under_the_same_name() {
             let had = message(&mut inbox).await;
             assert_eq!(had.id(), id);
             sim.crash(1);
-            // Nobody holds the role for a while.
+            // The role has no holder for a while.
             sim.sleep(secs(40)).await;
             let mut next = nodes[2].register("worker").await.expect("it is free");
             let again = message(&mut next).await;
@@ -140,7 +140,7 @@ fn a_request_goes_to_the_next_incarnation_of_the_only_holder() {
             (again, inbox)
         };
         let (reply, (again, _inbox)) = tokio::join!(request.timeout(secs(300)), answered);
-        let reply = reply.expect("it answers in its next life");
+        let reply = reply.expect("it answers in its next incarnation");
         assert_eq!((reply.node, reply.epoch), (worker, again.epoch()));
     });
 }
@@ -157,12 +157,12 @@ fn what_a_dead_holder_had_may_have_arrived_whatever_follows() {
         };
         let (ended, ()) = tokio::join!(request, dies);
         let gone = SendError::Unknown(Unknown::HolderGone);
-        assert_eq!(ended.expect_err("nobody is left"), gone);
+        assert_eq!(ended.expect_err("no holder is left"), gone);
     });
 }
 
 #[test]
-fn whoever_has_another_secret_waits_in_vain_and_is_told_why() {
+fn a_node_with_another_secret_waits_in_vain_and_is_told_why() {
     check(|sim| async move {
         let nodes = sim.start(2).await;
         let MeshStranger(stranger) = MeshStranger::meet(&sim).await;
@@ -174,7 +174,7 @@ fn whoever_has_another_secret_waits_in_vain_and_is_told_why() {
         assert!(matches!(why, JoinError::Seed { .. }), "{why}");
         assert_eq!(stranger.why_alone().as_ref(), Some(&why));
 
-        // Whatever nobody takes for that reason says so.
+        // Every send that finds no holder for that reason says so.
         let workers = stranger.channel("worker");
         let (one, all) = (workers.request("add 1"), workers.request_all("add 1"));
         let failed = [
@@ -194,8 +194,8 @@ fn names_of_messages_are_never_given_twice() {
     check(|sim| async move {
         let (nodes, mut inbox) = with_worker(&sim).await;
         let mut names: Vec<MessageId> = Vec::new();
-        for life in 0..3 {
-            let sender = match life {
+        for incarnation in 0..3 {
+            let sender = match incarnation {
                 0 => nodes[2].clone(),
                 _ => sim.restart(2).await,
             };

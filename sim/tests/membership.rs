@@ -30,7 +30,7 @@ fn a_crash_is_known_to_all_within_seconds() {
 }
 
 #[test]
-fn a_node_that_cannot_hear_accuses_nobody_who_is_well() {
+fn a_deaf_node_accuses_no_healthy_peer() {
     let own = false_alarms::<Own>(grid(Slowness::Deaf));
     assert_eq!((own.healthy, own.among_healthy), (0, 0));
     let plain = false_alarms::<PlainFoca<true>>(grid(Slowness::Deaf));
@@ -48,13 +48,13 @@ fn deaf_for_long() -> Grid {
 }
 
 #[test]
-fn many_that_cannot_hear_for_long_accuse_nobody_who_is_well() {
+fn many_nodes_that_are_deaf_for_long_accuse_no_healthy_peer() {
     let own = false_alarms::<Own>(deaf_for_long());
     assert_eq!((own.healthy, own.among_healthy), (0, 0));
 }
 
 #[test]
-fn a_node_that_stood_still_accuses_nobody_who_is_well() {
+fn a_paused_node_accuses_no_healthy_peer() {
     let Alarms {
         healthy,
         among_healthy,
@@ -83,12 +83,15 @@ fn a_mesh_at_rest_costs_little() {
 }
 
 #[test]
-fn who_restarts_is_known_in_its_next_life_and_is_never_down() {
+fn a_restarted_node_is_known_in_its_next_incarnation_and_is_never_down() {
     let restarted = restarts::<Own>(32, 10, Duration::from_secs(10), 1);
     let known = restarted.time.is_some_and(|time| time < RESTART_KNOWN);
     assert!(known, "{restarted:?}");
     assert_eq!((restarted.alarms, restarted.renewed), (0, 0));
-    assert_eq!(restarted.remembered, 31, "nobody remembers former lives");
+    assert_eq!(
+        restarted.remembered, 31,
+        "no node remembers earlier incarnations"
+    );
 }
 
 #[test]
@@ -137,7 +140,7 @@ mod canaries {
 
     #[test]
     fn local_health_that_is_ignored_causes_more_false_alarms() {
-        // Those who cannot hear are given the time to answer by whoever doubts itself.
+        // A node that doubts its own health gives deaf peers the time to answer.
         let half = Grid {
             slow: 24,
             anomaly: Duration::from_secs(8),
@@ -153,7 +156,7 @@ mod canaries {
 
     #[test]
     fn deaf_nodes_that_do_not_wait_cause_false_alarms() {
-        // Nearly half: with fewer, there is always somebody left to ask who knows better.
+        // Nearly half: with fewer, an indirect probe always finds a healthy peer.
         let many = Grid {
             slow: 23,
             seed: 2,
@@ -171,7 +174,7 @@ mod canaries {
     }
 
     #[test]
-    fn who_asks_nobody_takes_the_living_for_dead_where_links_are_dead() {
+    fn without_indirect_probes_dead_links_cause_false_alarms() {
         let scenarios = regressions().into_iter();
         let cuts: Vec<Scenario> = scenarios.filter(|s| s.family == "links").collect();
         let is_broken = |scenario: &Scenario| {
@@ -182,14 +185,14 @@ mod canaries {
             })
         };
         assert!(!cuts.iter().any(is_broken));
-        // In some of them it is enough that whoever hears of a refuted suspicion says so.
+        // In some of them it is enough that a node that hears of a refuted suspicion passes that on.
         assert!(with(Canary::NobodyAsked, || cuts.iter().any(is_broken)));
     }
 
     #[test]
     fn who_has_one_link_left_is_taken_for_dead_if_only_its_accusers_tell_it() {
         let cut = (2..14).flat_map(|other| [(0, other), (other, 0)]);
-        let cut = LinkCuts::of_ways(14, cut.collect(), FOREVER_US);
+        let cut = LinkCuts::of_edges(14, cut.collect(), FOREVER_US);
         let profile = Profile::Local;
         let cuts = (0..8).map(|seed| Scenario {
             seed,

@@ -1,4 +1,4 @@
-//! Senders that are cut off together with some of their receivers: what became of what the others should have got is told to these.
+//! Senders that are cut off together with some of their receivers: the other receivers are told what became of their messages.
 
 use rolecast_membership::Profile;
 use rolecast_protocol::{Dissemination, Gap, Limits, Mode};
@@ -17,11 +17,11 @@ fn cut_off(seed: u64, mode: Mode, for_us: u64) -> Scenario {
     scenario.limits = Limits::default();
     // So that processes have the numbers of their places.
     scenario.starts_us = (0..5).map(Some).collect();
-    let ways = (0..2).flat_map(|a| (2..5).flat_map(move |b| [(a, b), (b, a)]));
+    let edges = (0..2).flat_map(|a| (2..5).flat_map(move |b| [(a, b), (b, a)]));
     let span = Span {
         after_us: 0,
         for_us,
-        ways: ways.collect(),
+        edges: edges.collect(),
     };
     scenario.plan.faults = vec![Fault {
         id: 0,

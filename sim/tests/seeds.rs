@@ -37,9 +37,9 @@ fn a_what_once_failed_holds() {
     }
 }
 
-/// Seeds draw ways that take sixteen windows and more, which are hardly ever full.
+/// Seeds draw sessions with room for sixteen windows and more, which are hardly ever full.
 #[test]
-fn ways_may_take_no_more_than_one_window() {
+fn sessions_may_take_no_more_than_one_window() {
     for seed in 0..200 {
         let mut scenario = Scenario::draw(seed, None);
         scenario.limits.session_bytes_max = scenario.limits.flow_window_bytes;
@@ -48,11 +48,11 @@ fn ways_may_take_no_more_than_one_window() {
 }
 
 #[test]
-fn whoever_has_one_link_left_is_not_taken_for_dead() {
+fn a_node_with_one_link_left_is_not_declared_down() {
     // Larger meshes than those of which all cuts are run.
     for (nodes, profile) in [(8, Profile::Fast), (14, Profile::Local), (20, Profile::Lan)] {
         let cut = (2..nodes).flat_map(|other| [(0, other), (other, 0)]);
-        let scenario = LinkCuts::of_ways(nodes, cut.collect(), FOREVER_US);
+        let scenario = LinkCuts::of_edges(nodes, cut.collect(), FOREVER_US);
         for seed in 0..4 {
             let scenario = Scenario {
                 seed,
@@ -68,7 +68,7 @@ fn whoever_has_one_link_left_is_not_taken_for_dead() {
 #[test]
 fn what_takes_long_over_others_is_sent_once() {
     let (from, to, bytes) = (0, 3, 5_000_000);
-    let mut scenario = LinkCuts::of_ways(4, vec![(from, to), (to, from)], FOREVER_US);
+    let mut scenario = LinkCuts::of_edges(4, vec![(from, to), (to, from)], FOREVER_US);
     let paths = [(1, to), (2, to), (to, 1), (to, 2)];
     // Ten seconds for each link that it goes over.
     scenario.plan.faults.push(Fault {
@@ -164,7 +164,7 @@ fn thirty_percent_of_two_hundred_nodes_restart_within_a_minute_under_traffic() {
     let outcome = run(&scenario);
     assert_holds(&scenario, &outcome);
     let statistics = &outcome.statistics;
-    assert_eq!(statistics.renewals, 0, "nobody is held for down");
+    assert_eq!(statistics.renewals, 0, "no node is declared down");
     assert_eq!(statistics.messages, 300);
     // At all holders that were up, and so at least at those that never went.
     assert!(statistics.deliveries > 300 * 16, "{statistics:?}");
@@ -224,7 +224,7 @@ fn restarts() -> Scenario {
     scenario
 }
 
-/// By then each half has given up the other one for good, and who comes back may not be a member yet when its link is up.
+/// By then each half has given up the other one for good, and a node that comes back may not be a member yet when its link is up.
 #[test]
 fn a_partition_of_a_minute_and_a_half_heals() {
     for seed in 50..65 {
@@ -232,11 +232,11 @@ fn a_partition_of_a_minute_and_a_half_heals() {
         let mut scenario = Scenario::draw_from(idle, seed, Some(5));
         scenario.profile = Profile::Local;
         let apart = |a: Slot, b: Slot| (a < 2) != (b < 2);
-        let ways = (0..5).flat_map(|a| (0..5).map(move |b| (a, b)));
+        let edges = (0..5).flat_map(|a| (0..5).map(move |b| (a, b)));
         let span = Span {
             after_us: 0,
             for_us: 90_000_000 + seed * 13_000,
-            ways: ways.filter(|&(a, b)| apart(a, b)).collect(),
+            edges: edges.filter(|&(a, b)| apart(a, b)).collect(),
         };
         scenario.plan.faults = vec![Fault {
             id: 0,
@@ -267,7 +267,7 @@ fn a_partition_of_a_minute_and_a_half_heals() {
 }
 
 #[test]
-fn links_that_nobody_uses_rest_and_nobody_is_the_worse_for_it() {
+fn idle_links_are_closed_without_harm() {
     for (seed, profile) in [(1, Profile::Lan), (2, Profile::Local)] {
         let idle = Family::named("idle").expect("there is one");
         let mut scenario = Scenario::draw_from(idle, seed, Some(48));
@@ -282,7 +282,7 @@ fn links_that_nobody_uses_rest_and_nobody_is_the_worse_for_it() {
         workload.held = (0..48)
             .map(|node| if node % 8 == 0 { vec![0] } else { vec![] })
             .collect();
-        // Now and then each node has something to say to holders to which its links rest.
+        // From time to time each node sends to holders to which its links are idle-closed.
         workload.operations = (0..48)
             .map(|id| Operation {
                 id,
@@ -298,7 +298,7 @@ fn links_that_nobody_uses_rest_and_nobody_is_the_worse_for_it() {
             .collect();
         let outcome = run(&scenario);
         assert_holds(&scenario, &outcome);
-        assert_eq!(outcome.statistics.renewals, 0, "nobody is held for down");
+        assert_eq!(outcome.statistics.renewals, 0, "no node is declared down");
         assert_eq!(outcome.statistics.deliveries, 48 * 6);
         assert!(outcome.reached.count(Probe::LinkRested) > 100, "{seed}");
         assert!(outcome.reached.count(Probe::LinkWoken) > 100, "{seed}");

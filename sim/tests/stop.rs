@@ -32,7 +32,7 @@ async fn stop_of_a_receiver(sim: &Sim, spreading: Dissemination) -> Duration {
     sim.now() - began
 }
 
-/// What is on its way at each moment holds up nobody: the patience of a shutdown is five seconds.
+/// Messages in flight do not delay the stop; the timeout of a shutdown is five seconds.
 #[test]
 fn a_steady_stream_does_not_keep_a_receiver_from_stopping() {
     for spreading in [Dissemination::Digest, Dissemination::Eager] {

@@ -9,9 +9,9 @@ use rolecast_sim::plan::{Breakage, Fault};
 use rolecast_sim::shrink::{Size, shrink};
 use rolecast_sim::{Scenario, canary, replay, run, run_filmed, show};
 
-/// The first scenario in which a forgotten relay breaks agreement on what somebody sent who crashed.
+/// The first scenario in which a forgotten relay breaks agreement on a message of a crashed sender.
 ///
-/// Three places are enough for that; a sender that merely takes a holder for dead needs a fourth, over which its questions are lost.
+/// Three places are enough for that; a sender that merely declares a holder down needs a fourth, over which its indirect probes are lost.
 fn failing() -> Scenario {
     let scenarios = (0..200).map(|seed| Scenario {
         canary: Some(canary::name(Canary::RelayForgotten)),

@@ -28,7 +28,7 @@ fn refuses(words: &[&str], says: &str) {
 }
 
 #[test]
-fn a_scenario_that_nobody_knows_is_refused() {
+fn an_unknown_scenario_is_refused() {
     let says = "there is no such scenario; there are swarm, tight,";
     refuses(&["run", "--seed", "1", "--scenario", "storm"], says);
     refuses(&["sweep", "--seeds", "0..5", "--scenario", "storm"], says);

@@ -31,7 +31,7 @@ impl Bounds {
             session_bytes: limits.session_bytes_max + batch_bytes_max + own_flows,
             early_bytes: limits.flow_window_bytes + batch_bytes_max,
             retained_bytes: 2 * (limits.flow_window_bytes + limits.batch_bytes_max()),
-            // Whoever catches up with a flow may have what follows on top.
+            // A receiver that catches up with a flow may also hold the messages that follow.
             untaken_bytes: 2 * (limits.flow_window_bytes + batch_bytes_max),
             kept_bytes: limits.session_bytes_max + batch_bytes_max,
             history_bytes: limits.replay_bytes,
@@ -42,13 +42,13 @@ impl Bounds {
             inbox_bytes: limits
                 .inbox_bytes_max
                 .max(limits.payload_bytes_max + CALL_BYTES_MORE),
-            // Of its own and of what is others' as much each may wait there, and one frame more of each.
+            // A link may queue the limit, plus one frame, for this node's own traffic and again for other nodes' traffic.
             link_bytes: 2 * (limits.link_bytes_max + batch_bytes_max),
         }
     }
 }
 
-/// Compares what the transport was handed for one link, and has not taken on, with what it may be.
+/// Checks the bytes that were handed to the transport for one link, and are not yet written, against their bound.
 ///
 /// # Errors
 /// The bound is passed.
@@ -61,7 +61,7 @@ pub fn check_link(used: usize, bounds: &Bounds) -> Result<(), Broken> {
     Err(Broken::Bound { what, used, limit })
 }
 
-/// Compares what is kept with what may be.
+/// Checks an engine's memory usage against the bounds.
 ///
 /// # Errors
 /// The first bound that is passed.
@@ -98,7 +98,7 @@ pub fn check_usage(usage: &Usage, bounds: &Bounds) -> Result<(), Broken> {
             bounds.history_bytes,
         ),
         (
-            "bytes that one peer said for lives unknown to this node",
+            "bytes that one peer said for incarnations unknown to this node",
             usage.quarantined_bytes_max,
             bounds.quarantined_bytes,
         ),
@@ -118,7 +118,7 @@ pub fn check_usage(usage: &Usage, bounds: &Bounds) -> Result<(), Broken> {
 
 /// What an engine keeps although every program has taken what came, and every call has ended.
 ///
-/// What is kept for others is not looked at: who is gone may be known to some and not to all, and what is kept then goes with the flow.
+/// Messages retained for other members are not counted: only some nodes may know that a member is gone, and such messages are freed with their flow.
 #[must_use]
 pub fn left_over(usage: &Usage) -> Option<&'static str> {
     let kept = [
@@ -127,7 +127,7 @@ pub fn left_over(usage: &Usage) -> Option<&'static str> {
             usage.untaken_bytes_max,
         ),
         ("calls count as open that have ended", usage.calls),
-        // All calls are over, and every holder that did not answer heard of it.
+        // All calls are over, and every holder that did not answer was told so.
         (
             "a holder believes that an answer of its is awaited, and it is not",
             usage.questions,
@@ -145,7 +145,7 @@ pub fn left_over(usage: &Usage) -> Option<&'static str> {
     Some(what)
 }
 
-/// What a batch may have above its largest payload: small messages are gathered up to this.
+/// The most by which a batch exceeds its largest payload: small messages are gathered up to this size.
 pub(crate) const BATCH_BYTES_MORE: usize = 64 << 10;
 /// What a call takes beside its payload.
 const CALL_BYTES_MORE: usize = 64;

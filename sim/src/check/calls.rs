@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Answer, CallId, CallKind, InboxId, Refusal, ReplyTo, Target};
 
-use super::lives::{Lives, ProcessId};
+use super::incarnations::{Incarnations, ProcessId};
 use super::violation::{Broken, CallName, Violation};
 use crate::clock::Clock;
 
@@ -115,7 +115,7 @@ impl Calls {
         match self.calls.insert((process, call), entry) {
             None => Ok(()),
             Some(_) => Err(Broken::CallReused {
-                call: name(&Lives::default(), process, call),
+                call: name(&Incarnations::default(), process, call),
             }),
         }
     }
@@ -129,7 +129,7 @@ impl Calls {
         }
     }
 
-    /// A process ended: nobody waits for its calls any more.
+    /// A process ended, so its calls have no caller that waits.
     pub(crate) fn end_process(&mut self, process: ProcessId) {
         let own = (process, CallId(0))..=(process, CallId(u64::MAX));
         let open: Vec<_> = self.open.range(own).copied().collect();
@@ -140,7 +140,7 @@ impl Calls {
 
     pub(crate) fn deliver(
         &mut self,
-        lives: &mut Lives,
+        incarnations: &mut Incarnations,
         process: ProcessId,
         called: &Called,
     ) -> Result<(), Broken> {
@@ -150,17 +150,17 @@ impl Calls {
             wants_reply,
             payload,
         } = called;
-        let (_, role) = lives.inbox(process, *inbox, || format!("{from:?}"))?;
+        let (_, role) = incarnations.inbox(process, *inbox, || format!("{from:?}"))?;
         let nowhere = || Broken::CallFromNowhere {
             what: format!("{from:?}"),
         };
-        let caller = lives.find(from.origin).ok_or_else(nowhere)?;
-        let caller = lives.life(caller).process;
+        let caller = incarnations.find(from.origin).ok_or_else(nowhere)?;
+        let caller = incarnations.incarnation(caller).process;
         let entry = self
             .calls
             .get_mut(&(caller, from.call))
             .ok_or_else(nowhere)?;
-        let call = name(lives, caller, from.call);
+        let call = name(incarnations, caller, from.call);
         let Callee::One {
             target,
             kind,
@@ -172,7 +172,7 @@ impl Calls {
         if sent != payload || *wants_reply != (*kind == CallKind::Request) {
             return Err(Broken::CallAltered { call });
         }
-        if !is_addressed(lives, process, target, &role) {
+        if !is_addressed(incarnations, process, target, &role) {
             return Err(Broken::CallMisrouted { call });
         }
         if entry.seen.contains(&process) {
@@ -185,7 +185,7 @@ impl Calls {
         {
             return Err(Broken::CallAtTwo {
                 call,
-                first: lives.name(first),
+                first: incarnations.name(first),
             });
         }
         if let State::Ended(answer @ (Answer::NotSent | Answer::Refused(_))) = &entry.state {
@@ -201,22 +201,22 @@ impl Calls {
     /// A scatter-gather's message was put into an inbox.
     pub(crate) fn deliver_gather(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         from: ReplyTo,
     ) -> Result<(), Broken> {
         let nowhere = || Broken::CallFromNowhere {
             what: format!("{from:?}"),
         };
-        let caller = lives.find(from.origin).ok_or_else(nowhere)?;
-        let caller = lives.life(caller).process;
+        let caller = incarnations.find(from.origin).ok_or_else(nowhere)?;
+        let caller = incarnations.incarnation(caller).process;
         let entry = self
             .calls
             .get_mut(&(caller, from.call))
             .ok_or_else(nowhere)?;
-        let node = lives.node_of(process);
+        let node = incarnations.node_of(process);
         if let Some(answer @ (Answer::NotSent | Answer::Refused(_))) = entry.answered.get(&node) {
-            let call = name(lives, caller, from.call);
+            let call = name(incarnations, caller, from.call);
             return Err(Broken::CallSeen {
                 call,
                 answer: answer.clone(),
@@ -229,47 +229,50 @@ impl Calls {
     /// A holder's application answers.
     pub(crate) fn reply(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         to: ReplyTo,
         answer: Result<Bytes, Refusal>,
     ) {
-        let caller = lives.find(to.origin).map(|life| lives.life(life).process);
+        let caller = incarnations
+            .find(to.origin)
+            .map(|incarnation| incarnations.incarnation(incarnation).process);
         if let Some(entry) = caller.and_then(|caller| self.calls.get_mut(&(caller, to.call))) {
             entry.replies.push((process, answer));
         }
     }
 
-    /// A holder was told that nobody awaits its answer.
+    /// A holder was told that the caller does not await its answer.
     pub(crate) fn told_cancelled(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         to: ReplyTo,
     ) -> Result<(), Broken> {
-        let Some(life) = lives.find(to.origin) else {
+        let Some(incarnation) = incarnations.find(to.origin) else {
             return Err(Broken::CallFromNowhere {
                 what: format!("{to:?}"),
             });
         };
-        let caller = lives.life(life).process;
+        let caller = incarnations.incarnation(incarnation).process;
         let open = self.open.contains(&(caller, to.call));
-        // A holder that goes on in another life has nobody who awaits what it was asked in the former one.
-        let holder = lives.life_of(process);
-        let excused =
-            lives.is_blemished(life) || lives.is_blemished(holder) || lives.has_renewed(process);
+        // After a holder renews its epoch, no caller awaits the requests that its earlier incarnation received.
+        let holder = incarnations.incarnation_of(process);
+        let excused = incarnations.is_blemished(incarnation)
+            || incarnations.is_blemished(holder)
+            || incarnations.has_renewed(process);
         if open && !excused {
             return Err(Broken::CancelledWrongly {
-                call: name(lives, caller, to.call),
+                call: name(incarnations, caller, to.call),
             });
         }
         Ok(())
     }
 
-    /// The caller is told how a call ended; `resumed` is when its process last came out of a pause, both by its own clock.
+    /// Checks how a call ended for its caller. `resumed` is when the caller last came out of a pause; both times are by the caller's clock.
     pub(crate) fn answer(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         now: Time,
         resumed: Time,
         process: ProcessId,
@@ -281,7 +284,7 @@ impl Calls {
             answer,
             last,
         } = answered;
-        let call = name(lives, process, id);
+        let call = name(incarnations, process, id);
         let Some(entry) = self.calls.get_mut(&(process, id)) else {
             return Err(Broken::AnsweredAfterEnd { call, answer });
         };
@@ -301,7 +304,7 @@ impl Calls {
                 deadline: entry.deadline,
             });
         }
-        entry.check_answer(lives, call, node, &answer)?;
+        entry.check_answer(incarnations, call, node, &answer)?;
         let ends = match &entry.to {
             Callee::One { .. } => last,
             Callee::All(members) => {
@@ -331,23 +334,28 @@ impl Calls {
     }
 
     /// A call that should have ended by `now`.
-    pub(crate) fn overdue(&self, lives: &Lives, clocks: &[Clock], now: Time) -> Option<Violation> {
+    pub(crate) fn overdue(
+        &self,
+        incarnations: &Incarnations,
+        clocks: &[Clock],
+        now: Time,
+    ) -> Option<Violation> {
         self.open.iter().find_map(|key| {
             let deadline = self.calls[key].deadline;
             let shown = clocks[key.0.0 as usize].at(now);
             let late = shown.as_micros() > deadline.as_micros() + SLACK_US;
-            (late && lives.is_core(key.0)).then(|| Violation {
+            (late && incarnations.is_core(key.0)).then(|| Violation {
                 at: now,
-                node: lives.name(key.0),
+                node: incarnations.name(key.0),
                 broken: Broken::CallLate {
-                    call: name(lives, key.0, key.1),
+                    call: name(incarnations, key.0, key.1),
                     deadline,
                 },
             })
         })
     }
 
-    /// To whom a call to one holder goes, and whether any program has had it.
+    /// The target of a call to one holder, and whether any program has received the call.
     pub(crate) fn one(&self, process: ProcessId, call: CallId) -> Option<(&Target, bool)> {
         let call = self.calls.get(&(process, call))?;
         match &call.to {
@@ -356,14 +364,14 @@ impl Calls {
         }
     }
 
-    /// Whether a program has the call, the last one of those that had it, and says nothing to it.
+    /// Whether the last program that received the call has not answered it.
     pub(crate) fn is_left_lying(&self, process: ProcessId, call: CallId) -> bool {
         let call = self.calls.get(&(process, call));
         let has_it = call.and_then(|call| Some((call, call.seen.last()?)));
         has_it.is_some_and(|(call, holder)| call.replies.iter().all(|(by, _)| by != holder))
     }
 
-    /// Whether a program said to this call that it is busy, and not its node because an inbox is full.
+    /// Whether a program refused this call as busy, as opposed to its node refusing it for a full inbox.
     pub(crate) fn met_busy_program(&self, process: ProcessId, call: CallId) -> bool {
         let replies = self.calls.get(&(process, call)).map(|call| &call.replies);
         let mut replies = replies.into_iter().flatten();
@@ -377,7 +385,7 @@ impl Calls {
 }
 
 impl Call {
-    /// Whether a process said that it did nothing for the call; a program that dropped it may have.
+    /// Whether a process refused the call without acting on it; a program that dropped the call may have acted.
     fn was_refused_by(&self, process: ProcessId) -> bool {
         let undone =
             |answer: &Result<_, Refusal>| matches!(answer, Err(Refusal::Busy | Refusal::NotHolder));
@@ -385,9 +393,9 @@ impl Call {
         replies.any(|(who, answer)| *who == process && undone(answer))
     }
 
-    fn check_answer(
+    /// Checks that this kind of call can get this answer from this node.
+    fn check_fit(
         &self,
-        lives: &Lives,
         call: CallName,
         node: Option<NodeId>,
         answer: &Answer,
@@ -398,7 +406,7 @@ impl Call {
                 answer: answer.clone(),
             })
         };
-        let gather = match &self.to {
+        match &self.to {
             Callee::One {
                 target: Target::Node(to, _),
                 ..
@@ -412,7 +420,6 @@ impl Call {
                 ) {
                     return unfit();
                 }
-                false
             }
             Callee::All(members) => {
                 let member = match node {
@@ -422,10 +429,21 @@ impl Call {
                 if !member || matches!(answer, Answer::Taken) {
                     return unfit();
                 }
-                true
             }
-        };
-        let at_node = |process: &&ProcessId| node == Some(lives.node_of(**process));
+        }
+        Ok(())
+    }
+
+    fn check_answer(
+        &self,
+        incarnations: &Incarnations,
+        call: CallName,
+        node: Option<NodeId>,
+        answer: &Answer,
+    ) -> Result<(), Broken> {
+        self.check_fit(call, node, answer)?;
+        let gather = matches!(self.to, Callee::All(_));
+        let at_node = |process: &&ProcessId| node == Some(incarnations.node_of(**process));
         match answer {
             Answer::Taken if self.seen.iter().find(at_node).is_none() => Err(Broken::CallUnseen {
                 call,
@@ -476,22 +494,27 @@ impl Call {
     }
 }
 
-fn is_addressed(lives: &Lives, process: ProcessId, target: &Target, role: &RoleName) -> bool {
+fn is_addressed(
+    incarnations: &Incarnations,
+    process: ProcessId,
+    target: &Target,
+    role: &RoleName,
+) -> bool {
     let (wanted, node) = match target {
         Target::Any(wanted, _) | Target::Near { role: wanted, .. } => (wanted, None),
         Target::Node(node, wanted) => (wanted, Some(*node)),
     };
-    // A call to a narrowed role comes into the inbox of the role itself, at a node that is there.
+    // A call to a scoped role arrives in the inbox of the base role, at a node in that place.
     let holds = match wanted.is_narrowed() {
         false => wanted == role,
-        true => wanted.base() == *role && lives.seat_of(process, wanted).is_some(),
+        true => wanted.base() == *role && incarnations.seat_of(process, wanted).is_some(),
     };
-    holds && node.is_none_or(|node| lives.node_of(process) == node)
+    holds && node.is_none_or(|node| incarnations.node_of(process) == node)
 }
 
-fn name(lives: &Lives, caller: ProcessId, call: CallId) -> CallName {
+fn name(incarnations: &Incarnations, caller: ProcessId, call: CallId) -> CallName {
     CallName {
-        caller: lives.name(caller),
+        caller: incarnations.name(caller),
         call,
     }
 }

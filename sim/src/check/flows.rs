@@ -1,9 +1,11 @@
 //! Multicasts: nothing invented, nothing twice, nothing out of order, nothing lost in silence.
 //!
 //! Per inbox and flow there is one cursor, and every message that was due to the inbox has to pass it in order: delivered, or named in a `Gap`.
-//! So one comparison a message shows creation, duplication, misrouting and disorder at once, at the event; what is left for the end is to see how far each cursor came.
+//! One comparison for each message thus detects creation, duplication, misrouting and reordering at the event.
+//! At the end of the run it remains to check how far each cursor came.
 //!
-//! Agreement and validity are relative to the destination set that the sender's engine saw when it accepted the message, and speak of lives: a life is *correct* if it lasts to the end and nobody ever declared it down.
+//! Agreement and validity are relative to the destination set that the sender's engine saw when it accepted the message.
+//! They speak of incarnations: an incarnation is *correct* if it lasts to the end and no node ever declared it down.
 
 mod begin;
 mod causal;
@@ -12,10 +14,9 @@ mod flow;
 mod held;
 mod keep_last;
 mod larges;
-mod owed;
 mod receipts;
-mod replay;
 mod room;
+mod undelivered;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{Batch, CallId, FlowId, Gap, InboxId, Mode, Order, Origin, Seq};
 
-use super::lives::{Holder, LifeId, Lives, ProcessId, SeatId};
+use super::incarnations::{Holder, IncarnationId, Incarnations, ProcessId, SeatId};
 use super::violation::Broken;
 use evicted::Evicted;
 pub(crate) use evicted::OwnTime;
@@ -33,7 +34,7 @@ pub(crate) use held::Arrivals;
 use keep_last::Lag;
 use larges::Large;
 use receipts::Receipt;
-use room::Ways;
+use room::Sessions;
 
 /// A batch that an engine accepted.
 #[derive(Clone, Debug)]
@@ -75,8 +76,8 @@ pub struct Receiving {
 struct Sent {
     first: u64,
     at: Time,
-    /// Whom it is promised to was settled then: when it was sent, or, of a large payload, when that was announced.
-    meant_at: Time,
+    /// When the destination set was fixed: at the send, or for a large payload at its announcement.
+    addressed_at: Time,
     messages: Vec<(Bytes, Option<CallId>)>,
     /// The keys that they bear; the last ones may have none.
     keys: Vec<Bytes>,
@@ -88,12 +89,12 @@ struct Sent {
     after: Vec<(FlowName, u64)>,
 }
 
-/// A flow of one life.
-type FlowName = (LifeId, FlowId);
+/// A flow of one incarnation.
+type FlowName = (IncarnationId, FlowId);
 
 #[derive(Debug)]
 struct Flow {
-    origin: LifeId,
+    origin: IncarnationId,
     id: FlowId,
     role: RoleName,
     mode: Mode,
@@ -102,18 +103,18 @@ struct Flow {
     /// The holders as last seen, so that an unchanged view costs nothing.
     holders: Arc<[Holder]>,
     cursors: BTreeMap<SeatId, Cursor>,
-    /// Who was evicted.
+    /// The members that were evicted.
     evicted: Vec<Evicted>,
-    /// Who lagged.
+    /// The members that lagged.
     lags: Vec<Lag>,
-    /// What is due to an inbox that was sent before it began, from the first to the last.
+    /// For each seat, the range of messages that were sent before it began and are replayed to it.
     past: BTreeMap<SeatId, (u64, u64)>,
-    /// What the sender was told that somebody does not get, from the first to the last.
+    /// The ranges that the sender was told a member does not get.
     left_out: Vec<(SeatId, u64, u64)>,
-    /// Up to where the sender was told that enough members hold what it sent, and what of it was given up.
+    /// The position up to which the sender was told that enough members hold the messages, and the ranges that were given up.
     stable: u64,
     unstable: Vec<(u64, u64)>,
-    /// If it is the flow of a large payload, what is true of that.
+    /// The state of the large payload, if the flow carries one.
     large: Option<Large>,
 }
 
@@ -124,11 +125,11 @@ struct Cursor {
     passed: u64,
     /// Of a flow without order, what was delivered.
     came: BTreeSet<u64>,
-    /// What was given up.
+    /// The ranges that were given up.
     gaps: Vec<(u64, u64)>,
-    /// What of that was superseded.
+    /// Those of the given-up ranges that were superseded.
     superseded: Vec<(u64, u64)>,
-    /// What of that could not become safe, as far as the receiver knew.
+    /// The given-up messages that could not become k-safe, as far as the receiver knew.
     hopeless: BTreeSet<u64>,
     /// The application has taken everything up to here, or of a flow without order the batches that end here.
     consumed: u64,
@@ -142,7 +143,7 @@ struct Cursor {
 /// All flows of a run.
 #[derive(Debug, Default)]
 pub(crate) struct Flows {
-    flows: BTreeMap<(LifeId, FlowId), Flow>,
+    flows: BTreeMap<(IncarnationId, FlowId), Flow>,
     receipts: BTreeMap<(ProcessId, FlowId), Receipt>,
     /// The flows that evict members, and how long their windows may be shut.
     patience: BTreeMap<(ProcessId, FlowId), Duration>,
@@ -150,26 +151,26 @@ pub(crate) struct Flows {
     shut: BTreeMap<(ProcessId, FlowId), Time>,
     /// The flows that keep the last message of each key for slow members.
     keeping: BTreeSet<(ProcessId, FlowId)>,
-    /// How many former messages inboxes ask for.
+    /// How many earlier messages each inbox asks to have replayed.
     asked: BTreeMap<(ProcessId, InboxId), u64>,
     /// How much of each flow is kept for them, if that is known.
     pub(crate) replay_bytes: Option<usize>,
-    /// The flows from which somebody was just evicted.
+    /// The flows from which a member was just evicted.
     opening: BTreeSet<(ProcessId, FlowId)>,
     /// Whether nothing breaks.
     pub(crate) calm: bool,
-    /// What came to whom of what several are to hold, if that is told.
+    /// Which messages of k-safe flows arrived at which incarnation, if the simulation reports arrivals.
     pub(crate) arrivals: Option<Arrivals>,
-    /// Which inboxes were told where they begin, or go on, or need not be, with the flows of which lives.
-    begun: BTreeSet<(LifeId, FlowId, ProcessId, InboxId)>,
-    /// With which message a process's flow begins for an inbox, as that was told in whichever of its lives.
+    /// For each flow of an incarnation, the inboxes that were told where they begin or continue, or that need no such notice.
+    begun: BTreeSet<(IncarnationId, FlowId, ProcessId, InboxId)>,
+    /// The first message of a process's flow that each inbox was told of, in any incarnation of the sender.
     told_first: BTreeSet<(ProcessId, FlowId, ProcessId, InboxId, u64)>,
     /// Large payloads of which no chunk was sent yet.
-    announced: BTreeMap<(LifeId, FlowId), Large>,
-    /// How much of a flow may be on the way, if that is known.
+    announced: BTreeMap<(IncarnationId, FlowId), Large>,
+    /// How many bytes of a flow may be in flight, if that is known.
     pub(crate) window_bytes: Option<usize>,
-    /// How much may be on the way to whom.
-    pub(crate) ways: Ways,
+    /// How many bytes may be in flight to each node.
+    pub(crate) sessions: Sessions,
     /// The longest large payload that a node takes, if that is known.
     pub(crate) large_bytes_max: Option<u64>,
 }
@@ -185,67 +186,82 @@ pub struct Delivered {
     pub sent_at: Time,
 }
 
+impl Flow {
+    /// An empty flow with the role and the mode of its first batch.
+    fn new(origin: IncarnationId, sending: &Sending, large: Option<Large>) -> Self {
+        Flow {
+            origin,
+            id: sending.flow,
+            role: sending.role.clone(),
+            mode: sending.mode,
+            sent: Vec::new(),
+            last: 0,
+            holders: Arc::new([]),
+            cursors: BTreeMap::new(),
+            evicted: Vec::new(),
+            lags: Vec::new(),
+            past: BTreeMap::new(),
+            left_out: Vec::new(),
+            stable: 0,
+            unstable: Vec::new(),
+            large,
+        }
+    }
+}
+
+/// Checks that a batch follows the sequence number `before`, and that its numbers match its length.
+fn check_numbers(sending: &Sending, before: u64) -> Result<(), Broken> {
+    let (first, last) = (sending.first.0, sending.last.0);
+    let count = u64::from(sending.batch.count());
+    if first != before + 1 || last + 1 != first + count {
+        return Err(Broken::Misnumbered {
+            count,
+            first,
+            last,
+            before,
+        });
+    }
+    Ok(())
+}
+
 impl Flows {
     pub(crate) fn accept(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         now: Time,
         process: ProcessId,
         sending: Sending,
     ) -> Result<(), Broken> {
-        let origin = lives.life_of(process);
+        let origin = incarnations.incarnation_of(process);
         let after = match sending.mode.order {
-            Order::Causal => self.given_before(lives, process, (origin, sending.flow), &sending),
+            Order::Causal => {
+                self.given_before(incarnations, process, (origin, sending.flow), &sending)
+            }
             _ => Vec::new(),
         };
-        let flow = self
-            .flows
-            .entry((origin, sending.flow))
-            .or_insert_with(|| Flow {
-                origin,
-                id: sending.flow,
-                role: sending.role.clone(),
-                mode: sending.mode,
-                sent: Vec::new(),
-                last: 0,
-                holders: Arc::new([]),
-                cursors: BTreeMap::new(),
-                evicted: Vec::new(),
-                lags: Vec::new(),
-                past: BTreeMap::new(),
-                left_out: Vec::new(),
-                stable: 0,
-                unstable: Vec::new(),
-                large: self.announced.remove(&(origin, sending.flow)),
-            });
+        let name = (origin, sending.flow);
+        let begin = || Flow::new(origin, &sending, self.announced.remove(&name));
+        let flow = self.flows.entry(name).or_insert_with(begin);
         if let Some(arrivals) = self.arrivals.as_mut().filter(|_| flow.is_to_be_held()) {
             arrivals.are_wanted = true;
         }
         let receipt = self.receipts.entry((process, sending.flow)).or_default();
         let (first, last) = (sending.first.0, sending.last.0);
-        let count = u64::from(sending.batch.count());
-        if first != receipt.last + 1 || last + 1 != first + count {
-            return Err(Broken::Misnumbered {
-                count,
-                first,
-                last,
-                before: receipt.last,
-            });
-        }
+        check_numbers(&sending, receipt.last)?;
         receipt.last = last;
         let keeps_last = self.keeping.contains(&(process, sending.flow));
         let window = self.window_bytes;
         let window = window.filter(|_| !flow.is_ending() && !keeps_last);
-        // What is meant for nobody is not on its way, though it is settled only with what was sent before.
+        // A batch with an empty destination set is not in flight, although it settles only with the batches before it.
         let bytes = match sending.members {
             0 => 0,
             _ => sending.batch.len_bytes(),
         };
         receipt.pass(last, bytes, window)?;
-        // As there was room for this, there was after somebody was evicted too.
+        // The flow had room for this batch, so the last eviction did open its window.
         self.opening.remove(&(process, sending.flow));
-        if receipt.lives.last() != Some(&origin) {
-            receipt.lives.push(origin);
+        if receipt.incarnations.last() != Some(&origin) {
+            receipt.incarnations.push(origin);
         }
         if sending.members != sending.holders.len() {
             return Err(Broken::WrongMembers {
@@ -254,18 +270,18 @@ impl Flows {
                 holders: sending.holders.len(),
             });
         }
-        let members = flow.seats(lives, &sending.holders)?;
+        let members = flow.seats(incarnations, &sending.holders)?;
         let (keys, cost_bytes) = (sending.batch.keys().to_vec(), sending.batch.cost_bytes());
         let messages = sending
             .batch
             .into_messages()
             .map(|m| (m.payload, m.call))
             .collect();
-        let meant_at = flow.large.as_ref().map_or(now, |large| large.announced_at);
+        let addressed_at = flow.large.as_ref().map_or(now, |large| large.announced_at);
         flow.sent.push(Sent {
             first,
             at: now,
-            meant_at,
+            addressed_at,
             messages,
             keys,
             cost_bytes,
@@ -273,16 +289,16 @@ impl Flows {
             after,
         });
         flow.last = last;
-        self.note_sent(lives, &members, cost_bytes);
+        self.note_sent(incarnations, &members, cost_bytes);
         if keeps_last {
-            self.lag_from_the_first(lives, (origin, sending.flow));
+            self.lag_from_the_first(incarnations, (origin, sending.flow));
         }
         Ok(())
     }
 
     pub(crate) fn deliver(
         &mut self,
-        lives: &mut Lives,
+        incarnations: &mut Incarnations,
         process: ProcessId,
         receiving: Receiving,
     ) -> Result<Delivered, Broken> {
@@ -294,22 +310,30 @@ impl Flows {
             batch,
         } = receiving;
         let what = || format!("message {} of {}'s flow {}", first.0, origin.node, flow.0);
-        let (seat, role) = lives.inbox(process, inbox, what)?;
-        let life = lives.find(origin).ok_or_else(|| Broken::FromNowhere {
-            what: format!("{} in epoch {}", origin.node, origin.epoch),
-        })?;
-        let name = (life, flow);
+        let (seat, role) = incarnations.inbox(process, inbox, what)?;
+        let incarnation = incarnations
+            .find(origin)
+            .ok_or_else(|| Broken::FromNowhere {
+                what: format!("{} in epoch {}", origin.node, origin.epoch),
+            })?;
+        let name = (incarnation, flow);
         if !self.flows.contains_key(&name) {
             return Err(Broken::FromNowhere { what: what() });
         }
-        let untimely = self.untimely(lives, seat, name, first.0);
+        let untimely = self.untimely(incarnations, seat, name, first.0);
         let last = first.0 + u64::from(batch.count()) - 1;
-        self.check_held(lives, name, (first.0, last))?;
+        self.check_held(incarnations, name, (first.0, last))?;
         let flow = self.flows.get_mut(&name).expect("it was just found");
         let mut summary = Delivered::default();
         for (seq, message) in (first.0..).zip(batch.into_messages()) {
-            let sent =
-                flow.check_message(lives, seat, &role, seq, &message.payload, message.call)?;
+            let sent = flow.check_message(
+                incarnations,
+                seat,
+                &role,
+                seq,
+                &message.payload,
+                message.call,
+            )?;
             summary.messages += 1;
             summary.bytes += message.payload.len() as u64;
             if summary.messages == 1 {
@@ -319,13 +343,13 @@ impl Flows {
         if let Some(broken) = untimely {
             return Err(broken);
         }
-        self.check_begun(lives, seat, name)?;
+        self.check_begun(incarnations, seat, name)?;
         Ok(summary)
     }
 
     pub(crate) fn gap(
         &mut self,
-        lives: &mut Lives,
+        incarnations: &mut Incarnations,
         process: ProcessId,
         inbox: InboxId,
         gap: Gap,
@@ -337,12 +361,12 @@ impl Flows {
             last,
         } = gap
         else {
-            unreachable!("a gap about a life of the receiver concerns no flow");
+            unreachable!("a gap about an incarnation of the receiver concerns no flow");
         };
-        let (seat, role) = lives.inbox(process, inbox, || format!("{gap:?}"))?;
-        let life = lives.find(origin).ok_or(Broken::GapWrong { gap })?;
-        let name = (life, flow);
-        let early = self.was_left_out_early(name, lives.node_of(process), first.0);
+        let (seat, role) = incarnations.inbox(process, inbox, || format!("{gap:?}"))?;
+        let incarnation = incarnations.find(origin).ok_or(Broken::GapWrong { gap })?;
+        let name = (incarnation, flow);
+        let early = self.was_left_out_early(name, incarnations.node_of(process), first.0);
         let flow = self.flows.get_mut(&name).ok_or(Broken::GapWrong { gap })?;
         if first.0 < 1
             || first > last
@@ -351,54 +375,56 @@ impl Flows {
         {
             return Err(Broken::GapWrong { gap });
         }
-        flow.check_before(lives, seat, first.0)?;
+        flow.check_before(incarnations, seat, first.0)?;
         let due = flow.due(seat, first.0, last.0).next();
         match due {
-            // What it was left out of, it may be told so too, when the sender is gone.
+            // An evicted member may also get a gap for what it missed, when the sender is gone.
             None if early || flow.was_ever_evicted(seat) => {}
-            // Of a flow that others depended on and that died with its origin, nobody may be left who knows for whom it was.
+            // If a causal flow died with its origin, no live node may know its destination set.
             None if flow.mode.order == Order::Causal
-                && !lives.is_correct(life, flow.meant_at(last.0)) => {}
+                && !incarnations.is_correct(incarnation, flow.addressed_at(last.0)) => {}
             None => return Err(Broken::GapWrong { gap }),
             Some(due) => {
-                let meant_at = flow.meant_at(due);
-                let correct = |life| lives.is_correct(life, meant_at);
-                let meant = flow.due(seat, first.0, last.0);
-                let hopeless = meant.filter(|&seq| flow.is_short_for(lives, process, seq));
+                let addressed_at = flow.addressed_at(due);
+                let correct = |incarnation| incarnations.is_correct(incarnation, addressed_at);
+                let addressed = flow.due(seat, first.0, last.0);
+                let hopeless =
+                    addressed.filter(|&seq| flow.is_short_for(incarnations, process, seq));
                 let hopeless: Vec<u64> = hopeless.collect();
                 let excused = hopeless.first() == Some(&due)
-                    || flow.is_short(lives, due)
+                    || flow.is_short(incarnations, due)
                     || flow.was_evicted(seat, due);
                 if !hopeless.is_empty() {
                     let cursor = flow.cursors.entry(seat).or_default();
                     cursor.hopeless.extend(hopeless);
                 }
-                if correct(life) && correct(lives.seat(seat).life) && !excused {
+                if correct(incarnation) && correct(incarnations.seat(seat).incarnation) && !excused
+                {
                     return Err(Broken::GapUnjustified { gap, role });
                 }
             }
         }
-        flow.give_up(lives, seat, (first.0, last.0))
+        flow.give_up(incarnations, seat, (first.0, last.0))
     }
 
     /// The application has taken everything of this flow up to `upto`.
     pub(crate) fn consume(
         &mut self,
-        lives: &mut Lives,
+        incarnations: &mut Incarnations,
         process: ProcessId,
         inbox: InboxId,
         (origin, flow): (Origin, FlowId),
         upto: u64,
         now: Time,
     ) {
-        // Whoever takes from a closed inbox, or what came before a renewal, settles nothing.
-        let Ok((seat, _)) = lives.inbox(process, inbox, String::new) else {
+        // Taking from a closed inbox, or taking what arrived before a renewal, settles nothing.
+        let Ok((seat, _)) = incarnations.inbox(process, inbox, String::new) else {
             return;
         };
-        let Some(life) = lives.find(origin) else {
+        let Some(incarnation) = incarnations.find(origin) else {
             return;
         };
-        let flow = self.flows.get_mut(&(life, flow));
+        let flow = self.flows.get_mut(&(incarnation, flow));
         if let Some(cursor) = flow.and_then(|flow| flow.cursors.get_mut(&seat)) {
             cursor.consumed = cursor.consumed.max(upto);
             cursor.consumed_at = now;

@@ -1,4 +1,4 @@
-//! What the ghost is told.
+//! The input of the reference model.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ pub enum Observation {
         /// The clock.
         clock: Clock,
     },
-    /// The process goes on in a later incarnation, with these holdings.
+    /// The process continues in a later incarnation, with these registrations.
     Renewed {
         /// Who it is from here on.
         identity: Identity,
@@ -49,7 +49,7 @@ pub enum Observation {
         inbox: InboxId,
         /// The role.
         role: RoleName,
-        /// This holding.
+        /// This registration.
         registration: Registration,
     },
     /// An inbox that has just been opened asks for what was sent before.
@@ -80,7 +80,7 @@ pub enum Observation {
         /// Whether it is all of it.
         complete: bool,
     },
-    /// Whoever reads a large payload was told how it ended.
+    /// The reader of a large payload was told how it ended.
     LargeEnded {
         /// In which inbox.
         inbox: InboxId,
@@ -107,11 +107,11 @@ pub enum Observation {
         /// What it was told.
         started: FlowStart,
     },
-    /// The application opened a flow that goes on without members that are too slow.
+    /// The application opened a flow that evicts slow members.
     Evicts {
         /// Which flow.
         flow: FlowId,
-        /// How long its window may be shut.
+        /// How long its window may stay full.
         after: Duration,
     },
     /// A flow had no room for what its application wanted to send.
@@ -160,7 +160,7 @@ pub enum Observation {
     },
     /// The engine told its application something.
     Told(Event),
-    /// The engine has said everything that it had to say.
+    /// The engine's outputs are drained.
     AtRest,
 }
 

@@ -1,7 +1,7 @@
 //! Steady times: while nothing changes, every call arrives, and round robin reaches every holder.
 //!
-//! What breaks and is mended stands in the plan; who lives and what they hold is seen.
-//! Only those calls count that are made and have ended within one steady time: around a change a node may be taken for dead, or not be known yet.
+//! The fault plan says what breaks and heals; observations say which nodes run and which roles they hold.
+//! Only calls that begin and end within one steady time count: around a change, a node may be declared down or not yet known.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -10,31 +10,31 @@ use rolecast_membership::{Profile, RoleName, Time};
 use rolecast_protocol::{Answer, CallId, Pick, Refusal, Target};
 
 use super::calls::{Callee, Calling};
-use super::lives::{Lives, ProcessId};
+use super::incarnations::{Incarnations, ProcessId};
 use super::observation::Observation;
 use super::violation::Broken;
-use crate::exhaust::joins_all;
-use crate::plan::{Breakage, FOREVER_US, Fault, Manner, Slot, Way};
 use crate::scenario::Scenario;
+use crate::scenario::plan::{Breakage, Edge, FOREVER_US, Fault, Manner, Slot};
+use crate::search::exhaust::joins_all;
 
-/// What is known of changes, and what was asked for since the last one.
+/// The known changes, and the calls that were made since the last one.
 #[derive(Debug)]
 pub(crate) struct Steady {
-    /// From when to when each fault is felt, until all have settled.
+    /// For each fault, the period from its start until the mesh has settled.
     unrest: Vec<Lasting>,
     /// The paths over which nothing gets through, each with its time.
-    dead: Vec<(Lasting, Way)>,
-    /// When what was seen to change last has settled.
+    dead: Vec<(Lasting, Edge)>,
+    /// When the last observed change has settled.
     settled_at: Time,
     /// The calls that were made since, and when.
     made: BTreeMap<(ProcessId, CallId), Time>,
-    /// Of each caller and role the latest round-robin calls, and who has them.
+    /// For each caller and role, the latest round-robin calls and the holders that received them.
     turns: BTreeMap<(ProcessId, RoleName), VecDeque<Turn>>,
-    /// Calls that a holder refused: they go to another one, whose turn it then was.
+    /// Calls that a holder refused: they go to another holder, and use up its turn.
     refused: BTreeSet<(ProcessId, CallId)>,
 }
 
-/// From when to when something lasts.
+/// A period of time.
 #[derive(Clone, Copy, Debug)]
 struct Lasting {
     from: Time,
@@ -48,15 +48,15 @@ struct Turn {
     holder: Option<ProcessId>,
 }
 
-/// So long after a node came or went in good order, or a role was taken up or dropped, everybody knows.
+/// Within this time every node learns of an orderly join or leave, and of a role that was taken up or dropped.
 const SETTLES: Duration = Duration::from_secs(5);
 /// How long a node may take to leave.
 const LEAVES_US: u64 = 5_000_000;
-/// A link that broke again and again has to hold for up to 16 seconds before others are reached over it.
+/// A link that broke repeatedly has to stay up for up to 16 seconds before routes use it.
 const PROVEN: Duration = Duration::from_secs(20);
-/// A call that may take less than this may end before it arrives.
+/// A call with a shorter timeout may end before it arrives.
 const ARRIVES: Duration = Duration::from_secs(2);
-/// Of so many rounds of calls each holder gets at least one: it is passed over while its link wakes.
+/// Each holder gets at least one call in this many rounds: it is skipped while its idle-closed link reopens.
 const ROUNDS: usize = 4;
 
 impl Steady {
@@ -79,13 +79,13 @@ impl Steady {
     /// Notes when a fault is felt.
     fn expect(&mut self, scenario: &Scenario, fault: &Fault) {
         let network = &scenario.network;
-        // A dead link is given up, dialled in vain, and gone around.
+        // A node gives a dead link up, dials it in vain, and then routes around it.
         let given_up = Duration::from_micros(network.idle_us + network.dial_us) + SETTLES;
         let detected = match scenario.profile {
             Profile::Local | Profile::Fast => Duration::from_secs(10),
             Profile::Lan | Profile::Wan => Duration::from_secs(20),
         };
-        // Whoever starts finds out by itself which links are dead.
+        // A process that starts has to find out for itself which links are dead.
         let mut faults = scenario.plan.faults.iter();
         let settles = match faults.any(|fault| matches!(fault.what, Breakage::Cut { .. })) {
             true => given_up,
@@ -133,7 +133,7 @@ impl Steady {
                         from: begins,
                         until,
                     };
-                    let dead = span.ways.iter().map(|&way| (lasting, way));
+                    let dead = span.edges.iter().map(|&edge| (lasting, edge));
                     self.dead.extend(dead);
                 }
             }
@@ -159,7 +159,7 @@ impl Steady {
             Observation::Calls(calling) => self.call(now, process, calling),
             Observation::Cancels { call } => {
                 self.made.remove(&(process, *call));
-                // Nobody may ever have it, whose turn it was.
+                // The call used up a holder's turn, and may never arrive there.
                 self.begin_anew(process);
             }
             _ => {}
@@ -185,7 +185,7 @@ impl Steady {
                     holder: None,
                 });
             }
-            // It takes the turn of one that it chose otherwise.
+            // The call uses up the turn of a holder that was chosen by another rule.
             Target::Any(..) | Target::Near { .. } => self.begin_anew(process),
         }
     }
@@ -195,14 +195,14 @@ impl Steady {
         self.refused.range(own).next().is_some()
     }
 
-    /// Who of a caller's holders is next does not follow from its calls so far.
+    /// Forgets a caller's round-robin history, because its calls so far do not determine the next holder.
     fn begin_anew(&mut self, process: ProcessId) {
         self.turns.retain(|(caller, _), _| *caller != process);
     }
 
     /// A holder refuses a call, which goes to another one.
     pub(crate) fn refuse(&mut self, caller: ProcessId, call: CallId) {
-        // Whoever gave it up does not ask another one.
+        // A caller that cancelled the call does not try another holder.
         if self.made.contains_key(&(caller, call)) {
             self.refused.insert((caller, call));
         }
@@ -213,7 +213,7 @@ impl Steady {
     pub(crate) fn arrive(
         &mut self,
         now: Time,
-        lives: &Lives,
+        incarnations: &Incarnations,
         (caller, call): (ProcessId, CallId),
         holder: ProcessId,
     ) -> Result<(), Broken> {
@@ -226,7 +226,7 @@ impl Steady {
         let Some((role, turns)) = found else {
             return Ok(());
         };
-        let holders = lives.holders_of(&role);
+        let holders = incarnations.holders_of(&role);
         let round = ROUNDS * holders.len();
         let all: Option<Vec<ProcessId>> =
             turns.iter().take(round).map(|turn| turn.holder).collect();
@@ -238,10 +238,10 @@ impl Steady {
         let Some(left_out) = left_out else {
             return Ok(());
         };
-        if !self.is_steady(first.made_at, now) || !self.is_whole(now, lives) {
+        if !self.is_steady(first.made_at, now) || !self.is_whole(now, incarnations) {
             return Ok(());
         }
-        let left_out = lives.name(left_out);
+        let left_out = incarnations.name(left_out);
         let what = format!(
             "of {round} round-robin calls to {role:?} none went to {left_out}, although nothing had changed for a while"
         );
@@ -252,7 +252,7 @@ impl Steady {
     pub(crate) fn end(
         &mut self,
         now: Time,
-        lives: &Lives,
+        incarnations: &Incarnations,
         (caller, call): (ProcessId, CallId),
         (target, seen): (&Target, bool),
         answer: &Answer,
@@ -271,12 +271,14 @@ impl Steady {
         }
         let held = match target {
             Target::Node(node, role) => {
-                let mut holders = lives.holders_of(role).into_iter();
-                holders.any(|holder| lives.node_of(holder) == *node)
+                let mut holders = incarnations.holders_of(role).into_iter();
+                holders.any(|holder| incarnations.node_of(holder) == *node)
             }
-            Target::Any(role, _) | Target::Near { role, .. } => !lives.holders_of(role).is_empty(),
+            Target::Any(role, _) | Target::Near { role, .. } => {
+                !incarnations.holders_of(role).is_empty()
+            }
         };
-        if !held || !self.is_steady(made_at, now) || !self.is_whole(now, lives) {
+        if !held || !self.is_steady(made_at, now) || !self.is_whole(now, incarnations) {
             return Ok(());
         }
         Err(Broken::Unanswered {
@@ -290,19 +292,22 @@ impl Steady {
         self.settled_at <= from && !self.unrest.iter().any(felt)
     }
 
-    /// Whether links that work join all who live, by ways that are short enough.
-    fn is_whole(&self, now: Time, lives: &Lives) -> bool {
+    /// Whether working links connect all live nodes, by routes that are short enough.
+    fn is_whole(&self, now: Time, incarnations: &Incarnations) -> bool {
         let dead = self.dead.iter();
         let dead = dead.filter(|(lasting, _)| lasting.from <= now && now < lasting.until);
-        let dead: BTreeSet<Way> = dead.map(|(_, way)| *way).collect();
-        let up: Vec<Slot> = lives.up().map(|process| lives.name(process).slot).collect();
+        let dead: BTreeSet<Edge> = dead.map(|(_, edge)| *edge).collect();
+        let up: Vec<Slot> = incarnations
+            .up()
+            .map(|process| incarnations.name(process).slot)
+            .collect();
         let count = Slot::try_from(up.len()).expect("one at each place");
-        let works = |&(a, b): &Way| {
+        let works = |&(a, b): &Edge| {
             let (a, b) = (up[usize::from(a)], up[usize::from(b)]);
             !dead.contains(&(a, b)) && !dead.contains(&(b, a))
         };
         let pairs = (0..count).flat_map(|a| (a + 1..count).map(move |b| (a, b)));
-        let pairs: Vec<Way> = pairs.filter(works).collect();
+        let pairs: Vec<Edge> = pairs.filter(works).collect();
         joins_all(count, &pairs)
     }
 }

@@ -1,11 +1,11 @@
-//! Views: once everything works, every node sees what is.
+//! Convergence: once everything works, every node's view matches the truth.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
 use rolecast_membership::{Epoch, NodeId, RoleName};
 
-/// What one node sees: who lives, in which incarnation, and who holds what.
+/// What one node sees: the members, their incarnations, and the holders of roles.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct View {
     /// The members with their incarnations.
@@ -15,7 +15,7 @@ pub struct View {
 }
 
 impl View {
-    /// The view with nothing in it of these nodes.
+    /// This view without these nodes.
     pub(super) fn without(&self, nodes: &BTreeSet<NodeId>) -> View {
         let members = self
             .members
@@ -32,10 +32,10 @@ impl View {
     }
 }
 
-/// Who lives, and who holds what: what every view is to say.
+/// The live nodes and their roles, which every view has to match.
 #[derive(Debug, Default)]
 pub struct Truth {
-    lives: BTreeMap<NodeId, Epoch>,
+    incarnations: BTreeMap<NodeId, Epoch>,
     holders: BTreeMap<RoleName, BTreeSet<NodeId>>,
     /// Nodes of which a view may say anything.
     excused: BTreeSet<NodeId>,
@@ -43,15 +43,15 @@ pub struct Truth {
 
 impl Truth {
     pub(super) fn new(
-        lives: impl Iterator<Item = (NodeId, Epoch, BTreeSet<RoleName>)>,
+        incarnations: impl Iterator<Item = (NodeId, Epoch, BTreeSet<RoleName>)>,
         excused: BTreeSet<NodeId>,
     ) -> Self {
         let mut truth = Truth {
             excused,
             ..Truth::default()
         };
-        for (node, epoch, roles) in lives {
-            truth.lives.insert(node, epoch);
+        for (node, epoch, roles) in incarnations {
+            truth.incarnations.insert(node, epoch);
             for role in roles {
                 truth.holders.entry(role).or_default().insert(node);
             }
@@ -59,9 +59,9 @@ impl Truth {
         truth
     }
 
-    /// Whether a node that is this one and sees these others, in the order of their ids, and these holders, sees what is.
+    /// Whether a node's view matches the truth, given the node, its peers in the order of their ids, and the holders that it sees.
     ///
-    /// It says no where [`Truth::differs`] has to look closely; a large mesh is asked this a million times.
+    /// This is a fast check, which a large mesh runs a million times; if it fails, [`Truth::differs`] decides.
     pub(crate) fn is_seen(
         &self,
         own: (NodeId, Epoch),
@@ -72,11 +72,11 @@ impl Truth {
             true => epoch == own.1,
             false => others.next() == Some((node, epoch)),
         };
-        let itself = self.excused.is_empty() && self.lives.contains_key(&own.0);
-        let all = itself && self.lives.iter().all(seen) && others.next().is_none();
-        let nobody = BTreeSet::new();
+        let itself = self.excused.is_empty() && self.incarnations.contains_key(&own.0);
+        let all = itself && self.incarnations.iter().all(seen) && others.next().is_none();
+        let no_holders = BTreeSet::new();
         all && holders.all(|(role, seen)| {
-            let held = self.holders.get(&role).unwrap_or(&nobody);
+            let held = self.holders.get(&role).unwrap_or(&no_holders);
             held.iter().eq(&seen)
         })
     }
@@ -91,20 +91,20 @@ impl Truth {
     }
 
     fn difference(&self, view: &View) -> Option<(String, String)> {
-        if self.lives != view.members {
-            return Some((members(&view.members), members(&self.lives)));
+        if self.incarnations != view.members {
+            return Some((members(&view.members), members(&self.incarnations)));
         }
-        let nobody = BTreeSet::new();
+        let no_holders = BTreeSet::new();
         view.holders.iter().find_map(|(role, seen)| {
-            let held = self.holders.get(role).unwrap_or(&nobody);
+            let held = self.holders.get(role).unwrap_or(&no_holders);
             (held != seen).then(|| (holders(role, seen), holders(role, held)))
         })
     }
 }
 
-fn members(lives: &BTreeMap<NodeId, Epoch>) -> String {
-    let mut text = format!("{} members:", lives.len());
-    for (node, epoch) in lives {
+fn members(incarnations: &BTreeMap<NodeId, Epoch>) -> String {
+    let mut text = format!("{} members:", incarnations.len());
+    for (node, epoch) in incarnations {
         // Writing to a string cannot fail.
         let _ = write!(text, " {node} in epoch {epoch}");
     }

@@ -1,14 +1,13 @@
 //! The broken promise, in one sentence.
 
-mod name;
 mod told;
 
 use std::time::Duration;
 
 use rolecast_membership::{Epoch, RoleName, Time};
-use rolecast_protocol::{Answer, Gap, Lagged, Started};
+use rolecast_protocol::{Answer, CallId, FlowId, Gap, Lagged, Seq, Started};
 
-pub use name::{CallName, Instead, MessageName, Name};
+use crate::scenario::plan::Slot;
 
 /// A promise that was broken, where and when.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,8 +23,8 @@ pub struct Violation {
 /// What can be broken.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Broken {
-    /// A delivery from nobody.
-    #[error("no creation: a message of {what} was delivered, which nobody sent")]
+    /// A delivery from an unknown origin.
+    #[error("no creation: a message of {what} was delivered, which no node sent")]
     FromNowhere {
         /// What the delivery said of itself.
         what: String,
@@ -74,7 +73,7 @@ pub enum Broken {
         /// Which one its sender had been given before.
         missing: MessageName,
     },
-    /// A message in an inbox that it was not meant for.
+    /// A message in an inbox to which it was not addressed.
     #[error(
         "routing: {message} was delivered to an inbox of {role:?} that is not in its destination set"
     )]
@@ -146,7 +145,7 @@ pub enum Broken {
         /// What happened instead.
         how: Instead,
     },
-    /// A message delivered by anybody, and not by one that stays up, although fewer are gone than should hold it.
+    /// A k-safe message that some member delivered and a surviving member did not, although fewer than k members are gone.
     #[error(
         "uniform agreement: {message}, which was to be held by {k} members, was delivered by {deliverer}, but {how} here, although fewer than {k} are gone"
     )]
@@ -170,7 +169,7 @@ pub enum Broken {
         /// What happened instead.
         how: Instead,
     },
-    /// A message that was delivered, or of which the sender was told that enough members hold it, before it had come to enough.
+    /// A k-safe message that was delivered, or reported as stable, before it had arrived at k members.
     #[error("stability: {message} was to be held by {k} members before, and had come to {held}")]
     HeldByTooFew {
         /// Which.
@@ -210,7 +209,7 @@ pub enum Broken {
     },
     /// A `Gap` without a reason.
     #[error(
-        "gaps: {gap:?} was put into an inbox of {role:?} although nobody involved was ever declared down"
+        "gaps: {gap:?} was put into an inbox of {role:?} although no node involved was ever declared down"
     )]
     GapUnjustified {
         /// Which.
@@ -224,19 +223,19 @@ pub enum Broken {
         /// Which.
         gap: Gap,
     },
-    /// A sender that goes on without slow members waited for one all the same.
+    /// A sender that should evict slow members, and waited for one too long.
     #[error(
         "slow receivers: flow {flow} goes on without the members that keep its window full after {patience:?}, and had no room for {waited:?}"
     )]
     HeldUp {
         /// Its flow.
         flow: u32,
-        /// How long it may be shut.
+        /// How long its window may stay full.
         patience: Duration,
         /// How long it was.
         waited: Duration,
     },
-    /// A member that should not have been evicted, or taken back.
+    /// A member that should not have been evicted, or readmitted.
     #[error("slow receivers: {node} was evicted from flow {flow}, but {what}")]
     EvictedWrongly {
         /// Who.
@@ -282,7 +281,7 @@ pub enum Broken {
         /// The last message that was sent to it.
         message: MessageName,
     },
-    /// An inbox that was told a beginning that is none.
+    /// An inbox that was told a wrong first message of a flow.
     #[error(
         "beginnings: {started:?} was put into an inbox of {role:?}, to which an earlier message is due"
     )]
@@ -294,7 +293,7 @@ pub enum Broken {
     },
     /// An inbox that takes the middle of a flow for its beginning, or for what follows the message that it had last.
     #[error(
-        "beginnings: the messages before {message} were not meant for this inbox, which was not told so"
+        "beginnings: the messages before {message} were not addressed to this inbox, which was not told so"
     )]
     StartUntold {
         /// Which.
@@ -310,7 +309,7 @@ pub enum Broken {
         /// The inbox's role.
         role: RoleName,
     },
-    /// A sender told that all have taken what someone has not.
+    /// A sender was told that all members have taken a message that one has not.
     #[error("receipts: {message} was said to be settled, but {holder} has not taken it")]
     SettledEarly {
         /// Which.
@@ -386,7 +385,7 @@ pub enum Broken {
         /// What was the case.
         truth: &'static str,
     },
-    /// Nobody said how a large payload ended.
+    /// A reader was never told how a large payload ended.
     #[error("large payloads: the reader of flow {flow} of {origin} was never told how it ended")]
     NeverEnded {
         /// Its flow.
@@ -394,7 +393,7 @@ pub enum Broken {
         /// Who sent it.
         origin: Name,
     },
-    /// A sender was told of a refusal that was none.
+    /// A sender was told of a refusal that did not happen.
     #[error("large payloads: {by} was said to have refused flow {flow}, but did not")]
     NeverRefused {
         /// Its flow.
@@ -414,8 +413,8 @@ pub enum Broken {
         /// How many were sent.
         sent: u64,
     },
-    /// A call was delivered that nobody made.
-    #[error("no creation: a call was delivered that nobody made: {what}")]
+    /// A call was delivered that no caller made.
+    #[error("no creation: a call was delivered that no node made: {what}")]
     CallFromNowhere {
         /// What the delivery said of itself.
         what: String,
@@ -426,7 +425,7 @@ pub enum Broken {
         /// Which.
         call: CallName,
     },
-    /// A call at somebody to whom it was not addressed.
+    /// A call that was delivered to an inbox to which it was not addressed.
     #[error("routing: {call} was delivered to an inbox to which it was not addressed")]
     CallMisrouted {
         /// Which.
@@ -448,7 +447,7 @@ pub enum Broken {
         /// Who has it.
         first: Name,
     },
-    /// A call delivered although its caller was told that nobody did anything with it.
+    /// A call delivered although its caller was told that no program acted on it.
     #[error("calls: {call} ended as {answer:?}, but an application has it")]
     CallSeen {
         /// Which.
@@ -520,8 +519,10 @@ pub enum Broken {
         /// When it was due.
         deadline: Time,
     },
-    /// A holder told that nobody waits, while somebody does.
-    #[error("calls: the holder was told that nobody awaits {call}, but it has not ended")]
+    /// A holder was told that a call is cancelled, while the caller still waits.
+    #[error(
+        "calls: the holder was told that the caller does not await {call}, but it has not ended"
+    )]
     CancelledWrongly {
         /// Which.
         call: CallName,
@@ -572,7 +573,7 @@ pub enum Broken {
         /// Who.
         who: String,
     },
-    /// A node that stopped although nobody took its place.
+    /// A node that stopped as superseded, although no other process has its key.
     #[error("membership: the node was told that another process has its key, but none has")]
     NeverSuperseded,
     /// A view that is not the truth although everything works.
@@ -587,31 +588,31 @@ pub enum Broken {
         /// What is.
         truth: String,
     },
-    /// A live node declared down although the mesh is in one piece.
+    /// A live node declared down although the mesh is connected.
     #[error("dead links: {who} was declared down, although it is alive and others reach it")]
     FalseAlarm {
         /// Who.
         who: Name,
     },
-    /// A call without an answer although the mesh is in one piece.
-    #[error("dead links: a call ended as {answer:?}, although there was a way to everybody")]
+    /// A call without an answer although the mesh is connected.
+    #[error("dead links: a call ended as {answer:?}, although there was a route to every node")]
     Unanswered {
         /// How it ended.
         answer: Answer,
     },
-    /// A node that is reached over others although there may be a link to it.
+    /// A node that is reached over a route although a direct link is possible.
     #[error(
         "dead links: {late_s} s after everything healed {who} is still not reached over a link"
     )]
-    Detour {
+    StillRelayed {
         /// How long everything has worked, in seconds.
         late_s: u64,
         /// Who.
         who: String,
     },
-    /// A node with more links than it is to keep while nobody uses them.
+    /// A node that keeps more idle links than its limit allows.
     #[error(
-        "resting links: {late_s} s after everything healed a node has {links} links, and not at most {most}"
+        "idle links: {late_s} s after everything healed a node has {links} links, and not at most {most}"
     )]
     Links {
         /// How long everything has worked, in seconds.
@@ -639,4 +640,46 @@ pub enum Broken {
         /// What was refused, and why it should not have been.
         what: String,
     },
+}
+
+/// The name of a process in reports: its place and, for any but the first process there, its number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Name {
+    /// The place.
+    pub slot: Slot,
+    /// From 0.
+    pub incarnation: u16,
+}
+
+/// The name of a message in reports.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MessageName {
+    /// Who sent it.
+    pub origin: Name,
+    /// In which incarnation.
+    pub epoch: Epoch,
+    /// In which flow.
+    pub flow: FlowId,
+    /// At which position.
+    pub seq: Seq,
+    /// To which role.
+    pub role: RoleName,
+}
+
+/// The name of a call in reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CallName {
+    /// Who made it.
+    pub caller: Name,
+    /// Which of its calls.
+    pub call: CallId,
+}
+
+/// What happened to a message that should have been delivered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Instead {
+    /// Nothing.
+    Missing,
+    /// The inbox was told that it is lost.
+    Gapped,
 }

@@ -12,11 +12,11 @@ use rolecast_membership::Time;
 use super::process::Process;
 use super::watch::Watch;
 use crate::check::{Broken, ProcessId};
-use crate::plan::Slot;
+use crate::scenario::plan::Slot;
 
 const ROLE: &str = "master";
 const LEDGER: &str = "ledger";
-/// How often it is looked who owns the role.
+/// How often the ownership of the role is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 /// A program sends something to the ledger, and pauses for so long.
 const SEND_EVERY: Duration = Duration::from_millis(200);
@@ -41,7 +41,7 @@ struct State {
     owners: BTreeMap<ProcessId, Owner>,
     /// The last owner, and its fence.
     last: Option<(ProcessId, u64)>,
-    /// What is at each position of the ledger, as the first one saw it who had it.
+    /// The message at each position of the ledger, as it was first reported.
     ledger: BTreeMap<u64, String>,
     places: BTreeMap<String, u64>,
     /// The next position of each copy, once it has one.
@@ -91,7 +91,7 @@ impl Electorate {
         process.spawn(self.clone().send(id, node.clone()));
     }
 
-    /// Why not all is well: nobody owns the role, or a copy lacks something that was sent since this moment.
+    /// What is still missing: the role has no owner, or a copy lacks a message that was sent after `since`.
     ///
     /// Nothing is asked of a mesh in which an elector is gone for good: after a majority was lost, all have to be there.
     pub(crate) fn lacks(&self, since: Time) -> Option<&'static str> {
@@ -111,7 +111,7 @@ impl Electorate {
         };
         let mut copies = state.copies.iter().filter(|(id, _)| is_alive(id));
         if owners.next().is_none() {
-            return Some("nobody owns the role");
+            return Some("the role has no owner");
         }
         let is_behind = |next: Option<u64>| next.is_none_or(|next| next <= promised);
         copies
@@ -223,7 +223,7 @@ impl State {
         self.place(position, text)
     }
 
-    /// Somebody says which message is at a position.
+    /// Records the message that a copy or a sender reports at a position.
     fn place(&mut self, position: u64, text: String) -> Result<(), String> {
         let known = self.ledger.entry(position).or_insert_with(|| text.clone());
         if *known != text {

@@ -16,13 +16,13 @@ struct State {
     roles: BTreeMap<RoleName, VecDeque<Entry>>,
     /// Of each large payload in the inbox of a role: the chunks, and how it ended.
     larges: BTreeMap<(RoleName, Origin, FlowId), (BytesMut, Option<LargeEnd>)>,
-    /// Which of them are announced at which position: one for each way of spreading.
+    /// The large payloads that are announced at each position: one for each kind of dissemination.
     announced: BTreeMap<(RoleName, Origin, Seq), Vec<FlowId>>,
-    /// Positions at which former holdings of a role had some, which may still be read.
+    /// The positions at which earlier registrations of a role had large payloads, which may still be read.
     former: BTreeSet<(RoleName, Origin, Seq)>,
     /// The program has taken something that was broadcast.
     heard_broadcasts: bool,
-    /// The node stops: requests of others that nobody has taken go elsewhere.
+    /// The node stops, so requests that its program has not taken go to other holders.
     stopping: bool,
 }
 
@@ -114,7 +114,7 @@ impl Journal {
                 payload,
                 ..
             } => entries.push_back(Entry::Call(*origin, payload.clone(), *wants_reply)),
-            // Nobody reads it.
+            // The program does not read this payload.
             Delivery::Unannounced { .. } => {}
             Delivery::Gap(gap) => entries.push_back(Entry::Gap(*gap)),
             Delivery::Lagged(lagged) => entries.push_back(Entry::Lagged(*lagged)),
@@ -122,7 +122,7 @@ impl Journal {
         }
     }
 
-    /// The program took something out of the inbox of a role: is it what is next?
+    /// Checks that the item that the program took from the inbox of a role is the next one.
     ///
     /// What was broadcast before the program asked for it never comes out, nor do requests that a node refused because it stops.
     pub(crate) fn take(&self, role: &RoleName, taken: &Entry) -> Result<(), Option<Entry>> {
@@ -156,7 +156,7 @@ impl Journal {
         next.filter(|_| !may_never_come && !state.stopping).cloned()
     }
 
-    /// The program has read a large payload to its end, whole or cut short: is it what came?
+    /// Checks that a large payload that the program read to its end, whole or cut short, is what the engine delivered.
     ///
     /// What was read of a role that is held no longer is not known any more.
     pub(crate) fn read(

@@ -1,28 +1,33 @@
 //! A UDP network in memory, in tokio's (paused) time.
 //!
-//! A datagram that is sent passes the rules that are in force, one after another; what is left of it is on its way for the latency of its path and arrives in the receive buffer of a socket.
-//! Everything random is drawn from the seed: the latency and the jitter of each directed path from a stream of its own, and the dice of each rule from another, so that a rule that is taken out changes nothing but what it did.
+//! A datagram passes the active rules one after another. If it survives, it is in flight for the latency of its path and arrives in the receive buffer of a socket.
+//! Everything random is drawn from the seed: the latency and the jitter of each directed path from a stream of its own, and the draws of each rule from another, so that a rule that is taken out changes nothing but what it did.
 //! The runtime's clock moves in whole milliseconds, and so do arrivals; within a millisecond datagrams arrive in the order of their exact times.
 //!
 //! No byte of a datagram decides what becomes of it: TLS draws its secrets from the operating system, so that the bytes differ from run to run, while lengths and times do not.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future as _;
+use std::hash::Hasher as _;
+use std::io::{self, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
-use quinn::udp::EcnCodepoint;
+use quinn::udp::{EcnCodepoint, RecvMeta, Transmit};
+use quinn::{AsyncUdpSocket, UdpPoller};
 use rolecast_membership::Time;
+use siphasher::sip::SipHasher13;
 use tokio::time::{Instant, sleep_until};
 
 use super::rule::{Fate, Rule, RuleId, Ruling};
 use super::strays::Names;
-use super::trace::PacketTrace;
-use crate::plan::{Slot, Way};
 use crate::random::{Purpose, Stream};
+use crate::report::trace::TraceHash;
+use crate::scenario::plan::{Edge, Slot};
 
 /// A network in memory; cheap to clone.
 #[derive(Clone, Debug)]
@@ -43,11 +48,11 @@ struct State {
     shape: Shape,
     start: Instant,
     ports: BTreeMap<SocketAddr, Port>,
-    paths: BTreeMap<Way, Path>,
+    paths: BTreeMap<Edge, Path>,
     rules: BTreeMap<RuleId, Rule>,
-    /// What is on its way, by the millisecond in which it arrives.
+    /// The datagrams in flight, by the millisecond in which they arrive.
     sky: BTreeMap<u64, Vec<Flight>>,
-    /// The courier, once it runs.
+    /// The waker of the courier, the task that delivers datagrams, once it runs.
     courier: Option<Waker>,
     /// The millisecond for which the courier is set, if it is.
     alarm: Option<u64>,
@@ -56,7 +61,7 @@ struct State {
     trace: PacketTrace,
 }
 
-/// What became of datagrams.
+/// Counts of lost and duplicated datagrams.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Luck {
     pub(crate) lost: u64,
@@ -81,7 +86,7 @@ struct Path {
     last_us: u64,
 }
 
-/// A datagram on its way.
+/// A datagram in flight.
 #[derive(Debug)]
 struct Flight {
     due_us: u64,
@@ -145,7 +150,7 @@ impl Network {
         self.state().rules.insert(id, rule);
     }
 
-    /// Takes a rule out of force; what it held goes on its way. Says whether it ever had an effect.
+    /// Lifts a rule and releases the datagrams that it held. Returns whether it ever had an effect.
     pub(crate) fn lift(&self, id: RuleId) -> bool {
         let mut state = self.state();
         let Some(rule) = state.rules.remove(&id) else {
@@ -154,7 +159,7 @@ impl Network {
         let effect = rule.had_effect();
         // What is sent from here on does not wait for what was held up.
         let paths = state.paths.iter_mut();
-        for (_, path) in paths.filter(|(way, _)| rule.concerns(**way)) {
+        for (_, path) in paths.filter(|(edge, _)| rule.concerns(**edge)) {
             path.last_us = 0;
         }
         for (to, datagram) in rule.into_held() {
@@ -169,7 +174,7 @@ impl Network {
         self.state().rules.get(&id).is_some_and(Rule::had_effect)
     }
 
-    /// How many datagrams were lost on their way, and how many came twice.
+    /// How many datagrams were lost, and how many arrived twice.
     pub(crate) fn luck(&self) -> Luck {
         self.state().luck
     }
@@ -232,7 +237,7 @@ impl Network {
         Poll::Pending
     }
 
-    /// Carries datagrams for as long as anybody else knows the network.
+    /// Delivers datagrams for as long as another handle to the network exists.
     async fn carry(self) {
         let start = self.started();
         let mut alarm = Box::pin(sleep_until(start));
@@ -278,10 +283,10 @@ impl State {
         if datagram.bytes.len() > DATAGRAM_BYTES_MAX {
             return;
         }
-        let way = (slot_of(datagram.from), slot_of(to));
+        let edge = (slot_of(datagram.from), slot_of(to));
         let mut fate = Fate::default();
-        for rule in self.rules.values_mut().filter(|rule| rule.concerns(way)) {
-            match rule.judge(now, way, to, &datagram, &mut fate) {
+        for rule in self.rules.values_mut().filter(|rule| rule.concerns(edge)) {
+            match rule.judge(now, edge, to, &datagram, &mut fate) {
                 Ruling::Pass => {}
                 Ruling::Lost => {
                     self.luck.lost += 1;
@@ -293,17 +298,17 @@ impl State {
         self.launch(to, datagram, fate);
     }
 
-    /// Puts a datagram, or what became of it, on its way.
+    /// Puts a datagram in flight, with the delays and the damage that the rules decided on.
     fn launch(&mut self, to: SocketAddr, datagram: Datagram, fate: Fate) {
         let now_us = self.now().as_micros();
         let datagram = Datagram {
             bytes: fate.mangled.unwrap_or(datagram.bytes),
             ..datagram
         };
-        let way = (slot_of(datagram.from), slot_of(to));
+        let edge = (slot_of(datagram.from), slot_of(to));
         self.luck.doubled += u64::from(fate.copies > 0);
         for copy in 0..=u64::from(fate.copies) {
-            let due_us = self.arrival_us(way, now_us + fate.extra_us) + fate.late_us + copy;
+            let due_us = self.arrival_us(edge, now_us + fate.extra_us) + fate.late_us + copy;
             self.launched += 1;
             let flight = Flight {
                 due_us,
@@ -324,10 +329,10 @@ impl State {
     }
 
     /// When something arrives that is sent at this time.
-    fn arrival_us(&mut self, way: Way, sent_us: u64) -> u64 {
+    fn arrival_us(&mut self, edge: Edge, sent_us: u64) -> u64 {
         let (seed, shape) = (self.seed, self.shape);
-        let path = self.paths.entry(way).or_insert_with(|| {
-            let place = u64::from(way.0) << 16 | u64::from(way.1);
+        let path = self.paths.entry(edge).or_insert_with(|| {
+            let place = u64::from(edge.0) << 16 | u64::from(edge.1);
             let mut stream = Stream::new(seed, Purpose::Path, place);
             let (low, high) = shape.latency_us;
             Path {
@@ -344,7 +349,7 @@ impl State {
         path.last_us
     }
 
-    /// Lands everything that is due, and says who is to be told.
+    /// Delivers every datagram that is due, and returns the wakers of the receiving sockets.
     fn land(&mut self) -> Vec<Waker> {
         let now_ms = self.now().as_micros() / 1_000;
         let mut readers = Vec::new();
@@ -378,7 +383,7 @@ fn wake(courier: Option<Waker>) {
     }
 }
 
-/// The place of whoever has this address, which its last two bytes say.
+/// The place that has this address, which is in its last two bytes.
 pub(crate) fn slot_of(addr: SocketAddr) -> Slot {
     match addr.ip() {
         IpAddr::V4(ip) => {
@@ -393,3 +398,136 @@ pub(crate) fn slot_of(addr: SocketAddr) -> Slot {
 const DATAGRAM_BYTES_MAX: usize = 1_472;
 /// What a socket holds before datagrams are lost: what the transport asks of the operating system.
 const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
+
+/// Every datagram that was sent, as a hash, and how many there were.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct PacketTrace {
+    hasher: SipHasher13,
+    /// How many datagrams were sent.
+    pub(crate) datagrams: u64,
+    /// Their bytes together.
+    pub(crate) bytes: u64,
+}
+
+impl Default for PacketTrace {
+    fn default() -> Self {
+        // The keys are fixed: a hash means the same on every machine and in every run.
+        PacketTrace {
+            hasher: SipHasher13::new_with_keys(0x5041_434b, 0x4554_5300),
+            datagrams: 0,
+            bytes: 0,
+        }
+    }
+}
+
+impl PacketTrace {
+    /// Chains one datagram.
+    pub(crate) fn note(&mut self, now: Time, from: SocketAddr, to: SocketAddr, bytes: usize) {
+        self.datagrams += 1;
+        self.bytes += bytes as u64;
+        let ports = u64::from(from.port()) << 16 | u64::from(to.port());
+        self.hasher.write_u64(now.as_micros());
+        self.hasher.write_u64(host(from) << 32 | host(to));
+        self.hasher.write_u64(ports << 32 | bytes as u64);
+    }
+
+    /// The hash over all of them.
+    pub(crate) fn hash(&self) -> TraceHash {
+        TraceHash(self.hasher.finish())
+    }
+}
+
+fn host(addr: SocketAddr) -> u64 {
+    match addr.ip() {
+        IpAddr::V4(ip) => u64::from(ip.to_bits()),
+        IpAddr::V6(_) => u64::from(u32::MAX),
+    }
+}
+
+/// A socket on the simulated network.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    addr: SocketAddr,
+    network: Network,
+}
+
+impl Socket {
+    /// Opens a socket with this address.
+    pub(crate) fn open(network: &Network, addr: SocketAddr) -> Self {
+        network.open(addr);
+        Socket {
+            addr,
+            network: network.clone(),
+        }
+    }
+}
+
+impl AsyncUdpSocket for Socket {
+    fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
+        Box::pin(AlwaysWritable)
+    }
+
+    fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        let segment = transmit.segment_size.unwrap_or(transmit.contents.len());
+        self.network.send(
+            self.addr,
+            transmit.destination,
+            transmit.ecn,
+            transmit.contents,
+            segment,
+        );
+        Ok(())
+    }
+
+    fn poll_recv(
+        &self,
+        cx: &mut Context<'_>,
+        bufs: &mut [IoSliceMut<'_>],
+        meta: &mut [RecvMeta],
+    ) -> Poll<io::Result<usize>> {
+        let mut count = 0;
+        let mut slots = bufs.iter_mut().zip(meta);
+        let received = self.network.poll_receive(cx, self.addr, |datagram| {
+            let Some((buf, meta)) = slots.next() else {
+                return false;
+            };
+            // A datagram that is longer than the buffer is cut, as by any socket.
+            let len = datagram.bytes.len().min(buf.len());
+            buf[..len].copy_from_slice(&datagram.bytes[..len]);
+            *meta = RecvMeta {
+                addr: datagram.from,
+                len,
+                stride: len,
+                ecn: datagram.ecn,
+                dst_ip: None,
+            };
+            count += 1;
+            true
+        });
+        received.map(|()| Ok(count))
+    }
+
+    fn local_addr(&self) -> io::Result<SocketAddr> {
+        Ok(self.addr)
+    }
+
+    fn max_transmit_segments(&self) -> usize {
+        SEGMENTS_MAX
+    }
+
+    fn may_fragment(&self) -> bool {
+        false
+    }
+}
+
+#[derive(Debug)]
+struct AlwaysWritable;
+
+impl UdpPoller for AlwaysWritable {
+    fn poll_writable(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+}
+
+/// So many datagrams go out at once, as with segmentation offload on Linux.
+const SEGMENTS_MAX: usize = 10;

@@ -1,4 +1,4 @@
-//! Panics in the tasks of a simulation, which tokio would keep to itself.
+//! Catches panics in the tasks of a simulation, which tokio would swallow.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::cell::{Cell, RefCell};
@@ -8,13 +8,13 @@ use std::sync::{Mutex, PoisonError};
 use crate::run::said;
 
 thread_local! {
-    /// What panicked on this thread since somebody wants to know.
+    /// The panics on this thread since a listener started.
     static HEARD: RefCell<Option<Vec<String>>> = const { RefCell::new(None) };
-    /// Whether the call that was made to find out whether panics are heard was heard.
+    /// Whether the hook saw the test panic that checks that it is installed.
     static CALLED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// What panics only to be heard.
+/// The payload of the test panic.
 struct Call;
 
 /// Hears every panic of the present thread until it is dropped.
@@ -70,7 +70,7 @@ impl Listening {
 /// Whether panics of this thread come to the hook.
 fn are_heard() -> bool {
     CALLED.set(false);
-    // This one hears of it in silence.
+    // The hook notes this panic without printing it.
     let _ = panic::catch_unwind(|| panic::panic_any(Call));
     CALLED.get()
 }

@@ -1,20 +1,22 @@
-//! Places at which processes follow each other, each with a key, an epoch and an address.
+//! Places at which processes follow each other, each with a key, an epoch and an address, and the mesh of all places.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rolecast::NodeId;
 use rolecast::simulation::{Environment, NodeKey, Socket as NodeSocket, Witness};
-use rolecast_membership::{Epoch, Time};
+use rolecast_membership::{Epoch, RoleName, Time};
 
-use super::network::Network;
+use super::network::{Network, Socket};
 use super::process::Process;
-use super::socket::Socket;
-use crate::check::Name;
+use super::program::{self, Program};
+use crate::check::{Name, ProcessId};
 use crate::clock::Clock;
-use crate::plan::Slot;
-use crate::process::address;
 use crate::random::{Purpose, Stream};
+use crate::scenario::plan::Slot;
+use crate::scenario::workload::RoleIndex;
+use crate::world::process::address;
 
 /// A place where processes follow each other.
 #[derive(Debug, Default)]
@@ -25,9 +27,9 @@ pub(crate) struct Place {
     keys: u16,
     /// How many addresses were used here.
     addresses: u16,
-    /// The last epoch in which the present key lived.
+    /// The last epoch that was used with the current key.
     last_epoch: Epoch,
-    /// By how much the clock on the wall is ahead.
+    /// By how much the wall clock is ahead.
     wall_us: i64,
     /// How the clock runs by which deadlines are kept.
     clock: Clock,
@@ -40,7 +42,7 @@ pub(crate) struct Start {
     pub(crate) addr: SocketAddr,
     pub(crate) process: Process,
     pub(crate) clock: Clock,
-    /// Whether its epoch is later than the clock on the wall would give.
+    /// Whether its epoch is later than the wall clock would give.
     pub(crate) past_clock: bool,
     key: NodeKey,
     epoch: Epoch,
@@ -59,7 +61,7 @@ impl Place {
         self.addresses += 1;
     }
 
-    /// The clocks jump: the one on the wall in either direction, the other one ahead only; says whether that one did.
+    /// The wall clock jumps in either direction, the monotonic clock only ahead. Returns whether the monotonic clock jumped.
     pub(crate) fn jump(&mut self, now: Time, by_us: i64) -> bool {
         self.wall_us = self.wall_us.saturating_add(by_us);
         let ahead_us = u64::try_from(by_us).ok();
@@ -69,7 +71,7 @@ impl Place {
         ahead_us.is_some()
     }
 
-    /// The clock runs so much faster than before.
+    /// The clock runs faster by `ppm` microseconds a second.
     pub(crate) fn hasten(&mut self, now: Time, ppm: i32) {
         self.clock.hasten(now, ppm);
     }
@@ -84,8 +86,8 @@ impl Place {
         self.incarnations == 0
     }
 
-    /// A process of this place lived in this epoch.
-    pub(crate) fn lived(&mut self, epoch: Epoch) {
+    /// Records that a process of this place used this epoch.
+    pub(crate) fn note_epoch(&mut self, epoch: Epoch) {
         self.last_epoch = self.last_epoch.max(epoch);
     }
 
@@ -157,3 +159,65 @@ pub(crate) fn bytes(seed: u64, purpose: Purpose, place: u64) -> [u8; 32] {
 
 /// The epoch that a node's wall clock gives at the start of a run.
 const EPOCH_START: u64 = 10_000_000;
+
+/// The process at each place; cheap to clone.
+#[derive(Clone)]
+pub(crate) struct Mesh {
+    pub(crate) roles: Arc<[RoleName]>,
+    pub(crate) seats: Arc<Mutex<Vec<Seat>>>,
+}
+
+/// A place and its current process.
+#[derive(Default)]
+pub(crate) struct Seat {
+    pub(crate) place: Place,
+    pub(crate) current: Option<Running>,
+}
+
+/// A process that runs.
+#[derive(Clone)]
+pub(crate) struct Running {
+    pub(crate) program: Program,
+    pub(crate) addr: SocketAddr,
+}
+
+impl Mesh {
+    pub(crate) fn seats(&self) -> MutexGuard<'_, Vec<Seat>> {
+        self.seats.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn current(&self, slot: Slot) -> Option<Running> {
+        self.seats().get(usize::from(slot))?.current.clone()
+    }
+
+    /// The programs at these places.
+    pub(crate) fn programs(&self, wanted: impl Fn(Slot) -> bool) -> Vec<Program> {
+        let seats = self.seats();
+        let places = (0..).zip(seats.iter()).filter(|(slot, _)| wanted(*slot));
+        places
+            .filter_map(|(_, seat)| Some(seat.current.as_ref()?.program.clone()))
+            .collect()
+    }
+
+    /// Ends what is left of a process, if it is still there.
+    pub(crate) fn remove(&self, slot: Slot, id: ProcessId, network: &Network) {
+        let mut seats = self.seats();
+        let seat = &mut seats[usize::from(slot)];
+        if let Some(running) = seat.current.take_if(|current| current.program.id() == id) {
+            seat.place.note_epoch(running.program.node().epoch());
+            drop(seats);
+            network.close(running.addr);
+            running.program.process().kill();
+        }
+    }
+}
+
+impl program::World for Mesh {
+    fn role(&self, index: RoleIndex) -> RoleName {
+        self.roles[usize::from(index)].clone()
+    }
+
+    fn node_at(&self, slot: Slot) -> Option<NodeId> {
+        Some(self.current(slot)?.program.node().id())
+    }
+}

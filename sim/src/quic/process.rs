@@ -1,4 +1,4 @@
-//! One process of the simulated world: the tasks of a node and of the program on it, which can be held up and killed, and the clock by which its node lives.
+//! One simulated process: the tasks of a node and of its program, which can be paused and killed, and the node's clock.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -109,7 +109,7 @@ impl Process {
         let set = *self.clock();
         set.map_or(shown, |set| {
             let since = shown.saturating_duration_since(set.run_started);
-            // A part of a microsecond is a microsecond: whoever wakes too early asks again and again.
+            // Round up to a microsecond: a task that wakes too early would poll in a loop.
             let us = u64::try_from(since.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX);
             let run = set.clock.when(Time::from_micros(us));
             set.run_started + run.since(Time::ZERO).min(FAR)

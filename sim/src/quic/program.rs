@@ -16,11 +16,11 @@ pub(crate) use asking::World;
 use super::journal::{Entry, Journal};
 use super::process::Process;
 use super::watch::Watch;
-use crate::application::payload;
 use crate::check::{Broken, ProcessId};
-use crate::plan::Slot;
 use crate::random::Stream;
-use crate::workload::Workload;
+use crate::scenario::plan::Slot;
+use crate::scenario::workload::Workload;
+use crate::world::application::payload;
 
 /// The program on one node; cheap to clone.
 #[derive(Clone)]
@@ -281,7 +281,7 @@ impl Program {
         match what {
             0..=79 => self.spawn(|this| async move {
                 this.delay().await;
-                // Whoever asked may be gone, and that is all that a program can learn.
+                // The caller may be gone, and that is all that an error tells a program.
                 let _ = message.reply(payload(mark, bytes)).await;
             }),
             80..=93 => self.spawn(|this| async move {

@@ -1,4 +1,4 @@
-//! What a network does to datagrams when something is broken.
+//! Rules: what the network does to datagrams during a fault, and which rules each fault of a plan imposes for how long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -7,8 +7,8 @@ use bytes::{Bytes, BytesMut};
 use rolecast_membership::Time;
 
 use super::network::Datagram;
-use crate::plan::{Harm, Way};
 use crate::random::{Purpose, Stream};
+use crate::scenario::plan::{Breakage, Edge, FOREVER_US, Fault, Harm, Manner, Paths, Span};
 
 /// The name of a rule that is in force.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,14 +18,14 @@ pub(crate) struct RuleId(pub(crate) u64);
 #[derive(Debug)]
 pub(crate) struct Rule {
     /// On which directed paths; on all if not said.
-    ways: Option<BTreeSet<Way>>,
+    edges: Option<BTreeSet<Edge>>,
     effect: Effect,
     dice: Dice,
-    /// How each path is.
-    conditions: BTreeMap<Way, Condition>,
+    /// The state of each path.
+    conditions: BTreeMap<Edge, Condition>,
     held: Vec<(SocketAddr, Datagram)>,
     held_bytes: usize,
-    /// Whether any datagram met anything but luck.
+    /// Whether the rule affected any datagram.
     effective: bool,
 }
 
@@ -38,13 +38,13 @@ pub(crate) enum Effect {
     Jam,
     /// It comes later by so much, and by up to so much more.
     Slow { extra_us: u64, jitter_us: u64 },
-    /// It comes to harm.
+    /// It is lost, duplicated, reordered or damaged.
     Harm(Harm),
-    /// A path carries so much; what is more waits, and is lost when so much waits already.
+    /// A path has limited bandwidth; excess datagrams are queued, and lost when the queue is full.
     Narrow { bytes_per_s: u64, queue_bytes: u64 },
 }
 
-/// From what the dice of a rule follow; each path has its own.
+/// The seed of a rule's random streams; each path has its own stream.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dice {
     pub(crate) seed: u64,
@@ -55,14 +55,14 @@ pub(crate) struct Dice {
 }
 
 impl Dice {
-    fn on(self, (from, to): Way) -> Stream {
+    fn on(self, (from, to): Edge) -> Stream {
         let part = u64::from(self.fault) << 40 | u64::from(self.part) << 32;
-        let way = u64::from(from) << 16 | u64::from(to);
-        Stream::new(self.seed, Purpose::Fault, part | way)
+        let edge = u64::from(from) << 16 | u64::from(to);
+        Stream::new(self.seed, Purpose::Fault, part | edge)
     }
 }
 
-/// How a path is.
+/// The state of one path under a rule.
 #[derive(Debug)]
 struct Condition {
     dice: Stream,
@@ -83,21 +83,21 @@ pub(crate) enum Ruling {
 /// What becomes of a datagram that is not lost.
 #[derive(Debug, Default)]
 pub(crate) struct Fate {
-    /// How much later it comes, and whatever follows on its path behind it.
+    /// The delay of this datagram and of all that follow it on its path.
     pub(crate) extra_us: u64,
-    /// How much later still it comes itself, while others overtake it.
+    /// A further delay of this datagram alone, during which others overtake it.
     pub(crate) late_us: u64,
     /// How often it comes, beyond once.
     pub(crate) copies: u8,
-    /// What it is instead.
+    /// The damaged bytes that arrive instead.
     pub(crate) mangled: Option<Bytes>,
 }
 
 impl Rule {
     /// A rule for these paths, or for all.
-    pub(crate) fn new(ways: Option<BTreeSet<Way>>, effect: Effect, dice: Dice) -> Self {
+    pub(crate) fn new(edges: Option<BTreeSet<Edge>>, effect: Effect, dice: Dice) -> Self {
         Rule {
-            ways,
+            edges,
             effect,
             dice,
             conditions: BTreeMap::new(),
@@ -107,8 +107,10 @@ impl Rule {
         }
     }
 
-    pub(crate) fn concerns(&self, way: Way) -> bool {
-        self.ways.as_ref().is_none_or(|ways| ways.contains(&way))
+    pub(crate) fn concerns(&self, edge: Edge) -> bool {
+        self.edges
+            .as_ref()
+            .is_none_or(|edges| edges.contains(&edge))
     }
 
     pub(crate) fn had_effect(&self) -> bool {
@@ -124,15 +126,15 @@ impl Rule {
     pub(crate) fn judge(
         &mut self,
         now: Time,
-        way: Way,
+        edge: Edge,
         to: SocketAddr,
         datagram: &Datagram,
         fate: &mut Fate,
     ) -> Ruling {
         let effect = self.effect;
         let dice = self.dice;
-        let condition = self.conditions.entry(way).or_insert_with(|| Condition {
-            dice: dice.on(way),
+        let condition = self.conditions.entry(edge).or_insert_with(|| Condition {
+            dice: dice.on(edge),
             bad: false,
             busy_until_us: 0,
         });
@@ -177,7 +179,7 @@ impl Rule {
 }
 
 impl Condition {
-    /// What comes of a datagram, and whether that is more than luck.
+    /// Decides what the harm does to a datagram, and whether it had an effect.
     fn harm(&mut self, harm: Harm, bytes: &Bytes, fate: &mut Fate) -> (Ruling, bool) {
         let hit = match harm {
             Harm::Loss { percent } => self.hits(percent),
@@ -248,6 +250,106 @@ impl Condition {
 
 /// What a jam holds before it loses what comes on top.
 const HELD_BYTES_MAX: usize = 4 << 20;
+
+/// A rule that a fault puts in force for a while.
+#[derive(Clone, Debug)]
+pub(crate) struct Imposed {
+    pub(crate) id: RuleId,
+    /// How long after the fault's beginning.
+    pub(crate) after_us: u64,
+    /// For how long; for good if not given.
+    pub(crate) for_us: Option<u64>,
+    edges: Option<Vec<Edge>>,
+    effect: Effect,
+    dice: Dice,
+}
+
+impl Imposed {
+    /// The rule, with its own random streams.
+    pub(crate) fn rule(&self) -> Rule {
+        let edges = self.edges.as_ref();
+        let edges = edges.map(|edges| edges.iter().copied().collect());
+        Rule::new(edges, self.effect, self.dice)
+    }
+}
+
+/// The rules that follow from a fault of the plan.
+pub(crate) fn rules_of(seed: u64, fault: &Fault) -> Vec<Imposed> {
+    let rule = |part: u32, (after_us, for_us): (u64, u64), edges, effect| Imposed {
+        id: RuleId(u64::from(fault.id) << 32 | u64::from(part)),
+        after_us,
+        for_us: (for_us != FOREVER_US).then_some(for_us),
+        edges,
+        effect,
+        dice: Dice {
+            seed,
+            fault: fault.id,
+            part,
+        },
+    };
+    match &fault.what {
+        Breakage::Cut { manner, spans, .. } => {
+            let effect = match *manner {
+                Manner::Drop => Effect::Cut,
+                Manner::Jam => Effect::Jam,
+                Manner::Slow(extra_us) => Effect::Slow {
+                    extra_us,
+                    jitter_us: 0,
+                },
+            };
+            let parts = (0..).zip(spans);
+            let of_span = |(part, span): (u32, &Span)| {
+                let time = (span.after_us, span.for_us);
+                rule(part, time, Some(span.edges.clone()), effect)
+            };
+            parts.map(of_span).collect()
+        }
+        Breakage::Packets {
+            paths,
+            harm,
+            for_us,
+        } => vec![rule(0, (0, *for_us), on(paths), Effect::Harm(*harm))],
+        &Breakage::Slow {
+            ref paths,
+            extra_us,
+            jitter_us,
+            for_us,
+        } => {
+            let effect = Effect::Slow {
+                extra_us,
+                jitter_us,
+            };
+            vec![rule(0, (0, for_us), on(paths), effect)]
+        }
+        &Breakage::Narrow {
+            ref paths,
+            bytes_per_s,
+            queue_bytes,
+            for_us,
+        } => {
+            let effect = Effect::Narrow {
+                bytes_per_s,
+                queue_bytes,
+            };
+            vec![rule(0, (0, for_us), on(paths), effect)]
+        }
+        Breakage::Reset { .. }
+        | Breakage::Crash { .. }
+        | Breakage::Leave { .. }
+        | Breakage::Join { .. }
+        | Breakage::Pause { .. }
+        | Breakage::Drift { .. }
+        | Breakage::Jump { .. } => Vec::new(),
+    }
+}
+
+/// The directed paths that a rule applies to; `None` means all.
+fn on(paths: &Paths) -> Option<Vec<Edge>> {
+    match paths {
+        Paths::All => None,
+        Paths::Of(edges) => Some(edges.clone()),
+    }
+}
 
 #[cfg(test)]
 mod tests {

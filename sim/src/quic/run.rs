@@ -13,26 +13,24 @@ use rolecast::{Limits, MeshSecret, Node};
 use rolecast_membership::{RoleName, Time};
 
 use super::electorate::Electorate;
-use super::faults::{Imposed, rules_of};
 use super::journal::Journal;
-use super::mesh::{Mesh, Running, Seat};
 use super::network::{Luck, Network, Shape};
-use super::place::{Start, bytes};
+use super::place::{Mesh, Running, Seat, Start, bytes};
 use super::process::Process;
 use super::program::Program;
-use super::rule::RuleId;
+use super::rule::{Imposed, RuleId, rules_of};
 use super::watch::Watch;
 use super::witness::ProcessWitness;
 use crate::check::{Broken, Name, ProcessId, Violation};
-use crate::plan::{Restart, Slot};
-use crate::probe::{Probe, Reached, sometimes};
-use crate::process::address;
 use crate::random::{Purpose, Stream};
+use crate::report::probe::{Probe, Reached, sometimes};
+use crate::report::statistics::Statistics;
 use crate::run::Outcome;
+use crate::scenario::plan::{Restart, Slot};
+use crate::scenario::workload::Workload;
 use crate::scenario::{Level, Scenario};
-use crate::schedule::Schedule;
-use crate::statistics::Statistics;
-use crate::workload::Workload;
+use crate::world::process::address;
+use crate::world::schedule::Schedule;
 
 /// Something that is to happen.
 #[derive(Clone, Debug)]
@@ -49,7 +47,7 @@ enum Happening {
     Lift(u32, RuleId),
     /// A process that was held up goes on.
     Resume(ProcessId, Process),
-    /// A clock no longer runs so much too fast.
+    /// A clock's drift ends.
     Undrift(Slot, i32),
     /// A program asks for something.
     Operate(u32),
@@ -152,7 +150,7 @@ impl<'a> World<'a> {
                 let at = at + Duration::from_micros(imposed.after_us);
                 let (id, for_us) = (imposed.id, imposed.for_us);
                 self.imposed.push((number, id));
-                // First, or what lasts for no time would last for good.
+                // Scheduled before the lift, or a rule of zero duration would last forever.
                 self.schedule.put(at, Happening::Impose(imposed));
                 if let Some(for_us) = for_us {
                     let end = at + Duration::from_micros(for_us);
@@ -230,7 +228,7 @@ impl<'a> World<'a> {
             ..seen
         };
         let faults = self.scenario.plan.faults.iter();
-        let kinds = faults.map(crate::plan::Fault::kinds);
+        let kinds = faults.map(crate::scenario::plan::Fault::kinds);
         Outcome {
             seed: self.scenario.seed,
             nodes: self.scenario.nodes,
@@ -244,7 +242,7 @@ impl<'a> World<'a> {
         }
     }
 
-    /// The points that the run came to.
+    /// The probes that the run reached.
     fn reached(&self) -> Reached {
         let mut reached = self.watch.reached();
         let Luck { lost, doubled } = self.network.luck();
@@ -258,7 +256,7 @@ impl<'a> World<'a> {
             let mut seats = self.mesh.seats();
             let seat = &mut seats[usize::from(slot)];
             if seat.current.is_some() {
-                // The one before is still on its way out.
+                // The previous process is still leaving.
                 let again = self.network.now() + Duration::from_millis(100);
                 self.schedule.put(again, Happening::Restart(slot, restart));
                 return Ok(());
@@ -301,7 +299,7 @@ impl<'a> World<'a> {
         };
         #[cfg(feature = "canaries")]
         let environment = rolecast::simulation::Environment {
-            canary: (self.scenario.canary.as_deref()).and_then(crate::canary::named),
+            canary: (self.scenario.canary.as_deref()).and_then(crate::search::canary::named),
             ..environment
         };
         let builder = Node::builder()
@@ -338,7 +336,7 @@ impl<'a> World<'a> {
         Ok(())
     }
 
-    /// Notes who is at a place, until its node is closed.
+    /// Records the process at a place, until its node is closed.
     fn settle(&self, slot: Slot, start: Start, program: Program) {
         let running = Running {
             program: program.clone(),

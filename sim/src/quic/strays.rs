@@ -1,11 +1,12 @@
-//! What is sent to a process that is gone, and arrives at the next one with the same address.
+//! Stray datagrams, which are sent to a process that is gone and arrive at the next one with the same address.
 //!
-//! What that one makes of a handshake that it never began depends on two bits that are encrypted with keys from the operating system: one time in four it takes it for the beginning of a connection, and says something to it.
-//! A run would not follow from its seed, so that such datagrams are lost instead.
+//! How that process treats a handshake that it never began depends on two bits that are encrypted with keys from the operating system.
+//! One time in four it takes the packet for the start of a connection, and answers.
+//! A run would then not follow from its seed, so the network drops such datagrams.
 
 use std::collections::BTreeSet;
 
-/// The names that the process at a port has given to its connections.
+/// The connection ids that the process at a port has chosen.
 #[derive(Debug, Default)]
 pub(super) struct Names(BTreeSet<Box<[u8]>>);
 
@@ -19,13 +20,13 @@ impl Names {
         }
     }
 
-    /// Whether the process has anything to do with this, or it is the beginning of a connection.
+    /// Whether the datagram belongs to a connection of this process, or starts a connection.
     pub(super) fn concern(&self, datagram: &[u8]) -> bool {
         names_in(datagram).is_none_or(|(to, _)| to.len() == FIRST_BYTES || self.0.contains(to))
     }
 }
 
-/// For whom a packet of a handshake is, and from whom, as the connection's two ends call it (RFC 9000, section 17.2); `None` for all others.
+/// The destination and source connection ids of a handshake packet (RFC 9000, section 17.2); `None` for other packets.
 fn names_in(datagram: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&first, rest) = datagram.split_first()?;
     if first & LONG_HEADER == 0 {
@@ -36,7 +37,7 @@ fn names_in(datagram: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((to, from))
 }
 
-/// A name behind its length, and what follows.
+/// Splits a length-prefixed connection id from the bytes that follow.
 fn name(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&length, rest) = bytes.split_first()?;
     rest.split_at_checked(length.into())
@@ -45,7 +46,7 @@ fn name(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 /// This bit is set in the first byte of all packets of a handshake.
 const LONG_HEADER: u8 = 0x80;
 const VERSION_BYTES: usize = 4;
-/// A client makes up a name of this length for the other end, until that has given its own.
+/// A client makes up a connection id of this length for the server, until the server has sent its own.
 const FIRST_BYTES: usize = 20;
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{StreamKind, carries_messages};
 
 use crate::check::ProcessId;
-use crate::film::{Film, Passage, Stamp};
+use crate::report::film::{Film, Passage, Stamp};
 
 /// What travels.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(crate) struct Traffic {
     /// The last process of each node.
     processes: BTreeMap<NodeId, ProcessId>,
     /// What was sent and has not arrived; what was lost stays.
-    on_way: BTreeMap<Road, VecDeque<(Bytes, Stamp)>>,
+    in_flight: BTreeMap<Road, VecDeque<(Bytes, Stamp)>>,
     /// The links that are up, each as its own end sees it.
     links: BTreeSet<(NodeId, NodeId)>,
     /// When something that is no heartbeat was last sent.
@@ -36,7 +36,7 @@ impl Traffic {
             film: if filmed { Film::on() } else { Film::off() },
             filmed,
             processes: BTreeMap::new(),
-            on_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             links: BTreeSet::new(),
             busy_at: Time::ZERO,
         }
@@ -78,7 +78,7 @@ impl Traffic {
         let stamp = self
             .film
             .leaves(now, (sender, receiver), stream_kind, &bytes);
-        self.on_way
+        self.in_flight
             .entry(road)
             .or_default()
             .push_back((bytes, stamp));
@@ -86,12 +86,12 @@ impl Traffic {
 
     /// A frame or a datagram arrives.
     pub(crate) fn arrives(&mut self, now: Time, road: Road, bytes: &Bytes) {
-        let Some(on_way) = self.on_way.get_mut(&road) else {
+        let Some(in_flight) = self.in_flight.get_mut(&road) else {
             return;
         };
-        // Streams are in order, so that it is the first but for what a broken link took with it.
-        if let Some(index) = on_way.iter().position(|(sent, _)| sent == bytes)
-            && let Some((_, stamp)) = on_way.remove(index)
+        // Streams are ordered, so the frame is the first in flight, except for frames that were lost with a broken link.
+        if let Some(index) = in_flight.iter().position(|(sent, _)| sent == bytes)
+            && let Some((_, stamp)) = in_flight.remove(index)
         {
             self.film.arrives(now, stamp);
         }

@@ -1,4 +1,4 @@
-//! What the ghost is told of a run with whole nodes, and what it says.
+//! Feeds the observations of a run with whole nodes to the reference model, and keeps its verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -15,12 +15,13 @@ use tokio::sync::Notify;
 use super::network::Network;
 use super::traffic::Traffic;
 use crate::check::{
-    Bounds, Broken, Ghost, Observation, ProcessId, Recorded, Violation, check_usage, left_over,
+    Bounds, Broken, Observation, ProcessId, Recorded, ReferenceModel, Violation, check_usage,
+    left_over,
 };
-use crate::film::Passage;
-use crate::probe::{Probe, Reached};
+use crate::report::film::Passage;
+use crate::report::probe::{Probe, Reached};
+use crate::report::statistics::{Histogram, Statistics};
 use crate::scenario::{Level, Scenario};
-use crate::statistics::{Histogram, Statistics};
 
 /// Everything that was seen in a run; cheap to clone.
 #[derive(Clone)]
@@ -33,7 +34,7 @@ struct Inner {
 }
 
 struct Seen {
-    ghost: Ghost,
+    model: ReferenceModel,
     bounds: Bounds,
     /// Whether each process has come to its end.
     ended: Vec<bool>,
@@ -49,13 +50,13 @@ struct Seen {
     left_over: BTreeMap<ProcessId, Option<&'static str>>,
 }
 
-/// What was seen of processes and calls, so that what follows is known for what it is.
+/// Earlier events of processes and calls, by which later events are classified for the probes.
 #[derive(Default)]
 struct Sightings {
     nodes: BTreeMap<ProcessId, NodeId>,
-    /// The first life of each process.
-    lives: BTreeMap<ProcessId, (NodeId, Epoch)>,
-    /// The processes that went on in a later life.
+    /// The first incarnation of each process.
+    incarnations: BTreeMap<ProcessId, (NodeId, Epoch)>,
+    /// The processes that renewed their epoch.
     renewed: BTreeSet<ProcessId>,
     /// Who declared whom down.
     down: BTreeSet<(NodeId, NodeId)>,
@@ -65,12 +66,12 @@ struct Sightings {
     replies: BTreeMap<(ProcessId, CallId), u32>,
     /// The flows that keep the last of each key for slow members.
     keeping: BTreeSet<(ProcessId, FlowId)>,
-    /// To which role each flow goes that a process opened, by the first life of the process.
+    /// The role of each flow that a process opened, by the first incarnation of the process.
     roles: BTreeMap<(NodeId, Epoch), BTreeMap<FlowId, RoleName>>,
 }
 
 impl Sightings {
-    /// What is known for what it is only by what came before.
+    /// Notes the probes that depend on earlier events.
     fn tell(&mut self, process: ProcessId, event: &Event, reached: &mut Reached) {
         match event {
             Event::Readmitted { flow, .. } => {
@@ -105,7 +106,7 @@ impl Sightings {
 impl Watch {
     /// Watches the mesh of a scenario.
     ///
-    /// Everything that the ghost is told is written to the sink, and kept if that is asked for, and so is what travels.
+    /// Every observation is written to the sink. Observations and traffic are also kept on request.
     pub(crate) fn new(
         network: &Network,
         scenario: &Scenario,
@@ -117,7 +118,7 @@ impl Watch {
             Level::Electors => &usual,
             _ => &scenario.limits,
         };
-        let ghost = Ghost::with_limits(limits)
+        let model = ReferenceModel::with_limits(limits)
             .with_core(scenario)
             .with_arrivals()
             // Electors are asked again, and others, before a cut is noticed.
@@ -126,7 +127,7 @@ impl Watch {
         Watch(Arc::new(Inner {
             network: network.clone(),
             seen: Mutex::new(Seen {
-                ghost,
+                model,
                 bounds: Bounds::new(limits, scenario.workload.flows_max()),
                 ended: Vec::new(),
                 violation: None,
@@ -158,7 +159,7 @@ impl Watch {
         self.seen().violation.clone()
     }
 
-    /// Tells the ghost.
+    /// Passes an observation to the reference model.
     pub(crate) fn observe(&self, process: ProcessId, observation: Observation) {
         let now = self.0.network.now();
         let mut seen = self.seen();
@@ -170,7 +171,7 @@ impl Watch {
         }
         seen.note(now, process, &observation);
         seen.probe(process, &observation);
-        match seen.ghost.observe(now, process, observation) {
+        match seen.model.observe(now, process, observation) {
             Ok(delivered) if delivered.messages > 0 => {
                 seen.statistics.deliveries += delivered.messages;
                 seen.statistics.payload_bytes_delivered += delivered.bytes;
@@ -188,9 +189,9 @@ impl Watch {
     /// A process opened a flow to this role.
     pub(crate) fn opened(&self, process: ProcessId, flow: FlowId, role: &RoleName) {
         let mut seen = self.seen();
-        let first = seen.sightings.lives.get(&process).copied();
-        if let Some(life) = first {
-            let roles = seen.sightings.roles.entry(life).or_default();
+        let first = seen.sightings.incarnations.get(&process).copied();
+        if let Some(incarnation) = first {
+            let roles = seen.sightings.roles.entry(incarnation).or_default();
             roles.insert(flow, role.clone());
         }
     }
@@ -198,17 +199,17 @@ impl Watch {
     /// To which role a flow goes.
     pub(crate) fn role_of(&self, origin: Origin, flow: FlowId) -> Option<RoleName> {
         let seen = self.seen();
-        let lives = (origin.node, Epoch(0))..=(origin.node, origin.epoch);
-        let (_, roles) = seen.sightings.roles.range(lives).next_back()?;
+        let incarnations = (origin.node, Epoch(0))..=(origin.node, origin.epoch);
+        let (_, roles) = seen.sightings.roles.range(incarnations).next_back()?;
         roles.get(&flow).cloned()
     }
 
-    /// The run came to this point.
+    /// The run reached this probe.
     pub(crate) fn reach(&self, probe: Probe) {
         self.seen().reached.note(probe);
     }
 
-    /// The points that the run came to.
+    /// The probes that the run reached.
     pub(crate) fn reached(&self) -> Reached {
         self.seen().reached.clone()
     }
@@ -270,7 +271,7 @@ impl Watch {
         self.seen().traffic.take_passages()
     }
 
-    /// A line for whoever reads along, if somebody does.
+    /// Writes a line to the trace, if there is a sink.
     pub(crate) fn line(&self, what: fmt::Arguments<'_>) {
         let now = self.0.network.now();
         if let Some(sink) = &mut self.seen().sink {
@@ -279,23 +280,23 @@ impl Watch {
         }
     }
 
-    /// What the ghost was told, if that was asked for.
+    /// The observations of the run, if they were recorded.
     pub(crate) fn recorded(&self) -> Vec<Recorded> {
         self.seen().record.take().unwrap_or_default()
     }
 
-    /// Says that a promise is broken that the ghost does not know.
+    /// Reports a broken promise that the reference model does not check.
     pub(crate) fn complain(&self, process: ProcessId, broken: Broken) {
         let at = self.0.network.now();
         let mut seen = self.seen();
-        let node = seen.ghost.name(process);
+        let node = seen.model.name(process);
         seen.violation.get_or_insert(Violation { at, node, broken });
         self.0.broken.notify_one();
     }
 
-    /// Asks the ghost.
-    pub(crate) fn ask<T>(&self, question: impl FnOnce(&Ghost) -> T) -> T {
-        question(&self.seen().ghost)
+    /// Queries the reference model.
+    pub(crate) fn ask<T>(&self, query: impl FnOnce(&ReferenceModel) -> T) -> T {
+        query(&self.seen().model)
     }
 
     /// Figures of what was seen.
@@ -311,22 +312,22 @@ impl Watch {
         count(&mut self.seen().statistics);
     }
 
-    /// An engine gets what may be messages that several are to hold.
+    /// An engine receives an input that may contain k-safe messages.
     pub(crate) fn note_arrival(
         &self,
         process: ProcessId,
         me: NodeId,
         (stream_kind, frame): (StreamKind, &Bytes),
     ) {
-        let ghost = &mut self.seen().ghost;
-        if ghost.wants_arrivals()
+        let model = &mut self.seen().model;
+        if model.wants_arrivals()
             && let Some((origin, flow, messages)) = messages_for(me, stream_kind, frame)
         {
-            ghost.arrived(process, (origin, flow), messages);
+            model.arrived(process, (origin, flow), messages);
         }
     }
 
-    /// What the engine of a process keeps although nobody needs it any more, if nothing travels.
+    /// What the engine of a process still keeps without need, if nothing is in flight.
     pub(crate) fn left_over(&self, process: ProcessId) -> Option<&'static str> {
         self.seen().left_over.get(&process).copied().flatten()
     }
@@ -360,13 +361,14 @@ impl Watch {
 }
 
 impl Seen {
-    /// Notes the points to which a run comes with this.
+    /// Notes the probes that this observation reaches.
     fn probe(&mut self, process: ProcessId, observation: &Observation) {
         let (reached, seen) = (&mut self.reached, &mut self.sightings);
         match observation {
             Observation::Started { identity, .. } => {
                 seen.nodes.insert(process, identity.id);
-                seen.lives.insert(process, (identity.id, identity.epoch));
+                seen.incarnations
+                    .insert(process, (identity.id, identity.epoch));
                 self.traffic.starts(process, identity.id);
             }
             Observation::Renewed { .. } => {
@@ -402,7 +404,7 @@ impl Seen {
 
     fn note(&mut self, at: Time, process: ProcessId, observation: &Observation) {
         if let Some(sink) = &mut self.sink {
-            let name = self.ghost.name(process);
+            let name = self.model.name(process);
             let _ = writeln!(sink, "{at} {name:<5} {observation:?}");
         }
         if let Some(record) = &mut self.record {

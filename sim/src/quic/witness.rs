@@ -1,9 +1,9 @@
-//! What passes between the driver and the engine of one process, told to the ghost in the order in which it happened.
+//! Reports what passes between the driver and the engine of one process to the reference model, in the order in which it happened.
 //!
-//! The ghost is the one that checks engines alone, and sees the same observations.
+//! The model is the same that checks bare engines, and gets the same observations.
 //! What the driver hands to the program is compared with what its engine delivered in the [`Journal`].
 
-mod narrowed;
+mod scoped;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,12 +18,12 @@ use rolecast_protocol::{
 
 use super::journal::Journal;
 use super::watch::Watch;
-use crate::application::{announcement, end};
 use crate::check::{
     Broken, Called, Callee, Calling, Holder, Name, Observation, ProcessId, Receiving, Sending,
 };
 use crate::clock::Clock;
-use crate::probe::Probe;
+use crate::report::probe::Probe;
+use crate::world::application::{announcement, end};
 
 /// Watches one process.
 pub(crate) struct ProcessWitness {
@@ -49,19 +49,19 @@ pub(crate) struct ProcessWitness {
     polled: usize,
     /// How many outputs the engine had given or waiting when it was asked last.
     asked: usize,
-    /// What the driver said, each with how many outputs the engine had given or waiting at that moment: so it is told in the order in which it happened.
+    /// What the driver said, each with the number of outputs that the engine had produced by then, so that it is reported in the right order.
     said: VecDeque<(usize, Said)>,
     /// What the process does with slow members, of the flows that it opened.
     slow: BTreeMap<FlowId, SlowMembers>,
-    narrowed: narrowed::Inboxes,
+    scoped: scoped::Inboxes,
 }
 
 /// What the driver said, or what follows from it.
 enum Said {
-    /// For the ghost.
+    /// An observation for the reference model.
     To(Box<Observation>),
-    /// These are the inboxes of narrowed roles from here on.
-    Narrowed(narrowed::Narrowed),
+    /// These are the inboxes of scoped roles from here on.
+    Scoped(scoped::Scoped),
 }
 
 impl ProcessWitness {
@@ -84,7 +84,7 @@ impl ProcessWitness {
             asked: 0,
             said: VecDeque::new(),
             slow: BTreeMap::new(),
-            narrowed: narrowed::Inboxes::default(),
+            scoped: scoped::Inboxes::default(),
         }
     }
 
@@ -97,20 +97,20 @@ impl ProcessWitness {
         self.watch.observe(self.process, observation);
     }
 
-    /// Tells the ghost of what the engine did when it was asked last, once it knows what the engine had said before.
+    /// Reports the result of the last command, after the outputs that the engine produced before that command.
     fn done(&mut self, observation: Observation) {
         let said = Said::To(Box::new(observation));
         self.said.push_back((self.asked, said));
         self.catch_up();
     }
 
-    /// Tells the ghost of something that the driver is about to say to the engine.
+    /// Reports something that the driver is about to say to the engine.
     fn said(&mut self, engine: &Engine, observation: Observation) {
         self.asked = self.polled + engine.outputs_waiting();
         self.done(observation);
     }
 
-    /// Tells the ghost what the driver said before the next output.
+    /// Reports what the driver said before the next output.
     fn catch_up(&mut self) {
         while let Some(first) = self.said.front()
             && first.0 <= self.polled
@@ -118,7 +118,7 @@ impl ProcessWitness {
         {
             match said {
                 Said::To(observation) => self.watch.observe(self.process, *observation),
-                Said::Narrowed(present) => self.now_narrowed(present),
+                Said::Scoped(present) => self.now_scoped(present),
             }
         }
     }
@@ -145,7 +145,7 @@ impl ProcessWitness {
                 self.watch.complain(self.process, Broken::Command { what });
             }
         }
-        self.open_narrowed(engine, inbox, role, replay);
+        self.open_scoped(engine, inbox, role, replay);
     }
 
     fn opened(&mut self, flow: FlowId, role: &RoleName, slow: SlowMembers) {
@@ -214,6 +214,31 @@ impl ProcessWitness {
                 wants_reply: *wants_reply,
                 payload: payload.clone(),
             })),
+            Delivery::Large { .. } | Delivery::Chunk { .. } | Delivery::LargeEnd { .. } => {
+                self.delivered_large(inbox, delivery);
+            }
+            Delivery::Unannounced { .. } => {}
+            Delivery::Gap(gap) => {
+                self.watch.count(|statistics| statistics.gaps += 1);
+                let inbox = self.gap_seen_in(inbox, *gap);
+                self.observe(Observation::Gapped { inbox, gap: *gap });
+            }
+            Delivery::Lagged(lagged) => {
+                let lagged = *lagged;
+                let inbox = self.seen_in(inbox, lagged.origin, lagged.flow);
+                self.observe(Observation::Lagged { inbox, lagged });
+            }
+            Delivery::Started(started) => {
+                let started = *started;
+                let inbox = self.seen_in(inbox, started.origin, started.flow);
+                self.observe(Observation::Begun { inbox, started });
+            }
+        }
+    }
+
+    /// Reports the announcement, a chunk or the end of a large payload that was delivered.
+    fn delivered_large(&mut self, inbox: InboxId, delivery: &Delivery) {
+        match delivery {
             Delivery::Large {
                 origin,
                 flow,
@@ -255,7 +280,7 @@ impl ProcessWitness {
                 let seen = self.seen_in(inbox, *origin, *flow);
                 let role = self.watch.role_of(*origin, *flow);
                 if role.is_some_and(|role| role.is_narrowed()) && seen == inbox {
-                    // The node went from the site for which it was meant, and its reader gets no more.
+                    // The node left the site to which the payload was addressed, and its reader gets no more.
                     return;
                 }
                 self.observe(Observation::LargeEnded {
@@ -265,22 +290,96 @@ impl ProcessWitness {
                     end: *end,
                 });
             }
-            Delivery::Unannounced { .. } => {}
-            Delivery::Gap(gap) => {
-                self.watch.count(|statistics| statistics.gaps += 1);
-                let inbox = self.gap_seen_in(inbox, *gap);
-                self.observe(Observation::Gapped { inbox, gap: *gap });
+            _ => unreachable!("not a part of a large payload"),
+        }
+    }
+
+    /// Reports the start of the process, with its clock and its broadcast inbox.
+    fn saw_start(&mut self, engine: &Engine, everyone: InboxId) {
+        let (name, identity) = (self.name, engine.identity());
+        self.observe(Observation::Started { name, identity });
+        let clock = self.clock;
+        self.observe(Observation::ClockSet { clock });
+        self.starts_at(engine);
+        self.took_up(engine, everyone, &RoleName::everyone(), 0);
+    }
+
+    /// Reports the announcement, a chunk or the end of a large payload that was sent.
+    fn saw_large(&mut self, engine: &Engine, sight: Sight<'_>) {
+        match sight {
+            Sight::Announced {
+                flow,
+                role,
+                mode,
+                accepted,
+                large,
+                length,
+            } => {
+                let batch = announcement(large);
+                self.accepted(engine, (flow, role, mode), accepted, &batch);
+                let sending = Sending {
+                    flow: large,
+                    role: role.clone(),
+                    mode: mode.dissemination.into(),
+                    first: Seq(0),
+                    last: Seq(0),
+                    members: accepted.members,
+                    holders: holders(engine, flow, role),
+                    batch,
+                };
+                self.larges.insert(large, sending);
+                self.watch.opened(self.process, large, role);
+                let slow = self.slow.get(&flow).copied();
+                let flow = large;
+                self.done(Observation::Announced { flow, length });
+                if let Some(SlowMembers::Evict { after }) = slow {
+                    self.done(Observation::Evicts { flow, after });
+                }
             }
-            Delivery::Lagged(lagged) => {
-                let lagged = *lagged;
-                let inbox = self.seen_in(inbox, lagged.origin, lagged.flow);
-                self.observe(Observation::Lagged { inbox, lagged });
+            Sight::SentChunk { flow, chunk } => {
+                self.sent_of_large(flow, Batch::single(chunk.clone(), None));
             }
-            Delivery::Started(started) => {
-                let started = *started;
-                let inbox = self.seen_in(inbox, started.origin, started.flow);
-                self.observe(Observation::Begun { inbox, started });
+            Sight::SentEnd { flow, complete } => {
+                self.done(Observation::Ended { flow, complete });
+                self.sent_of_large(flow, end(complete));
+                self.larges.remove(&flow);
             }
+            _ => unreachable!("not a part of a large payload"),
+        }
+    }
+
+    /// Reports a call that the driver made, cancelled or answered.
+    fn saw_call(&mut self, engine: &Engine, sight: Sight<'_>) {
+        match sight {
+            Sight::Gathers {
+                call,
+                role,
+                deadline,
+            } => {
+                let to = Callee::All(engine.holders(role));
+                self.calls(Calling { call, to, deadline });
+            }
+            Sight::Calls {
+                call,
+                target,
+                kind,
+                payload,
+                deadline,
+            } => {
+                let (target, payload) = (target.clone(), payload.clone());
+                let to = Callee::One {
+                    target,
+                    kind,
+                    payload,
+                };
+                self.calls(Calling { call, to, deadline });
+            }
+            Sight::Cancels { call } => self.said(engine, Observation::Cancels { call }),
+            Sight::Replies { to, answer } => {
+                let answer = answer.clone();
+                self.said(engine, Observation::Replies { to, answer });
+            }
+            _ => unreachable!("not a part of a call"),
         }
     }
 
@@ -379,7 +478,7 @@ impl ProcessWitness {
             let inboxes = self.inboxes.iter();
             let whole =
                 inboxes.filter_map(|(&inbox, role)| Some((inbox, own_registration(engine, role)?)));
-            let registrations = whole.chain(self.narrowed_registrations()).collect();
+            let registrations = whole.chain(self.scoped_registrations()).collect();
             self.observe(Observation::Renewed {
                 identity,
                 registrations,
@@ -410,14 +509,7 @@ impl Witness for ProcessWitness {
     fn saw(&mut self, engine: &Engine, sight: Sight<'_>) {
         self.watch.count(|statistics| statistics.events += 1);
         match sight {
-            Sight::Started { everyone } => {
-                let (name, identity) = (self.name, engine.identity());
-                self.observe(Observation::Started { name, identity });
-                let clock = self.clock;
-                self.observe(Observation::ClockSet { clock });
-                self.starts_at(engine);
-                self.took_up(engine, everyone, &RoleName::everyone(), 0);
-            }
+            Sight::Started { everyone } => self.saw_start(engine, everyone),
             Sight::Asks => {
                 self.asked = self.polled + engine.outputs_waiting();
                 for (&flow, sending) in &mut self.larges {
@@ -438,7 +530,7 @@ impl Witness for ProcessWitness {
                     self.watch.reach(Probe::DroppedUntaken);
                 }
                 self.said(engine, Observation::Dropped { inbox });
-                self.close_narrowed(inbox);
+                self.close_scoped(inbox);
             }
             Sight::Accepted {
                 flow,
@@ -447,71 +539,13 @@ impl Witness for ProcessWitness {
                 accepted,
                 batch,
             } => self.accepted(engine, (flow, role, mode), accepted, batch),
-            Sight::Announced {
-                flow,
-                role,
-                mode,
-                accepted,
-                large,
-                length,
-            } => {
-                let batch = announcement(large);
-                self.accepted(engine, (flow, role, mode), accepted, &batch);
-                let sending = Sending {
-                    flow: large,
-                    role: role.clone(),
-                    mode: mode.dissemination.into(),
-                    first: Seq(0),
-                    last: Seq(0),
-                    members: accepted.members,
-                    holders: holders(engine, flow, role),
-                    batch,
-                };
-                self.larges.insert(large, sending);
-                self.watch.opened(self.process, large, role);
-                let slow = self.slow.get(&flow).copied();
-                let flow = large;
-                self.done(Observation::Announced { flow, length });
-                if let Some(SlowMembers::Evict { after }) = slow {
-                    self.done(Observation::Evicts { flow, after });
-                }
+            Sight::Announced { .. } | Sight::SentChunk { .. } | Sight::SentEnd { .. } => {
+                self.saw_large(engine, sight);
             }
-            Sight::SentChunk { flow, chunk } => {
-                self.sent_of_large(flow, Batch::single(chunk.clone(), None));
-            }
-            Sight::SentEnd { flow, complete } => {
-                self.done(Observation::Ended { flow, complete });
-                self.sent_of_large(flow, end(complete));
-                self.larges.remove(&flow);
-            }
-            Sight::Gathers {
-                call,
-                role,
-                deadline,
-            } => {
-                let to = Callee::All(engine.holders(role));
-                self.calls(Calling { call, to, deadline });
-            }
-            Sight::Calls {
-                call,
-                target,
-                kind,
-                payload,
-                deadline,
-            } => {
-                let (target, payload) = (target.clone(), payload.clone());
-                let to = Callee::One {
-                    target,
-                    kind,
-                    payload,
-                };
-                self.calls(Calling { call, to, deadline });
-            }
-            Sight::Cancels { call } => self.said(engine, Observation::Cancels { call }),
-            Sight::Replies { to, answer } => {
-                let answer = answer.clone();
-                self.said(engine, Observation::Replies { to, answer });
-            }
+            Sight::Gathers { .. }
+            | Sight::Calls { .. }
+            | Sight::Cancels { .. }
+            | Sight::Replies { .. } => self.saw_call(engine, sight),
             Sight::Hears(input) => self.hears(engine, input),
             Sight::Polled(output) => {
                 self.says(engine.identity().id, output);
@@ -539,14 +573,14 @@ impl Witness for ProcessWitness {
 }
 
 impl Sending {
-    /// Whoever is left out is not meant from here on.
+    /// Removes the members that were left out from the destination set.
     fn go_on_without(&mut self, left_out: &[NodeId]) {
         if left_out.is_empty() {
             return;
         }
-        let meant = self.holders.iter();
-        let meant = meant.filter(|holder| !left_out.contains(&holder.node));
-        self.holders = meant.copied().collect();
+        let addressed = self.holders.iter();
+        let addressed = addressed.filter(|holder| !left_out.contains(&holder.node));
+        self.holders = addressed.copied().collect();
         self.members = self.holders.len();
     }
 }

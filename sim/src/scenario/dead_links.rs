@@ -1,21 +1,21 @@
-//! Links die, a node stops or crashes and comes back, and then everybody calls everybody.
+//! Links die, a node stops or crashes and comes back, and then every node calls every other.
 
 use rolecast_membership::Profile;
 use rolecast_protocol::Limits;
 
 use super::Scenario;
-use crate::exhaust::joins_all;
-use crate::plan::{
-    Breakage, CutShape, FOREVER_US, Fault, FaultPlan, Manner, Restart, Slot, Span, Way,
-};
 use crate::random::{Purpose, Stream};
-use crate::workload::{Ask, Choice, Operation, Workload};
+use crate::scenario::plan::{
+    Breakage, CutShape, Edge, FOREVER_US, Fault, FaultPlan, Manner, Restart, Slot, Span,
+};
+use crate::scenario::workload::{Ask, Choice, Operation, Workload};
+use crate::search::exhaust::joins_all;
 
-/// When links die: by then everybody knows everybody.
+/// When links die; by then all nodes know each other.
 const CUT_US: u64 = 5_000_000;
-/// By then everybody has gone around the dead links.
+/// By this time all nodes route around the dead links.
 const AROUND_US: u64 = 25_000_000;
-/// Whoever came back is known to all after this.
+/// All nodes know a restarted node after this time.
 const KNOWN_US: (u64, u64) = (11_000_000, 21_000_000);
 /// For so long calls are made.
 const CALLS_US: u64 = 30_000_000;
@@ -39,7 +39,7 @@ impl Scenario {
                 spans: vec![Span {
                     after_us: 0,
                     for_us,
-                    ways: dead,
+                    edges: dead,
                 }],
             };
             put(CUT_US, what);
@@ -86,15 +86,15 @@ impl Scenario {
 }
 
 /// The links that work and the paths that do not: those that work join all nodes.
-fn links(stream: &mut Stream, nodes: Slot) -> (Vec<Way>, Vec<Way>) {
+fn links(stream: &mut Stream, nodes: Slot) -> (Vec<Edge>, Vec<Edge>) {
     let pairs = (0..nodes).flat_map(|a| (a + 1..nodes).map(move |b| (a, b)));
-    let mut alive: Vec<Way> = pairs.collect();
+    let mut alive: Vec<Edge> = pairs.collect();
     let mut dead = Vec::new();
     let mut tried = alive.clone();
     stream.shuffle(&mut tried);
     tried.truncate(stream.index(tried.len() + 1));
     for pair in tried {
-        let rest: Vec<Way> = alive.iter().copied().filter(|way| *way != pair).collect();
+        let rest: Vec<Edge> = alive.iter().copied().filter(|edge| *edge != pair).collect();
         if !joins_all(nodes, &rest) {
             continue;
         }
@@ -109,7 +109,7 @@ fn links(stream: &mut Stream, nodes: Slot) -> (Vec<Way>, Vec<Way>) {
     (alive, dead)
 }
 
-/// Everybody calls holders in turn, and each node by its name.
+/// Every node calls the holders in turn, and each node by its id.
 fn calls(stream: &mut Stream, nodes: Slot, from_us: u64) -> Workload {
     let mut held: Vec<Vec<u8>> = (0..nodes)
         .map(|_| {

@@ -6,9 +6,9 @@ use rolecast_membership::{Profile, Time};
 use rolecast_protocol::Limits;
 
 use super::{Family, Level, NetworkShape, Scenario};
-use crate::plan::{FaultPlan, Slot};
 use crate::random::{Purpose, Stream};
-use crate::workload::{Draft, Workload};
+use crate::scenario::plan::{FaultPlan, Slot};
+use crate::scenario::workload::{Draft, Workload};
 
 impl Scenario {
     /// The scenario of a seed, of the family that the seed draws; `nodes` overrides the number of nodes that it draws.
@@ -29,38 +29,12 @@ impl Scenario {
             Profile::Lan
         };
         let network = NetworkShape::draw(&mut stream);
-        let (links_max, link_idle) = draw_rest(seed, nodes);
-        let limits = Limits {
-            replay_bytes: draw_replay_bytes(seed),
-            links_max,
-            link_idle,
-            ..draw_limits(&mut stream)
-        };
-        let limits = match family.tight {
-            true => tighten(seed, limits),
-            false => limits,
-        };
+        let limits = draw_family_limits(family, seed, nodes, &mut stream);
         let window = Duration::from_secs(stream.between(family.window_s.0, family.window_s.1));
         let starts_us = draw_starts(&mut stream, nodes);
         // Most runs begin when all know all; some while the mesh still forms.
         let settled = Time::from_millis(if stream.percent(80) { 4_000 } else { 200 });
-        let bytes_max = u32::try_from(limits.payload_bytes_max.min(limits.flow_window_bytes / 4))
-            .unwrap_or(u32::MAX);
-        let workload = Workload::draw(Draft {
-            seed,
-            style: family.style,
-            spread: family.spread,
-            safe_percent: family.safe_percent,
-            usual_percent: family.usual_percent,
-            nodes,
-            from: settled,
-            window,
-            bytes_max: bytes_max.min(BYTES_MAX),
-        });
-        let workload = match family.tight {
-            true => workload.without_haste(),
-            false => workload,
-        };
+        let workload = draw_workload(family, seed, nodes, (settled, window), &limits);
         let busy: Vec<_> = workload
             .operations
             .iter()
@@ -81,9 +55,9 @@ impl Scenario {
             Some(core) => plan.with_outsiders(seed, nodes, core, settled + window),
             None => plan,
         };
-        // Whoever is out of reach for good is waited for before what it may have is given up.
+        // Receivers wait for a member that stays unreachable before they give up the messages that it may have.
         let patience_us = micros(limits.forget_after);
-        // And whoever is to hold a message may live on without being known.
+        // Likewise, a member that has to hold a k-safe message may be alive without being known.
         let waits = core.is_some() || family.lasting || workload.is_ever_safe();
         let bound_us = bound_us(profile) + if waits { patience_us } else { 0 };
         let scenario = Scenario {
@@ -105,6 +79,48 @@ impl Scenario {
             true => scenario.with_dead_links(),
             false => scenario,
         }
+    }
+}
+
+/// Draws the limits of all engines, tightened if the family asks for that.
+fn draw_family_limits(family: &Family, seed: u64, nodes: Slot, stream: &mut Stream) -> Limits {
+    let (links_max, link_idle) = draw_rest(seed, nodes);
+    let limits = Limits {
+        replay_bytes: draw_replay_bytes(seed),
+        links_max,
+        link_idle,
+        ..draw_limits(stream)
+    };
+    match family.tight {
+        true => tighten(seed, limits),
+        false => limits,
+    }
+}
+
+/// Draws the operations of the time `window` after `settled`, with payloads that fit the limits.
+fn draw_workload(
+    family: &Family,
+    seed: u64,
+    nodes: Slot,
+    (settled, window): (Time, Duration),
+    limits: &Limits,
+) -> Workload {
+    let bytes_max = u32::try_from(limits.payload_bytes_max.min(limits.flow_window_bytes / 4))
+        .unwrap_or(u32::MAX);
+    let workload = Workload::draw(Draft {
+        seed,
+        style: family.style,
+        spread: family.spread,
+        safe_percent: family.safe_percent,
+        usual_percent: family.usual_percent,
+        nodes,
+        from: settled,
+        window,
+        bytes_max: bytes_max.min(BYTES_MAX),
+    });
+    match family.tight {
+        true => workload.without_haste(),
+        false => workload,
     }
 }
 
@@ -149,9 +165,9 @@ fn draw_limits(stream: &mut Stream) -> Limits {
     }
 }
 
-/// Room for little more than one window, to a few, on the way to a member.
+/// Limits the session with a member to between little more than one window and a few windows.
 fn tighten(seed: u64, limits: Limits) -> Limits {
-    // With dice of their own, so that the rest is what it would be without them.
+    // A separate random stream, so that these draws do not shift the others.
     let mut stream = Stream::new(seed, Purpose::Workload, 9_000_000);
     let flow_window_bytes = usize_from(stream.magnitude(8 << 10, 64 << 10));
     Limits {
@@ -163,9 +179,9 @@ fn tighten(seed: u64, limits: Limits) -> Limits {
     }
 }
 
-/// How many links nodes keep that nobody uses, and how soon the others rest: often there is no limit.
+/// Draws how many idle links a node keeps, and how soon it closes the others; often there is no limit.
 fn draw_rest(seed: u64, nodes: Slot) -> (usize, Duration) {
-    // With dice of their own, so that the rest is what it would be without them.
+    // A separate random stream, so that these draws do not shift the others.
     let mut stream = Stream::new(seed, Purpose::Workload, 6_000_000);
     let usual = Limits::default();
     // Large meshes are there to be measured.
@@ -181,7 +197,7 @@ fn draw_rest(seed: u64, nodes: Slot) -> (usize, Duration) {
 
 /// How much of each flow nodes keep for those that come later.
 fn draw_replay_bytes(seed: u64) -> usize {
-    // With dice of their own, so that the rest is what it would be without them.
+    // A separate random stream, so that these draws do not shift the others.
     let mut stream = Stream::new(seed, Purpose::Workload, 5_000_000);
     *stream.pick(&[0, 4 << 10, 1 << 20])
 }
@@ -240,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn scenarios_survive_the_way_through_json() {
+    fn scenarios_survive_a_json_round_trip() {
         for seed in 0..50 {
             let text = written(&Scenario::draw(seed, None));
             let back: Scenario = serde_json::from_str(&text).expect("as written");

@@ -2,9 +2,9 @@
 
 use rolecast_protocol::Dissemination;
 
-use crate::plan::{FaultKind, Recipe, Slot};
 use crate::random::{Purpose, Stream};
-use crate::workload::Style;
+use crate::scenario::plan::{FaultKind, Recipe, Slot};
+use crate::scenario::workload::Style;
 
 /// A family of scenarios: every seed draws another one of it.
 #[derive(Clone, Copy, Debug)]
@@ -19,9 +19,9 @@ pub struct Family {
     pub(super) style: Style,
     /// How multicasts spread: one of these.
     pub(super) spread: &'static [Dissemination],
-    /// So many of a hundred multicasts wait until several members hold them.
+    /// The percentage of multicasts that are k-safe.
     pub(super) safe_percent: u32,
-    /// So many of a hundred multicasts are in the usual order.
+    /// The percentage of multicasts that are in the usual order.
     pub(super) usual_percent: u32,
     /// How many nodes there are: one of these.
     pub(super) nodes: &'static [Slot],
@@ -29,13 +29,13 @@ pub struct Family {
     pub(super) window_s: (u64, u64),
     /// Whether cuts and the like last for minutes, and all is asked for once more when they are over.
     pub(super) lasting: bool,
-    /// Whether there is room for little more than one window on the way to a member, and every sender waits for that.
+    /// Whether the session with a member has room for little more than one window, and every sender waits for room.
     pub(super) tight: bool,
-    /// Whether links die, a node restarts, and everybody calls everybody when all is settled; what may break and what is asked for otherwise is left out.
+    /// Whether links die, a node restarts, and all nodes call each other once the mesh has settled; this replaces the recipe and the style.
     pub(super) dead_links: bool,
-    /// So many of a hundred seeds end with a core that works while the rest stays broken for good.
+    /// The percentage of seeds that end with a core that works while the rest stays broken for good.
     pub(super) core_percent: u32,
-    /// How many of all seeds that name no family are of this one, of the sum over all families.
+    /// The family's relative weight among the seeds that name no family.
     weight: u32,
 }
 
@@ -117,7 +117,7 @@ pub const FAMILIES: [Family; 21] = [
     },
     Family {
         name: "tight",
-        about: "As crash-mid-multicast, where links die and little room is left on the way to whoever fetches what it misses.",
+        about: "As crash-mid-multicast, where links die and little room is left in the session with a member that fetches what it misses.",
         recipe: Recipe {
             kinds: &[
                 FaultKind::Crash,
@@ -224,7 +224,7 @@ pub const FAMILIES: [Family; 21] = [
     },
     Family {
         name: "eager",
-        about: "As crash-mid-multicast, with multicasts that every receiver passes on, and some that nobody does.",
+        about: "As crash-mid-multicast, with multicasts that every receiver passes on, and some that none does.",
         recipe: Recipe {
             kinds: &[
                 FaultKind::Crash,
@@ -350,7 +350,7 @@ pub const FAMILIES: [Family; 21] = [
     },
     Family {
         name: "core",
-        about: "A core stays connected while everybody else is broken for good.",
+        about: "A core stays connected while all other nodes are broken for good.",
         recipe: Recipe {
             shares: &[8, 15],
             ..SWARM
@@ -383,7 +383,7 @@ pub const FAMILIES: [Family; 21] = [
     },
     Family {
         name: "dead-links",
-        about: "Links die, a node restarts, and everybody calls everybody, over others where there is no link.",
+        about: "Links die, a node restarts, and every node calls every other, over a route where there is no link.",
         recipe: Recipe::NONE,
         style: Style::Idle,
         nodes: &[3, 3, 4, 4, 5],

@@ -1,10 +1,10 @@
-//! What a scenario has to be like before it is run: one that was read may have been written by anybody.
+//! Validates a scenario before it is run, because a replay line is untrusted input.
 
 use std::collections::BTreeSet;
 
 use super::{NetworkShape, Scenario};
-use crate::plan::{Breakage, Fault, Harm, Manner, Paths, Slot, Span};
-use crate::workload::{Ask, Operation, SITES};
+use crate::scenario::plan::{Breakage, Fault, Harm, Manner, Paths, Slot, Span};
+use crate::scenario::workload::{Ask, Operation, SITES};
 
 /// Why a scenario cannot be run.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,7 +17,7 @@ pub const NODES_MAX: Slot = 5_000;
 const TIME_MAX_US: u64 = 86_400_000_000;
 /// The largest payload.
 const BYTES_MAX: u32 = 16 << 20;
-/// Numbers of faults and of parts of cuts are combined into one number, from which dice follow.
+/// The numbers of a fault and of a part of a cut are combined into one number, which seeds a random stream.
 const FAULT_IDS: u32 = 1 << 24;
 const SPANS_MAX: usize = 256;
 
@@ -211,7 +211,7 @@ fn is_sane(fault: &Fault) -> bool {
 }
 
 fn is_sane_span(span: &Span) -> bool {
-    let elsewhere = span.ways.iter().all(|(from, to)| from != to);
+    let elsewhere = span.edges.iter().all(|(from, to)| from != to);
     elsewhere && span.after_us <= TIME_MAX_US
 }
 

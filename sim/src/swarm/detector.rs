@@ -13,7 +13,7 @@ pub enum Heard {
         /// The peer.
         peer: Place,
         /// Its incarnation.
-        life: u64,
+        incarnation: u64,
     },
     /// The link to this peer is gone.
     Unlinked(Place),
@@ -60,8 +60,8 @@ pub enum Act {
     Alive {
         /// Which node.
         who: Place,
-        /// Which life.
-        life: u64,
+        /// Which incarnation.
+        incarnation: u64,
     },
     /// A node is down, or was declared down by others.
     Down {
@@ -70,8 +70,8 @@ pub enum Act {
     },
     /// This node goes on in another incarnation.
     Renewed {
-        /// Which life.
-        life: u64,
+        /// Which incarnation.
+        incarnation: u64,
     },
     /// A node's roles are known as they are in this version.
     Role {
@@ -86,14 +86,14 @@ pub enum Act {
 pub trait Detector: Sized {
     /// Whether packets go over links, which have to be opened first.
     const LINKED: bool;
-    /// Whether whoever drives it runs timers before what arrived while it was blocked.
+    /// Whether its driver runs due timers before the packets that arrived while it was blocked.
     const TIMERS_FIRST: bool;
 
-    /// A node that knows nobody, in this life.
-    fn new(place: Place, life: u64, size: usize, seed: u64, now: Time) -> Self;
+    /// A node in this incarnation that knows no peers.
+    fn new(place: Place, incarnation: u64, size: usize, seed: u64, now: Time) -> Self;
 
-    /// The life it is in.
-    fn life(&self) -> u64;
+    /// Its current incarnation.
+    fn incarnation(&self) -> u64;
 
     /// Of how many other nodes it remembers something, whether they live or not.
     fn remembered(&self) -> usize;

@@ -13,11 +13,11 @@ use super::{Arrival, Happening, LINK_IDLE, Slowness, Swarm};
 /// The steps by which a link is opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Leg {
-    /// To whoever is dialled.
+    /// From the dialler to the dialled node.
     Initial,
     /// Back to the dialler, for whom the link is up then.
     Answer,
-    /// To whoever is dialled, for whom it is up from here on too.
+    /// To the dialled node, for which the link is then up too.
     Finished,
 }
 
@@ -84,8 +84,14 @@ impl<D: Detector> Swarm<D> {
         if D::LINKED {
             self.dial(from, to);
         } else {
-            let life = self.views.present[to];
-            self.hear(from, Heard::Linked { peer: to, life });
+            let incarnation = self.views.present[to];
+            self.hear(
+                from,
+                Heard::Linked {
+                    peer: to,
+                    incarnation,
+                },
+            );
         }
     }
 
@@ -107,8 +113,8 @@ impl<D: Detector> Swarm<D> {
             return;
         }
         link.up[slot] = true;
-        let life = self.views.present[peer];
-        self.hear(end, Heard::Linked { peer, life });
+        let incarnation = self.views.present[peer];
+        self.hear(end, Heard::Linked { peer, incarnation });
         if let Some(bytes) = self.links.waiting.remove(&(end, peer)) {
             self.send_datagram(end, peer, bytes);
         }
@@ -158,14 +164,22 @@ impl<D: Detector> Swarm<D> {
         }
     }
 
-    /// Says to all peers in which life this node goes on.
-    pub(super) fn greet_again(&mut self, from: Place, life: u64) {
+    /// Tells all peers in which incarnation this node continues.
+    pub(super) fn greet_again(&mut self, from: Place, incarnation: u64) {
         for to in 0..self.nodes.len() {
             if D::LINKED
                 && to != from
                 && let Some(link) = self.links.up(from, to)
             {
-                self.send_in_order(from, to, Arrival::Hello { from, link, life });
+                self.send_in_order(
+                    from,
+                    to,
+                    Arrival::Hello {
+                        from,
+                        link,
+                        incarnation,
+                    },
+                );
             }
         }
     }
@@ -198,9 +212,19 @@ impl<D: Detector> Swarm<D> {
                     self.hear(to, Heard::Frame { from, bytes });
                 }
             }
-            Arrival::Hello { from, link, life } => {
+            Arrival::Hello {
+                from,
+                link,
+                incarnation,
+            } => {
                 if self.links.up(to, from) == Some(link) {
-                    self.hear(to, Heard::Linked { peer: from, life });
+                    self.hear(
+                        to,
+                        Heard::Linked {
+                            peer: from,
+                            incarnation,
+                        },
+                    );
                 }
             }
             Arrival::Handshake { from, link, leg } => self.on_leg(to, from, link, leg),
@@ -229,7 +253,7 @@ impl<D: Detector> Swarm<D> {
         }
     }
 
-    /// Closes this node's links to whom it has not been able to hear for the idle time, at both ends.
+    /// Closes, at both ends, this node's links to peers that it has not heard for the idle time.
     pub(super) fn close_idle_links(&mut self, place: Place) {
         let gone = |swarm: &Self, place: Place| {
             let node = &swarm.nodes[place];

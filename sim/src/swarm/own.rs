@@ -13,14 +13,14 @@ use super::detector::{Act, Detector, Heard, Place};
 /// A node of this project's membership, with one of its profiles.
 pub struct Own<P = Lan> {
     membership: Membership,
-    /// Takes turns, so that every change is one.
+    /// Toggles, so that every role change really changes the record.
     holds: bool,
     profile: PhantomData<P>,
 }
 
 /// A profile as a type, since a swarm makes its nodes by theirs.
 pub trait Profiled {
-    /// It.
+    /// The profile.
     const PROFILE: Profile;
 }
 
@@ -49,9 +49,9 @@ impl<P: Profiled> Detector for Own<P> {
     const LINKED: bool = true;
     const TIMERS_FIRST: bool = false;
 
-    fn new(place: Place, life: u64, _size: usize, seed: u64, now: Time) -> Self {
+    fn new(place: Place, incarnation: u64, _size: usize, seed: u64, now: Time) -> Self {
         let config = Config {
-            record: Record::new(identity(place, life)),
+            record: Record::new(identity(place, incarnation)),
             seeds: Vec::new(),
             profile: P::PROFILE,
         };
@@ -62,7 +62,7 @@ impl<P: Profiled> Detector for Own<P> {
         }
     }
 
-    fn life(&self) -> u64 {
+    fn incarnation(&self) -> u64 {
         self.membership.record().identity.epoch.0
     }
 
@@ -72,7 +72,9 @@ impl<P: Profiled> Detector for Own<P> {
 
     fn handle(&mut self, now: Time, heard: Heard) {
         let input = match heard {
-            Heard::Linked { peer, life } => Input::PeerConnected(identity(peer, life)),
+            Heard::Linked { peer, incarnation } => {
+                Input::PeerConnected(identity(peer, incarnation))
+            }
             Heard::Unlinked(peer) => Input::PeerDisconnected(id(peer)),
             Heard::Datagram { from, bytes } => Input::Datagram {
                 from: id(from),
@@ -126,10 +128,10 @@ impl<P: Profiled> Detector for Own<P> {
     }
 }
 
-fn identity(place: Place, life: u64) -> Identity {
+fn identity(place: Place, incarnation: u64) -> Identity {
     Identity {
         id: id(place),
-        epoch: Epoch(life),
+        epoch: Epoch(incarnation),
         addr: addr(place),
     }
 }
@@ -168,7 +170,7 @@ fn place_at(addr: SocketAddr) -> Place {
 fn tell(event: Event) -> Option<Act> {
     let alive = |record: &Record| Act::Alive {
         who: place_of(record.identity.id),
-        life: record.identity.epoch.0,
+        incarnation: record.identity.epoch.0,
     };
     Some(match event {
         Event::Joined(record) => alive(&record),
@@ -181,7 +183,7 @@ fn tell(event: Event) -> Option<Act> {
             who: place_of(who.id),
         },
         Event::Renewed(identity) => Act::Renewed {
-            life: identity.epoch.0,
+            incarnation: identity.epoch.0,
         },
         Event::Suspected(_) | Event::AliveAgain(_) | Event::Superseded(_) => return None,
     })

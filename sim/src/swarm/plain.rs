@@ -27,11 +27,11 @@ use super::detector::{Act, Detector, Heard, Place};
 /// Its user chooses whether timers that fell due while the process was blocked run before what arrived meanwhile.
 /// Where each timer is a task that sleeps, as in `foca`'s own example, they do: the tasks are woken while the packets are still in the socket.
 pub struct PlainFoca<const TIMERS_FIRST: bool> {
-    foca: Foca<Life, PostcardCodec, ChaCha8Rng, Roles>,
+    foca: Foca<Incarnation, PostcardCodec, ChaCha8Rng, Roles>,
     place: Place,
     effects: Effects,
     /// By deadline, and then in the order in which they were asked for.
-    timers: BTreeMap<(Time, u64), Timer<Life>>,
+    timers: BTreeMap<(Time, u64), Timer<Incarnation>>,
     submitted: u64,
     version: u64,
     news: Rc<RefCell<Vec<(Place, u64)>>>,
@@ -39,17 +39,17 @@ pub struct PlainFoca<const TIMERS_FIRST: bool> {
 
 /// An identity as an application would choose it: an address, and a number that rises.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Life {
+struct Incarnation {
     addr: SocketAddr,
-    life: u64,
+    incarnation: u64,
 }
 
-impl Life {
-    fn new(place: Place, life: u64) -> Self {
+impl Incarnation {
+    fn new(place: Place, incarnation: u64) -> Self {
         let [.., high, low] = (place as u64).to_be_bytes();
-        Life {
+        Incarnation {
             addr: ([10, 0, high, low], 7400).into(),
-            life,
+            incarnation,
         }
     }
 
@@ -64,12 +64,15 @@ impl Life {
     }
 }
 
-impl foca::Identity for Life {
+impl foca::Identity for Incarnation {
     type Addr = SocketAddr;
 
     fn renew(&self) -> Option<Self> {
-        let life = self.life + 1;
-        Some(Life { life, ..*self })
+        let incarnation = self.incarnation + 1;
+        Some(Incarnation {
+            incarnation,
+            ..*self
+        })
     }
 
     fn addr(&self) -> SocketAddr {
@@ -77,7 +80,7 @@ impl foca::Identity for Life {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        self.life > adversary.life
+        self.incarnation > adversary.incarnation
     }
 }
 
@@ -96,14 +99,14 @@ impl Invalidates for RolesOf {
     }
 }
 
-impl BroadcastHandler<Life> for Roles {
+impl BroadcastHandler<Incarnation> for Roles {
     type Key = RolesOf;
     type Error = Infallible;
 
     fn receive_item(
         &mut self,
         data: &[u8],
-        _: Option<&Life>,
+        _: Option<&Incarnation>,
     ) -> Result<Option<RolesOf>, Infallible> {
         let number = |from: usize| {
             let bytes = data.get(from..).and_then(|rest| rest.first_chunk());
@@ -125,31 +128,35 @@ impl BroadcastHandler<Life> for Roles {
 #[derive(Default)]
 struct Effects {
     acts: VecDeque<Act>,
-    timers: Vec<(Duration, Timer<Life>)>,
+    timers: Vec<(Duration, Timer<Incarnation>)>,
 }
 
-impl Runtime<Life> for Effects {
-    fn notify(&mut self, notification: Notification<'_, Life>) {
-        let alive = |life: &Life| Act::Alive {
-            who: life.place(),
-            life: life.life,
+impl Runtime<Incarnation> for Effects {
+    fn notify(&mut self, notification: Notification<'_, Incarnation>) {
+        let alive = |incarnation: &Incarnation| Act::Alive {
+            who: incarnation.place(),
+            incarnation: incarnation.incarnation,
         };
         match notification {
-            Notification::MemberUp(life) => self.acts.push_back(alive(life)),
-            Notification::MemberDown(life) => self.acts.push_back(Act::Down { who: life.place() }),
+            Notification::MemberUp(incarnation) => self.acts.push_back(alive(incarnation)),
+            Notification::MemberDown(incarnation) => self.acts.push_back(Act::Down {
+                who: incarnation.place(),
+            }),
             Notification::Rename(_, after) => self.acts.push_back(alive(after)),
-            Notification::Rejoin(life) => self.acts.push_back(Act::Renewed { life: life.life }),
+            Notification::Rejoin(incarnation) => self.acts.push_back(Act::Renewed {
+                incarnation: incarnation.incarnation,
+            }),
             _ => {}
         }
     }
 
-    fn send_to(&mut self, to: Life, data: &[u8]) {
+    fn send_to(&mut self, to: Incarnation, data: &[u8]) {
         let bytes = Bytes::copy_from_slice(data);
         let to = to.place();
         self.acts.push_back(Act::Datagram { to, bytes });
     }
 
-    fn submit_after(&mut self, timer: Timer<Life>, after: Duration) {
+    fn submit_after(&mut self, timer: Timer<Incarnation>, after: Duration) {
         self.timers.push((after, timer));
     }
 }
@@ -178,7 +185,7 @@ impl<const TIMERS_FIRST: bool> Detector for PlainFoca<TIMERS_FIRST> {
     const LINKED: bool = false;
     const TIMERS_FIRST: bool = TIMERS_FIRST;
 
-    fn new(place: Place, life: u64, size: usize, seed: u64, _: Time) -> Self {
+    fn new(place: Place, incarnation: u64, size: usize, seed: u64, _: Time) -> Self {
         let size = u32::try_from(size).ok().and_then(NonZeroU32::new);
         let config = Config::new_lan(size.expect("a mesh has nodes"));
         let news = Rc::default();
@@ -189,7 +196,7 @@ impl<const TIMERS_FIRST: bool> Detector for PlainFoca<TIMERS_FIRST> {
         let rng = ChaCha8Rng::seed_from_u64(seed);
         PlainFoca {
             foca: Foca::with_custom_broadcast(
-                Life::new(place, life),
+                Incarnation::new(place, incarnation),
                 config,
                 rng,
                 PostcardCodec,
@@ -204,8 +211,8 @@ impl<const TIMERS_FIRST: bool> Detector for PlainFoca<TIMERS_FIRST> {
         }
     }
 
-    fn life(&self) -> u64 {
-        self.foca.identity().life
+    fn incarnation(&self) -> u64 {
+        self.foca.identity().incarnation
     }
 
     fn remembered(&self) -> usize {
@@ -215,8 +222,8 @@ impl<const TIMERS_FIRST: bool> Detector for PlainFoca<TIMERS_FIRST> {
     fn handle(&mut self, now: Time, heard: Heard) {
         let effects = &mut self.effects;
         let _ = match heard {
-            Heard::Linked { peer, life } => {
-                let member = Member::alive(Life::new(peer, life));
+            Heard::Linked { peer, incarnation } => {
+                let member = Member::alive(Incarnation::new(peer, incarnation));
                 self.foca
                     .apply_many(std::iter::once(member), false, effects)
             }

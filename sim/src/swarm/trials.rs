@@ -46,7 +46,7 @@ pub struct Grid {
     pub seed: u64,
 }
 
-/// How often who was declared down that was not.
+/// Counts of false alarms, by the kind of node that was declared down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Alarms {
     /// A node that is not slow, anywhere.
@@ -94,7 +94,7 @@ pub fn false_alarms<D: Detector>(grid: Grid) -> Alarms {
 pub struct Spread {
     /// How long each took until all knew of it, in order; those that were missed are left out.
     pub times: Vec<Duration>,
-    /// How many somebody had not heard of after a minute.
+    /// How many changes some node had not heard of after a minute.
     pub missed: u64,
 }
 
@@ -113,7 +113,7 @@ pub struct RoleChanges<D> {
 }
 
 impl<D: Detector> RoleChanges<D> {
-    /// So many of a hundred packets are lost in it, and so many changes are on their way at once, at most; on average so many are made in a second.
+    /// A mesh that loses `loss_percent` percent of its packets. At most `at_once` changes spread at a time, and on average as many are made in a second.
     #[must_use]
     pub fn new(size: usize, loss_percent: u32, at_once: usize) -> Self {
         let mut swarm = Swarm::<D>::at_rest(size, 1);
@@ -142,7 +142,7 @@ impl<D: Detector> RoleChanges<D> {
         Spread { times, missed }
     }
 
-    /// Waits until so few changes are on their way, and says how many of them somebody has missed.
+    /// Waits until at most `few` changes are still spreading, and returns how many some node has missed.
     fn wait(&mut self, few: usize) -> u64 {
         let swarm = &mut self.swarm;
         let heard = swarm.run_until(PATIENCE / 2, |swarm| swarm.spreading.len() <= few);

@@ -7,10 +7,10 @@ use rolecast_protocol::Refusal;
 
 use super::{Happening, World};
 use crate::check::{Observation, ProcessId, Violation};
-use crate::network::{Act, EndId, Part, Throat};
-use crate::plan::{Breakage, FOREVER_US, Manner, Paths, Slot, Span, Way};
-use crate::probe::sometimes;
-use crate::process::State;
+use crate::report::probe::sometimes;
+use crate::scenario::plan::{Breakage, Edge, FOREVER_US, Manner, Paths, Slot, Span};
+use crate::world::network::{Act, EndId, Part, Throat};
+use crate::world::process::State;
 
 /// How long a process that was told to leave waits for its messages to be acknowledged.
 const DRAIN_MAX: Duration = Duration::from_secs(5);
@@ -57,15 +57,11 @@ impl World<'_> {
                 jitter_us,
                 ..
             } => {
-                let (extra_us, jitter_us) = (*extra_us, *jitter_us);
-                self.act_on(
-                    number,
-                    paths,
-                    Act::Slow {
-                        extra_us,
-                        jitter_us,
-                    },
-                );
+                let act = Act::Slow {
+                    extra_us: *extra_us,
+                    jitter_us: *jitter_us,
+                };
+                self.act_on(number, paths, act);
                 false
             }
             Breakage::Narrow {
@@ -99,13 +95,13 @@ impl World<'_> {
             },
             Breakage::Drift { node, ppm, .. } => self.drift(now, *node, -ppm).map(|_| ()),
             Breakage::Packets { paths, .. } | Breakage::Slow { paths, .. } => {
-                self.network.rest(self.part(number, 0), &self.ways(paths));
+                self.network.rest(self.part(number, 0), &self.edges(paths));
                 Ok(())
             }
             Breakage::Narrow { paths, .. } => {
-                let ways = self.ways(paths);
-                self.network.rest(self.part(number, 0), &ways);
-                for (from, to) in ways {
+                let edges = self.edges(paths);
+                self.network.rest(self.part(number, 0), &edges);
+                for (from, to) in edges {
                     for end in self.network.ends_between(from, to) {
                         self.network.widen(&mut self.schedule, end);
                     }
@@ -123,7 +119,7 @@ impl World<'_> {
         else {
             return;
         };
-        let Span { for_us, ways, .. } = &spans[span as usize];
+        let Span { for_us, edges, .. } = &spans[span as usize];
         let until = now + Duration::from_micros(*for_us);
         let what = match *manner {
             Manner::Drop => Act::Cut { jam: false, until },
@@ -134,9 +130,9 @@ impl World<'_> {
             },
         };
         self.trace
-            .line(now, Default::default(), format_args!("CUT {ways:?}"));
-        self.network.act(self.part(number, span), ways, what);
-        self.listen_between(ways);
+            .line(now, Default::default(), format_args!("CUT {edges:?}"));
+        self.network.act(self.part(number, span), edges, what);
+        self.listen_between(edges);
     }
 
     /// A part of a cut is mended.
@@ -146,11 +142,11 @@ impl World<'_> {
         else {
             return;
         };
-        let ways = &spans[span as usize].ways;
+        let edges = &spans[span as usize].edges;
         self.trace
-            .line(now, Default::default(), format_args!("MENDED {ways:?}"));
-        self.network.rest(self.part(number, span), ways);
-        for end in self.listen_between(ways) {
+            .line(now, Default::default(), format_args!("MENDED {edges:?}"));
+        self.network.rest(self.part(number, span), edges);
+        for end in self.listen_between(edges) {
             let jam = *manner == Manner::Jam;
             self.network.resume(&mut self.schedule, end, jam);
         }
@@ -173,7 +169,7 @@ impl World<'_> {
 
     fn act_on(&mut self, number: u32, paths: &Paths, what: Act) {
         self.network
-            .act(self.part(number, 0), &self.ways(paths), what);
+            .act(self.part(number, 0), &self.edges(paths), what);
     }
 
     fn part(&self, fault: u32, span: u32) -> Part {
@@ -181,9 +177,9 @@ impl World<'_> {
         Part { fault, span, id }
     }
 
-    fn ways(&self, paths: &Paths) -> Vec<Way> {
+    fn edges(&self, paths: &Paths) -> Vec<Edge> {
         match paths {
-            Paths::Of(ways) => ways.clone(),
+            Paths::Of(edges) => edges.clone(),
             Paths::All => {
                 let used = || (0..self.scenario.nodes).filter(|&slot| self.scenario.is_used(slot));
                 used()
@@ -210,7 +206,7 @@ impl World<'_> {
         self.clock_changed(now, node)
     }
 
-    /// A clock that goes back shows only when the next process of this place asks what time it is ([`FaultPlan::set_back`](crate::plan::FaultPlan::set_back)).
+    /// A clock that goes back shows only when the next process of this place asks what time it is ([`FaultPlan::set_back`](crate::scenario::plan::FaultPlan::set_back)).
     fn jump(&mut self, now: Time, node: Slot, by_us: i64) -> Result<bool, Violation> {
         let place = &mut self.places[usize::from(node)];
         place.wall_us = place.wall_us.saturating_add(by_us);
@@ -230,13 +226,13 @@ impl World<'_> {
         let clock = self.places[usize::from(node)].clock;
         self.processes[process.0 as usize].clock = clock;
         self.observe(now, process, Observation::ClockSet { clock })?;
-        // What it meant to do at some time of its own comes at another time.
+        // The engine's deadline falls on another moment of the run's time.
         self.processes[process.0 as usize].wake_at = None;
         self.set_wake(now, process);
         Ok(true)
     }
 
-    /// The process dies without a word.
+    /// The process dies without notice.
     pub(super) fn end_process(&mut self, now: Time, process: ProcessId) -> Result<(), Violation> {
         let ends = self.remove_process(process);
         self.trace.note(now, self.name(process), 2, 0, &[]);
@@ -244,7 +240,7 @@ impl World<'_> {
             .line(now, self.name(process), format_args!("dies"));
         for end in ends {
             self.network.down(now, end);
-            // Of what it had handed to its transport, a part had left.
+            // Only a part of what it had handed to its transport had left.
             self.network.truncate(end.other());
             self.listen(end.other());
         }
@@ -300,7 +296,12 @@ impl World<'_> {
         Ok(true)
     }
 
-    fn schedule_restart(&mut self, now: Time, node: Slot, restart: Option<crate::plan::Restart>) {
+    fn schedule_restart(
+        &mut self,
+        now: Time,
+        node: Slot,
+        restart: Option<crate::scenario::plan::Restart>,
+    ) {
         if let Some(restart) = restart {
             let at = now + Duration::from_micros(restart.after_us);
             self.schedule.put(at, Happening::Restart(node, restart));
@@ -371,7 +372,7 @@ impl World<'_> {
         entry.backlog.clear();
         let (addr, slot) = (entry.addr, entry.name.slot);
         let place = &mut self.places[usize::from(slot)];
-        // A later process with this key starts in a later life than any that this one had.
+        // A later process with this key starts with a higher epoch than any that this one had.
         place.last_epoch = place.last_epoch.max(entry.engine.identity().epoch);
         place.current = None;
         self.by_addr.remove(&addr);

@@ -9,10 +9,10 @@ use rolecast_protocol::{
 };
 
 use super::{Happening, World};
-use crate::application::{Item, LargeSender, announcement, end, payload};
 use crate::check::{Observation, ProcessId, Receiving, Sending, Violation};
-use crate::probe::sometimes;
-use crate::workload::Ask;
+use crate::report::probe::sometimes;
+use crate::scenario::workload::Ask;
+use crate::world::application::{Item, LargeSender, announcement, end, payload};
 
 impl World<'_> {
     pub(super) fn begin_large(
@@ -156,7 +156,7 @@ impl World<'_> {
         chunk: Bytes,
         ticket: Ticket,
     ) -> Result<(), Violation> {
-        self.note_way(process, origin);
+        self.note_delivery_path(process, origin);
         let seen = self.seen_in(process, inbox, (origin, flow));
         let app = &mut self.processes[process.0 as usize].app;
         let count = app.chunks.entry((inbox, origin, flow)).or_default();
@@ -205,8 +205,8 @@ impl World<'_> {
     ) -> Result<(), Violation> {
         self.reached.note_end(end);
         let seen = self.seen_in(process, inbox, (origin, flow));
-        if self.is_narrowed((origin, flow)) && seen == inbox {
-            // The node went from the site for which it was meant, and its reader gets no more.
+        if self.is_scoped((origin, flow)) && seen == inbox {
+            // The node left the site to which the payload was addressed, and its reader gets no more.
             return Ok(());
         }
         let inbox = seen;

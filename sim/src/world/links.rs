@@ -9,9 +9,9 @@ use rolecast_protocol::{Input, Reach, StreamKind};
 
 use super::{Happening, World};
 use crate::check::{ProcessId, Violation};
-use crate::film::Stamp;
-use crate::network::{EndId, EndState, Party, Settled};
-use crate::probe::sometimes;
+use crate::report::film::Stamp;
+use crate::report::probe::sometimes;
+use crate::world::network::{EndId, EndState, Party, Settled};
 
 /// An attempt to open a link.
 #[derive(Debug)]
@@ -51,11 +51,11 @@ impl World<'_> {
         });
         self.dialling.insert((process, addr), number);
         let from = self.processes[process.0 as usize].name.slot;
-        let way = match self.by_addr.get(&addr) {
+        let latency = match self.by_addr.get(&addr) {
             Some(&target) => self.network.latency(from, self.name(target).slot),
             None => REFUSAL,
         };
-        self.schedule.put(now + way, Happening::Knock(number));
+        self.schedule.put(now + latency, Happening::Knock(number));
     }
 
     pub(super) fn knock(&mut self, now: Time, number: u32) -> Result<(), Violation> {
@@ -148,12 +148,16 @@ impl World<'_> {
         )
     }
 
-    /// A transport keeps one link to each node: one to another life of the same node gives way.
+    /// A transport keeps one link to each node, so a link to another incarnation of the same node is closed.
     fn close_others(&mut self, now: Time, process: ProcessId, peer: Party) {
-        let Some(lives) = self.by_node.get(&peer.node).filter(|lives| lives.len() > 1) else {
+        let Some(incarnations) = self
+            .by_node
+            .get(&peer.node)
+            .filter(|incarnations| incarnations.len() > 1)
+        else {
             return;
         };
-        let others = lives.iter().filter(|&&other| other != peer.process);
+        let others = incarnations.iter().filter(|&&other| other != peer.process);
         let ends = others.filter_map(|&other| self.network.between(process, other));
         let is_up = |end: &EndId| {
             let end = self.network.end(*end);
@@ -274,8 +278,8 @@ impl World<'_> {
         self.network.end_mut(end).closing = true;
         let other = end.other();
         let (here, there) = self.slots_of(end);
-        let way = self.network.latency(here, there);
-        let at = self.network.last_due(other).max(now + way);
+        let latency = self.network.latency(here, there);
+        let at = self.network.last_due(other).max(now + latency);
         self.schedule.put(at, Happening::Closed { end: other });
         self.listen(other);
         if own_down {
@@ -289,7 +293,7 @@ impl World<'_> {
         self.network.listen(&mut self.schedule, end, other_runs);
     }
 
-    fn slots_of(&self, end: EndId) -> (crate::plan::Slot, crate::plan::Slot) {
+    fn slots_of(&self, end: EndId) -> (crate::scenario::plan::Slot, crate::scenario::plan::Slot) {
         (
             self.network.end(end).party.slot,
             self.network.end(end.other()).party.slot,

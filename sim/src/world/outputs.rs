@@ -8,9 +8,9 @@ use rolecast_protocol::{
 };
 
 use super::{Happening, World};
-use crate::application::{Item, announcement};
 use crate::check::{Called, Observation, ProcessId, Receiving, Violation, check_link};
-use crate::probe::sometimes;
+use crate::report::probe::sometimes;
+use crate::world::application::{Item, announcement};
 
 impl World<'_> {
     pub(super) fn output(
@@ -89,6 +89,67 @@ impl World<'_> {
         delivery: Delivery,
     ) -> Result<(), Violation> {
         let (item, observation) = match delivery {
+            Delivery::Messages { .. } | Delivery::Call { .. } => {
+                self.message_item(process, inbox, delivery)
+            }
+            Delivery::Large {
+                origin,
+                flow,
+                seq,
+                large,
+                ticket,
+                ..
+            } => {
+                self.note_delivery_path(process, origin);
+                let seen = self.seen_in(process, inbox, (origin, flow));
+                let item = Item {
+                    ticket: Some(ticket),
+                    upto: Some((origin, flow, seq.0)),
+                    announces: Some((origin, large)),
+                    ..Item::word(seen)
+                };
+                let receiving = Receiving {
+                    inbox: seen,
+                    origin,
+                    flow,
+                    first: seq,
+                    batch: announcement(large),
+                };
+                (item, Observation::Delivered(receiving))
+            }
+            Delivery::Chunk {
+                origin,
+                flow,
+                chunk,
+                ticket,
+            } => return self.chunk(now, process, (inbox, origin, flow), chunk, ticket),
+            Delivery::LargeEnd { origin, flow, end } => {
+                return self.large_end(now, process, (inbox, origin, flow), end);
+            }
+            Delivery::Unannounced { origin, large } => {
+                self.read(now, process, inbox, (origin, large));
+                return Ok(());
+            }
+            Delivery::Gap(_) | Delivery::Lagged(_) | Delivery::Started(_) => {
+                self.notice_item(now, process, inbox, delivery)?
+            }
+        };
+        self.observe(now, process, observation)?;
+        let app = &mut self.processes[process.0 as usize].app;
+        if let Some(at) = app.put(now, inbox, item) {
+            self.schedule.put(at, Happening::Take { process, inbox });
+        }
+        Ok(())
+    }
+
+    /// The inbox item and the observation for a batch or a call.
+    fn message_item(
+        &mut self,
+        process: ProcessId,
+        inbox: InboxId,
+        delivery: Delivery,
+    ) -> (Item, Observation) {
+        match delivery {
             Delivery::Messages {
                 origin,
                 flow,
@@ -96,7 +157,7 @@ impl World<'_> {
                 batch,
                 ticket,
             } => {
-                self.note_way(process, origin);
+                self.note_delivery_path(process, origin);
                 self.note_hop(process, origin, flow);
                 let upto = (origin, flow, first.0 + u64::from(batch.count()) - 1);
                 let seen = self.seen_in(process, inbox, (origin, flow));
@@ -143,44 +204,19 @@ impl World<'_> {
                     }),
                 )
             }
-            Delivery::Large {
-                origin,
-                flow,
-                seq,
-                large,
-                ticket,
-                ..
-            } => {
-                self.note_way(process, origin);
-                let seen = self.seen_in(process, inbox, (origin, flow));
-                let item = Item {
-                    ticket: Some(ticket),
-                    upto: Some((origin, flow, seq.0)),
-                    announces: Some((origin, large)),
-                    ..Item::word(seen)
-                };
-                let receiving = Receiving {
-                    inbox: seen,
-                    origin,
-                    flow,
-                    first: seq,
-                    batch: announcement(large),
-                };
-                (item, Observation::Delivered(receiving))
-            }
-            Delivery::Chunk {
-                origin,
-                flow,
-                chunk,
-                ticket,
-            } => return self.chunk(now, process, (inbox, origin, flow), chunk, ticket),
-            Delivery::LargeEnd { origin, flow, end } => {
-                return self.large_end(now, process, (inbox, origin, flow), end);
-            }
-            Delivery::Unannounced { origin, large } => {
-                self.read(now, process, inbox, (origin, large));
-                return Ok(());
-            }
+            _ => unreachable!("neither a batch nor a call"),
+        }
+    }
+
+    /// The inbox item and the observation for a notice: a gap, a lag or the start of a flow.
+    fn notice_item(
+        &mut self,
+        now: Time,
+        process: ProcessId,
+        inbox: InboxId,
+        delivery: Delivery,
+    ) -> Result<(Item, Observation), Violation> {
+        Ok(match delivery {
             Delivery::Gap(gap) => {
                 self.statistics.gaps += 1;
                 self.reached.note_gap(&gap);
@@ -188,7 +224,7 @@ impl World<'_> {
                 let inbox = match gap {
                     Gap::Range { origin, flow, .. } => self.seen_in(process, inbox, (origin, flow)),
                     Gap::DeclaredDown { .. } => {
-                        self.gap_of_narrowed(now, process, inbox, gap)?;
+                        self.gap_of_scoped(now, process, inbox, gap)?;
                         inbox
                     }
                 };
@@ -206,13 +242,8 @@ impl World<'_> {
                 let inbox = self.seen_in(process, inbox, (started.origin, started.flow));
                 (item, Observation::Begun { inbox, started })
             }
-        };
-        self.observe(now, process, observation)?;
-        let app = &mut self.processes[process.0 as usize].app;
-        if let Some(at) = app.put(now, inbox, item) {
-            self.schedule.put(at, Happening::Take { process, inbox });
-        }
-        Ok(())
+            _ => unreachable!("not a notice"),
+        })
     }
 
     fn event(&mut self, now: Time, process: ProcessId, event: Event) -> Result<(), Violation> {

@@ -6,13 +6,13 @@ use rolecast_membership::{Epoch, Identity, NodeId, Record, Time};
 use rolecast_protocol::{Config, Engine};
 
 use super::{Happening, World};
-use crate::application::Application;
 use crate::check::{Name, Observation, ProcessId, Violation};
 use crate::clock::Clock;
-use crate::plan::{Restart, Slot};
-use crate::probe::sometimes;
-use crate::process::{Process, address};
 use crate::random::{Purpose, Stream, derive};
+use crate::report::probe::sometimes;
+use crate::scenario::plan::{Restart, Slot};
+use crate::world::application::Application;
+use crate::world::process::{Process, address};
 
 /// A place where processes follow each other.
 #[derive(Debug, Default)]
@@ -23,25 +23,25 @@ pub(super) struct Place {
     keys: u16,
     /// How many addresses were used here.
     addresses: u16,
-    /// The last epoch in which the present key lived.
+    /// The last epoch that was used with the current key.
     pub(super) last_epoch: Epoch,
     /// How the clock runs by which deadlines are kept.
     pub(super) clock: Clock,
-    /// By how much the clock on the wall is ahead.
+    /// By how much the wall clock is ahead.
     pub(super) wall_us: i64,
 }
 
 impl Place {
-    /// The epoch that the clock on the wall gives.
+    /// The epoch that the wall clock gives.
     fn wall_clock(&self, now: Time) -> Epoch {
         let shown_us = i64::try_from(now.as_micros()).unwrap_or(i64::MAX);
         Epoch(EPOCH_START.saturating_add_signed(shown_us.saturating_add(self.wall_us) / 1_000))
     }
 }
 
-/// In a mesh of at most so many nodes, whoever starts knows the addresses of all.
+/// In a mesh of at most this many nodes, a process starts with the addresses of all.
 const FEW: Slot = 64;
-/// In a larger one, so many.
+/// How many addresses a process starts with in a larger mesh.
 const KNOWN: Slot = 8;
 /// The epoch that a node's wall clock gives at the start of a run.
 const EPOCH_START: u64 = 10_000_000;
@@ -60,7 +60,7 @@ impl World<'_> {
     ) -> Result<(), Violation> {
         let place = &mut self.places[usize::from(slot)];
         if place.current.is_some() {
-            // The one before is still on its way out.
+            // The previous process is still leaving.
             let again = now + std::time::Duration::from_millis(100);
             self.schedule.put(again, Happening::Restart(slot, restart));
             return Ok(());
@@ -146,7 +146,7 @@ impl World<'_> {
     /// Where a process that starts looks for others: where the first processes were, and where processes are.
     fn seeds(&self) -> Vec<SocketAddr> {
         if self.scenario.nodes > FEW {
-            // Whoever starts in a large mesh knows a few addresses, as people do.
+            // A process in a large mesh knows only a few addresses, as in a real deployment.
             return (0..KNOWN).map(|slot| address(slot, 0)).collect();
         }
         let first = (0..self.scenario.nodes).map(|slot| address(slot, 0));

@@ -1,4 +1,4 @@
-//! Where a run comes to what a sweep should see now and then.
+//! Notes the reach probes of a run with engines.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,22 +7,22 @@ use rolecast_protocol::{Answer, CallId, Event, FlowId, Input, Origin, ReplyTo, m
 
 use super::World;
 use crate::check::{Delivered, ProcessId};
-use crate::probe::sometimes;
-use crate::process::State;
+use crate::report::probe::sometimes;
+use crate::world::process::State;
 
-/// What was seen of calls, so that what follows is known for what it is.
+/// Earlier events of calls and flows, by which later events are classified.
 #[derive(Debug, Default)]
 pub(super) struct Sightings {
     /// The calls that some holder got.
     calls: BTreeSet<(NodeId, CallId)>,
-    /// Over how many links what a process last got of a flow came to it.
+    /// How many links the last delivery of each flow to each process crossed.
     hops: BTreeMap<(NodeId, FlowId, ProcessId), u64>,
     /// How many replies each call got.
     replies: BTreeMap<(ProcessId, CallId), u32>,
 }
 
 impl World<'_> {
-    /// An engine gets what may be messages that several are to hold.
+    /// An engine receives an input that may contain k-safe messages.
     pub(super) fn note_arrival(&mut self, process: ProcessId, input: &Input) {
         let Input::Frame {
             stream_kind, bytes, ..
@@ -31,10 +31,10 @@ impl World<'_> {
             return;
         };
         let me = self.processes[process.0 as usize].node;
-        if self.ghost.wants_arrivals()
+        if self.model.wants_arrivals()
             && let Some((origin, flow, messages)) = messages_for(me, *stream_kind, bytes)
         {
-            self.ghost.arrived(process, (origin, flow), messages);
+            self.model.arrived(process, (origin, flow), messages);
         }
     }
 
@@ -49,7 +49,7 @@ impl World<'_> {
     }
 
     /// A message of this origin came out of the frame that is being handled.
-    pub(super) fn note_way(&mut self, process: ProcessId, origin: Origin) {
+    pub(super) fn note_delivery_path(&mut self, process: ProcessId, origin: Origin) {
         let Some(end) = self.hearing else {
             return;
         };

@@ -7,20 +7,20 @@ use rolecast_protocol::Reach;
 
 use super::{Happening, World};
 use crate::check::{Broken, ProcessId, Violation, left_over};
-use crate::plan::Breakage;
-use crate::process::State;
+use crate::scenario::plan::Breakage;
+use crate::world::process::State;
 
-/// How often it is looked whether the mesh has come to rest.
+/// How often the run checks whether the mesh has come to rest.
 const PROBE_EVERY: Duration = Duration::from_millis(250);
-/// A mesh of more nodes is looked at less often, since everybody's view of everybody is.
+/// A mesh of more nodes is checked less often, because a check compares every node's view of every node.
 const OFTEN_LOOKED_AT: u32 = 250;
-/// How long it has to stay at rest: what comes too late or twice has time to come.
+/// How long the mesh has to stay at rest, so that late or duplicate messages have time to arrive.
 const REST: Duration = Duration::from_secs(2);
 /// For so long nothing but heartbeats may have been sent before the mesh counts as at rest.
 const QUIET: Duration = Duration::from_millis(250);
-/// Within this time after it has been idle for long enough, a link rests.
+/// A link is idle-closed within this time after its idle timeout.
 const LOOKED_AT: Duration = Duration::from_secs(1);
-/// Links that are awake for other reasons than probes: questions between memberships, and those whose end is on its way.
+/// Links that may be open for other reasons than probes: requests between memberships, and links that are being closed.
 const AWAKE_BESIDE: usize = 6;
 
 impl World<'_> {
@@ -44,7 +44,7 @@ impl World<'_> {
                 if late > bound && (!self.is_reading() || late > self.scenario.reading_bound()) {
                     return Err(violation);
                 }
-                // Everything else has no more time while an application reads.
+                // A reading application extends the bound for itself only.
                 if late > bound
                     && let Some(violation) = self.misplaced(now)
                 {
@@ -71,24 +71,24 @@ impl World<'_> {
     fn unrest(&self, now: Time) -> Option<Violation> {
         self.busy(now)
             .or_else(|| self.misplaced(now))
-            .or_else(|| self.ghost.owed(now))
+            .or_else(|| self.model.undelivered(now))
             .or_else(|| self.restless(now))
     }
 
-    /// What somebody knows of the mesh and is not so, or links that should be others.
+    /// A view that differs from the truth, or a node with the wrong links.
     fn misplaced(&self, now: Time) -> Option<Violation> {
         self.wrong_view(now)
-            .or_else(|| self.detour(now))
+            .or_else(|| self.still_relayed(now))
             .or_else(|| self.too_many_links(now))
     }
 
-    /// A process that has not come to an end with what it does.
+    /// A process that has not finished its work.
     fn busy(&self, now: Time) -> Option<Violation> {
         self.running().find_map(|process| {
             let entry = &self.processes[process.0 as usize];
             let stuck = entry.app.senders.iter().find(|(_, sender)| sender.blocked);
-            // Whoever sends to a member that is half in reach for good may wait for good.
-            let excused = self.ghost.is_half_in_reach();
+            // A sender may wait forever for a member that stays partly reachable.
+            let excused = self.model.is_half_in_reach();
             if !excused && let Some((&flow, _)) = stuck {
                 let broken = Broken::NeverWritable { flow: flow.0 };
                 return Some(self.violation(now, process, broken));
@@ -105,10 +105,10 @@ impl World<'_> {
         })
     }
 
-    /// Messages, or words about messages, that still travel: at rest only heartbeats do.
+    /// Messages, or control frames about them, that are still in flight: a mesh at rest sends only heartbeats.
     fn restless(&self, now: Time) -> Option<Violation> {
-        // Whoever is half in reach for good is greeted anew whenever a link to it comes up.
-        let excused = self.ghost.is_half_in_reach();
+        // A node that stays partly reachable is greeted again whenever a link to it comes up.
+        let excused = self.model.is_half_in_reach();
         (!excused && now.since(self.busy_at) < QUIET).then(|| {
             let what = "messages travel although everything has arrived";
             let node = Default::default();
@@ -122,7 +122,7 @@ impl World<'_> {
 
     fn wrong_view(&self, now: Time) -> Option<Violation> {
         let late_s = now.since(self.scenario.healed_at()).as_secs();
-        let truth = self.ghost.truth();
+        let truth = self.model.truth();
         self.running().find_map(|process| {
             let entry = &self.processes[process.0 as usize];
             if entry.sees(&truth, &self.roles) {
@@ -143,7 +143,7 @@ impl World<'_> {
     }
 
     /// A node that is reached over others, or not at all, although nothing is broken.
-    fn detour(&self, now: Time) -> Option<Violation> {
+    fn still_relayed(&self, now: Time) -> Option<Violation> {
         let mut faults = self.scenario.plan.faults.iter();
         if faults.any(|fault| fault.healed_at().is_none() && is_cut(&fault.what)) {
             return None;
@@ -158,17 +158,17 @@ impl World<'_> {
                 !linked || told.contains(&node)
             };
             let who = others.find(around)?.to_string();
-            Some(self.violation(now, process, Broken::Detour { late_s, who }))
+            Some(self.violation(now, process, Broken::StillRelayed { late_s, who }))
         })
     }
 
-    /// A node that keeps more links than it is told to although nobody uses them.
+    /// A node that keeps more idle links than its limit allows.
     fn too_many_links(&self, now: Time) -> Option<Violation> {
         let limits = &self.scenario.limits;
         if limits.links_max == usize::MAX {
             return None;
         }
-        // What is kept for others is told of again and again, and whoever does uses links.
+        // A node that retains messages for others keeps sending digests, which uses links.
         let keeps = |process: ProcessId| {
             let engine = &self.processes[process.0 as usize].engine;
             engine.usage().retained_bytes_max > 0
@@ -184,7 +184,7 @@ impl World<'_> {
         };
         // Each node probes and is probed, and links are looked at twice a second.
         let awake = 2 * (limits.link_idle + LOOKED_AT).as_micros() / probes.as_micros();
-        // Of many nodes one has twice as many as the others.
+        // In a large mesh, some node has twice the average.
         let awake = 2 * usize::try_from(awake).unwrap_or(usize::MAX) + AWAKE_BESIDE;
         let most = limits.links_max.saturating_add(awake);
         let late_s = now.since(self.scenario.healed_at()).as_secs();
@@ -208,7 +208,7 @@ impl World<'_> {
     }
 }
 
-/// Whether it keeps nodes that run from each other.
+/// Whether the fault separates running nodes from each other.
 fn is_cut(what: &Breakage) -> bool {
     matches!(what, Breakage::Cut { .. })
 }

@@ -1,14 +1,15 @@
-//! Nodes that say where they are, and roles that are narrowed to a site.
+//! Nodes that declare a site, and roles that are scoped to a site.
 //!
-//! A node holds a narrowed role because of where it is, in the inbox of the role itself.
-//! To the ghost every such holding is an inbox of its own, which the node opens as it comes to a site and closes as it goes: so it is held to all that is promised of a role.
+//! A node holds a scoped role because of its site, and receives its messages in the inbox of the base role.
+//! The reference model treats each such registration as a separate inbox, which opens when the node enters the site and closes when it leaves.
+//! So all promises for a role are checked for scoped roles too.
 
 use rolecast_membership::{Description, RoleName, Time};
 use rolecast_protocol::{FlowId, Gap, InboxId, Origin};
 
 use super::World;
 use crate::check::{Observation, ProcessId, Violation};
-use crate::workload::{NARROWED_FIRST, SITES, narrowed};
+use crate::scenario::workload::{SCOPED_FIRST, SITES, scoped};
 
 impl World<'_> {
     /// A node says that it is in this site.
@@ -37,16 +38,16 @@ impl World<'_> {
             .map(|(&id, inbox)| (id, inbox.role.clone()))
             .collect();
         for &(inbox, _) in &inboxes {
-            self.close_narrowed(now, process, inbox)?;
+            self.close_scoped(now, process, inbox)?;
         }
         for (inbox, role) in inboxes {
-            self.open_narrowed(now, process, inbox, &role, 0)?;
+            self.open_scoped(now, process, inbox, &role, 0)?;
         }
         self.carry_out(now, process)
     }
 
-    /// A node that holds a role holds it narrowed to its site too.
-    pub(super) fn open_narrowed(
+    /// A node that holds a role also holds it scoped to its site.
+    pub(super) fn open_scoped(
         &mut self,
         now: Time,
         process: ProcessId,
@@ -56,14 +57,14 @@ impl World<'_> {
     ) -> Result<(), Violation> {
         let entry = &mut self.processes[process.0 as usize];
         let sites = 0..SITES;
-        let held = sites.map(|site| narrowed(role, site));
+        let held = sites.map(|site| scoped(role, site));
         let held = held.filter_map(|role| Some((entry.registration(&role)?, role)));
         let Some((registration, role)) = held.last() else {
             return Ok(());
         };
-        entry.app.last_narrowed += 1;
-        let own = InboxId(NARROWED_FIRST + entry.app.last_narrowed);
-        entry.app.narrowed.insert((inbox, role.clone()), own);
+        entry.app.last_scoped += 1;
+        let own = InboxId(SCOPED_FIRST + entry.app.last_scoped);
+        entry.app.scoped.insert((inbox, role.clone()), own);
         let took_up = Observation::TookUp {
             inbox: own,
             role,
@@ -80,28 +81,28 @@ impl World<'_> {
         }
     }
 
-    /// It holds it no longer.
-    pub(super) fn close_narrowed(
+    /// Closes the scoped inboxes of an inbox.
+    pub(super) fn close_scoped(
         &mut self,
         now: Time,
         process: ProcessId,
         inbox: InboxId,
     ) -> Result<(), Violation> {
-        for inbox in self.narrowed_of(process, inbox) {
+        for inbox in self.scoped_of(process, inbox) {
             let app = &mut self.processes[process.0 as usize].app;
-            app.narrowed.retain(|_, own| *own != inbox);
+            app.scoped.retain(|_, own| *own != inbox);
             self.observe(now, process, Observation::Dropped { inbox })?;
         }
         Ok(())
     }
 
-    fn narrowed_of(&self, process: ProcessId, inbox: InboxId) -> Vec<InboxId> {
-        let narrowed = self.processes[process.0 as usize].app.narrowed.iter();
-        let of_inbox = narrowed.filter(|((of, _), _)| *of == inbox);
+    fn scoped_of(&self, process: ProcessId, inbox: InboxId) -> Vec<InboxId> {
+        let scoped = self.processes[process.0 as usize].app.scoped.iter();
+        let of_inbox = scoped.filter(|((of, _), _)| *of == inbox);
         of_inbox.map(|(_, &own)| own).collect()
     }
 
-    /// Into which inbox, as the ghost sees it, something of a flow comes.
+    /// The inbox of the reference model in which a flow's messages arrive.
     pub(super) fn seen_in(
         &self,
         process: ProcessId,
@@ -111,33 +112,35 @@ impl World<'_> {
         let role = self.role_of((origin, flow));
         let own = role.and_then(|role| {
             let key = (inbox, role.clone());
-            self.processes[process.0 as usize].app.narrowed.get(&key)
+            self.processes[process.0 as usize].app.scoped.get(&key)
         });
         own.copied().unwrap_or(inbox)
     }
 
-    /// Whether a flow goes to a narrowed role.
-    pub(super) fn is_narrowed(&self, flow: (Origin, FlowId)) -> bool {
+    /// Whether a flow goes to a scoped role.
+    pub(super) fn is_scoped(&self, flow: (Origin, FlowId)) -> bool {
         self.role_of(flow).is_some_and(RoleName::is_narrowed)
     }
 
     /// To which role a flow goes.
     fn role_of(&self, (origin, flow): (Origin, FlowId)) -> Option<&RoleName> {
-        let lives = self.by_node.get(&origin.node).into_iter().flatten();
-        let lives = lives.map(|life| &self.processes[life.0 as usize]);
-        let sender = lives.filter(|p| p.first_epoch <= origin.epoch).last();
+        let incarnations = self.by_node.get(&origin.node).into_iter().flatten();
+        let incarnations = incarnations.map(|incarnation| &self.processes[incarnation.0 as usize]);
+        let sender = incarnations
+            .filter(|p| p.first_epoch <= origin.epoch)
+            .last();
         sender.and_then(|sender| sender.app.role_of(flow))
     }
 
-    /// What an inbox is told of a life of its node, those that only the ghost knows are told too.
-    pub(super) fn gap_of_narrowed(
+    /// Reports a gap about the node's own incarnation to the scoped inboxes of an inbox too.
+    pub(super) fn gap_of_scoped(
         &mut self,
         now: Time,
         process: ProcessId,
         inbox: InboxId,
         gap: Gap,
     ) -> Result<(), Violation> {
-        for inbox in self.narrowed_of(process, inbox) {
+        for inbox in self.scoped_of(process, inbox) {
             self.observe(now, process, Observation::Gapped { inbox, gap })?;
         }
         Ok(())

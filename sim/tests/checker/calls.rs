@@ -76,7 +76,7 @@ fn calls_end_once_with_what_the_holder_said() {
 }
 
 #[test]
-fn calls_reach_one_application_that_was_meant() {
+fn calls_reach_one_application_that_was_addressed() {
     let at = |h: &[(u32, Observation)]| position(h, |_, o| matches!(o, Observation::Called(_)));
     refused(
         |h| h.insert(at(h) + 1, h[at(h)].clone()),

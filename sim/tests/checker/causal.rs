@@ -1,10 +1,10 @@
-//! Causal order: an answer comes after the question, and after a gap at least after what it names itself.
+//! Causal order: a reply is delivered after its cause and, after a gap, at least after the dependencies that it names itself.
 
 use std::sync::Arc;
 
 use rolecast_membership::{Epoch, Registration};
 use rolecast_protocol::{Dissemination, Mode, Order};
-use rolecast_sim::check::{Broken, Ghost, Holder, Observation, Recorded, Sending};
+use rolecast_sim::check::{Broken, Holder, Observation, Recorded, ReferenceModel, Sending};
 
 use crate::history::{
     INBOX, delivered, history, origin, position, range_gap, receiving, role, sent, timed,
@@ -40,7 +40,7 @@ fn hears(from: u32, seq: u64, word: &'static str) -> Observation {
     heard
 }
 
-/// What is wrong when n1 asks, n0 answers, and this happens.
+/// The verdict when n1 sends, n0 replies, and these observations follow.
 fn judged(then: impl IntoIterator<Item = (u32, Observation)>) -> Option<Broken> {
     let mut all = history();
     all.truncate(position(&all, |_, o| matches!(o, Observation::Sent(_))));
@@ -56,37 +56,37 @@ fn judged(then: impl IntoIterator<Item = (u32, Observation)>) -> Option<Broken> 
         (0, says(1, "answer")),
     ]);
     all.extend(then);
-    let mut ghost = Ghost::new();
+    let mut model = ReferenceModel::new();
     let mut observed = timed(all).into_iter().map(|recorded| {
         let Recorded {
             at,
             process,
             observation,
         } = recorded;
-        ghost.observe(at, process, observation)
+        model.observe(at, process, observation)
     });
     observed.find_map(|observed| Some(observed.err()?.broken))
 }
 
 #[test]
-fn an_answer_comes_after_the_question() {
-    let (question, answer) = (
+fn a_reply_is_delivered_after_its_cause() {
+    let (cause, answer) = (
         || (2, hears(1, 1, "question")),
         || (2, hears(0, 1, "answer")),
     );
-    assert_eq!(judged([question(), answer()]), None);
+    assert_eq!(judged([cause(), answer()]), None);
     assert!(matches!(judged([answer()]), Some(Broken::Causality { .. })));
 }
 
 #[test]
 fn after_a_gap_a_message_waits_for_what_it_names_itself() {
     let lost = || [(0, Observation::Crashed), (2, range_gap(1, 1))];
-    // That it depends on the question only the lost answer said.
+    // Only the lost reply named the dependency on n1's message.
     let also = (0, says(2, "and another one"));
     let comes = || (2, hears(0, 2, "and another one"));
     let all = [also].into_iter().chain(lost()).chain([comes()]);
     assert_eq!(judged(all), None);
-    // A second question was asked since.
+    // n1 has sent a second message since.
     let again = [
         (1, says(2, "why?")),
         (0, hears(1, 2, "why?")),

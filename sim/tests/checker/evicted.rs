@@ -1,4 +1,4 @@
-//! Flows that go on without slow members: they do so in time, and tell both ends.
+//! Flows that evict slow members: they do so in time, and tell both ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::history::{
     FLOW, INBOX, consumed, delivered, history, node, origin, position, sent, settled, timed,
 };
 
-/// Messages that are meant for n1 only.
+/// Messages that are addressed to n1 only.
 fn sent_to_one(first: u64, payloads: &[&'static str]) -> Observation {
     let Observation::Sent(mut sending) = sent(first, payloads) else {
         unreachable!("it was sent");
@@ -42,7 +42,7 @@ fn lagged(first: u64, last: u64) -> Observation {
     }
 }
 
-/// After four milliseconds n0 goes on without n2, which takes what it had, misses a message and comes back.
+/// After four milliseconds n0 evicts n2, which takes what it had, misses a message and is readmitted.
 pub(crate) fn evicting() -> Vec<(u32, Observation)> {
     let mut all = history();
     all.truncate(position(&all, |_, o| matches!(o, Observation::Sent(_))));
@@ -89,12 +89,12 @@ fn broken(alter: impl FnOnce(&mut Vec<(u32, Observation)>)) -> Option<Broken> {
 }
 
 #[test]
-fn whoever_is_too_slow_is_gone_on_without() {
+fn a_member_that_is_too_slow_is_evicted() {
     assert_eq!(broken(|_| {}), None);
 }
 
 #[test]
-fn nobody_is_evicted_before_its_time() {
+fn no_member_is_evicted_before_its_timeout() {
     let early = broken(|h| {
         let at = position(h, |_, o| matches!(o, Observation::Evicts { .. }));
         let after = Duration::from_millis(40);
@@ -107,7 +107,7 @@ fn nobody_is_evicted_before_its_time() {
 }
 
 #[test]
-fn nobody_waits_for_longer_than_it_said() {
+fn no_sender_waits_longer_than_its_eviction_timeout() {
     let late = broken(|h| {
         let at = position(h, |_, o| matches!(o, Observation::Refused { .. })) + 1;
         // An observation takes a millisecond.
@@ -115,7 +115,7 @@ fn nobody_waits_for_longer_than_it_said() {
         h.splice(at..at, waiting);
     });
     assert!(matches!(late, Some(Broken::HeldUp { .. })), "{late:?}");
-    // Whoever stood still has a little more time, and not for ever.
+    // A sender that was paused gets a little more time, but not unlimited time.
     let paused = |waits: usize| {
         broken(|h| {
             let at = position(h, |_, o| matches!(o, Observation::Refused { .. })) + 1;

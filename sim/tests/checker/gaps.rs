@@ -1,4 +1,4 @@
-//! Gaps, lives and inboxes: what is not delivered is said not to be, for a reason, and to those whom it concerns.
+//! Gaps, incarnations and inboxes: an undelivered message is reported, for a reason, to the inboxes that it concerns.
 
 use rolecast_membership::{Epoch, Event as MembershipEvent, Registration};
 use rolecast_protocol::{Event, Gap, InboxId, Seq};
@@ -31,7 +31,7 @@ fn gaps_need_a_reason_and_name_what_is_lost() {
             matches!(b, Broken::GapWrong { .. })
         });
     }
-    // Nobody has it, and one of two members hears of it.
+    // No member has it, and only one of two members hears of it.
     refused(
         |h| {
             lose_last_of_n2(h);
@@ -45,7 +45,7 @@ fn gaps_need_a_reason_and_name_what_is_lost() {
         },
         |b| matches!(b, Broken::Untold { .. }),
     );
-    // Another member has it, and the sender had taken this one for dead, which it is not.
+    // Another member has it, and the sender had falsely declared this one down.
     let taken_for_dead = |h: &mut Vec<(u32, Observation)>| {
         lose_last_of_n2(h);
         h.push((0, down(2)));
@@ -56,17 +56,17 @@ fn gaps_need_a_reason_and_name_what_is_lost() {
         taken_for_dead(h);
         h.push((2, range_gap(3, 3)));
     });
-    // Nobody has it: the gap is right, and then the message must not come.
-    let nobody = |h: &mut Vec<(u32, Observation)>| {
+    // No member has it: the gap is right, and then the message must not come.
+    let no_delivery = |h: &mut Vec<(u32, Observation)>| {
         lose_last_of_n2(h);
         h.push((0, Observation::Crashed));
         h.push((1, Observation::Crashed));
         h.push((2, range_gap(3, 3)));
     };
-    accepted(nobody);
+    accepted(no_delivery);
     refused(
         |h| {
-            nobody(h);
+            no_delivery(h);
             h.push((2, delivered(3, &["c"])));
         },
         |b| matches!(b, Broken::DeliveredAfterGap { .. }),
@@ -118,7 +118,7 @@ fn a_renewed_node_tells_its_inboxes_and_starts_afresh() {
         |h| early(h, vec![renewed(1)]),
         |b| matches!(b, Broken::EpochFell { .. }),
     );
-    // What was meant for the former life must not come to the present one.
+    // What was addressed to the earlier incarnation must not reach the current one.
     refused(
         |h| early(h, vec![renewed(2), told(1), delivered(3, &["c"])]),
         |b| matches!(b, Broken::Misrouted { .. }),

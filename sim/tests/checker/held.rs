@@ -1,7 +1,7 @@
-//! What several members are to hold before anybody delivers it, and before its sender is told so.
+//! k-safety: k members hold a message before any member delivers it, and before its sender is told so.
 
 use rolecast_protocol::{Event, Seq};
-use rolecast_sim::check::{Broken, Ghost, Observation, ProcessId, Recorded, Violation};
+use rolecast_sim::check::{Broken, Observation, ProcessId, Recorded, ReferenceModel, Violation};
 
 use crate::history::{FLOW, delivered, history, origin, position, timed};
 
@@ -17,17 +17,17 @@ fn judge(
         }
     }
     alter(&mut altered);
-    let mut ghost = Ghost::new().with_arrivals();
+    let mut model = ReferenceModel::new().with_arrivals();
     for (index, recorded) in timed(altered).into_iter().enumerate() {
         for &(_, to, (first, last)) in arrivals.iter().filter(|(at, ..)| *at == index) {
-            ghost.arrived(ProcessId(to), (origin(0), FLOW), (Seq(first), Seq(last)));
+            model.arrived(ProcessId(to), (origin(0), FLOW), (Seq(first), Seq(last)));
         }
         let Recorded {
             at,
             process,
             observation,
         } = recorded;
-        ghost.observe(at, process, observation)?;
+        model.observe(at, process, observation)?;
     }
     Ok(())
 }
@@ -64,7 +64,7 @@ fn nothing_is_delivered_before_enough_have_it() {
 }
 
 #[test]
-fn what_came_to_another_life_does_not_count() {
+fn what_arrived_at_another_incarnation_does_not_count() {
     let first = position(&history(), |_, o| matches!(o, Observation::Delivered(_)));
     let arrivals = [(first, 1, (1, 3)), (first + 2, 2, (1, 3))];
     let restarts = |h: &mut Vec<(u32, Observation)>| {

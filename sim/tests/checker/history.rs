@@ -149,7 +149,7 @@ pub(crate) fn replies(answer: Result<&'static str, Refusal>) -> Observation {
     }
 }
 
-/// n0 sends three messages to n1 and n2 and asks two questions, and all goes well.
+/// n0 sends three messages to n1 and n2 and makes two calls, and all goes well.
 pub(crate) fn history() -> Vec<(u32, Observation)> {
     let started = |number: u32| Observation::Started {
         name: Name {

@@ -163,7 +163,7 @@ fn what_is_left_out_is_known_at_both_ends() {
 }
 
 #[test]
-fn nobody_lags_for_good() {
+fn no_member_lags_forever() {
     let broken = run(|h| {
         h.retain(|(_, o)| !matches!(o, Observation::Told(Event::Readmitted { .. })));
     });

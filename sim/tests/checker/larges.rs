@@ -1,4 +1,4 @@
-//! Large payloads: whoever was told of one gets of it what others get.
+//! Large payloads: every reader that got the announcement gets the same chunks.
 
 use bytes::Bytes;
 use rolecast_protocol::{Batch, FlowId, LargeEnd};
@@ -58,7 +58,7 @@ fn cut_short(announcement: &Observation) -> Result<(), Violation> {
 }
 
 #[test]
-fn of_a_large_payload_nothing_is_owed_to_whom_it_was_not_announced() {
+fn a_large_payload_is_not_due_to_an_inbox_without_its_announcement() {
     assert_eq!(cut_short(&range_gap(1, 1)), Ok(()));
     match cut_short(&announcing(delivered(1, &["a"]))) {
         Err(Violation {

@@ -110,7 +110,7 @@ fn a_message_that_never_comes_is_refused() {
 }
 
 #[test]
-fn nothing_is_owed_to_or_by_those_who_are_gone() {
+fn no_delivery_is_required_to_or_from_a_node_that_is_gone() {
     // The receiver died.
     accepted(|h| {
         lose_last_of_n2(h);
@@ -132,7 +132,7 @@ fn nothing_is_owed_to_or_by_those_who_are_gone() {
         h.push((2, Observation::Dropped { inbox: INBOX }));
         h.push((0, settled(3)));
     });
-    // It was declared down, and is owed no more than a word.
+    // It was declared down, and is due no more than a gap.
     accepted(|h| {
         lose_last_of_n2(h);
         h.push((1, down(2)));

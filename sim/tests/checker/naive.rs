@@ -1,14 +1,15 @@
 //! A second oracle, as simple as can be, to be compared with the one that judges runs.
 //!
 //! Each promise is a sentence about the whole history, and is looked up in it from the start, for every observation and every message anew.
-//! Nothing is kept from one observation to the next: no cursors, no table of lives, no receipts, which is what the other oracle is fast by, and where it could be wrong.
+//! It keeps nothing from one observation to the next.
+//! Cursors, a table of incarnations and receipts make the other oracle fast, and are where it could be wrong.
 //! So the time is the square of the length of a history, and more.
 
 mod calls;
-mod lives;
+mod incarnations;
 mod multicasts;
-mod owed;
 mod slow;
+mod undelivered;
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,7 @@ pub(crate) struct History<'a>(&'a [Recorded]);
 /// The first observation that breaks a promise, and all those that it breaks; the end counts as one observation more.
 pub(crate) fn judge(run: &[Recorded]) -> Option<(usize, BTreeSet<Promise>)> {
     let within = (0..run.len()).map(|index| (index, History(&run[..index]).broken_by(&run[index])));
-    let end = std::iter::once_with(|| (run.len(), History(run).owed()));
+    let end = std::iter::once_with(|| (run.len(), History(run).broken_at_the_end()));
     let mut all = within.chain(end);
     all.find(|(_, broken)| !broken.is_empty())
 }
@@ -70,35 +71,9 @@ impl<'a> History<'a> {
             Observation::Begun { inbox, started } => self.begins(process, *inbox, *started),
             Observation::Calls(calling) => self.calls_again(process, calling.call),
             Observation::Called(called) => self.is_called(process, called),
-            Observation::Told(Event::Settled { flow, upto }) => {
-                self.settles(process, *flow, upto.0)
-            }
-            Observation::Told(
-                Event::Lost { flow, upto, .. }
-                | Event::Stable { flow, upto }
-                | Event::Unstable { flow, upto, .. },
-            ) => self.hears_of_sent(process, *flow, upto.0),
-            Observation::Told(Event::Membership(event)) => self.sees(process, event),
-            Observation::Told(Event::Cancelled(to)) => self.hears_of_cancel(process, *to),
-            Observation::Told(Event::Violation { .. }) => BTreeSet::from(["protocol"]),
-            Observation::Told(Event::Answered {
-                call,
-                node,
-                answer,
-                last,
-            }) => self.is_answered(
-                *at,
-                process,
-                &Answering {
-                    call: *call,
-                    node: *node,
-                    answer,
-                    last: *last,
-                },
-            ),
             Observation::Lagged { inbox, lagged } => self.lags_behind(process, *inbox, *lagged),
-            Observation::Told(event) => self.hears_of_slow(*at, process, event),
-            Observation::AtRest => self.rests(process),
+            Observation::Told(event) => self.is_told(*at, process, event),
+            Observation::AtRest => self.comes_to_rest(process),
             Observation::Started { .. }
             | Observation::Crashed
             | Observation::Left { .. }
@@ -116,6 +91,35 @@ impl<'a> History<'a> {
             Observation::Announced { .. }
             | Observation::Ended { .. }
             | Observation::LargeEnded { .. } => BTreeSet::from(["large payloads"]),
+        }
+    }
+
+    /// The promises that this event of a process breaks, after this history.
+    fn is_told(self, at: Time, process: ProcessId, event: &Event) -> BTreeSet<Promise> {
+        match event {
+            Event::Settled { flow, upto } => self.settles(process, *flow, upto.0),
+            Event::Lost { flow, upto, .. }
+            | Event::Stable { flow, upto }
+            | Event::Unstable { flow, upto, .. } => self.hears_of_sent(process, *flow, upto.0),
+            Event::Membership(event) => self.sees(process, event),
+            Event::Cancelled(to) => self.hears_of_cancel(process, *to),
+            Event::Violation { .. } => BTreeSet::from(["protocol"]),
+            Event::Answered {
+                call,
+                node,
+                answer,
+                last,
+            } => self.is_answered(
+                at,
+                process,
+                &Answering {
+                    call: *call,
+                    node: *node,
+                    answer,
+                    last: *last,
+                },
+            ),
+            _ => self.hears_of_slow(at, process, event),
         }
     }
 
@@ -137,7 +141,7 @@ impl<'a> History<'a> {
     }
 
     /// What is broken if nothing happens any more.
-    fn owed(self) -> BTreeSet<Promise> {
+    fn broken_at_the_end(self) -> BTreeSet<Promise> {
         let mut broken = self.undelivered();
         broken.extend(self.lost_for_nothing());
         broken.extend(self.unsettled());

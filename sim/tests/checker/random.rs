@@ -6,7 +6,7 @@ mod alter;
 
 use std::collections::BTreeMap;
 
-use rolecast_sim::check::{Ghost, Recorded};
+use rolecast_sim::check::{Recorded, ReferenceModel};
 use rolecast_sim::exhaust::Exhaust;
 use rolecast_sim::random::{Purpose, Stream};
 use rolecast_sim::workload::Ask;
@@ -20,7 +20,7 @@ use crate::replay::later;
 
 /// The verdict of the oracle that judges runs: the first observation that it refuses, and the word with which its sentence begins.
 fn judge(run: &[Recorded]) -> Option<(usize, String)> {
-    let mut ghost = Ghost::new();
+    let mut model = ReferenceModel::new();
     let promise = |sentence: String| {
         let word = sentence.split(':').next();
         word.expect("there is a first part").to_string()
@@ -31,13 +31,13 @@ fn judge(run: &[Recorded]) -> Option<(usize, String)> {
             process,
             observation,
         } = recorded.clone();
-        if let Err(violation) = ghost.observe(at, process, observation) {
+        if let Err(violation) = model.observe(at, process, observation) {
             return Some((index, promise(violation.broken.to_string())));
         }
     }
     let end = run.last().map_or_else(Default::default, |last| last.at);
-    let owed = ghost.owed(end)?;
-    Some((run.len(), promise(owed.broken.to_string())))
+    let undelivered = model.undelivered(end)?;
+    Some((run.len(), promise(undelivered.broken.to_string())))
 }
 
 /// Compares what the two say of a history, and gives the promise that it breaks.
@@ -119,7 +119,7 @@ fn what_runs_leave_behind_is_accepted_by_both() {
 fn random_histories_get_one_verdict() {
     let mut verdicts: BTreeMap<String, u32> = BTreeMap::new();
     let mut histories = recorded();
-    // What takes the square of its length is for short ones.
+    // The naive oracle takes quadratic time, so only short histories are kept.
     histories.retain(|(_, run)| run.len() <= SHORT);
     assert!(histories.len() > 5);
     for number in 0..HISTORIES {
@@ -133,10 +133,10 @@ fn random_histories_get_one_verdict() {
         let (name, run) = &histories[which];
         let mut altered = run.clone();
         let times = stream.between(1, 3);
-        let ways: Vec<&str> = (0..times)
+        let alterations: Vec<&str> = (0..times)
             .map(|_| alter::alter(&mut altered, &mut stream))
             .collect();
-        let how = format!("history {number}, {name}, altered by {ways:?}");
+        let how = format!("history {number}, {name}, altered by {alterations:?}");
         let verdict = agreed(&altered, &how).unwrap_or_else(|| "held".to_string());
         *verdicts.entry(verdict).or_default() += 1;
     }

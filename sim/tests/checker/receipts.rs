@@ -1,9 +1,9 @@
-//! What senders are told of their flows, and how much may be on the way.
+//! What senders are told of their flows, and how much may be in flight.
 
 use std::sync::Arc;
 
 use rolecast_protocol::{Event, Limits, Seq};
-use rolecast_sim::check::{Broken, Ghost, Observation, Recorded, Sending};
+use rolecast_sim::check::{Broken, Observation, Recorded, ReferenceModel, Sending};
 
 use crate::history::{FLOW, history, node, position, refused, sent, settled, timed};
 
@@ -45,9 +45,9 @@ fn receipts_say_what_is() {
     }
 }
 
-/// What is wrong with a history in which so many bytes of a flow may be on the way.
+/// The verdict on a history in which `window` bytes of a flow may be in flight.
 fn within(window: usize, history: Vec<(u32, Observation)>) -> Option<Broken> {
-    let mut ghost = Ghost::with_limits(&Limits {
+    let mut model = ReferenceModel::with_limits(&Limits {
         flow_window_bytes: window,
         ..Limits::default()
     });
@@ -57,7 +57,7 @@ fn within(window: usize, history: Vec<(u32, Observation)>) -> Option<Broken> {
             process,
             observation,
         } = recorded;
-        let refused = ghost.observe(at, process, observation).err();
+        let refused = model.observe(at, process, observation).err();
         refused.map(|violation| violation.broken)
     })
 }
@@ -77,11 +77,11 @@ fn a_window_that_is_full_takes_nothing_more() {
 
 /// It is settled only once everything before it is.
 #[test]
-fn what_is_meant_for_nobody_takes_up_no_window() {
+fn a_batch_with_an_empty_destination_set_takes_up_no_window() {
     let Observation::Sent(sending) = sent(3, &["more than there is room for"]) else {
         unreachable!("it is sent");
     };
-    let to_nobody = Sending {
+    let to_no_holder = Sending {
         members: 0,
         holders: Arc::new([]),
         ..sending
@@ -92,7 +92,7 @@ fn what_is_meant_for_nobody_takes_up_no_window() {
         |_, o| matches!(o, Observation::Sent(sending) if sending.first == Seq(3)),
     );
     history.truncate(second);
-    history.push((0, Observation::Sent(to_nobody)));
+    history.push((0, Observation::Sent(to_no_holder)));
     history.push((0, sent(4, &["d"])));
     assert_eq!(within(5, history), None);
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use rolecast_protocol::{Batch, InboxId, Order};
-use rolecast_sim::check::{Ghost, Observation, Recorded};
+use rolecast_sim::check::{Observation, Recorded, ReferenceModel};
 use rolecast_sim::random::{Purpose, Stream};
 use rolecast_sim::{Scenario, run_recorded};
 
@@ -67,7 +67,7 @@ const ALTERATIONS: [(&str, Alteration); 8] = [
         receiving(&mut run[index].observation).origin.node = node(99);
         true
     }),
-    ("of another life", |run, index, _| {
+    ("of another incarnation", |run, index, _| {
         receiving(&mut run[index].observation).origin.epoch.0 += 1_000_000_000;
         true
     }),
@@ -87,8 +87,8 @@ fn recorded_runs_are_accepted_and_refused_once_altered() {
     for seed in 1_000..1_025 {
         let scenario = Scenario::draw(seed, None);
         let check = |run: Vec<Recorded>| {
-            let ghost = Ghost::with_limits(&scenario.limits);
-            ghost.with_core(&scenario).check(run)
+            let model = ReferenceModel::with_limits(&scenario.limits);
+            model.with_core(&scenario).check(run)
         };
         let outcome = run_recorded(&scenario);
         assert_eq!(outcome.violation, None, "seed {seed}");

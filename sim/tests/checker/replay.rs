@@ -9,7 +9,7 @@ use crate::history::{
     FLOW, INBOX, consumed, delivered, history, origin, position, sent, settled, timed,
 };
 
-/// Messages that are meant for n1 only.
+/// Messages that are addressed to n1 only.
 fn sent_to_one(first: u64, payloads: &[&'static str]) -> Observation {
     let Observation::Sent(mut sending) = sent(first, payloads) else {
         unreachable!("it was sent");

@@ -1,15 +1,15 @@
-//! Nobody lags, or is evicted, for whom there is room: in the window of the flow and on every way to it.
+//! No member lags or is evicted while there is room for it, in the flow's window and in every session with it.
 
 use std::sync::Arc;
 
 use rolecast_protocol::{CallKind, Event, FlowId, Limits, Seq};
-use rolecast_sim::check::{Broken, Ghost, Observation, Sending};
+use rolecast_sim::check::{Broken, Observation, ReferenceModel, Sending};
 
 use crate::history::{
     CALL, FLOW, INBOX, asks, batch, history, node, position, replies, sent, timed,
 };
 
-/// What goes along with a batch or a call at most.
+/// The largest overhead of a batch or a call.
 const WORDS_BYTES: usize = 1 << 10;
 const OTHER: FlowId = FlowId(2);
 
@@ -55,7 +55,7 @@ fn bytes(payloads: &[&'static str]) -> usize {
     batch(payloads).cost_bytes() + WORDS_BYTES
 }
 
-/// What is wrong when n2 lags behind n0 that sent it "a", after something else happened, where a flow and a way have so much room.
+/// The verdict when n2 lags behind n0, which sent it "a", after some other traffic, with this much room in a flow and in a session.
 fn lagging(
     before: impl IntoIterator<Item = (u32, Observation)>,
     (flow_window_bytes, session_bytes_max): (usize, usize),
@@ -70,9 +70,9 @@ fn lagging(
         session_bytes_max,
         ..Limits::default()
     };
-    let mut ghost = Ghost::with_limits(&limits);
+    let mut model = ReferenceModel::with_limits(&limits);
     let mut broken = timed(all).into_iter().filter_map(|recorded| {
-        let observed = ghost.observe(recorded.at, recorded.process, recorded.observation);
+        let observed = model.observe(recorded.at, recorded.process, recorded.observation);
         observed.err().map(|violation| violation.broken)
     });
     match broken.next()? {
@@ -92,7 +92,7 @@ fn a_member_lags_as_soon_as_the_window_is_full_and_no_sooner() {
 }
 
 #[test]
-fn what_else_was_sent_to_a_member_may_be_on_the_same_way() {
+fn other_traffic_to_a_member_may_fill_the_same_session() {
     let used = bytes(&["a"]) + bytes(&["b", "c"]);
     for from in [0, 1] {
         let other = || [(from, elsewhere(&["b", "c"]))];
@@ -104,7 +104,7 @@ fn what_else_was_sent_to_a_member_may_be_on_the_same_way() {
 }
 
 #[test]
-fn calls_and_answers_may_be_on_the_way_too() {
+fn calls_and_answers_count_as_in_flight() {
     let asked = || [(0, asks(CALL, CallKind::Request))];
     let used = bytes(&["a"]) + b"question".len() + WORDS_BYTES;
     assert_eq!(lagging(asked(), (AMPLE, used - 1)), None);
@@ -116,7 +116,7 @@ fn calls_and_answers_may_be_on_the_way_too() {
 }
 
 #[test]
-fn what_was_sent_before_a_member_came_is_on_its_way_if_it_asked_for_it() {
+fn earlier_messages_count_as_in_flight_if_the_member_asked_for_a_replay() {
     let (inbox, messages) = (INBOX, 2);
     let before = || {
         let sending = sending(1, &["b", "c"]);
@@ -135,7 +135,7 @@ fn what_was_sent_before_a_member_came_is_on_its_way_if_it_asked_for_it() {
 }
 
 #[test]
-fn whoever_was_sent_nothing_lags_only_if_there_is_no_room_on_the_way() {
+fn a_member_that_was_sent_nothing_lags_only_if_its_session_is_full() {
     let early = |max: usize| {
         let mut all = history();
         all.truncate(position(&all, |_, o| matches!(o, Observation::Sent(_))));
@@ -146,10 +146,10 @@ fn whoever_was_sent_nothing_lags_only_if_there_is_no_room_on_the_way() {
             session_bytes_max: max,
             ..Limits::default()
         };
-        let mut ghost = Ghost::with_limits(&limits);
+        let mut model = ReferenceModel::with_limits(&limits);
         let observed = timed(all)
             .into_iter()
-            .map(|recorded| ghost.observe(recorded.at, recorded.process, recorded.observation));
+            .map(|recorded| model.observe(recorded.at, recorded.process, recorded.observation));
         observed.collect::<Result<Vec<_>, _>>().is_ok()
     };
     let used = bytes(&["b"]);

@@ -3,7 +3,7 @@
 use rolecast_membership::{Registration, Time};
 use rolecast_protocol::{Answer, CallId, CallKind, Event, Refusal};
 use rolecast_sim::Scenario;
-use rolecast_sim::check::{Broken, Ghost, Observation, ProcessId, Recorded, Violation};
+use rolecast_sim::check::{Broken, Observation, ProcessId, Recorded, ReferenceModel, Violation};
 use rolecast_sim::plan::FaultPlan;
 
 use crate::history::{INBOX, answered, asks, called, history, role};
@@ -23,7 +23,9 @@ fn judged(settled_ms: u64, then: Vec<(u32, Observation)>) -> Result<(), Violatio
         process: ProcessId(process),
         observation,
     });
-    Ghost::new().with_steady_times(&scenario).check(run)
+    ReferenceModel::new()
+        .with_steady_times(&scenario)
+        .check(run)
 }
 
 /// So many calls of n0, and who gets each.
@@ -78,7 +80,7 @@ fn a_call_that_does_not_arrive_is_noticed() {
     assert_eq!(judged(1_000, refused(Refusal::NotHolder)), Ok(()));
     // There may have been too little time.
     assert_eq!(judged(6_000, ends(Answer::NotSent)), Ok(()));
-    // Somebody else takes the role up meanwhile.
+    // Another node takes the role up meanwhile.
     let mut moved = refused(Refusal::NotHolder);
     let took_up = Observation::TookUp {
         inbox: INBOX,

@@ -14,7 +14,10 @@ type Copies = Arc<Mutex<Vec<BTreeMap<u64, Bytes>>>>;
 
 /// A program that keeps a copy of the ledger.
 async fn copy(sim: &Sim, place: usize, node: &Node, copies: &Copies) {
-    let mut inbox = node.register("ledger").await.expect("nobody holds it here");
+    let mut inbox = node
+        .register("ledger")
+        .await
+        .expect("the role is not held here");
     let copies = Arc::clone(copies);
     sim.spawn(place, async move {
         let mut next = None;

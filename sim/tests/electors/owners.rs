@@ -200,7 +200,7 @@ async fn next(role: &mut UniqueRole) -> Ownership {
 }
 
 #[test]
-fn without_a_majority_nobody_can_say_who_owns_a_role() {
+fn without_a_majority_the_owner_of_a_role_is_unknown() {
     check(|sim| async move {
         let nodes = mesh(&sim, 2).await;
         let mut first = nodes[3].register_unique("db:master").await.unwrap();

@@ -75,7 +75,7 @@ fn all_parts_of_a_job_come_to_one_worker_whatever_breaks() {
     check(break_workers);
 }
 
-/// Who hands out the jobs is then the owner of a unique role.
+/// The dispatcher is then the owner of a unique role.
 #[test]
 fn all_parts_of_a_job_come_to_one_worker_with_electors_too() {
     Check::new().seeds(0..8).run(|sim| async move {
@@ -143,7 +143,7 @@ async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>) {
             }
         }
     }
-    // A worker may die while it hands out a result: who has not got it hears that, or sends again and waits for the others.
+    // A worker may die while it hands out a result: a client that has not got it is told so, or sends again and waits for the others.
     sim.until(secs(120), async || {
         let ends = ends.lock().unwrap();
         counts.keys().all(|key| {

@@ -1,6 +1,6 @@
 //! A to-do list that every node has a copy of.
 //!
-//! This is a program as anybody would write it on Rolecast; it knows nothing of any simulator.
+//! This is an ordinary program on Rolecast; it knows nothing of any simulator.
 //! Each copy is a map from item to its newest state, and a state that comes later in the order of [`Stamp`] replaces one that comes earlier, wherever and in whatever order they arrive.
 //! Changes are multicast to all copies; a copy that meets another one, or that hears of a gap, sends everything it has.
 
@@ -45,7 +45,7 @@ impl TodoList {
         let (mut mesh, this) = (node.watch(), list.clone());
         tokio::spawn(async move {
             while let Some(event) = mesh.next().await {
-                // Whoever was away, or may think that we were, gets everything.
+                // A node that was away, or may think that this one was, gets everything.
                 if let MeshEvent::Joined(_)
                 | MeshEvent::Updated(_)
                 | MeshEvent::Restarted(_)
@@ -104,16 +104,16 @@ impl TodoList {
 
     async fn send_everything(&self) {
         let everything = self.items().clone();
-        // Without another copy there is nobody to tell.
+        // The send fails if there is no other copy, which is fine.
         let _ = self.copies.multicast(&everything).await;
     }
 
     fn items(&self) -> MutexGuard<'_, BTreeMap<String, Item>> {
         self.items
             .lock()
-            .expect("nobody panics with the list in hand")
+            .expect("no task panics while it holds the lock")
     }
 }
 
-/// The role of whoever has a copy.
+/// The role of every node that has a copy.
 const COPY: &str = "todo:copy";

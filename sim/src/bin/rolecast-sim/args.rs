@@ -1,4 +1,4 @@
-//! How words on the command line are understood.
+//! Parsers for the values of command-line options.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_nobody_has_are_answered_with_those_that_there_are() {
+    fn an_unknown_name_is_answered_with_the_known_names() {
         assert_eq!(parse_family("churn").map(|f| f.name), Ok("churn"));
         let said = parse_family("storm").expect_err("there is none");
         assert!(said.contains("swarm") && said.contains("churn"), "{said}");

@@ -58,7 +58,7 @@ fn parse_part(text: &str) -> Result<Part, String> {
     part.ok_or_else(|| "a part is a number and how many there are, as in 1/10".to_owned())
 }
 
-/// So many failures are printed; what breaks one promise here breaks it a hundred times.
+/// The most failures that are printed: one bug usually fails hundreds of these scenarios.
 const SHOWN_MAX: usize = 10;
 
 pub(crate) fn exhaust(args: &ExhaustArgs) -> io::Result<ExitCode> {

@@ -10,7 +10,7 @@ use rolecast_sim::{Family, Level, Scenario, Statistics, Sweep, bench_quic, run};
 use serde::Serialize;
 
 use crate::membership::Extent;
-use crate::{code, guarantees, long_ways, membership, refuse};
+use crate::{code, guarantees, long_paths, membership, refuse};
 
 #[derive(Args)]
 pub(crate) struct BenchArgs {
@@ -89,7 +89,7 @@ pub(crate) struct Figure {
     n: u64,
     value: f64,
     unit: &'static str,
-    /// What it is to be.
+    /// The target that the figure has to meet.
     goal: Option<Goal>,
     holds: Option<bool>,
 }
@@ -125,7 +125,7 @@ impl Figure {
         }
     }
 
-    /// Whether it is what it is to be, if anything.
+    /// Whether the figure meets its goal, if it has one.
     #[cfg(test)]
     pub(crate) fn holds(&self) -> bool {
         self.holds.unwrap_or(true)
@@ -189,7 +189,7 @@ pub(crate) fn bench(args: &BenchArgs) -> io::Result<ExitCode> {
         .with(Goal::AtLeast(500_000.0)),
     )?;
     let drawn = scenario("idle", 3, 50);
-    // What nodes do that are told nothing else, and with the profile for tests, which probes twice as often.
+    // Measured with the default profile, and with the profile for tests, which probes twice as often.
     let usual = Scenario {
         profile: Profile::default(),
         ..drawn.clone()
@@ -233,20 +233,25 @@ pub(crate) fn bench(args: &BenchArgs) -> io::Result<ExitCode> {
         .with(Goal::AtLeast(100_000.0)),
     )?;
     if !args.short {
-        let (large, seconds) = timed(&scenario("thousand", 3, 1_000));
-        printer.print(
-            &Figure::new("real time of a mesh of 1,000", large.events, seconds, "s")
-                .with(Goal::AtMost(60.0)),
-        )?;
-        let rate = Figure::new(
-            "events a second, 1,000 nodes",
-            large.events,
-            per_second(&large),
-            "events/s",
-        );
-        printer.print(&rate)?;
+        bench_thousand(&mut printer)?;
     }
     Ok(printer.code())
+}
+
+/// Measures one run of a mesh of 1,000 nodes.
+fn bench_thousand(printer: &mut Printer) -> io::Result<()> {
+    let (large, seconds) = timed(&scenario("thousand", 3, 1_000));
+    printer.print(
+        &Figure::new("real time of a mesh of 1,000", large.events, seconds, "s")
+            .with(Goal::AtMost(60.0)),
+    )?;
+    let rate = Figure::new(
+        "events a second, 1,000 nodes",
+        large.events,
+        per_second(&large),
+        "events/s",
+    );
+    printer.print(&rate)
 }
 
 fn scenario(family: &str, seed: u64, nodes: u16) -> Scenario {
@@ -285,7 +290,7 @@ pub(crate) fn report(args: &ReportArgs) -> io::Result<ExitCode> {
         Report::Recovery => recovery(seeds, &mut printer)?,
         Report::Idle => idle(&mut printer)?,
         Report::Guarantees => guarantees::print(&mut printer)?,
-        Report::LongWays => long_ways::print(&mut printer)?,
+        Report::LongWays => long_paths::print(&mut printer)?,
         Report::Membership => {
             let extent = Extent {
                 short: args.short,
@@ -394,7 +399,7 @@ fn recovery(seeds: u64, printer: &mut Printer) -> io::Result<()> {
 
 fn idle(printer: &mut Printer) -> io::Result<()> {
     for nodes in [2, 5, 10, 25, 50] {
-        // This seed lets no link rest: those that are woken by probes cost more than what is idle.
+        // This seed closes no idle links: reopening them for probes would cost more than the idle mesh itself.
         let statistics = run(&scenario("idle", 2, nodes)).statistics;
         let seconds = statistics.virtual_us as f64 / 1e6;
         let each = |value: u64| value as f64 / f64::from(nodes) / seconds;
@@ -428,7 +433,7 @@ fn idle(printer: &mut Printer) -> io::Result<()> {
     Ok(())
 }
 
-/// So many of a hundred runs are at most this, in milliseconds.
+/// The given percentile over the runs, in milliseconds.
 fn quantile(runs: &[Statistics], percent: usize, of: fn(&Statistics) -> u64) -> f64 {
     let mut values: Vec<u64> = runs.iter().map(of).collect();
     values.sort_unstable();

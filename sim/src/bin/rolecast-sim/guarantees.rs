@@ -1,7 +1,7 @@
-//! `report guarantees`: what each way of spreading costs and how fast it is, with nothing broken and when the sender dies in the middle.
+//! `report guarantees`: the cost and the latency of each kind of dissemination, without faults and when the sender crashes during a multicast.
 //!
 //! Node 0 sends, and n others hold the role; every path takes one millisecond, and nothing else takes time, so that times are hops.
-//! What the mesh costs without multicasts is measured in a run of its own and taken off.
+//! The cost of the mesh without multicasts is measured in a separate run and subtracted.
 
 mod causal;
 mod gossip;
@@ -101,22 +101,34 @@ fn costs(printer: &mut Printer, holders: Slot, mode: Mode, idle: &Statistics) ->
                 "KiB",
             ))?;
         }
-        let latency = statistics.latency;
-        for (what, us) in [("median", latency.p50_us), ("slowest", latency.max_us)] {
-            printer.print(&Figure::new(
-                name(&format!("delivery, {what}, {rate}")),
-                statistics.deliveries,
-                us as f64 / HOP_US as f64,
-                "hops",
-            ))?;
-        }
+        latencies(printer, &statistics, |what| {
+            name(&format!("delivery, {what}, {rate}"))
+        })?;
     }
     Ok(())
 }
 
-/// How long after the first survivor the last one has a message whose sender reached only one of them, and died.
+/// Prints the median and the longest delivery latency, in hops.
+fn latencies(
+    printer: &mut Printer,
+    statistics: &Statistics,
+    name: impl Fn(&str) -> String,
+) -> io::Result<()> {
+    let latency = statistics.latency;
+    for (what, us) in [("median", latency.p50_us), ("slowest", latency.max_us)] {
+        printer.print(&Figure::new(
+            name(what),
+            statistics.deliveries,
+            us as f64 / HOP_US as f64,
+            "hops",
+        ))?;
+    }
+    Ok(())
+}
+
+/// The time between the first and the last survivor's delivery of a message whose sender crashed after it reached only one of them.
 ///
-/// Nobody notices the death meanwhile: probes are patient, and links are silent for long before they are given up.
+/// No node detects the crash meanwhile: the timeouts of probes and of silent links are long.
 fn after_crash(holders: Slot, mode: Mode) -> Figure {
     let traffic = Traffic {
         mode,
@@ -130,7 +142,7 @@ fn after_crash(holders: Slot, mode: Mode) -> Figure {
         spans: vec![Span {
             after_us: 0,
             for_us: 1_000_000,
-            ways: (2..=holders).map(|place| (0, place)).collect(),
+            edges: (2..=holders).map(|place| (0, place)).collect(),
         }],
     };
     let crash = Breakage::Crash {
@@ -156,7 +168,7 @@ fn after_crash(holders: Slot, mode: Mode) -> Figure {
     let noticed_us = statistics.first_down_us.unwrap_or(u64::MAX);
     assert!(
         last_us < noticed_us,
-        "nobody needs to hear of the death: all have it at {last_us}, and the death is known at {noticed_us}"
+        "no member needs to hear of the death: all have it at {last_us}, and the death is known at {noticed_us}"
     );
     let figure = Figure::new(
         format!(
@@ -169,7 +181,7 @@ fn after_crash(holders: Slot, mode: Mode) -> Figure {
     );
     let hop_ms = HOP_US as f64 / 1e3;
     match mode.dissemination {
-        // Two rounds of digests and two round trips, once for each time that nine times as many have it.
+        // Two rounds of digests and two round trips, for each ninefold increase of the members that have the message.
         Dissemination::Digest => {
             let rounds = f64::from((holders - 1).ilog(TOLD_AT_ONCE) + 1);
             figure.with(Goal::AtMost(rounds * (4.0 * hop_ms + TWO_ROUNDS_MS)))
@@ -204,7 +216,7 @@ fn scenario(holders: Slot, traffic: Option<Traffic>, plan: FaultPlan) -> Scenari
         })
     };
     let mut operations: Vec<Operation> = traffic.into_iter().flat_map(multicast).collect();
-    // All runs last equally long, so that what a mesh costs by itself can be taken off.
+    // All runs last equally long, so that the cost of the idle mesh can be subtracted.
     operations.push(Operation {
         id: u32::MAX,
         at_us: UNTIL_US,
@@ -281,17 +293,17 @@ const fn in_mode(dissemination: Dissemination, k_safe: u8) -> Mode {
     }
 }
 
-/// One way, from any node to any other.
+/// The one-way latency between any two nodes.
 const HOP_US: u64 = 1_000;
 /// The payload of every message.
 const PAYLOAD_BYTES: u32 = 1_024;
-/// When the first multicast is sent: all have long known all.
+/// When the first multicast is sent, long after the views have converged.
 const FROM_US: u64 = Time::from_millis(15_000).as_micros();
 /// When a run ends, long after the last delivery.
 const UNTIL_US: u64 = Time::from_millis(30_000).as_micros();
 /// The time after which a member tells the others a second time what it has.
 const TWO_ROUNDS_MS: f64 = 80.0;
-/// So many have heard of a message when whoever had it alone has told as many others as it tells at once.
+/// How many members know of a message after its only holder has sent one round of digests.
 const TOLD_AT_ONCE: Slot = 9;
 
 #[cfg(test)]
@@ -327,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn gossip_says_once_who_is_meant() {
+    fn gossip_sends_the_destination_set_once() {
         let (holders, messages) = (60, 10);
         let traffic = Traffic {
             mode: GOSSIP,
@@ -341,7 +353,7 @@ mod tests {
         };
         let control = bytes(Some(traffic)) - bytes(None);
         let each = control / u64::from(holders) / u64::from(messages);
-        // The destination set alone has 2.7 KB: said again for each message by whoever finds somebody behind, it makes 4,200.
+        // The destination set alone has 2.7 KB; if every member that finds a peer behind repeated it with each message, the figure would be 4,200.
         assert!(each < 3_200, "{each} bytes for each holder and multicast");
     }
 }

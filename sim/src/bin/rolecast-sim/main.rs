@@ -6,13 +6,12 @@ mod canaries;
 mod exhaust;
 mod figures;
 mod guarantees;
-mod long_ways;
+mod long_paths;
 mod membership;
 mod memory;
 mod output;
 mod parse;
 mod run;
-mod show;
 mod shrink;
 mod sweep;
 
@@ -57,7 +56,7 @@ enum Command {
     /// Find the smallest plan, workload and mesh that still break the same promise.
     Shrink(shrink::ShrinkArgs),
     /// Draw a run as a diagram in space and time, in one HTML file.
-    Show(show::ShowArgs),
+    Show(run::ShowArgs),
     /// Look for bugs that were planted in the engine on purpose, to see that the checks can fail.
     #[cfg(feature = "canaries")]
     Canaries(canaries::CanariesArgs),
@@ -98,7 +97,7 @@ fn main() -> ExitCode {
     };
     match carry_out(command) {
         Ok(code) => code,
-        // Whoever closes our output early wants no more of it, and has not seen the verdict.
+        // A reader that closes the output early wants no more of it, and has not seen the verdict.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::FAILURE,
         Err(error) => {
             anstream::eprintln!("rolecast-sim: {error}");
@@ -114,7 +113,7 @@ fn carry_out(command: Command) -> io::Result<ExitCode> {
         Command::Exhaust(args) => exhaust::exhaust(&args),
         Command::Replay(args) => run::replay(&args),
         Command::Shrink(args) => shrink::shrink(&args),
-        Command::Show(args) => show::show(&args),
+        Command::Show(args) => run::show(&args),
         #[cfg(feature = "canaries")]
         Command::Canaries(args) => canaries::canaries(&args),
         #[cfg(not(feature = "canaries"))]

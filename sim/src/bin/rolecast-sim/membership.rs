@@ -217,7 +217,7 @@ fn alarms(
         printer.print(&Figure::new(what.clone(), runs, value, "%").with(Goal::AtMost(0.5)))?;
         published(printer, &what, "Lifeguard of SWIM", 1.53, "%")?;
     }
-    // No goal: who is blocked for half a minute is rightly given up.
+    // No goal: a node that is blocked for half a minute is rightly declared down.
     for (whose, alarms) in [("", own.slow), (": plain foca", plain.slow)] {
         let what = format!("{title}: slow ones declared down{whose}");
         printer.print(&Figure::new(what, runs, alarms as f64, "times"))?;
@@ -258,7 +258,7 @@ fn roles(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
             printer.print(&Figure::new(what("longest"), trials, longest, "s"))?;
             let missed = Figure::new(what("missed"), trials, own.missed as f64, "changes");
             printer.print(&missed.with(Goal::AtMost(0.0)))?;
-            // It waits a minute for each one that is missed.
+            // The trial waits a minute for each change that a node misses.
             let trials = trials.min(PLAIN_ROLES_MAX);
             let plain = spread::<PlainFoca>(size, loss, at_once, trials);
             let name = format!("{}: plain foca", what("median"));
@@ -271,7 +271,7 @@ fn roles(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// How role changes spread; says how it stands from time to time.
+/// Measures how role changes spread, and prints its progress.
 fn spread<D: Detector>(size: usize, loss: u32, at_once: usize, trials: u64) -> Spread {
     let mut changes = RoleChanges::<D>::new(size, loss, at_once);
     let mut spread = Spread::default();
@@ -471,7 +471,7 @@ fn profile_alarms<D: Detector>(
     Ok(())
 }
 
-/// So many of a hundred are at most this, in seconds.
+/// The given percentile, in seconds.
 fn quantile(sorted: &[Duration], percent: usize) -> f64 {
     let index = (sorted.len() * percent).div_ceil(100).saturating_sub(1);
     sorted.get(index).map_or(f64::NAN, Duration::as_secs_f64)
@@ -479,7 +479,7 @@ fn quantile(sorted: &[Duration], percent: usize) -> f64 {
 
 /// How many role changes plain `foca` is measured with at most.
 const PLAIN_ROLES_MAX: u64 = 100;
-/// After how many role changes it is said how it stands.
+/// Progress is printed after this many role changes.
 const ROLES_AT_ONCE: usize = 500;
 /// How long Lifeguard's anomalies go on.
 const GRID_TIME: Duration = Duration::from_secs(120);

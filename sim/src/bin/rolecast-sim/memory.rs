@@ -1,4 +1,4 @@
-//! Whether a mesh fits into the memory that is free, and how it lies there.
+//! Checks that a mesh fits into the free memory, and asks the allocator for huge pages.
 
 use std::process::ExitCode;
 
@@ -10,11 +10,11 @@ use crate::refuse;
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 const TUNABLES: &str = "GLIBC_TUNABLES";
 
-/// Has the memory lie in large pages, by starting the program anew in the same process.
+/// Switches to huge pages by executing the program again in the same process.
 ///
 /// Each event looks at another node's engine, so that a fifth of the time of a mesh of fifty goes into finding pages of 4 KiB.
 /// glibc only asks for large ones if the environment says so.
-/// Whoever sets the variable is left alone, as is who needs the process as it began: `GLIBC_TUNABLES= valgrind ...`.
+/// Nothing happens if the variable is set already, which also lets a tool keep the original process: `GLIBC_TUNABLES= valgrind ...`.
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
 pub(crate) fn use_large_pages() {
     use std::os::unix::process::CommandExt;
@@ -30,7 +30,7 @@ pub(crate) fn use_large_pages() {
     if let Some(name) = arguments.next() {
         again.arg0(name);
     }
-    // It returns only if it failed, and then everything goes on as it is.
+    // The call returns only if it failed, and then the program continues without huge pages.
     let _ = again
         .args(arguments)
         .env(TUNABLES, "glibc.malloc.hugetlb=1")
@@ -40,9 +40,9 @@ pub(crate) fn use_large_pages() {
 #[cfg(not(all(target_os = "linux", target_env = "gnu")))]
 pub(crate) fn use_large_pages() {}
 
-/// Refuses so many meshes at once of so many nodes if they need more memory than there is, as far as the operating system says.
+/// Refuses `at_once` meshes of `nodes` nodes if they need more memory than the operating system reports as available.
 pub(crate) fn check(level: Level, nodes: u16, at_once: usize) -> Result<(), ExitCode> {
-    // Everybody knows everybody.
+    // Every node keeps state for every other node.
     let pairs = u64::from(nodes) * u64::from(nodes);
     let needed = pairs * pair_bytes(level) * at_once as u64;
     match available() {

@@ -57,19 +57,7 @@ pub(crate) fn human_run(
     outcome: &Outcome,
 ) -> io::Result<()> {
     let statistics = &outcome.statistics;
-    let mut kinds: BTreeMap<&str, u32> = BTreeMap::new();
-    for ((kind, _), _) in &outcome.effects {
-        *kinds.entry(kind.name()).or_default() += 1;
-    }
-    let kinds: Vec<_> = kinds
-        .iter()
-        .map(|(name, count)| format!("{name} {count}"))
-        .collect();
-    let plan = if kinds.is_empty() {
-        "no faults".to_string()
-    } else {
-        kinds.join(", ")
-    };
+    let plan = faults_by_kind(outcome);
     let latency = statistics.latency;
     writeln!(out, "seed        {} ({})", outcome.seed, scenario.family)?;
     writeln!(
@@ -122,6 +110,23 @@ pub(crate) fn human_run(
             writeln!(out, "{BAD}broken{BAD:#}      {violation}")?;
             writeln!(out, "replay      {}", replay::command(scenario))
         }
+    }
+}
+
+/// How many faults of each kind a run had, on one line.
+fn faults_by_kind(outcome: &Outcome) -> String {
+    let mut kinds: BTreeMap<&str, u32> = BTreeMap::new();
+    for ((kind, _), _) in &outcome.effects {
+        *kinds.entry(kind.name()).or_default() += 1;
+    }
+    let kinds: Vec<_> = kinds
+        .iter()
+        .map(|(name, count)| format!("{name} {count}"))
+        .collect();
+    if kinds.is_empty() {
+        "no faults".to_string()
+    } else {
+        kinds.join(", ")
     }
 }
 
@@ -293,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_no_run_nobody_says_that_promises_held() {
+    fn a_sweep_without_runs_does_not_claim_that_promises_held() {
         for (runs, failed, says) in [
             (0, 0, "nothing was run"),
             (7, 0, "every promise held"),

@@ -50,7 +50,7 @@ fn asked<'a>(cli: &'a Command, words: &[String]) -> Vec<&'a Command> {
     path
 }
 
-/// Takes the subcommands that nobody is shown out of what an error lists.
+/// Removes hidden subcommands from those that an error lists.
 fn hide(error: &mut clap::Error, command: &Command) {
     let is_shown = |name: &String| {
         let subcommand = command.find_subcommand(name);

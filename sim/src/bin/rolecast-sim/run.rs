@@ -1,11 +1,15 @@
 //! `run` and `replay`: one run.
 
-use std::io;
+use std::fs;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
-use rolecast_sim::{Family, Level, NODES_MAX, Outcome, Scenario, replay as line, run, run_traced};
+use rolecast_sim::{
+    Family, Level, NODES_MAX, Outcome, Scenario, replay as line, run, run_filmed, run_traced,
+    show as showing,
+};
 
 use crate::{args, code, memory, output, refuse};
 
@@ -76,12 +80,12 @@ pub(crate) fn run_seed(args: &RunArgs) -> io::Result<ExitCode> {
         canary: args.canary.map(rolecast_sim::canary::name),
         ..scenario
     };
-    show(&scenario, &args.show)
+    run_one(&scenario, &args.show)
 }
 
 pub(crate) fn replay(args: &ReplayArgs) -> io::Result<ExitCode> {
     match read(&args.line) {
-        Ok(scenario) => show(&scenario, &args.show),
+        Ok(scenario) => run_one(&scenario, &args.show),
         Err(code) => Ok(code),
     }
 }
@@ -109,7 +113,7 @@ fn is_known(_: &str) -> bool {
     false
 }
 
-fn show(scenario: &Scenario, how: &Show) -> io::Result<ExitCode> {
+fn run_one(scenario: &Scenario, how: &Show) -> io::Result<ExitCode> {
     if let Err(code) = memory::check(scenario.level, scenario.nodes, 1) {
         return Ok(code);
     }
@@ -159,3 +163,44 @@ fn with_qlog(_: &Scenario, _: Option<Sink>, _: &Path) -> Result<Outcome, ExitCod
 
 /// Where the lines of a trace go.
 type Sink = Box<dyn io::Write + Send>;
+
+#[derive(Args)]
+pub(crate) struct ShowArgs {
+    /// The replay line.
+    line: String,
+    /// The file to write; it needs nothing else, and no network.
+    #[arg(long, value_name = "FILE")]
+    html: PathBuf,
+    /// Print one JSON object with the verdict and the file.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn show(args: &ShowArgs) -> io::Result<ExitCode> {
+    let scenario = match read(&args.line) {
+        Ok(scenario) => scenario,
+        Err(code) => return Ok(code),
+    };
+    let outcome = run_filmed(&scenario);
+    if let Err(why) = fs::write(&args.html, showing::html(&scenario, &outcome)) {
+        let path = args.html.display();
+        return Ok(refuse(format_args!("{path} cannot be written: {why}")));
+    }
+    let verdict = outcome.violation.as_ref().map(ToString::to_string);
+    let mut out = anstream::stdout().lock();
+    if args.json {
+        let object = serde_json::json!({
+            "held": verdict.is_none(),
+            "violation": verdict,
+            "hash": outcome.hash,
+            "html": args.html.to_string_lossy(),
+        });
+        writeln!(out, "{object}")?;
+    } else {
+        if let Some(verdict) = verdict {
+            writeln!(out, "{verdict}")?;
+        }
+        writeln!(out, "written to {}", args.html.display())?;
+    }
+    Ok(code(outcome.violation.is_none()))
+}

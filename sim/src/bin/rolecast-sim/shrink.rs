@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_sim::shrink::{self as shrinking, Progress, Size};
+use rolecast_sim::shrink::{self as shrinking, Progress, Shrunk, Size};
 use rolecast_sim::{replay, run, words};
 
 use crate::args;
@@ -28,21 +28,13 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> io::Result<ExitCode> {
         Ok(scenario) => scenario,
         Err(code) => return Ok(code),
     };
-    // A promise that is broken by a panic is broken hundreds of times on the way.
+    // A failure that is a panic repeats hundreds of times while the scenario shrinks.
     std::panic::set_hook(Box::new(|_| {}));
     let before = Size::of(&scenario);
     let shown = io::stderr().is_terminal();
     let progress = |progress: Progress| {
         if shown && progress.runs.is_multiple_of(16) {
-            let Size {
-                nodes,
-                faults,
-                operations,
-            } = progress.size;
-            anstream::eprint!(
-                "\r\x1b[K{} runs: {nodes} nodes, {faults} faults, {operations} operations",
-                progress.runs
-            );
+            show_progress(&progress);
         }
     };
     let shrunk = shrinking::shrink(
@@ -82,6 +74,34 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> io::Result<ExitCode> {
         writeln!(out, "{object}")?;
         return Ok(ExitCode::FAILURE);
     }
+    write_sizes(&mut out, &before, &after, &shrunk)?;
+    for sentence in left {
+        writeln!(out, "  {sentence}")?;
+    }
+    crate::output::failure(&mut out, &shrunk.violation.to_string(), &line)?;
+    Ok(ExitCode::FAILURE)
+}
+
+/// Overwrites the progress line on the terminal.
+fn show_progress(progress: &Progress) {
+    let Size {
+        nodes,
+        faults,
+        operations,
+    } = progress.size;
+    anstream::eprint!(
+        "\r\x1b[K{} runs: {nodes} nodes, {faults} faults, {operations} operations",
+        progress.runs
+    );
+}
+
+/// Writes how much smaller the scenario became, and whether the budget ran out.
+fn write_sizes(
+    out: &mut impl Write,
+    before: &Size,
+    after: &Size,
+    shrunk: &Shrunk,
+) -> io::Result<()> {
     writeln!(
         out,
         "from {} nodes, {} faults and {} operations to {}, {} and {} in {} runs",
@@ -99,9 +119,5 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> io::Result<ExitCode> {
             "there was no time left: with a longer --budget it may get smaller"
         )?;
     }
-    for sentence in left {
-        writeln!(out, "  {sentence}")?;
-    }
-    crate::output::failure(&mut out, &shrunk.violation.to_string(), &line)?;
-    Ok(ExitCode::FAILURE)
+    Ok(())
 }

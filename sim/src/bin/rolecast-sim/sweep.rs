@@ -67,7 +67,7 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
     let drawn = args.of.nodes.is_none() && args.of.scenario.is_none();
     let sweep = Sweep {
         seeds: args.seeds.clone(),
-        // What once failed did so with what it drew itself.
+        // A regression failed with the family and the size that its seed drew.
         first: if drawn { regressions() } else { Vec::new() },
         family: args.of.scenario,
         nodes: args.of.nodes,
@@ -82,7 +82,7 @@ pub(crate) fn sweep(args: &SweepArgs) -> io::Result<ExitCode> {
     let mut runs = 0;
     let mut summary = sweep.run(|outcome| {
         if let Some(violation) = &outcome.violation {
-            // Whoever stops the sweep before its summary knows of it all the same.
+            // Printed at once, so that a user who stops the sweep before its summary still sees the failure.
             progress.clear();
             anstream::eprintln!("seed {} broke a promise: {violation}", outcome.seed);
         }

@@ -1,8 +1,8 @@
-//! Causal order: what a sender had been given before comes before what it sends.
+//! Causal order: the messages that a sender had delivered precede the messages that it sends.
 
 use rolecast_protocol::Order;
 
-use super::super::lives::{LifeId, Lives, ProcessId, SeatId};
+use super::super::incarnations::{IncarnationId, Incarnations, ProcessId, SeatId};
 use super::super::violation::Broken;
 use super::{FlowName, Flows, Sending};
 
@@ -10,12 +10,12 @@ impl Flows {
     /// How far a process had been given the other causal flows to a role before it sends.
     pub(super) fn given_before(
         &self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         name: FlowName,
         sending: &Sending,
     ) -> Vec<(FlowName, u64)> {
-        let seat = lives.seat_of(process, &sending.role);
+        let seat = incarnations.seat_of(process, &sending.role);
         let causal = self.flows.iter().filter(|(other, flow)| {
             let same = flow.role == sending.role && flow.mode.order == Order::Causal;
             same && **other != name
@@ -30,10 +30,10 @@ impl Flows {
 
     /// Whether something comes too early in causal order.
     ///
-    /// What was named by messages that were given up is lost with them, and those that follow name only what their sender had been given since.
+    /// The dependencies of given-up messages are lost with them, and later messages name only what their sender delivered since.
     pub(super) fn untimely(
         &self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         seat: SeatId,
         name: FlowName,
         seq: u64,
@@ -54,15 +54,24 @@ impl Flows {
         named.into_iter().find_map(|&(before, upto)| {
             let before = &self.flows[&before];
             let missing = before.missing(seat, 1, upto).next()?;
-            // Who was taken for dead while it lived is heard late or never, and nobody waits for it.
-            let involved = [before.origin, flow.origin, lives.seat(seat).life];
-            let doubted = |life: LifeId| lives.life(life).declared_down.is_some();
+            // Messages of an incarnation that was falsely declared down arrive late or never, and receivers do not wait for them.
+            let involved = [
+                before.origin,
+                flow.origin,
+                incarnations.seat(seat).incarnation,
+            ];
+            let doubted = |incarnation: IncarnationId| {
+                incarnations
+                    .incarnation(incarnation)
+                    .declared_down
+                    .is_some()
+            };
             if involved.into_iter().any(doubted) {
                 return None;
             }
             Some(Broken::Causality {
-                message: flow.name(lives, seq),
-                missing: before.name(lives, missing),
+                message: flow.name(incarnations, seq),
+                missing: before.name(incarnations, missing),
             })
         })
     }

@@ -1,11 +1,11 @@
-//! Members that a flow goes on without: nobody who is in time, nothing lost in silence, and never for good.
+//! Eviction of slow members: a member that keeps up is not evicted, nothing is lost silently, and an evicted member is readmitted.
 
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{FlowId, InboxId, Lagged, Seq};
 
-use super::super::lives::{Lives, ProcessId, SeatId};
+use super::super::incarnations::{Incarnations, ProcessId, SeatId};
 use super::super::violation::{Broken, Violation};
 use super::keep_last::is_superseded;
 use super::{Flow, Flows};
@@ -19,13 +19,13 @@ pub(super) struct Evicted {
     after: u64,
     /// The last message that was sent to it.
     upto: u64,
-    /// Whether it was taken back.
+    /// Whether it was readmitted.
     back: bool,
-    /// What it was told of so far: what was sent until here is delivered or given up.
+    /// Every message up to this position was delivered to the member or reported to it as lost.
     told: u64,
 }
 
-/// The clock of a process, and when it was last set, or the process last stood still, by that clock.
+/// The clock of a process, and when by that clock it was last set or the process last resumed from a pause.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OwnTime {
     pub(crate) clock: Clock,
@@ -33,7 +33,7 @@ pub(crate) struct OwnTime {
 }
 
 impl Flows {
-    /// A process has opened a flow that goes on without members that keep its window shut for so long.
+    /// A process has opened a flow that evicts members that keep its window full for the time `after`.
     pub(crate) fn evicts(&mut self, process: ProcessId, flow: FlowId, after: Duration) {
         self.patience.insert((process, flow), after);
     }
@@ -51,7 +51,7 @@ impl Flows {
         }
     }
 
-    /// A flow has room, in time.
+    /// A flow has room again; checks that this came in time.
     pub(crate) fn reopened(
         &mut self,
         (now, own): (Time, OwnTime),
@@ -74,8 +74,8 @@ impl Flows {
         shut.find_map(|(&name, _)| self.waits_for_too_long((now, own), name))
     }
 
-    /// Whether a flow has had no room for longer than it is to have none.
-    /// Who stood still, or whose clock was set, hears the others first.
+    /// Whether a flow has been blocked for longer than its eviction timeout allows.
+    /// After a pause or a clock change, the sender first gets time to hear from its members.
     fn waits_for_too_long(
         &self,
         (now, own): (Time, OwnTime),
@@ -95,10 +95,10 @@ impl Flows {
         })
     }
 
-    /// The sender goes on without a member.
+    /// The sender evicts a member.
     pub(crate) fn evicted(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         (now, own): (Time, OwnTime),
         (process, id): (ProcessId, FlowId),
         node: NodeId,
@@ -106,22 +106,22 @@ impl Flows {
     ) -> Result<(), Broken> {
         let patience = self.patience.get(&(process, id)).copied();
         let calm = self.calm;
-        let name = (lives.life_of(process), id);
+        let name = (incarnations.incarnation_of(process), id);
         let wrong = |what| Broken::EvictedWrongly {
             node: node.to_string(),
             flow: id.0,
             what,
         };
-        let patience = patience.ok_or_else(|| wrong("the flow evicts nobody"))?;
+        let patience = patience.ok_or_else(|| wrong("the flow does not evict"))?;
         self.take_back_early(name, node);
-        let full = self.may_be_full(lives, process, node);
+        let full = self.may_be_full(incarnations, process, node);
         let flow = self.flows.get(&name);
-        let meant = flow.and_then(|flow| Some((flow, flow.seat_of(lives, node)?)));
-        let Some((flow, seat)) = meant.filter(|&(_, seat)| {
-            // The sender may mean a later holding, to which it has sent nothing yet.
-            !lives.is_held_again(seat) || after < upto || !full
+        let addressed = flow.and_then(|flow| Some((flow, flow.seat_of(incarnations, node)?)));
+        let Some((flow, seat)) = addressed.filter(|&(_, seat)| {
+            // The eviction may concern a later registration, to which the sender has sent nothing yet.
+            !incarnations.is_held_again(seat) || after < upto || !full
         }) else {
-            let may = self.leave_out_early(lives, (process, id), node, (after, upto));
+            let may = self.leave_out_early(incarnations, (process, id), node, (after, upto));
             return may.then_some(()).ok_or_else(|| wrong("it is no member"));
         };
         let mut before = flow.evicted.iter().filter(|evicted| evicted.seat == seat);
@@ -131,12 +131,13 @@ impl Flows {
         let holds_large = self.holds_large(flow, seat);
         let full = full || holds_large;
         let first = flow.due(seat, after.0 + 1, upto.0).next();
-        if first.is_none() && !full && self.on_the_way(lives, flow, seat, (after, upto)) == 0 {
+        if first.is_none() && !full && self.in_flight(incarnations, flow, seat, (after, upto)) == 0
+        {
             return Err(wrong("nothing is due to it"));
         }
         let sent_at = first.map(|first| own.clock.at(flow.sent_at(first)));
         let early = |sent_at| own.clock.at(now).since(sent_at) < patience;
-        // Before its clock was set, it showed other times than it would have.
+        // Times from before a clock change are not comparable with later ones.
         if !holds_large && sent_at.is_some_and(|sent_at| own.resumed < sent_at && early(sent_at)) {
             return Err(wrong("it had more time"));
         }
@@ -160,7 +161,7 @@ impl Flows {
         Ok(())
     }
 
-    /// Whether a member has not taken all of a large payload that was announced in a flow like this one and has come to its end: it keeps others from beginning.
+    /// Whether a member has not taken all of a finished large payload that was announced in a flow like this one, and so keeps further ones from beginning.
     fn holds_large(&self, flow: &Flow, seat: SeatId) -> bool {
         let larges = self.flows.values().filter(|large| large.is_ending());
         let mut like = larges.filter(|l| (l.origin, &l.role) == (flow.origin, &flow.role));
@@ -172,40 +173,48 @@ impl Flows {
         })
     }
 
-    /// The engine has said all it had to say: whoever was evicted holds no window any more.
+    /// The engine's outputs are drained, so no evicted member may still block a window.
     pub(crate) fn at_rest(&mut self, process: ProcessId) -> Result<(), Broken> {
         let first = (process, FlowId(0));
         let last = (process, FlowId(u32::MAX));
         let opening: Vec<_> = self.opening.range(first..=last).copied().collect();
         for name in opening {
             self.opening.remove(&name);
-            let used = self.receipts.get(&name).map_or(0, |r| r.bytes_on_the_way());
+            let used = self.receipts.get(&name).map_or(0, |r| r.bytes_in_flight());
             if let Some(limit) = self.window_bytes
                 && used >= limit
             {
-                let what = "bytes of a flow on the way after its slow members were evicted";
+                let what = "bytes of a flow in flight after its slow members were evicted";
                 return Err(Broken::Bound { what, used, limit });
             }
         }
         Ok(())
     }
 
-    /// The sender takes a member back.
+    /// The sender readmits a member.
     pub(crate) fn readmitted(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         (process, id): (ProcessId, FlowId),
         node: NodeId,
         start: Seq,
     ) -> Result<(), Broken> {
-        let name = (lives.life_of(process), id);
-        if self.caught_up(lives, (process, id), node, start) || self.take_back_early(name, node) {
+        let name = (incarnations.incarnation_of(process), id);
+        if self.caught_up(incarnations, (process, id), node, start)
+            || self.take_back_early(name, node)
+        {
             return Ok(());
         }
         let flow = self.flows.get_mut(&name);
         let evicted = flow.and_then(|flow| {
             let mut evicted = flow.evicted.iter_mut().rev();
-            evicted.find(|e| lives.life(lives.seat(e.seat).life).identity.id == node)
+            evicted.find(|e| {
+                incarnations
+                    .incarnation(incarnations.seat(e.seat).incarnation)
+                    .identity
+                    .id
+                    == node
+            })
         });
         match evicted {
             Some(evicted) if !evicted.back => {
@@ -223,26 +232,26 @@ impl Flows {
     /// An inbox was told that it was too slow for some messages.
     pub(crate) fn lag(
         &mut self,
-        lives: &mut Lives,
+        incarnations: &mut Incarnations,
         process: ProcessId,
         inbox: InboxId,
         lagged: Lagged,
     ) -> Result<(), Broken> {
-        let (seat, _) = lives.inbox(process, inbox, || format!("{lagged:?}"))?;
+        let (seat, _) = incarnations.inbox(process, inbox, || format!("{lagged:?}"))?;
         let wrong = Broken::LaggedWrong { lagged };
-        let Some(life) = lives.find(lagged.origin) else {
+        let Some(incarnation) = incarnations.find(lagged.origin) else {
             return Err(wrong);
         };
         let (first, last) = (lagged.first.0, lagged.last.0);
-        let name = (life, lagged.flow);
-        let early = self.was_left_out_early(name, lives.node_of(process), first);
-        let kept_bytes = self.ways.bytes_max;
+        let name = (incarnation, lagged.flow);
+        let early = self.was_left_out_early(name, incarnations.node_of(process), first);
+        let kept_bytes = self.sessions.bytes_max;
         let Some(flow) = self.flows.get_mut(&name) else {
             return Err(wrong);
         };
         if is_superseded(lagged) {
             Flows::check_superseded(flow, seat, lagged, kept_bytes)?;
-            flow.give_up(lives, seat, (first, last))?;
+            flow.give_up(incarnations, seat, (first, last))?;
             let cursor = flow.cursors.entry(seat).or_default();
             cursor.superseded.push((first, last));
             return Ok(());
@@ -256,29 +265,33 @@ impl Flows {
         if told || !justified {
             return Err(wrong);
         }
-        flow.give_up(lives, seat, (first, last))
+        flow.give_up(incarnations, seat, (first, last))
     }
 
-    /// A member that was evicted, is there and in reach, and was never taken back.
-    pub(crate) fn never_readmitted(&self, lives: &Lives, now: Time) -> Option<Violation> {
+    /// An evicted member that is alive and reachable, and was never readmitted.
+    pub(crate) fn never_readmitted(
+        &self,
+        incarnations: &Incarnations,
+        now: Time,
+    ) -> Option<Violation> {
         let mut flows = self.flows.values();
         flows.find_map(|flow| {
-            // Who was left out of a large payload is so for good.
+            // Eviction from a large payload is final.
             let out = flow.evicted.iter().filter(|_| flow.large.is_none());
             let evicted = out.filter(|evicted| !evicted.back);
             let evicted = evicted.map(|evicted| (evicted.seat, evicted.upto));
             let lags = flow.lags.iter().filter(|lag| lag.back.is_none());
             let mut out = evicted.chain(lags.map(|lag| (lag.seat, lag.upto)));
             let (seat, upto) = out.find(|&(seat, _)| {
-                let seat = lives.seat(seat);
-                let sound = |life| lives.is_due(life, Time::ZERO);
-                seat.open && sound(seat.life) && sound(flow.origin)
+                let seat = incarnations.seat(seat);
+                let sound = |incarnation| incarnations.is_due(incarnation, Time::ZERO);
+                seat.open && sound(seat.incarnation) && sound(flow.origin)
             })?;
             Some(Violation {
                 at: now,
-                node: lives.name_of_seat(seat),
+                node: incarnations.name_of_seat(seat),
                 broken: Broken::NeverReadmitted {
-                    message: flow.name(lives, upto),
+                    message: flow.name(incarnations, upto),
                 },
             })
         })
@@ -292,7 +305,7 @@ impl Flow {
         evicted.any(|e| e.after < seq && seq <= e.upto)
     }
 
-    /// Who was ever evicted.
+    /// The seats that were ever evicted.
     pub(super) fn evicted_seats(&self) -> impl Iterator<Item = SeatId> + '_ {
         self.evicted.iter().map(|evicted| evicted.seat)
     }
@@ -302,10 +315,10 @@ impl Flow {
         self.evicted.iter().any(|e| e.seat == seat)
     }
 
-    /// Something was put into an inbox that was evicted before: what was sent in between it has been told not to get.
+    /// Checks that an inbox that was evicted has been told what it missed, before it gets a later message.
     pub(super) fn check_lag(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         seat: SeatId,
         seq: u64,
     ) -> Result<(), Broken> {
@@ -314,12 +327,12 @@ impl Flow {
             if self.evicted[index].seat != seat || seq <= told {
                 continue;
             }
-            let meant = |next| self.due(seat, next, next).next().is_some();
+            let addressed = |next| self.due(seat, next, next).next().is_some();
             let mut untold =
-                (told + 1..seq).filter(|&next| !meant(next) && !self.was_given_up(seat, next));
+                (told + 1..seq).filter(|&next| !addressed(next) && !self.was_given_up(seat, next));
             if let Some(missing) = untold.next() {
                 return Err(Broken::LagUntold {
-                    message: self.name(lives, seq),
+                    message: self.name(incarnations, seq),
                     missing,
                 });
             }
@@ -340,9 +353,9 @@ impl Flow {
     }
 }
 
-/// Who is evicted is so about when its time is up.
+/// The tolerance for the time of an eviction.
 const EVICTED_IN: Duration = Duration::from_millis(300);
-/// So long whoever stood still hears the others, if it is not less patient.
+/// How long a sender listens to its members after a pause, unless its eviction timeout is shorter.
 const HEARD_IN: Duration = Duration::from_secs(1);
-/// Where nothing is broken, the sender knows after so long what was taken.
+/// Without faults, the sender learns within this time what a member has taken.
 const ACKNOWLEDGED_IN: Duration = Duration::from_secs(1);

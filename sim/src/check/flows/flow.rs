@@ -6,14 +6,14 @@ use bytes::Bytes;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::{CallId, Order, Seq};
 
-use super::super::lives::{Holder, LifeId, Lives, ProcessId, SeatId};
+use super::super::incarnations::{Holder, IncarnationId, Incarnations, ProcessId, SeatId};
 use super::super::violation::{Broken, MessageName};
 use super::{Flow, Sent};
 
 impl Flow {
     pub(super) fn seats(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         holders: &Arc<[Holder]>,
     ) -> Result<Arc<[SeatId]>, Broken> {
         if let Some(previous) = self.sent.last()
@@ -24,7 +24,7 @@ impl Flow {
         let mut seats = holders
             .iter()
             .map(|holder| {
-                lives
+                incarnations
                     .find_seat(&self.role, holder)
                     .ok_or_else(|| Broken::NeverHeld {
                         role: self.role.clone(),
@@ -40,7 +40,7 @@ impl Flow {
     /// Checks one message at the cursor of its receiver and moves the cursor on; gives the index of its batch.
     pub(super) fn check_message(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         seat: SeatId,
         role: &RoleName,
         seq: u64,
@@ -49,7 +49,7 @@ impl Flow {
     ) -> Result<usize, Broken> {
         let Some(index) = self.batch_of(seq) else {
             return Err(Broken::NeverSent {
-                message: self.name(lives, seq),
+                message: self.name(incarnations, seq),
                 sent: self.last,
             });
         };
@@ -57,26 +57,26 @@ impl Flow {
         let (expected, expected_call) = &sent.messages[(seq - sent.first) as usize];
         if expected != payload || *expected_call != call {
             return Err(Broken::Altered {
-                message: self.name(lives, seq),
+                message: self.name(incarnations, seq),
             });
         }
         if self.due(seat, seq, seq).next().is_none() {
             return Err(Broken::Misrouted {
-                message: self.name(lives, seq),
+                message: self.name(incarnations, seq),
                 role: role.clone(),
             });
         }
-        self.check_chunk(lives, seat, seq)?;
-        self.check_lag(lives, seat, seq)?;
+        self.check_chunk(incarnations, seat, seq)?;
+        self.check_lag(incarnations, seat, seq)?;
         if self.was_left_out(seat, seq) {
-            let message = self.name(lives, seq);
+            let message = self.name(incarnations, seq);
             return Err(Broken::SupersededCame { message });
         }
         let cursor = self.cursors.get(&seat);
         let passed = cursor.map_or(0, |cursor| cursor.passed);
         let came = cursor.is_some_and(|cursor| cursor.came.contains(&seq));
         if seq <= passed || came || self.was_given_up(seat, seq) {
-            let message = self.name(lives, seq);
+            let message = self.name(incarnations, seq);
             return Err(match self.was_given_up(seat, seq) {
                 true => Broken::DeliveredAfterGap { message },
                 false => Broken::Duplicated { message },
@@ -88,7 +88,7 @@ impl Flow {
         }
         if let Some(missing) = self.due(seat, passed + 1, seq - 1).next() {
             return Err(Broken::OutOfOrder {
-                message: self.name(lives, seq),
+                message: self.name(incarnations, seq),
                 missing,
             });
         }
@@ -105,17 +105,17 @@ impl Flow {
         })
     }
 
-    /// Of a flow in order, everything due before has to come before.
+    /// Checks, for an ordered flow, that every earlier message that is due has arrived.
     pub(super) fn check_before(
         &self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         seat: SeatId,
         first: u64,
     ) -> Result<(), Broken> {
         let passed = self.cursors.get(&seat).map_or(0, |cursor| cursor.passed);
         match self.due(seat, passed + 1, first.saturating_sub(1)).next() {
             Some(missing) if self.is_ordered() => Err(Broken::OutOfOrder {
-                message: self.name(lives, first),
+                message: self.name(incarnations, first),
                 missing,
             }),
             _ => Ok(()),
@@ -125,11 +125,11 @@ impl Flow {
     /// An inbox is told that these messages never come.
     pub(super) fn give_up(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         seat: SeatId,
         (first, last): (u64, u64),
     ) -> Result<(), Broken> {
-        self.check_before(lives, seat, first)?;
+        self.check_before(incarnations, seat, first)?;
         let ordered = self.is_ordered();
         let cursor = self.cursors.entry(seat).or_default();
         if ordered {
@@ -192,34 +192,45 @@ impl Flow {
         passed && !self.was_given_up(seat, seq)
     }
 
-    /// How many of those to whom a message was sent do not live on, were declared down meanwhile, or are out of the core.
-    pub(super) fn failures(&self, lives: &Lives, seq: u64) -> usize {
+    /// How many members of a message's destination set have ended, were declared down since the send, or are outside the core.
+    pub(super) fn failures(&self, incarnations: &Incarnations, seq: u64) -> usize {
         let sent = &self.sent[self.batch_of(seq).expect("it was sent")];
         let members = sent.members.iter();
-        let due = |seat: &&SeatId| lives.is_due(lives.seat(**seat).life, sent.meant_at);
+        let due = |seat: &&SeatId| {
+            incarnations.is_due(incarnations.seat(**seat).incarnation, sent.addressed_at)
+        };
         sent.members.len() - members.filter(due).count()
     }
 
-    /// Whether several members are to hold a message, and fewer are left that go on holding the role.
-    pub(super) fn is_short(&self, lives: &Lives, seq: u64) -> bool {
-        self.is_short_of(lives, seq, |_| true)
+    /// Whether a message is k-safe and fewer than k of its members still hold the role.
+    pub(super) fn is_short(&self, incarnations: &Incarnations, seq: u64) -> bool {
+        self.is_short_of(incarnations, seq, |_| true)
     }
 
-    /// The same, as far as a receiver knows that takes others for dead.
-    pub(super) fn is_short_for(&self, lives: &Lives, receiver: ProcessId, seq: u64) -> bool {
-        self.is_short_of(lives, seq, |life| !lives.takes_for_dead(receiver, life))
+    /// As `is_short`, in the view of a receiver that may have declared members down.
+    pub(super) fn is_short_for(
+        &self,
+        incarnations: &Incarnations,
+        receiver: ProcessId,
+        seq: u64,
+    ) -> bool {
+        self.is_short_of(incarnations, seq, |incarnation| {
+            !incarnations.takes_for_dead(receiver, incarnation)
+        })
     }
 
     pub(super) fn is_short_of(
         &self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         seq: u64,
-        counts: impl Fn(LifeId) -> bool,
+        counts: impl Fn(IncarnationId) -> bool,
     ) -> bool {
         let sent = &self.sent[self.batch_of(seq).expect("it was sent")];
         let goes_on = |seat: &&SeatId| {
-            let seat = lives.seat(**seat);
-            !seat.dropped && counts(seat.life) && lives.is_due(seat.life, sent.meant_at)
+            let seat = incarnations.seat(**seat);
+            !seat.dropped
+                && counts(seat.incarnation)
+                && incarnations.is_due(seat.incarnation, sent.addressed_at)
         };
         let left = sent.members.iter().filter(goes_on).count();
         self.mode.k_safe > 1 && left < usize::from(self.mode.k_safe)
@@ -229,14 +240,14 @@ impl Flow {
         self.sent[self.batch_of(seq).expect("it was sent")].at
     }
 
-    pub(super) fn meant_at(&self, seq: u64) -> Time {
-        self.sent[self.batch_of(seq).expect("it was sent")].meant_at
+    pub(super) fn addressed_at(&self, seq: u64) -> Time {
+        self.sent[self.batch_of(seq).expect("it was sent")].addressed_at
     }
 
-    pub(super) fn name(&self, lives: &Lives, seq: u64) -> MessageName {
+    pub(super) fn name(&self, incarnations: &Incarnations, seq: u64) -> MessageName {
         MessageName {
-            origin: lives.name_of_life(self.origin),
-            epoch: lives.life(self.origin).identity.epoch,
+            origin: incarnations.name_of_incarnation(self.origin),
+            epoch: incarnations.incarnation(self.origin).identity.epoch,
             flow: self.id,
             seq: Seq(seq),
             role: self.role.clone(),

@@ -1,40 +1,40 @@
-//! Whether what several members are to hold is held by so many before anybody delivers it, and before its sender is told so.
+//! k-safety: k members hold a message before any member delivers it, and before its sender is told that it is stable.
 //!
-//! A member counts for what has come to its engine in the life that is meant, whether the engine kept it or not: what it keeps, only it could say.
+//! A message counts as held once it has arrived at the engine of the addressed incarnation, because only the engine knows whether it kept the message.
 
 use std::collections::BTreeMap;
 
 use rolecast_protocol::{FlowId, Origin};
 
-use super::super::lives::{LifeId, Lives, ProcessId};
+use super::super::incarnations::{IncarnationId, Incarnations, ProcessId};
 use super::super::violation::Broken;
 use super::{Flow, FlowName, Flows, Sent};
 
-/// What came to each life of each flow that several are to hold: the first and last of each stretch, in ascending order.
+/// The messages of each k-safe flow that arrived at each incarnation, as inclusive ranges in ascending order.
 #[derive(Debug, Default)]
 pub(crate) struct Arrivals {
     /// Whether there is such a flow at all.
     pub(crate) are_wanted: bool,
-    stretches: BTreeMap<(LifeId, FlowName), Vec<(u64, u64)>>,
+    ranges: BTreeMap<(IncarnationId, FlowName), Vec<(u64, u64)>>,
 }
 
 impl Arrivals {
-    fn add(&mut self, to: LifeId, flow: FlowName, (first, last): (u64, u64)) {
-        let stretches = self.stretches.entry((to, flow)).or_default();
-        // What touches the new one becomes a part of it.
-        let from = stretches.partition_point(|&(_, end)| end.saturating_add(1) < first);
-        let upto = stretches.partition_point(|&(start, _)| start <= last.saturating_add(1));
-        let touching = &stretches[from..upto.max(from)];
+    fn add(&mut self, to: IncarnationId, flow: FlowName, (first, last): (u64, u64)) {
+        let ranges = self.ranges.entry((to, flow)).or_default();
+        // Ranges that overlap or adjoin the added one are merged into it.
+        let from = ranges.partition_point(|&(_, end)| end.saturating_add(1) < first);
+        let upto = ranges.partition_point(|&(start, _)| start <= last.saturating_add(1));
+        let touching = &ranges[from..upto.max(from)];
         let first = touching
             .first()
             .map_or(first, |&(start, _)| start.min(first));
         let last = touching.last().map_or(last, |&(_, end)| end.max(last));
-        stretches.splice(from..upto.max(from), [(first, last)]);
+        ranges.splice(from..upto.max(from), [(first, last)]);
     }
 
-    fn has(&self, life: LifeId, flow: FlowName, (first, last): (u64, u64)) -> bool {
-        let stretches = self.stretches.get(&(life, flow));
-        stretches.is_some_and(|all| {
+    fn has(&self, incarnation: IncarnationId, flow: FlowName, (first, last): (u64, u64)) -> bool {
+        let ranges = self.ranges.get(&(incarnation, flow));
+        ranges.is_some_and(|all| {
             all.iter()
                 .any(|&(start, end)| start <= first && last <= end)
         })
@@ -45,24 +45,25 @@ impl Flows {
     /// These messages came to the engine of a process.
     pub(crate) fn arrived(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         (origin, flow): (Origin, FlowId),
         messages: (u64, u64),
     ) {
-        let (Some(arrivals), Some(life)) = (&mut self.arrivals, lives.find(origin)) else {
+        let (Some(arrivals), Some(incarnation)) = (&mut self.arrivals, incarnations.find(origin))
+        else {
             return;
         };
-        let flow = (life, flow);
+        let flow = (incarnation, flow);
         if self.flows.get(&flow).is_some_and(Flow::is_to_be_held) {
-            arrivals.add(lives.life_of(process), flow, messages);
+            arrivals.add(incarnations.incarnation_of(process), flow, messages);
         }
     }
 
-    /// Whether so many members as are to hold these messages may do so.
+    /// Checks that these messages have arrived at as many members as have to hold them.
     pub(super) fn check_held(
         &self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         flow: FlowName,
         (first, last): (u64, u64),
     ) -> Result<(), Broken> {
@@ -78,14 +79,16 @@ impl Flows {
         };
         for sent in of.overlapping(first, last).filter(|s| !given_up(s.first)) {
             let part = (sent.first.max(first), sent.last().min(last));
-            let holds = |life: LifeId| life == of.origin || arrivals.has(life, flow, part);
+            let holds = |incarnation: IncarnationId| {
+                incarnation == of.origin || arrivals.has(incarnation, flow, part)
+            };
             let members = sent.members.iter();
             let held = members
-                .filter(|&&seat| holds(lives.seat(seat).life))
+                .filter(|&&seat| holds(incarnations.seat(seat).incarnation))
                 .count();
             if held < usize::from(of.mode.k_safe) {
                 return Err(Broken::HeldByTooFew {
-                    message: of.name(lives, part.1),
+                    message: of.name(incarnations, part.1),
                     held,
                     k: of.mode.k_safe,
                 });
@@ -112,17 +115,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stretches_that_touch_become_one() {
-        let (to, flow) = (LifeId(1), (LifeId(0), FlowId(3)));
+    fn adjacent_ranges_are_merged() {
+        let (to, flow) = (IncarnationId(1), (IncarnationId(0), FlowId(3)));
         let mut arrivals = Arrivals::default();
-        for stretch in [(5, 6), (1, 2), (9, 9), (3, 3), (6, 7)] {
-            arrivals.add(to, flow, stretch);
+        for range in [(5, 6), (1, 2), (9, 9), (3, 3), (6, 7)] {
+            arrivals.add(to, flow, range);
         }
-        assert_eq!(arrivals.stretches[&(to, flow)], [(1, 3), (5, 7), (9, 9)]);
+        assert_eq!(arrivals.ranges[&(to, flow)], [(1, 3), (5, 7), (9, 9)]);
         assert!(arrivals.has(to, flow, (2, 3)));
         assert!(!arrivals.has(to, flow, (3, 5)));
         arrivals.add(to, flow, (4, 8));
-        assert_eq!(arrivals.stretches[&(to, flow)], [(1, 9)]);
-        assert!(!arrivals.has(LifeId(2), flow, (1, 1)));
+        assert_eq!(arrivals.ranges[&(to, flow)], [(1, 9)]);
+        assert!(!arrivals.has(IncarnationId(2), flow, (1, 1)));
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::{FlowId, LagReason, Lagged, Seq};
 
-use super::super::lives::{Lives, ProcessId, SeatId};
+use super::super::incarnations::{Incarnations, ProcessId, SeatId};
 use super::super::violation::Broken;
 use super::{Flow, FlowName, Flows};
 
@@ -28,10 +28,10 @@ impl Flows {
         self.keeping.insert((process, flow));
     }
 
-    /// The sender goes on without a member, and keeps for it what is the last of its key.
+    /// The sender stops waiting for a member, and keeps the last message of each key for it.
     pub(crate) fn lags(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         (process, id): (ProcessId, FlowId),
         node: NodeId,
         (after, upto): (Seq, Seq),
@@ -46,19 +46,21 @@ impl Flows {
         if !keeps {
             return Err(wrong("everything is kept for it"));
         }
-        let name = (lives.life_of(process), id);
+        let name = (incarnations.incarnation_of(process), id);
         self.take_back_early(name, node);
         let flow = self.flows.get(&name);
-        let seat = flow.and_then(|flow| flow.seat_of(lives, node));
+        let seat = flow.and_then(|flow| flow.seat_of(incarnations, node));
         let Some(seat) = seat.filter(|&seat| {
-            // The sender may mean a later holding, to which it has sent nothing yet.
-            !lives.is_held_again(seat) || after < upto || !self.may_be_full(lives, process, node)
+            // The event may concern a later registration, to which the sender has sent nothing yet.
+            !incarnations.is_held_again(seat)
+                || after < upto
+                || !self.may_be_full(incarnations, process, node)
         }) else {
-            let may = self.leave_out_early(lives, (process, id), node, (after, upto));
+            let may = self.leave_out_early(incarnations, (process, id), node, (after, upto));
             return may.then_some(()).ok_or_else(|| wrong("it is no member"));
         };
-        let shut = flow.map(|flow| self.on_the_way(lives, flow, seat, (after, upto)));
-        if shut < Some(window) && !self.may_be_full(lives, process, node) {
+        let shut = flow.map(|flow| self.in_flight(incarnations, flow, seat, (after, upto)));
+        if shut < Some(window) && !self.may_be_full(incarnations, process, node) {
             return Err(wrong("its window is open"));
         }
         let flow = self.flows.get_mut(&name).expect("it was just found");
@@ -71,11 +73,11 @@ impl Flows {
         Ok(())
     }
 
-    /// Something was sent: those that lagged before anything was meant for them are members from here on.
-    pub(super) fn lag_from_the_first(&mut self, lives: &Lives, name: FlowName) {
+    /// A batch was sent, so members that lagged before anything was addressed to them have a seat from here on.
+    pub(super) fn lag_from_the_first(&mut self, incarnations: &Incarnations, name: FlowName) {
         for (node, after) in self.left_out_early(name) {
             let flow = self.flows.get_mut(&name).expect("something was sent");
-            let Some(seat) = flow.seat_of(lives, node) else {
+            let Some(seat) = flow.seat_of(incarnations, node) else {
                 continue;
             };
             flow.lags.push(Lag {
@@ -88,18 +90,26 @@ impl Flows {
         }
     }
 
-    /// The sender sends everything to a member again that lagged; says whether there was one.
+    /// The sender resumes sending everything to a member; returns whether that member lagged.
     pub(super) fn caught_up(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         (process, id): (ProcessId, FlowId),
         node: NodeId,
         start: Seq,
     ) -> bool {
-        let flow = self.flows.get_mut(&(lives.life_of(process), id));
+        let flow = self
+            .flows
+            .get_mut(&(incarnations.incarnation_of(process), id));
         let lag = flow.and_then(|flow| {
             let mut lags = flow.lags.iter_mut().rev();
-            lags.find(|lag| lives.life(lives.seat(lag.seat).life).identity.id == node)
+            lags.find(|lag| {
+                incarnations
+                    .incarnation(incarnations.seat(lag.seat).incarnation)
+                    .identity
+                    .id
+                    == node
+            })
         });
         match lag {
             Some(lag) if lag.back.is_none() => {
@@ -113,7 +123,7 @@ impl Flows {
     /// The sender was told that a member does not get these messages.
     pub(crate) fn superseded(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         (process, id): (ProcessId, FlowId),
         node: NodeId,
         (first, last): (Seq, Seq),
@@ -123,10 +133,12 @@ impl Flows {
             flow: id.0,
             what,
         };
-        let flow = self.flows.get_mut(&(lives.life_of(process), id));
+        let flow = self
+            .flows
+            .get_mut(&(incarnations.incarnation_of(process), id));
         let flow = flow.ok_or_else(|| wrong("nothing was sent"))?;
         let lags = |seat: &SeatId| flow.lags.iter().any(|lag| lag.seat == *seat);
-        let seat = flow.seat_of(lives, node).filter(lags);
+        let seat = flow.seat_of(incarnations, node).filter(lags);
         let seat = seat.ok_or_else(|| wrong("something is left out for one that does not lag"))?;
         flow.left_out.push((seat, first.0, last.0));
         Ok(())
@@ -147,7 +159,8 @@ impl Flows {
             return wrong;
         }
         let due: Vec<u64> = flow.due(seat, first, last).collect();
-        let superseded = |&seq: &u64| flow.has_successor(seq) || flow.made_way(seq, kept_bytes);
+        let superseded =
+            |&seq: &u64| flow.has_successor(seq) || flow.was_displaced(seq, kept_bytes);
         if !due.iter().all(superseded) {
             return wrong;
         }
@@ -159,11 +172,17 @@ impl Flows {
 }
 
 impl Flow {
-    /// The holding of a node that was last meant.
-    pub(super) fn seat_of(&self, lives: &Lives, node: NodeId) -> Option<SeatId> {
+    /// The registration of a node that was addressed last.
+    pub(super) fn seat_of(&self, incarnations: &Incarnations, node: NodeId) -> Option<SeatId> {
         let members = self.sent.last()?.members.iter();
         let mut members = members.copied();
-        members.find(|&seat| lives.life(lives.seat(seat).life).identity.id == node)
+        members.find(|&seat| {
+            incarnations
+                .incarnation(incarnations.seat(seat).incarnation)
+                .identity
+                .id
+                == node
+        })
     }
 
     fn key_of(&self, seq: u64) -> Option<&Bytes> {
@@ -179,7 +198,7 @@ impl Flow {
     }
 
     /// Whether the last messages of each key, from this one on, may have been more than its sender keeps.
-    fn made_way(&self, seq: u64, kept_bytes: Option<usize>) -> bool {
+    fn was_displaced(&self, seq: u64, kept_bytes: Option<usize>) -> bool {
         let mut largest: BTreeMap<&Bytes, usize> = BTreeMap::new();
         for sent in self.overlapping(seq, self.last) {
             for (index, (payload, _)) in sent.messages.iter().enumerate() {
@@ -206,7 +225,7 @@ impl Flow {
         superseded.iter().any(|&(a, b)| (a..=b).contains(&seq))
     }
 
-    /// Whether a seat lagged when a message was on its way to it, or was sent to the others.
+    /// Whether a seat lagged while a message was in flight to it, or when the message was sent to the others.
     pub(super) fn lagged(&self, seat: SeatId, seq: u64) -> bool {
         let mut lags = self.lags.iter().filter(|lag| lag.seat == seat);
         lags.any(|lag| lag.after < seq && lag.back.is_none_or(|back| seq < back))
@@ -221,7 +240,7 @@ impl Flow {
     }
 }
 
-/// Whether it says that later messages came in the place of these.
+/// Whether the notice says that later messages superseded these.
 pub(super) fn is_superseded(lagged: Lagged) -> bool {
     lagged.reason == LagReason::Superseded
 }

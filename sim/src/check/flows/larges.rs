@@ -1,4 +1,4 @@
-//! Large payloads: what a reader got is a first part of what was sent, and it is told how it ended, once, and truly.
+//! Large payloads: a reader gets a prefix of what was sent, and is told once and correctly how the payload ended.
 //!
 //! The chunks of a large payload, and its end behind them, are checked like the messages of any flow, which they are.
 //! So agreement on how far it came, and on whether it is complete, needs no check of its own.
@@ -9,15 +9,15 @@ use bytes::Bytes;
 use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{CallId, FlowId, InboxId, LargeEnd, Origin};
 
-use super::super::lives::{LifeId, Lives, ProcessId, SeatId};
+use super::super::incarnations::{IncarnationId, Incarnations, ProcessId, SeatId};
 use super::super::violation::{Broken, Violation};
 use super::{Cursor, Flow, Flows};
-use crate::application::announcement;
+use crate::world::application::announcement;
 
-/// What is true of a large payload.
+/// The true state of a large payload.
 #[derive(Debug)]
 pub(super) struct Large {
-    /// When it was announced: whoever is taken for dead from then on may miss the rest, and nobody who comes later is meant.
+    /// When it was announced. A member that is declared down after that may miss the rest, and later holders are not addressed.
     pub(super) announced_at: Time,
     /// The message that announced it.
     announced_by: Option<(FlowId, u64)>,
@@ -33,17 +33,17 @@ impl Flows {
     /// A large payload was announced.
     pub(crate) fn announce(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         now: Time,
         process: ProcessId,
         (flow, length): (FlowId, Option<u64>),
     ) {
-        let life = lives.life_of(process);
+        let incarnation = incarnations.incarnation_of(process);
         let said: Vec<(Bytes, Option<CallId>)> = announcement(flow)
             .into_messages()
             .map(|message| (message.payload, message.call))
             .collect();
-        let (first, last) = ((life, FlowId(0)), (life, FlowId(u32::MAX)));
+        let (first, last) = ((incarnation, FlowId(0)), (incarnation, FlowId(u32::MAX)));
         let announced_by = self.flows.range(first..=last).find_map(|(_, flow)| {
             let sent = flow.sent.last().filter(|sent| sent.messages == said)?;
             Some((flow.id, sent.first))
@@ -55,7 +55,7 @@ impl Flows {
             complete: None,
             ended: BTreeMap::new(),
         };
-        self.announced.insert((life, flow), large);
+        self.announced.insert((incarnation, flow), large);
     }
 
     /// Whether a reader was given what announces a flow; only that of a large payload is announced.
@@ -68,9 +68,15 @@ impl Flows {
         by.is_none_or(|by| by.was_delivered(seat, seq))
     }
 
-    /// The sender comes to its end.
-    pub(crate) fn end(&mut self, lives: &Lives, process: ProcessId, flow: FlowId, complete: bool) {
-        let key = (lives.life_of(process), flow);
+    /// The sender ends a large payload.
+    pub(crate) fn end(
+        &mut self,
+        incarnations: &Incarnations,
+        process: ProcessId,
+        flow: FlowId,
+        complete: bool,
+    ) {
+        let key = (incarnations.incarnation_of(process), flow);
         let begun = self
             .flows
             .get_mut(&key)
@@ -83,71 +89,85 @@ impl Flows {
     /// A reader was told how a large payload ended.
     pub(crate) fn large_ended(
         &mut self,
-        lives: &mut Lives,
+        incarnations: &mut Incarnations,
         process: ProcessId,
         inbox: InboxId,
         (origin, id): (Origin, FlowId),
         end: LargeEnd,
     ) -> Result<(), Broken> {
         let what = || format!("the end of {}'s flow {}", origin.node, id.0);
-        let (seat, _) = lives.inbox(process, inbox, what)?;
-        let life = lives.find(origin).ok_or_else(|| Broken::FromNowhere {
-            what: format!("{} in epoch {}", origin.node, origin.epoch),
-        })?;
+        let (seat, _) = incarnations.inbox(process, inbox, what)?;
+        let incarnation = incarnations
+            .find(origin)
+            .ok_or_else(|| Broken::FromNowhere {
+                what: format!("{} in epoch {}", origin.node, origin.epoch),
+            })?;
         let max = self.large_bytes_max;
-        let early = self.was_left_out_early((life, id), lives.node_of(process), 1);
-        let Some(flow) = self.flows.get_mut(&(life, id)) else {
-            return self.end_unbegun(lives, seat, (life, id), end);
+        let early = self.was_left_out_early((incarnation, id), incarnations.node_of(process), 1);
+        let Some(flow) = self.flows.get_mut(&(incarnation, id)) else {
+            return self.end_unbegun(incarnations, seat, (incarnation, id), end);
         };
         let member = flow
             .sent
             .iter()
             .any(|s| s.members.binary_search(&seat).is_ok());
-        if !member && end == LargeEnd::CutShort && lives.has_renewed(process) {
-            // What was meant for the former life ends with it.
+        if !member && end == LargeEnd::CutShort && incarnations.has_renewed(process) {
+            // A payload that was addressed to an earlier incarnation ends with that incarnation.
             return Ok(());
         }
         if end == LargeEnd::Lagged && !early && !flow.was_ever_evicted(seat) {
-            return Err(flow.end_wrong(lives, seat, end, "nobody went on without it"));
+            return Err(flow.end_wrong(incarnations, seat, end, "the reader was not left out"));
         }
-        flow.end_for(lives, seat, end, max)
+        flow.end_for(incarnations, seat, end, max)
     }
 
     /// A reader was told how a large payload ended of which nothing was sent yet.
     fn end_unbegun(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         seat: SeatId,
-        (life, id): (LifeId, FlowId),
+        (incarnation, id): (IncarnationId, FlowId),
         end: LargeEnd,
     ) -> Result<(), Broken> {
         let wrong = |truth| Broken::EndWrong {
             flow: id.0,
-            origin: lives.name_of_life(life),
+            origin: incarnations.name_of_incarnation(incarnation),
             told: format!("{end:?}"),
             got: 0,
             sent: 0,
             truth,
         };
-        let Some(large) = self.announced.get_mut(&(life, id)) else {
-            return Err(wrong("nobody announced it"));
+        let Some(large) = self.announced.get_mut(&(incarnation, id)) else {
+            return Err(wrong("it was never announced"));
         };
         if large.ended.insert(seat, end).is_some() {
-            let (flow, origin) = (id.0, lives.name_of_life(life));
+            let (flow, origin) = (id.0, incarnations.name_of_incarnation(incarnation));
             return Err(Broken::EndedTwice { flow, origin });
         }
         let too_large = large.length > self.large_bytes_max;
-        let reader = lives.seat(seat).life;
+        let reader = incarnations.seat(seat).incarnation;
         match end {
             LargeEnd::TooLarge if too_large => Ok(()),
             LargeEnd::TooLarge => Err(wrong("it is not too large")),
             LargeEnd::Lagged
-                if self.was_left_out_early((life, id), lives.life(reader).identity.id, 1) =>
+                if self.was_left_out_early(
+                    (incarnation, id),
+                    incarnations.incarnation(reader).identity.id,
+                    1,
+                ) =>
             {
                 Ok(())
             }
-            LargeEnd::CutShort if lives.is_blemished(life) || lives.is_blemished(reader) => Ok(()),
-            LargeEnd::CutShort if lives.has_renewed(lives.life(reader).process) => Ok(()),
+            LargeEnd::CutShort
+                if incarnations.is_blemished(incarnation) || incarnations.is_blemished(reader) =>
+            {
+                Ok(())
+            }
+            LargeEnd::CutShort
+                if incarnations.has_renewed(incarnations.incarnation(reader).process) =>
+            {
+                Ok(())
+            }
             _ => Err(wrong("nothing of it was sent")),
         }
     }
@@ -155,18 +175,18 @@ impl Flows {
     /// The sender was told that a node refused its large payload.
     pub(crate) fn large_refused(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         id: FlowId,
         node: NodeId,
     ) -> Result<(), Broken> {
-        let life = lives.life_of(process);
+        let incarnation = incarnations.incarnation_of(process);
         let max = self.large_bytes_max;
-        let too_large = match self.flows.get(&(life, id)) {
+        let too_large = match self.flows.get(&(incarnation, id)) {
             Some(flow) => flow.is_too_large(max),
             None => self
                 .announced
-                .get(&(life, id))
+                .get(&(incarnation, id))
                 .is_some_and(|l| l.length > max),
         };
         if !too_large {
@@ -197,23 +217,26 @@ impl Flows {
     }
 
     /// A reader of a large payload that waits for ever.
-    pub(crate) fn never_ended(&self, lives: &Lives, now: Time) -> Option<Violation> {
+    pub(crate) fn never_ended(&self, incarnations: &Incarnations, now: Time) -> Option<Violation> {
         let flows = self.flows.values().filter(|flow| flow.large.is_some());
         flows.into_iter().find_map(|flow| {
             let waiting = flow.cursors.iter().find(|(id, cursor)| {
-                let seat = lives.seat(**id);
-                let since = flow.sent.first().map_or(Time::ZERO, |sent| sent.meant_at);
+                let seat = incarnations.seat(**id);
+                let since = flow
+                    .sent
+                    .first()
+                    .map_or(Time::ZERO, |sent| sent.addressed_at);
                 !flow.has_ended(**id)
                     && cursor.passed > 0
                     && seat.open
-                    && lives.is_due(seat.life, since)
+                    && incarnations.is_due(seat.incarnation, since)
             });
             let broken = Broken::NeverEnded {
                 flow: flow.id.0,
-                origin: lives.name_of_life(flow.origin),
+                origin: incarnations.name_of_incarnation(flow.origin),
             };
             let (&seat, _) = waiting?;
-            let node = lives.name_of_seat(seat);
+            let node = incarnations.name_of_seat(seat);
             Some(Violation {
                 at: now,
                 node,
@@ -255,18 +278,29 @@ impl Flow {
     }
 
     /// Nothing comes after the end.
-    pub(super) fn check_chunk(&self, lives: &Lives, seat: SeatId, seq: u64) -> Result<(), Broken> {
+    pub(super) fn check_chunk(
+        &self,
+        incarnations: &Incarnations,
+        seat: SeatId,
+        seq: u64,
+    ) -> Result<(), Broken> {
         if self.has_ended(seat) {
-            let message = self.name(lives, seq);
+            let message = self.name(incarnations, seq);
             return Err(Broken::AfterEnd { message });
         }
         Ok(())
     }
 
-    fn end_wrong(&self, lives: &Lives, seat: SeatId, end: LargeEnd, truth: &'static str) -> Broken {
+    fn end_wrong(
+        &self,
+        incarnations: &Incarnations,
+        seat: SeatId,
+        end: LargeEnd,
+        truth: &'static str,
+    ) -> Broken {
         Broken::EndWrong {
             flow: self.id.0,
-            origin: lives.name_of_life(self.origin),
+            origin: incarnations.name_of_incarnation(self.origin),
             told: format!("{end:?}"),
             got: self.cursors.get(&seat).map_or(0, |cursor| cursor.passed),
             sent: self.last,
@@ -276,21 +310,25 @@ impl Flow {
 
     fn end_for(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         seat: SeatId,
         end: LargeEnd,
         max: Option<u64>,
     ) -> Result<(), Broken> {
-        let (flow, origin) = (self.id.0, lives.name_of_life(self.origin));
+        let (flow, origin) = (self.id.0, incarnations.name_of_incarnation(self.origin));
         let passed = self.cursors.get(&seat).map_or(0, |cursor| cursor.passed);
         if self.has_ended(seat) {
             return Err(Broken::EndedTwice { flow, origin });
         }
         let said = self.large.as_ref().and_then(|large| large.complete);
         let all = passed + 1 == self.last;
-        let since = self.sent.first().map_or(Time::ZERO, |sent| sent.meant_at);
-        let reader = lives.seat(seat).life;
-        let both_well = lives.is_correct(self.origin, since) && lives.is_correct(reader, since);
+        let since = self
+            .sent
+            .first()
+            .map_or(Time::ZERO, |sent| sent.addressed_at);
+        let reader = incarnations.seat(seat).incarnation;
+        let both_well =
+            incarnations.is_correct(self.origin, since) && incarnations.is_correct(reader, since);
         let truth = match end {
             LargeEnd::Complete if said != Some(true) => Some("its sender did not end it so"),
             LargeEnd::Complete if !all => Some("it had not got all"),
@@ -301,7 +339,7 @@ impl Flow {
             _ => None,
         };
         if let Some(truth) = truth {
-            return Err(self.end_wrong(lives, seat, end, truth));
+            return Err(self.end_wrong(incarnations, seat, end, truth));
         }
         if let Some(large) = &mut self.large {
             large.ended.insert(seat, end);
@@ -322,7 +360,7 @@ impl Flow {
 }
 
 impl Cursor {
-    /// Whoever has taken the last chunk, and was told that it is the last one, has taken the end.
+    /// A reader that has taken the last chunk, and was told that it is the last, has taken the end.
     pub(super) fn take_end(&mut self) {
         if self.end == Some(self.consumed + 1) {
             self.consumed += 1;

@@ -1,25 +1,27 @@
-//! What senders are told of their flows: never that all have taken what someone has not.
+//! Receipts: a sender is never told that all members have taken a message that one of them has not.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{FlowId, Seq};
 
-use super::super::lives::{LifeId, LifeState, Lives, ProcessId, SeatId};
+use super::super::incarnations::{
+    IncarnationId, IncarnationState, Incarnations, ProcessId, SeatId,
+};
 use super::super::violation::{Broken, Violation};
 use super::{Cursor, Flow, Flows};
 
-/// What the sending process was told of a flow, over all its lives: positions go on when a life ends.
+/// What the sending process was told of a flow, over all its incarnations: positions continue when an incarnation ends.
 #[derive(Debug, Default)]
 pub(super) struct Receipt {
-    pub(super) lives: Vec<LifeId>,
+    pub(super) incarnations: Vec<IncarnationId>,
     pub(super) last: u64,
     settled: u64,
     /// Per node, the positions after the first and up to the second that were said to be lost.
     lost: BTreeMap<NodeId, Vec<(u64, u64)>>,
     /// The batches that are not settled: last position and bytes.
-    on_the_way: VecDeque<(u64, usize)>,
-    bytes_on_the_way: usize,
+    in_flight: VecDeque<(u64, usize)>,
+    bytes_in_flight: usize,
 }
 
 impl Flows {
@@ -32,7 +34,7 @@ impl Flows {
         range: (Seq, Seq),
     ) -> Result<(), Broken> {
         if flow.is_large() {
-            // It gets nothing more of it either.
+            // The node gets nothing more of the flow either.
             let receipt = self.receipts.entry((process, flow)).or_default();
             receipt.excuse(node);
             return Ok(());
@@ -49,7 +51,7 @@ impl Flows {
     /// The sender was told that every member has taken everything up to `upto`, or is lost.
     pub(crate) fn settle(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         flow: FlowId,
         upto: Seq,
@@ -58,24 +60,24 @@ impl Flows {
         let from = receipt.settled + 1;
         receipt.settle(upto.0);
         let receipt = &self.receipts[&(process, flow)];
-        for life in &receipt.lives {
-            let flow = &self.flows[&(*life, flow)];
+        for incarnation in &receipt.incarnations {
+            let flow = &self.flows[&(*incarnation, flow)];
             for sent in flow.overlapping(from, upto.0) {
                 let last = upto.0.min(sent.first + sent.messages.len() as u64 - 1);
                 for &seat in sent.members.iter() {
                     let mut due = last;
-                    // What was lost to it may begin in the middle of a batch.
-                    while !flow.has_taken(lives, seat, due)
-                        && let Some(after) = receipt.lost_after(lives, seat, due)
+                    // The range that was lost to the member may begin in the middle of a batch.
+                    while !flow.has_taken(incarnations, seat, due)
+                        && let Some(after) = receipt.lost_after(incarnations, seat, due)
                         && after >= sent.first
                     {
                         due = after;
                     }
-                    let lost = receipt.lost_after(lives, seat, due).is_some();
-                    if !flow.has_taken(lives, seat, due) && !lost {
+                    let lost = receipt.lost_after(incarnations, seat, due).is_some();
+                    if !flow.has_taken(incarnations, seat, due) && !lost {
                         return Err(Broken::SettledEarly {
-                            message: flow.name(lives, last),
-                            holder: lives.name_of_seat(seat),
+                            message: flow.name(incarnations, last),
+                            holder: incarnations.name_of_seat(seat),
                         });
                     }
                 }
@@ -87,46 +89,49 @@ impl Flows {
     /// The sender was told that enough members hold everything up to `upto`.
     pub(crate) fn stable(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         flow: FlowId,
         upto: Seq,
     ) -> Result<(), Broken> {
         self.receipt(process, flow, upto)?;
-        let name = (lives.life_of(process), flow);
+        let name = (incarnations.incarnation_of(process), flow);
         let Some(flow) = self.flows.get_mut(&name) else {
             return Ok(());
         };
         let before = flow.stable;
         flow.stable = before.max(upto.0);
-        self.check_held(lives, name, (before + 1, upto.0))
+        self.check_held(incarnations, name, (before + 1, upto.0))
     }
 
     /// The sender was told that these messages cannot become safe.
     pub(crate) fn unstable(
         &mut self,
-        lives: &Lives,
+        incarnations: &Incarnations,
         process: ProcessId,
         flow: FlowId,
         (first, upto): (Seq, Seq),
     ) -> Result<(), Broken> {
         self.receipt(process, flow, upto)?;
-        if let Some(flow) = self.flows.get_mut(&(lives.life_of(process), flow)) {
+        if let Some(flow) = self
+            .flows
+            .get_mut(&(incarnations.incarnation_of(process), flow))
+        {
             flow.unstable.push((first.0, upto.0));
         }
         Ok(())
     }
 
     /// A flow of a live sender whose messages have all been taken, and which was not told so.
-    pub(crate) fn unsettled(&self, lives: &Lives, now: Time) -> Option<Violation> {
+    pub(crate) fn unsettled(&self, incarnations: &Incarnations, now: Time) -> Option<Violation> {
         let stuck = self.receipts.iter().find(|((process, _), receipt)| {
-            let due = lives.is_up(*process) && lives.is_core(*process);
+            let due = incarnations.is_up(*process) && incarnations.is_core(*process);
             due && receipt.settled < receipt.last
         });
         let (&(process, flow), receipt) = stuck?;
         Some(Violation {
             at: now,
-            node: lives.name(process),
+            node: incarnations.name(process),
             broken: Broken::NeverSettled {
                 flow: flow.0,
                 settled: receipt.settled,
@@ -135,22 +140,25 @@ impl Flows {
         })
     }
 
-    /// A member that a sender was told to have lost, although it held the role all the time and nobody ever took either of them for dead.
-    pub(crate) fn lost_wrongly(&self, lives: &Lives, now: Time) -> Option<Violation> {
+    /// A member that a sender was told is lost, although it held the role all the time and neither of the two was ever declared down.
+    pub(crate) fn lost_wrongly(&self, incarnations: &Incarnations, now: Time) -> Option<Violation> {
         let receipts = self.receipts.iter();
         let mut losing = receipts.filter(|((_, flow), r)| !flow.is_large() && !r.lost.is_empty());
         losing.find_map(|(&(process, flow), receipt)| {
-            let mut flows = receipt.lives.iter().map(|&life| &self.flows[&(life, flow)]);
+            let mut flows = receipt
+                .incarnations
+                .iter()
+                .map(|&incarnation| &self.flows[&(incarnation, flow)]);
             let (flow, seq, seat) = flows.find_map(|flow| {
-                let (seq, seat) = flow.lost_wrongly(lives, receipt)?;
+                let (seq, seat) = flow.lost_wrongly(incarnations, receipt)?;
                 Some((flow, seq, seat))
             })?;
             Some(Violation {
                 at: now,
-                node: lives.name(process),
+                node: incarnations.name(process),
                 broken: Broken::NeverLost {
-                    message: flow.name(lives, seq),
-                    holder: lives.name_of_seat(seat),
+                    message: flow.name(incarnations, seq),
+                    holder: incarnations.name_of_seat(seat),
                 },
             })
         })
@@ -178,8 +186,8 @@ impl Flows {
 
 impl Receipt {
     /// How much is not settled.
-    pub(super) fn bytes_on_the_way(&self) -> usize {
-        self.bytes_on_the_way
+    pub(super) fn bytes_in_flight(&self) -> usize {
+        self.bytes_in_flight
     }
 
     /// This node refused all of it.
@@ -187,43 +195,46 @@ impl Receipt {
         self.lost.entry(node).or_default().push((0, u64::MAX));
     }
 
-    /// No more is sent; gives how far it is settled, and how much was sent.
+    /// Ends the flow; returns the settled position and the last position sent.
     pub(super) fn end(&self) -> (u64, u64) {
         (self.settled, self.last)
     }
 
-    /// Another batch goes on its way, which it may as long as the window is not full.
+    /// Records another batch in flight, which is allowed while the window is not full.
     pub(super) fn pass(
         &mut self,
         last: u64,
         bytes: usize,
         window: Option<usize>,
     ) -> Result<(), Broken> {
-        let used = self.bytes_on_the_way;
+        let used = self.bytes_in_flight;
         if let Some(limit) = window
             && used >= limit
         {
-            let what = "bytes of a flow on the way";
+            let what = "bytes of a flow in flight";
             return Err(Broken::Bound { what, used, limit });
         }
-        self.on_the_way.push_back((last, bytes));
-        self.bytes_on_the_way += bytes;
+        self.in_flight.push_back((last, bytes));
+        self.bytes_in_flight += bytes;
         Ok(())
     }
 
     fn settle(&mut self, upto: u64) {
         self.settled = upto.max(self.settled);
-        while let Some(&(last, bytes)) = self.on_the_way.front()
+        while let Some(&(last, bytes)) = self.in_flight.front()
             && last <= upto
         {
-            self.on_the_way.pop_front();
-            self.bytes_on_the_way -= bytes;
+            self.in_flight.pop_front();
+            self.bytes_in_flight -= bytes;
         }
     }
 
-    /// If the sender was told that a message is lost to a member: after which one that begins.
-    fn lost_after(&self, lives: &Lives, seat: SeatId, seq: u64) -> Option<u64> {
-        let node = lives.life(lives.seat(seat).life).identity.id;
+    /// If the sender was told that a message is lost to a member, the position after which the lost range begins.
+    fn lost_after(&self, incarnations: &Incarnations, seat: SeatId, seq: u64) -> Option<u64> {
+        let node = incarnations
+            .incarnation(incarnations.seat(seat).incarnation)
+            .identity
+            .id;
         let lost = self.lost.get(&node).into_iter().flatten();
         let lost = lost.filter(|&&(after, upto)| after < seq && seq <= upto);
         lost.map(|&(after, _)| after).min()
@@ -232,19 +243,23 @@ impl Receipt {
 
 impl Flow {
     /// The first message that was said to be lost to a member for no reason.
-    fn lost_wrongly(&self, lives: &Lives, receipt: &Receipt) -> Option<(u64, SeatId)> {
-        if lives.is_blemished(self.origin) {
+    fn lost_wrongly(
+        &self,
+        incarnations: &Incarnations,
+        receipt: &Receipt,
+    ) -> Option<(u64, SeatId)> {
+        if incarnations.is_blemished(self.origin) {
             return None;
         }
         self.sent.iter().find_map(|sent| {
             let last = sent.first + sent.messages.len() as u64 - 1;
             sent.members.iter().find_map(|&seat| {
-                let entry = lives.seat(seat);
-                if !entry.open || lives.is_blemished(entry.life) {
+                let entry = incarnations.seat(seat);
+                if !entry.open || incarnations.is_blemished(entry.incarnation) {
                     return None;
                 }
                 let mut said = (sent.first..=last)
-                    .filter(|&seq| receipt.lost_after(lives, seat, seq).is_some());
+                    .filter(|&seq| receipt.lost_after(incarnations, seat, seq).is_some());
                 let lost = said.find(|&seq| !self.was_evicted(seat, seq))?;
                 Some((lost, seat))
             })
@@ -252,11 +267,11 @@ impl Flow {
     }
 
     /// Whether the sender may consider this member done with everything up to `seq`.
-    fn has_taken(&self, lives: &Lives, seat: SeatId, seq: u64) -> bool {
-        let entry = lives.seat(seat);
+    fn has_taken(&self, incarnations: &Incarnations, seat: SeatId, seq: u64) -> bool {
+        let entry = incarnations.seat(seat);
         let gone = matches!(
-            lives.life(entry.life).state,
-            LifeState::Renewed | LifeState::Left { .. }
+            incarnations.incarnation(entry.incarnation).state,
+            IncarnationState::Renewed | IncarnationState::Left { .. }
         );
         if entry.dropped || gone {
             return true;

@@ -1,4 +1,4 @@
-//! How a broken promise is told: in a sentence, and of whom.
+//! How a violation is displayed, and which processes it concerns.
 
 use std::fmt;
 

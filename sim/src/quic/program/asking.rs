@@ -14,13 +14,48 @@ use rolecast_protocol::{Mode, SlowMembers};
 use tokio::sync::Notify;
 
 use super::Program;
-use crate::application::{key, payload};
-use crate::probe::Probe;
-use crate::workload::{Ask, Choice, RoleIndex};
+use crate::report::probe::Probe;
+use crate::scenario::workload::{Ask, Choice, RoleIndex};
+use crate::world::application::{key, payload};
 
 impl Program {
     /// Does what the workload asks for; `mark` tells what it sends from everything else.
     pub(crate) fn ask(&self, ask: &Ask, mark: u64, world: &impl World) {
+        match *ask {
+            Ask::Multicast { .. }
+            | Ask::Pattern { .. }
+            | Ask::Large { .. }
+            | Ask::Gather { .. } => self.ask_all(ask, mark, world),
+            Ask::Anycast { .. } | Ask::Unicast { .. } => self.ask_one(ask, mark, world),
+            Ask::Cancel => {
+                let oldest = self.state().calls.pop_front();
+                if let Some(oldest) = oldest {
+                    oldest.notify_one();
+                }
+            }
+            Ask::Move { site } => {
+                if let Some(site) = self.0.workload.site(site) {
+                    self.spawn(|this| this.move_to(site));
+                }
+            }
+            Ask::TakeUp { role } => {
+                let role = world.role(role);
+                if role != RoleName::everyone() {
+                    self.take_up(role);
+                }
+            }
+            Ask::Drop { role } => {
+                let role = world.role(role);
+                if role != RoleName::everyone() {
+                    // The task that serves the inbox drops it when this sender is dropped.
+                    self.state().held.remove(&role);
+                }
+            }
+        }
+    }
+
+    /// Starts an operation that is addressed to all holders of a role.
+    fn ask_all(&self, ask: &Ask, mark: u64, world: &impl World) {
         match *ask {
             Ask::Multicast {
                 role,
@@ -65,6 +100,13 @@ impl Program {
                 let sent = payload(mark << 8, bytes);
                 self.call(|this| this.gather(role, mode, sent, within));
             }
+            _ => unreachable!("not an operation for all holders"),
+        }
+    }
+
+    /// Starts an operation that is addressed to one holder of a role.
+    fn ask_one(&self, ask: &Ask, mark: u64, world: &impl World) {
+        match *ask {
             Ask::Anycast {
                 role,
                 choice,
@@ -103,30 +145,7 @@ impl Program {
                 };
                 self.call(|this| this.call_one(call));
             }
-            Ask::Cancel => {
-                let oldest = self.state().calls.pop_front();
-                if let Some(oldest) = oldest {
-                    oldest.notify_one();
-                }
-            }
-            Ask::Move { site } => {
-                if let Some(site) = self.0.workload.site(site) {
-                    self.spawn(|this| this.move_to(site));
-                }
-            }
-            Ask::TakeUp { role } => {
-                let role = world.role(role);
-                if role != RoleName::everyone() {
-                    self.take_up(role);
-                }
-            }
-            Ask::Drop { role } => {
-                let role = world.role(role);
-                if role != RoleName::everyone() {
-                    // Whoever serves the inbox drops it when nobody holds this end.
-                    self.state().held.remove(&role);
-                }
-            }
+            _ => unreachable!("not an operation for one holder"),
         }
     }
 
@@ -149,7 +168,7 @@ impl Program {
             if mode.k_safe > 1 && receipt.stable().await.is_ok() {
                 self.0.watch.reach(Probe::Stable);
             }
-            // That the node is closed before is all that may come between.
+            // The only possible error is that the node closes first.
             let _ = receipt.acked().await;
         }
     }
@@ -179,7 +198,7 @@ impl Program {
             }
             if !complete {
                 let broken = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
-                // Nobody may wait for it any more.
+                // The receiver may have been dropped.
                 let _ = sender.send(Err(broken)).await;
             }
         });
@@ -190,7 +209,7 @@ impl Program {
         };
         match sent {
             Ok(receipt) => {
-                // That the node is closed before is all that may come between.
+                // The only possible error is that the node closes first.
                 let _ = receipt.acked().await;
             }
             Err(SendError::NotSent(_) | SendError::CutShort(CutShort::Closed(_))) => {}
@@ -210,7 +229,7 @@ impl Program {
 
     async fn gather(self, role: RoleName, mode: Mode, payload: Bytes, within: Duration) {
         let channel = channel(&self.0.node, &role, mode);
-        // Whatever goes wrong is for the ghost to judge, which knows more.
+        // The reference model judges errors, because it knows more.
         if let Ok(answers) = channel.request_all(payload).timeout(within).await {
             let holders = answers.holders();
             let collected = answers.collect().await;
@@ -324,13 +343,13 @@ struct Call {
     within: Duration,
 }
 
-/// A channel of which this is promised.
+/// A channel with this mode.
 fn channel(node: &Node, role: &RoleName, mode: Mode) -> Channel {
     let channel = channel_to(node, role).dissemination(mode.dissemination);
     channel.order(mode.order).k_safe(mode.k_safe)
 }
 
-/// A channel to a role that may be narrowed.
+/// A channel to a role that may be scoped.
 fn channel_to(node: &Node, role: &RoleName) -> Channel {
     let whole = node.channel(role.base());
     match role.place().site {
@@ -361,5 +380,5 @@ pub(crate) trait World {
     /// The role with this index.
     fn role(&self, index: RoleIndex) -> RoleName;
     /// The node at this place.
-    fn node_at(&self, slot: crate::plan::Slot) -> Option<NodeId>;
+    fn node_at(&self, slot: crate::scenario::plan::Slot) -> Option<NodeId>;
 }

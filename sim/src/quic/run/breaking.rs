@@ -7,9 +7,9 @@ use rolecast_membership::Time;
 
 use super::{Happening, Running, World};
 use crate::check::{Observation, ProcessId};
-use crate::plan::{Breakage, FOREVER_US, Restart, Slot};
-use crate::probe::Probe;
 use crate::quic::process::Process;
+use crate::report::probe::Probe;
+use crate::scenario::plan::{Breakage, FOREVER_US, Restart, Slot};
 
 impl World<'_> {
     pub(super) fn begin_fault(&mut self, number: u32) {
@@ -68,7 +68,7 @@ impl World<'_> {
         self.clock_changed(node)
     }
 
-    /// The process at a place, if there is one, lives by the place's clock.
+    /// Gives the place's clock to the process at that place, if there is one.
     fn clock_changed(&self, node: Slot) -> bool {
         let Some(Running { program, .. }) = self.mesh.current(node) else {
             return false;
@@ -98,7 +98,7 @@ impl World<'_> {
         }
     }
 
-    /// The process dies without a word.
+    /// The process dies without notice.
     fn crash(&self, node: Slot) -> bool {
         let Some(running) = self.mesh.current(node) else {
             return false;

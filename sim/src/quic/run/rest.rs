@@ -6,7 +6,7 @@ use rolecast::Node;
 use rolecast_membership::{RoleName, Time};
 
 use super::{Happening, World};
-use crate::check::{Broken, Ghost, Name, View, Violation};
+use crate::check::{Broken, Name, ReferenceModel, View, Violation};
 use crate::quic::program::Program;
 
 impl World<'_> {
@@ -56,35 +56,35 @@ impl World<'_> {
     async fn unrest(&self) -> Option<Violation> {
         let core = |slot| self.scenario.is_core(slot);
         let programs = self.mesh.programs(core);
-        // Whoever sends to a member that is half in reach for good may wait for good.
-        let excused = self.watch.ask(Ghost::is_half_in_reach);
+        // A sender may wait forever for a member that stays partly reachable.
+        let excused = self.watch.ask(ReferenceModel::is_half_in_reach);
         for program in &programs {
             if !(program.is_idle() || excused) || self.leaving.contains(&program.id()) {
-                let name = self.watch.ask(|ghost| ghost.name(program.id()));
+                let name = self.watch.ask(|model| model.name(program.id()));
                 let what = "a program does not come to an end with its work";
                 return Some(self.violation(name, Broken::Livelock { what }));
             }
         }
         let missing = |program: &Program| Some((program.id(), program.missing()?));
         if let Some((id, what)) = programs.iter().find_map(missing) {
-            let name = self.watch.ask(|ghost| ghost.name(id));
+            let name = self.watch.ask(|model| model.name(id));
             return Some(self.violation(name, Broken::Command { what }));
         }
         let kept = |program: &Program| Some((program.id(), self.watch.left_over(program.id())?));
         if !excused && let Some((id, what)) = programs.iter().find_map(kept) {
-            let name = self.watch.ask(|ghost| ghost.name(id));
+            let name = self.watch.ask(|model| model.name(id));
             return Some(self.violation(name, Broken::Livelock { what }));
         }
         for program in &programs {
-            // A node that is paused does not answer, and the world stands still as long as it is waited for.
+            // A paused node does not answer, and the run would stall while waiting for it.
             let view = tokio::time::timeout(PATIENCE, self.view(program.node())).await;
             let Ok(view) = view else {
-                let name = self.watch.ask(|ghost| ghost.name(program.id()));
+                let name = self.watch.ask(|model| model.name(program.id()));
                 let what = "a node does not say what it sees";
                 return Some(self.violation(name, Broken::Livelock { what }));
             };
-            if let Some((seen, truth)) = self.watch.ask(|ghost| ghost.truth().differs(&view)) {
-                let name = self.watch.ask(|ghost| ghost.name(program.id()));
+            if let Some((seen, truth)) = self.watch.ask(|model| model.truth().differs(&view)) {
+                let name = self.watch.ask(|model| model.name(program.id()));
                 let late_s = self.network.now().since(self.healed_at).as_secs();
                 let broken = Broken::View {
                     late_s,
@@ -95,14 +95,14 @@ impl World<'_> {
             }
         }
         let now = self.network.now();
-        let owed = self.watch.ask(|ghost| ghost.owed(now));
-        owed.or_else(|| self.restless(now))
+        let undelivered = self.watch.ask(|model| model.undelivered(now));
+        undelivered.or_else(|| self.restless(now))
     }
 
-    /// Messages, or words about messages, that still travel: at rest only heartbeats do.
+    /// Messages, or control frames about them, that are still in flight: a mesh at rest sends only heartbeats.
     fn restless(&self, now: Time) -> Option<Violation> {
-        // Whoever is half in reach for good is greeted anew whenever a link to it comes up.
-        let excused = self.watch.ask(Ghost::is_half_in_reach);
+        // A node that stays partly reachable is greeted again whenever a link to it comes up.
+        let excused = self.watch.ask(ReferenceModel::is_half_in_reach);
         (!excused && now.since(self.watch.busy_at()) < QUIET).then(|| {
             let what = "messages travel although everything has arrived";
             self.violation(Name::default(), Broken::Livelock { what })
@@ -135,7 +135,7 @@ impl World<'_> {
 const PATIENCE: Duration = Duration::from_millis(1);
 /// For so long nothing but heartbeats may have been sent before the mesh counts as at rest.
 const QUIET: Duration = Duration::from_millis(250);
-/// How often it is looked whether the mesh has come to rest.
+/// How often the run checks whether the mesh has come to rest.
 const PROBE_EVERY: Duration = Duration::from_millis(250);
-/// How long it has to stay at rest: what comes too late or twice has time to come.
+/// How long the mesh has to stay at rest, so that late or duplicate messages have time to arrive.
 const REST: Duration = Duration::from_secs(2);

@@ -29,10 +29,10 @@ impl<'a> History<'a> {
     }
 
     fn caller(self, from: ReplyTo) -> Option<ProcessId> {
-        Some(self.life_of(from.origin)?.process)
+        Some(self.incarnation_of(from.origin)?.process)
     }
 
-    /// Whether this is an answer of that call, by whoever answers.
+    /// Whether this is an answer to that call, from any holder.
     fn answers(self, caller: ProcessId, call: CallId) -> Vec<Answering<'a>> {
         let told = self.of(caller).filter_map(|(_, recorded)| {
             let Observation::Told(Event::Answered {
@@ -54,7 +54,7 @@ impl<'a> History<'a> {
         told.filter(|answering| answering.call == call).collect()
     }
 
-    /// Whether somebody still waits for this call to end.
+    /// Whether the caller still waits for this call to end.
     fn is_open(self, caller: ProcessId, call: CallId) -> bool {
         let Some((made, _)) = self.call(caller, call) else {
             return false;
@@ -101,7 +101,7 @@ impl<'a> History<'a> {
         all.filter(|(_, recorded)| holder(recorded.process))
             .filter_map(|(index, recorded)| match &recorded.observation {
                 Observation::Replies { to, answer } => {
-                    // Whoever is answered has lived by then.
+                    // The caller's incarnation must have started before the reply.
                     let known = History(&self.0[..index]).caller(*to) == Some(caller);
                     (to.call == call && known).then_some(answer)
                 }
@@ -156,11 +156,11 @@ impl<'a> History<'a> {
             .filter(|held| held.process == process && held.is_open());
         let holds = |role: &RoleName| match role.is_narrowed() {
             false => *role == seat.role,
-            // It comes into the inbox of the role itself, at a node that is there.
+            // It arrives in the inbox of the base role, at a node in that place.
             true => role.base() == seat.role && open.any(|held| held.role == *role),
         };
-        let meant = is_meant(target, seat.node, holds);
-        broken.extend(if_broken(!meant, "routing"));
+        let addressed = is_addressed(target, seat.node, holds);
+        broken.extend(if_broken(!addressed, "routing"));
         let seen = self.seen_by(caller, call);
         let kept = seen
             .iter()
@@ -197,13 +197,16 @@ impl<'a> History<'a> {
     }
 
     pub(super) fn hears_of_cancel(self, process: ProcessId, to: ReplyTo) -> BTreeSet<Promise> {
-        let Some(life) = self.life_of(to.origin) else {
+        let Some(incarnation) = self.incarnation_of(to.origin) else {
             return BTreeSet::from(["no creation"]);
         };
-        let excused = self.is_blemished(life)
+        let excused = self.is_blemished(incarnation)
             || self.is_blemished(self.present(process))
             || self.ever_renewed(process);
-        if_broken(self.is_open(life.process, to.call) && !excused, "calls")
+        if_broken(
+            self.is_open(incarnation.process, to.call) && !excused,
+            "calls",
+        )
     }
 
     pub(super) fn is_answered(
@@ -322,7 +325,7 @@ impl<'a> History<'a> {
     }
 }
 
-fn is_meant(target: &Target, node: NodeId, mut holds: impl FnMut(&RoleName) -> bool) -> bool {
+fn is_addressed(target: &Target, node: NodeId, mut holds: impl FnMut(&RoleName) -> bool) -> bool {
     match target {
         Target::Any(wanted, _) | Target::Near { role: wanted, .. } => holds(wanted),
         Target::Node(who, wanted) => holds(wanted) && *who == node,

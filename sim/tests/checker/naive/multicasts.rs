@@ -7,10 +7,10 @@ use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Event, FlowId, Gap, InboxId, LagReason, Order, Origin, Started};
 use rolecast_sim::check::{Observation, ProcessId, Receiving, Recorded, Sending};
 
-use super::lives::{Goes, Seat};
+use super::incarnations::{Goes, Seat};
 use super::{History, Promise, if_broken};
 
-/// A batch that somebody sent.
+/// A batch that a process sent.
 pub(super) struct Sent<'a> {
     pub(super) index: usize,
     pub(super) process: ProcessId,
@@ -32,13 +32,13 @@ impl<'a> History<'a> {
             let Observation::Sent(sending) = &recorded.observation else {
                 return None;
             };
-            let life = History(&self.0[..index]).present(recorded.process);
+            let incarnation = History(&self.0[..index]).present(recorded.process);
             Some(Sent {
                 index,
                 process: recorded.process,
                 origin: Origin {
-                    node: life.node,
-                    epoch: life.epoch,
+                    node: incarnation.node,
+                    epoch: incarnation.epoch,
                 },
                 at: recorded.at,
                 sending,
@@ -46,7 +46,7 @@ impl<'a> History<'a> {
         })
     }
 
-    /// What one life sent in one of its flows.
+    /// What one incarnation sent in one of its flows.
     pub(super) fn flow(self, origin: Origin, flow: FlowId) -> Vec<Sent<'a>> {
         let all = self.sent();
         all.filter(|sent| sent.origin == origin && sent.sending.flow == flow)
@@ -60,7 +60,7 @@ impl<'a> History<'a> {
         own.next_back().map(|sent| sent.sending.last.0)
     }
 
-    /// What was put into this inbox in this life, of this flow: the positions that came, and those that were given up.
+    /// What was put into this seat of this flow: the positions that came, and those that were given up.
     pub(super) fn put_into(self, seat: &Seat, origin: Origin, flow: FlowId) -> Vec<Put> {
         let span = self.of(seat.process);
         let span = span.filter(|(index, _)| (seat.from..seat.until).contains(index));
@@ -196,10 +196,10 @@ impl<'a> History<'a> {
         let counted = sending.members == sending.holders.len();
         broken.extend(if_broken(!counted, "destination set"));
         broken.extend(self.reopens(at, process, sending.flow));
-        let life = self.present(process);
+        let incarnation = self.present(process);
         let origin = Origin {
-            node: life.node,
-            epoch: life.epoch,
+            node: incarnation.node,
+            epoch: incarnation.epoch,
         };
         let flow = self.flow(origin, sending.flow);
         let role = flow
@@ -274,7 +274,7 @@ impl<'a> History<'a> {
             replayed,
         } = started;
         let pending = self.pending(&seat, origin, flow, first.0);
-        let known = self.life_of(origin).is_some();
+        let known = self.incarnation_of(origin).is_some();
         let wrong = replayed > 0 && {
             let past = (first.0 + replayed).saturating_sub(1);
             let due = self.due(&seat, origin, flow);
@@ -290,45 +290,50 @@ impl<'a> History<'a> {
         if_broken(!known || wrong || !pending.is_empty(), "beginnings")
     }
 
-    /// Whether the message before the first one that a life of the sender sent to an inbox was not meant for that, and it never heard so.
+    /// Whether an inbox was never told that the message before the first one that an incarnation sent to it was not addressed to it.
     fn begins_untold(self, seat: &Seat, origin: Origin, flow: FlowId) -> bool {
         let told = self.of(seat.process).any(|(_, recorded)| {
             let (inbox, from, of) = match &recorded.observation {
                 Observation::Begun { inbox, started } => (*inbox, started.origin, started.flow),
-                // Whoever was delivered something has begun.
+                // An inbox that got a delivery has begun.
                 Observation::Delivered(r) => (r.inbox, r.origin, r.flow),
                 _ => return false,
             };
             (inbox, from, of) == (seat.inbox, origin, flow)
         });
         let first = self.due(seat, origin, flow).first().copied().unwrap_or(1);
-        let Some(sender) = self.life_of(origin).map(|life| life.process) else {
+        let Some(sender) = self
+            .incarnation_of(origin)
+            .map(|incarnation| incarnation.process)
+        else {
             return false;
         };
-        // In another life of the sender it was told the same.
+        // It was told the same in another incarnation of the sender.
         let told_before = self.of(seat.process).any(|(_, recorded)| {
             let Observation::Begun { inbox, started } = &recorded.observation else {
                 return false;
             };
-            let of = self.life_of(started.origin).map(|life| life.process);
+            let of = self
+                .incarnation_of(started.origin)
+                .map(|incarnation| incarnation.process);
             let told = (*inbox, of, started.flow, started.first.0);
             told == (seat.inbox, Some(sender), flow, first)
         });
         let sent = self.sent().filter(|sent| sent.process == sender);
-        let lives: BTreeSet<Origin> = sent.map(|sent| sent.origin).collect();
+        let incarnations: BTreeSet<Origin> = sent.map(|sent| sent.origin).collect();
         let seats = self.seats().into_iter();
         let mut seats =
             seats.filter(|other| (other.process, other.inbox) == (seat.process, seat.inbox));
         let due_before = |other: &Seat| {
-            let mut lives = lives.iter().filter(|&&life| {
-                let sent = self.flow(life, flow);
+            let mut incarnations = incarnations.iter().filter(|&&incarnation| {
+                let sent = self.flow(incarnation, flow);
                 sent.iter()
                     .any(|sent| sent.positions().contains(&(first - 1)))
             });
-            // What it was too slow for it is told in its own time.
-            lives.any(|&life| {
-                self.due(other, life, flow).contains(&(first - 1))
-                    || self.was_ever_evicted(other, life, flow)
+            // What it was too slow for is reported separately.
+            incarnations.any(|&incarnation| {
+                self.due(other, incarnation, flow).contains(&(first - 1))
+                    || self.was_ever_evicted(other, incarnation, flow)
             })
         };
         first > 1 && !told && !told_before && !seats.any(|other| due_before(&other))
@@ -402,16 +407,16 @@ impl<'a> History<'a> {
         let told_before = self.has_come_to(&seat, origin, flow, (first, last));
         let sent_upto = sent.last().map_or(0, |sent| sent.sending.last.0);
         let never_sent = first < 1 || first > last || last > sent_upto;
-        // Of causal messages that died with their origin, nobody may be left who knows for whom they were.
+        // If causal messages died with their origin, no live node may know their destination set.
         let batch = sent.iter().find(|sent| sent.positions().contains(&last));
         let unsure = batch.is_some_and(|sent| {
             let causal = sent.sending.mode.order == Order::Causal;
             causal && !self.is_correct(origin.node, origin.epoch, sent.at)
         });
-        // What it was left out of, it may be told so too, when the sender is gone.
+        // An evicted member may also get a gap for what it missed, when the sender is gone.
         let left_out = self.was_ever_evicted(&seat, origin, flow);
-        let nobody = named.is_none() && !unsure && !left_out;
-        let mut broken = if_broken(nobody || told_before || never_sent, "gaps");
+        let unnamed = named.is_none() && !unsure && !left_out;
+        let mut broken = if_broken(unnamed || told_before || never_sent, "gaps");
         let pending = self.pending(&seat, origin, flow, first);
         broken.extend(if_broken(ordered && !pending.is_empty(), "order"));
         if let Some(seq) = named {
@@ -428,7 +433,7 @@ impl<'a> History<'a> {
         broken
     }
 
-    /// The sender hears that everybody has taken everything up to here.
+    /// The sender hears that all members have taken everything up to here.
     pub(super) fn settles(self, process: ProcessId, flow: FlowId, upto: u64) -> BTreeSet<Promise> {
         let sent = self.last_sent_by(process, flow);
         if sent.is_none_or(|last| upto > last) {
@@ -464,14 +469,14 @@ impl<'a> History<'a> {
 
     pub(super) fn role_of(self, origin: Origin, flow: FlowId) -> RoleName {
         let sent = self.flow(origin, flow);
-        let first = sent.first().expect("somebody sent in it");
+        let first = sent.first().expect("the flow has a batch");
         first.sending.role.clone()
     }
 
     /// Whether a member is done with a message: its program has taken it or knows that it is lost, or it is no member any more by its own will.
     fn has_taken(self, seat: &Seat, origin: Origin, flow: FlowId, seq: u64) -> bool {
-        let life = self.life(seat.node, seat.epoch);
-        let gone = life.is_some_and(|l| matches!(l.goes, Goes::Renewed | Goes::Left { .. }));
+        let incarnation = self.incarnation(seat.node, seat.epoch);
+        let gone = incarnation.is_some_and(|l| matches!(l.goes, Goes::Renewed | Goes::Left { .. }));
         if seat.dropped || gone {
             return true;
         }
@@ -519,15 +524,15 @@ impl<'a> History<'a> {
     pub(super) fn lost_for_nothing(self) -> BTreeSet<Promise> {
         let seats = self.seats();
         let well = |node, epoch| {
-            let life = self.life(node, epoch);
-            life.is_some_and(|life| !self.is_blemished(life))
+            let incarnation = self.incarnation(node, epoch);
+            incarnation.is_some_and(|incarnation| !self.is_blemished(incarnation))
         };
         let wrong = self.sent().any(|sent| {
             let (origin, flow) = (sent.origin, sent.sending.flow);
             let role = self.role_of(origin, flow);
-            let meant = |seat: &&Seat| sent.sending.holders.iter().any(|h| seat.is(h, &role));
+            let addressed = |seat: &&Seat| sent.sending.holders.iter().any(|h| seat.is(h, &role));
             let there = |seat: &&Seat| seat.is_open() && well(seat.node, seat.epoch);
-            let mut there = seats.iter().filter(meant).filter(there);
+            let mut there = seats.iter().filter(addressed).filter(there);
             well(origin.node, origin.epoch)
                 && there.any(|seat| {
                     sent.positions().any(|seq| {

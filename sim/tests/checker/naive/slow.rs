@@ -1,4 +1,4 @@
-//! Members that were too slow: who is gone on without, what it does not get, and that it comes back.
+//! Slow members: which are left out, what they miss, and that they are readmitted.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,14 +8,14 @@ use rolecast_membership::{NodeId, Time};
 use rolecast_protocol::{Event, FlowId, InboxId, LagReason, Lagged, Origin};
 use rolecast_sim::check::{Observation, ProcessId};
 
-use super::lives::{Goes, Seat};
+use super::incarnations::{Goes, Seat};
 use super::multicasts::Why;
 use super::{History, Promise, if_broken};
 
 const SLOW: Promise = "slow receivers";
-/// Who is evicted is so about when its time is up.
+/// The tolerance for the time of an eviction.
 const EVICTED_IN: Duration = Duration::from_millis(300);
-/// So long whoever stood still hears the others, if it is not less patient.
+/// How long a sender listens to its members after a pause, unless its eviction timeout is shorter.
 const HEARD_IN: Duration = Duration::from_secs(1);
 
 /// A member was left out of a flow, for as long as it lags or for good.
@@ -25,12 +25,12 @@ struct LeftOut {
     after: u64,
     upto: u64,
     lags: bool,
-    /// From which message on it was meant again.
+    /// From which message on it was addressed again.
     back: Option<u64>,
 }
 
 impl<'a> History<'a> {
-    /// What a process was told in this life about one of its flows.
+    /// What an incarnation was told about one of its flows.
     fn told(self, origin: Origin, flow: FlowId) -> Vec<(usize, &'a Event)> {
         let of = |event: &Event| match event {
             Event::Evicted { flow, .. }
@@ -43,26 +43,27 @@ impl<'a> History<'a> {
             let Observation::Told(event) = &recorded.observation else {
                 return None;
             };
-            let life = || History(&self.0[..index]).present(recorded.process);
-            let by =
-                |life: super::lives::Life| (life.node, life.epoch) == (origin.node, origin.epoch);
-            (of(event) == Some(flow) && by(life())).then_some((index, event))
+            let incarnation = || History(&self.0[..index]).present(recorded.process);
+            let by = |incarnation: super::incarnations::Incarnation| {
+                (incarnation.node, incarnation.epoch) == (origin.node, origin.epoch)
+            };
+            (of(event) == Some(flow) && by(incarnation())).then_some((index, event))
         });
         told.collect()
     }
 
-    /// The holding of a node that was meant by what was sent last in a flow.
-    fn last_meant(self, origin: Origin, flow: FlowId, node: NodeId) -> Option<Seat> {
+    /// The registration of a node that the last batch of a flow addressed.
+    fn last_addressed(self, origin: Origin, flow: FlowId, node: NodeId) -> Option<Seat> {
         let sent = self.flow(origin, flow);
         let last = sent.last()?;
-        let mut meant = last.sending.holders.iter();
-        let holder = meant.find(|holder| holder.node == node)?;
+        let mut addressed = last.sending.holders.iter();
+        let holder = addressed.find(|holder| holder.node == node)?;
         let role = &sent.first()?.sending.role;
         let mut seats = self.seats().into_iter().rev();
         seats.find(|seat| seat.is(holder, role))
     }
 
-    /// Everybody who was left out of a flow.
+    /// All members that were left out of a flow.
     fn all_left_out(self, origin: Origin, flow: FlowId) -> Vec<LeftOut> {
         let mut all: Vec<LeftOut> = Vec::new();
         for (index, event) in self.told(origin, flow) {
@@ -88,7 +89,7 @@ impl<'a> History<'a> {
                 _ => continue,
             };
             let then = History(&self.0[..index]);
-            all.extend(then.last_meant(origin, flow, node).map(|seat| LeftOut {
+            all.extend(then.last_addressed(origin, flow, node).map(|seat| LeftOut {
                 seat,
                 after: after.0,
                 upto: upto.0,
@@ -99,7 +100,7 @@ impl<'a> History<'a> {
         all
     }
 
-    /// How often and when this holding was left out of a flow.
+    /// How often and when this registration was left out of a flow.
     fn left_out(self, seat: &Seat, origin: Origin, flow: FlowId) -> Vec<LeftOut> {
         let mut all = self.all_left_out(origin, flow);
         let same = |a: &Seat| {
@@ -128,14 +129,14 @@ impl<'a> History<'a> {
         out.iter().any(|out| !out.lags)
     }
 
-    /// Whether a member lagged when a message was on its way to it, or was sent to the others.
+    /// Whether a member lagged while a message was in flight to it, or when the message was sent to the others.
     pub(super) fn lagged(self, seat: &Seat, origin: Origin, flow: FlowId, seq: u64) -> bool {
         let out = self.left_out(seat, origin, flow);
         out.iter()
             .any(|out| out.lags && out.after < seq && out.back.is_none_or(|back| seq < back))
     }
 
-    /// Whether the sender was told that a holding does not get a message.
+    /// Whether the sender was told that a registration does not get a message.
     pub(super) fn is_left_out(self, seat: &Seat, origin: Origin, flow: FlowId, seq: u64) -> bool {
         self.told(origin, flow).iter().any(|&(index, event)| {
             let &Event::Superseded {
@@ -144,7 +145,7 @@ impl<'a> History<'a> {
             else {
                 return false;
             };
-            let then = History(&self.0[..index]).last_meant(origin, flow, node);
+            let then = History(&self.0[..index]).last_addressed(origin, flow, node);
             let same = then.is_some_and(|then| {
                 (then.process, then.inbox, then.epoch) == (seat.process, seat.inbox, seat.epoch)
                     && then.registration == seat.registration
@@ -153,7 +154,7 @@ impl<'a> History<'a> {
         })
     }
 
-    /// How long a flow of a process may be shut before it goes on without whoever shuts it.
+    /// How long a flow's window may stay full before the sender evicts the member that blocks it.
     fn patience(self, process: ProcessId, flow: FlowId) -> Option<Duration> {
         let mut said =
             self.of(process)
@@ -165,7 +166,7 @@ impl<'a> History<'a> {
         said.next()
     }
 
-    /// The sender goes on without a member.
+    /// The sender evicts a member.
     pub(super) fn evicts(
         self,
         now: Time,
@@ -174,7 +175,7 @@ impl<'a> History<'a> {
         (after, upto): (u64, u64),
     ) -> BTreeSet<Promise> {
         let origin = self.present(process).origin();
-        let seat = self.last_meant(origin, flow, node);
+        let seat = self.last_addressed(origin, flow, node);
         let Some((patience, seat)) = self.patience(process, flow).zip(seat) else {
             return BTreeSet::from([SLOW]);
         };
@@ -190,12 +191,12 @@ impl<'a> History<'a> {
         let asks = self.asked(seat.process, seat.inbox).is_some();
         let holders = |s: &super::multicasts::Sent<'_>| s.sending.holders.clone();
         let role = sent.first().map(|first| first.sending.role.clone());
-        let meant = |s: &super::multicasts::Sent<'_>| {
+        let addressed = |s: &super::multicasts::Sent<'_>| {
             role.as_ref()
                 .is_some_and(|role| holders(s).iter().any(|h| seat.is(h, role)))
         };
         let mut earlier = sent.iter().filter(|s| s.sending.first.0 <= after);
-        let past = match asks && earlier.all(|sent| !meant(sent)) {
+        let past = match asks && earlier.all(|sent| !addressed(sent)) {
             true => bytes_of(1, after),
             false => 0,
         };
@@ -217,10 +218,10 @@ impl<'a> History<'a> {
         broken
     }
 
-    /// The sender goes on without a member, for which it keeps the last of each key.
+    /// The sender stops waiting for a member, and keeps the last message of each key for it.
     pub(super) fn lags(self, process: ProcessId, flow: FlowId, node: NodeId) -> BTreeSet<Promise> {
         let origin = self.present(process).origin();
-        let member = self.last_meant(origin, flow, node).is_some();
+        let member = self.last_addressed(origin, flow, node).is_some();
         let mut said = self.of(process);
         let keeps = said.any(|(_, recorded)| {
             matches!(recorded.observation, Observation::KeepsLast { flow: of } if of == flow)
@@ -236,7 +237,7 @@ impl<'a> History<'a> {
         node: NodeId,
     ) -> BTreeSet<Promise> {
         let origin = self.present(process).origin();
-        let seat = self.last_meant(origin, flow, node);
+        let seat = self.last_addressed(origin, flow, node);
         let lags = seat.is_some_and(|seat| {
             let out = self.left_out(&seat, origin, flow);
             out.iter().any(|out| out.lags)
@@ -244,7 +245,7 @@ impl<'a> History<'a> {
         if_broken(!lags, SLOW)
     }
 
-    /// The sender takes a member back.
+    /// The sender readmits a member.
     pub(super) fn takes_back(
         self,
         process: ProcessId,
@@ -323,7 +324,7 @@ impl<'a> History<'a> {
         (seq + 1..=last).any(|later| key_of(later) == key_of(seq))
     }
 
-    /// Whether something comes to one that was left out before, and was not told what was sent in between, or is sent to one that is not to get it.
+    /// Whether a message reaches a member that was left out and not told what it missed, or a member that should not get it.
     pub(super) fn comes_untold(self, seat: &Seat, origin: Origin, flow: FlowId, seq: u64) -> bool {
         let out = self.left_out(seat, origin, flow);
         let due = self.due(seat, origin, flow);
@@ -338,7 +339,7 @@ impl<'a> History<'a> {
         untold || self.is_left_out(seat, origin, flow, seq)
     }
 
-    /// A flow that goes on without slow members has room again, or something was sent in it: was that in time?
+    /// Checks that a flow that evicts slow members had room again, or accepted a batch, in time.
     pub(super) fn reopens(self, now: Time, process: ProcessId, flow: FlowId) -> BTreeSet<Promise> {
         if_broken(self.is_held_up(now, process, flow), SLOW)
     }
@@ -364,14 +365,14 @@ impl<'a> History<'a> {
         let shown = self.clock(process).at(now);
         since.is_some_and(|since| {
             let resumed = self.resumed(process);
-            // Whoever stood still hears the others first.
+            // After a pause, the sender first gets time to hear from its members.
             let heard = (resumed >= since).then(|| resumed + patience.min(HEARD_IN));
             let due = heard.max(Some(since + patience));
             Some(shown) > due.map(|due| due + EVICTED_IN)
         })
     }
 
-    /// Members that were left out and are there, and were never taken back, and senders that wait for one that they are to go on without.
+    /// Live members that were left out and never readmitted, and senders that wait for a member that they should evict.
     pub(super) fn never_back(self) -> BTreeSet<Promise> {
         let now = self.0.last().map_or(Time::ZERO, |last| last.at);
         let flows: BTreeSet<(ProcessId, Origin, FlowId)> = self

@@ -13,7 +13,7 @@ use rolecast_sim::random::Stream;
 
 /// Alters a history in one way, and says in which.
 ///
-/// Starts stay where they are, and nobody does anything before its start: that is no history.
+/// Starts stay where they are, and no process acts before its start, because that would not be a valid history.
 pub(super) fn alter(run: &mut Vec<Recorded>, stream: &mut Stream) -> &'static str {
     let index = any(run, stream);
     let process = any_process(run, index, stream);
@@ -136,7 +136,7 @@ fn end(stream: &mut Stream) -> Observation {
     }
 }
 
-/// Somebody says of somebody that it is down, or left.
+/// A process reports that a node is down, or left.
 fn down(run: &[Recorded], stream: &mut Stream) -> Observation {
     let named = |recorded: &Recorded| match &recorded.observation {
         Observation::Started { identity, .. } | Observation::Renewed { identity, .. } => {
@@ -154,7 +154,7 @@ fn down(run: &[Recorded], stream: &mut Stream) -> Observation {
     Observation::Told(Event::Membership(Box::new(event)))
 }
 
-/// A process goes on in another life, and maybe says so to its inboxes.
+/// A process continues in a later incarnation, and maybe tells its inboxes.
 fn renew(
     run: &mut Vec<Recorded>,
     index: usize,
@@ -290,39 +290,18 @@ fn mode(stream: &mut Stream) -> Mode {
 
 /// Says something else than was observed.
 fn change(observation: &mut Observation, stream: &mut Stream) {
-    let forged = || Bytes::from_static(b"forged");
     match observation {
-        Observation::Delivered(r) => match stream.index(6) {
-            0 => r.batch = Batch::single(forged(), None),
-            1 => r.first.0 = near(r.first.0, stream),
-            2 => r.origin.epoch.0 = near(r.origin.epoch.0, stream),
-            3 => r.flow.0 = nearby(r.flow.0, stream),
-            4 => r.inbox = other_inbox(r.inbox, stream),
-            _ => shorten(&mut r.batch),
-        },
+        Observation::Delivered(_)
+        | Observation::Gapped { .. }
+        | Observation::Begun { .. }
+        | Observation::Consumed { .. }
+        | Observation::Lagged { .. } => change_delivery(observation, stream),
         Observation::Sent(s) => match stream.index(5) {
             0 => s.first.0 = near(s.first.0, stream),
             1 => s.last.0 = near(s.last.0, stream),
             2 => s.members += 1,
             3 => s.mode = mode(stream),
             _ => alter_holders(&mut s.holders, &mut s.members, stream),
-        },
-        Observation::Gapped { inbox, gap } => match gap {
-            _ if stream.percent(20) => *inbox = other_inbox(*inbox, stream),
-            Gap::Range { first, last, .. } => match stream.index(2) {
-                0 => first.0 = near(first.0, stream),
-                _ => last.0 = near(last.0, stream),
-            },
-            Gap::DeclaredDown { epoch } => epoch.0 = near(epoch.0, stream),
-        },
-        Observation::Begun { inbox, started } => match stream.index(3) {
-            0 => *inbox = other_inbox(*inbox, stream),
-            1 => started.replayed = near(started.replayed, stream),
-            _ => started.first.0 = near(started.first.0, stream),
-        },
-        Observation::Consumed { inbox, upto, .. } => match stream.index(3) {
-            0 => *inbox = other_inbox(*inbox, stream),
-            _ => *upto = near(*upto, stream),
         },
         Observation::Dropped { inbox } => *inbox = other_inbox(*inbox, stream),
         Observation::TookUp {
@@ -341,6 +320,77 @@ fn change(observation: &mut Observation, stream: &mut Stream) {
             1 => registrations.clear(),
             _ => identity.epoch.0 = near(identity.epoch.0, stream),
         },
+        Observation::Calls(_)
+        | Observation::Cancels { .. }
+        | Observation::Called(_)
+        | Observation::Replies { .. } => change_call(observation, stream),
+        Observation::Told(event) => change_event(event, stream),
+        Observation::Left { drained } => *drained ^= true,
+        Observation::Crashed => *observation = Observation::Left { drained: true },
+        Observation::AsksForPast { messages, .. } => *messages = nearby(*messages, stream),
+        Observation::Evicts { flow, after } => match stream.percent(50) {
+            true => flow.0 = nearby(flow.0, stream),
+            false => *after *= 2,
+        },
+        Observation::Refused { flow } | Observation::KeepsLast { flow } => {
+            flow.0 = nearby(flow.0, stream);
+        }
+        Observation::ClockSet { .. }
+        | Observation::Started { .. }
+        | Observation::Resumed
+        | Observation::Announced { .. }
+        | Observation::Ended { .. }
+        | Observation::LargeEnded { .. }
+        | Observation::AtRest => {}
+    }
+}
+
+/// Changes an observation about what an inbox received.
+fn change_delivery(observation: &mut Observation, stream: &mut Stream) {
+    match observation {
+        Observation::Delivered(r) => match stream.index(6) {
+            0 => r.batch = Batch::single(forged(), None),
+            1 => r.first.0 = near(r.first.0, stream),
+            2 => r.origin.epoch.0 = near(r.origin.epoch.0, stream),
+            3 => r.flow.0 = nearby(r.flow.0, stream),
+            4 => r.inbox = other_inbox(r.inbox, stream),
+            _ => shorten(&mut r.batch),
+        },
+        Observation::Gapped { inbox, gap } => match gap {
+            _ if stream.percent(20) => *inbox = other_inbox(*inbox, stream),
+            Gap::Range { first, last, .. } => match stream.index(2) {
+                0 => first.0 = near(first.0, stream),
+                _ => last.0 = near(last.0, stream),
+            },
+            Gap::DeclaredDown { epoch } => epoch.0 = near(epoch.0, stream),
+        },
+        Observation::Begun { inbox, started } => match stream.index(3) {
+            0 => *inbox = other_inbox(*inbox, stream),
+            1 => started.replayed = near(started.replayed, stream),
+            _ => started.first.0 = near(started.first.0, stream),
+        },
+        Observation::Consumed { inbox, upto, .. } => match stream.index(3) {
+            0 => *inbox = other_inbox(*inbox, stream),
+            _ => *upto = near(*upto, stream),
+        },
+        Observation::Lagged { inbox, lagged } => match stream.index(4) {
+            0 => *inbox = other_inbox(*inbox, stream),
+            1 => lagged.first.0 = near(lagged.first.0, stream),
+            2 => lagged.last.0 = near(lagged.last.0, stream),
+            _ => {
+                lagged.reason = match lagged.reason {
+                    LagReason::Evicted => LagReason::Superseded,
+                    LagReason::Superseded => LagReason::Evicted,
+                }
+            }
+        },
+        _ => unreachable!("not an observation about an inbox"),
+    }
+}
+
+/// Changes an observation about a call.
+fn change_call(observation: &mut Observation, stream: &mut Stream) {
+    match observation {
         Observation::Calls(calling) => match (stream.index(3), &mut calling.to) {
             (0, _) => calling.call.0 = near(calling.call.0, stream),
             (1, Callee::One { payload, .. }) => *payload = forged(),
@@ -360,36 +410,12 @@ fn change(observation: &mut Observation, stream: &mut Stream) {
             1 => *answer = Ok(forged()),
             _ => *answer = Err(Refusal::Dropped),
         },
-        Observation::Told(event) => change_event(event, stream),
-        Observation::Left { drained } => *drained ^= true,
-        Observation::Crashed => *observation = Observation::Left { drained: true },
-        Observation::AsksForPast { messages, .. } => *messages = nearby(*messages, stream),
-        Observation::Evicts { flow, after } => match stream.percent(50) {
-            true => flow.0 = nearby(flow.0, stream),
-            false => *after *= 2,
-        },
-        Observation::Refused { flow } | Observation::KeepsLast { flow } => {
-            flow.0 = nearby(flow.0, stream);
-        }
-        Observation::Lagged { inbox, lagged } => match stream.index(4) {
-            0 => *inbox = other_inbox(*inbox, stream),
-            1 => lagged.first.0 = near(lagged.first.0, stream),
-            2 => lagged.last.0 = near(lagged.last.0, stream),
-            _ => {
-                lagged.reason = match lagged.reason {
-                    LagReason::Evicted => LagReason::Superseded,
-                    LagReason::Superseded => LagReason::Evicted,
-                }
-            }
-        },
-        Observation::ClockSet { .. }
-        | Observation::Started { .. }
-        | Observation::Resumed
-        | Observation::Announced { .. }
-        | Observation::Ended { .. }
-        | Observation::LargeEnded { .. }
-        | Observation::AtRest => {}
+        _ => unreachable!("not an observation about a call"),
     }
+}
+
+fn forged() -> Bytes {
+    Bytes::from_static(b"forged")
 }
 
 fn change_event(event: &mut Event, stream: &mut Stream) {

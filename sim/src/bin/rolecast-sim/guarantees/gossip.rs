@@ -1,13 +1,14 @@
-//! How fast gossip reaches everybody, and at what cost, with nothing broken and with a quarter of all links dead.
+//! The latency and the cost of gossip, without faults and with a quarter of all links dead.
 //!
 //! A hop takes five milliseconds, which is also how far two rounds of digests are apart at least, so that both count as one round.
-//! Of all pairs of nodes a quarter is drawn by lot, and whatever these send to each other is lost from before the multicast until long after the last delivery: the links stay up, as far as anybody can tell, and what is sent again over them is lost too.
+//! A random quarter of all pairs of nodes loses everything, from before the multicast until long after the last delivery.
+//! The nodes still see these links as up, and retransmissions over them are lost too.
 
 use std::io;
 
 use rolecast_protocol::{Dissemination, Mode, Order};
 use rolecast_sim::Scenario;
-use rolecast_sim::plan::{Breakage, CutShape, Fault, FaultPlan, Manner, Slot, Span, Way};
+use rolecast_sim::plan::{Breakage, CutShape, Edge, Fault, FaultPlan, Manner, Slot, Span};
 use rolecast_sim::random::{Purpose, Stream};
 
 use super::{FROM_US, PAYLOAD_BYTES, Traffic, measure, scenario};
@@ -19,7 +20,7 @@ struct Epidemic {
     copies: f64,
     /// From the multicast to the median delivery, and to the last.
     rounds: (f64, f64),
-    /// Over how many links it came to whoever was furthest away.
+    /// The most links that the message crossed to reach a holder.
     hops: u64,
 }
 
@@ -52,14 +53,10 @@ fn figures(printer: &mut Printer, holders: Slot, lost_percent: u32) -> io::Resul
     printer.print(&figure("delivery, median", median, "rounds"))?;
     let slowest = figure("delivery, slowest", last, "rounds");
     printer.print(&slowest.with(Goal::AtMost(ROUNDS_MAX)))?;
-    printer.print(&figure(
-        "links to whoever was furthest",
-        hops as f64,
-        "hops",
-    ))
+    printer.print(&figure("links to the furthest holder", hops as f64, "hops"))
 }
 
-/// One multicast to so many holders, of which everybody gets it.
+/// One multicast to `holders` holders, all of which deliver it.
 fn epidemic(holders: Slot, lost_percent: u32) -> Epidemic {
     let traffic = Traffic {
         mode: MODE,
@@ -69,7 +66,7 @@ fn epidemic(holders: Slot, lost_percent: u32) -> Epidemic {
     let plan = dead_links(holders + 1, lost_percent);
     let mut scenario: Scenario = scenario(holders, Some(traffic), plan);
     scenario.network.latency_us = (ROUND_US, ROUND_US);
-    // Nothing is taken off here, so that the run need not last as long as others do.
+    // No idle cost is subtracted here, so the run can be shorter than the others.
     scenario.workload.operations.truncate(1);
     let statistics = measure(&scenario);
     assert_eq!(
@@ -87,19 +84,19 @@ fn epidemic(holders: Slot, lost_percent: u32) -> Epidemic {
     }
 }
 
-/// So many of a hundred links, drawn by lot, lose everything around the multicast.
+/// A random `percent` percent of the links lose everything around the time of the multicast.
 fn dead_links(nodes: Slot, percent: u32) -> FaultPlan {
     let mut lots = Stream::new(1, Purpose::Faults, 0);
     let links = (0..nodes).flat_map(|one| (0..one).map(move |other| (one, other)));
     let dead = links.filter(|_| lots.percent(percent));
-    let ways: Vec<Way> = dead.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
-    if ways.is_empty() {
+    let edges: Vec<Edge> = dead.flat_map(|(a, b)| [(a, b), (b, a)]).collect();
+    if edges.is_empty() {
         return FaultPlan::default();
     }
     let span = Span {
         after_us: 0,
         for_us: DEAD_US,
-        ways,
+        edges,
     };
     let cut = Breakage::Cut {
         shape: CutShape::Partial,
@@ -122,9 +119,9 @@ const MODE: Mode = Mode {
 };
 /// One hop, and the least time between two digests.
 const ROUND_US: u64 = 5_000;
-/// Everybody is to have it after so many of them.
+/// All holders have to deliver within this many rounds.
 const ROUNDS_MAX: f64 = 13.0;
-/// How long links are dead: longer than a multicast takes, and too short for anybody to be taken for dead.
+/// How long links are dead: longer than a multicast takes, and too short for a node to be declared down.
 const DEAD_US: u64 = 500_000;
 
 #[cfg(test)]
@@ -132,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gossip_reaches_everybody_in_thirteen_rounds_though_a_quarter_of_the_links_is_dead() {
+    fn gossip_reaches_all_holders_in_thirteen_rounds_though_a_quarter_of_the_links_is_dead() {
         let Epidemic {
             copies,
             rounds: (median, last),

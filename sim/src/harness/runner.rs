@@ -1,0 +1,486 @@
+//! Many seeds for one test of a program, and the line that replays the one that failed.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::fmt::Debug;
+use std::future::Future;
+use std::io::Write as _;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+
+use crate::harness::Sim;
+use crate::quic::{Listening, runtime_telling};
+use crate::run::said;
+
+/// Runs a test of a program on a mesh of real nodes in virtual time, once for each of 32 seeds.
+///
+/// The test is handed a [`Sim`], starts nodes in it, lets its program work on them as it would anywhere, breaks things, and asserts.
+/// A seed draws how the network behaves; the same seed gives the same run.
+/// When a seed fails, whatever task it was in, the panic names the seed and the command that runs this seed alone.
+///
+/// - `ROLECAST_SIM_SEED=17` runs this seed only;
+/// - `ROLECAST_SIM_SEEDS=0..1000` runs these instead.
+///
+/// ```
+/// use rolecast::InboxItem;
+/// use rolecast_sim::{check, secs};
+///
+/// // In a `#[test]`:
+/// check(|sim| async move {
+///     let nodes = sim.start(3).await;
+///     let mut inbox = nodes[2].register("news").await.unwrap();
+///     nodes[0].wait_for("news", 1).await.unwrap();
+///
+///     sim.partition([0], [1, 2]);
+///     nodes[0].channel("news").multicast("hello").await.unwrap();
+///     sim.sleep(secs(1)).await;
+///     sim.heal();
+///
+///     let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("a second apart loses nothing") };
+///     assert_eq!(message.payload(), "hello");
+/// });
+/// ```
+///
+/// # Panics
+/// If the test fails with one of the seeds.
+#[track_caller]
+pub fn check<Test, Ending>(test: Test)
+where
+    Test: Fn(Sim) -> Ending,
+    Ending: Future<Output: Verdict>,
+{
+    Check::new().run(test);
+}
+
+/// A test of a program with other seeds or another limit than [`check()`] gives it.
+///
+/// ```
+/// use rolecast_sim::{Check, secs};
+///
+/// Check::new().seeds(0..5).within(secs(60)).run(|sim| async move {
+///     let nodes = sim.start(2).await;
+///     nodes[0].wait_for("*", 2).await?;
+///     Ok::<(), rolecast::WaitError>(())
+/// });
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "nothing runs before `run`"]
+pub struct Check {
+    /// The seeds that the test names instead of the usual ones.
+    seeds: Option<Range<u64>>,
+    /// The seeds that the test names besides.
+    also: Vec<u64>,
+    within: Duration,
+    /// For how long in real time some task may go on without waiting.
+    stands_still: Duration,
+}
+
+/// What a test may end with: nothing, or a result whose error fails it; one that never ends, as with `todo!()`, is fine too.
+pub trait Verdict {
+    /// What failed, if anything did.
+    fn failure(self) -> Option<String>;
+}
+
+impl Verdict for () {
+    fn failure(self) -> Option<String> {
+        None
+    }
+}
+
+impl<E: Debug> Verdict for Result<(), E> {
+    fn failure(self) -> Option<String> {
+        self.err()
+            .map(|error| format!("the test returned the error {error:?}"))
+    }
+}
+
+/// The type `!`, which has no name of its own in stable Rust: a test that ends in `todo!()`, `panic!()` or an endless loop has it from edition 2024 on.
+type Never = <fn() -> ! as returns::Returns>::Value;
+
+mod returns {
+    /// Names what a function returns.
+    pub trait Returns {
+        /// What that is.
+        type Value;
+    }
+
+    impl<Value> Returns for fn() -> Value {
+        type Value = Value;
+    }
+}
+
+impl Verdict for Never {
+    fn failure(self) -> Option<String> {
+        self
+    }
+}
+
+impl Default for Check {
+    fn default() -> Self {
+        Check {
+            seeds: None,
+            also: Vec::new(),
+            within: WITHIN,
+            stands_still: STANDS_STILL,
+        }
+    }
+}
+
+impl Check {
+    /// 32 seeds, each with an hour of virtual time.
+    pub fn new() -> Self {
+        Check::default()
+    }
+
+    /// Runs these seeds instead of the usual 32; if `ROLECAST_SIM_SEEDS` names others, those too, after these.
+    ///
+    /// To add a seed to the usual ones, see [`Check::also`].
+    pub fn seeds(self, seeds: Range<u64>) -> Self {
+        let seeds = Some(seeds);
+        Check { seeds, ..self }
+    }
+
+    /// Runs this seed too, before all others: one that once failed, for instance.
+    ///
+    /// ```
+    /// use rolecast_sim::Check;
+    ///
+    /// Check::new().also(1_017).also(20_304).run(|sim| async move {
+    ///     assert_eq!(sim.start(2).await.len(), 2);
+    /// });
+    /// ```
+    pub fn also(mut self, seed: u64) -> Self {
+        self.also.push(seed);
+        self
+    }
+
+    /// Fails a test that has not ended within so much virtual time.
+    pub fn within(self, within: Duration) -> Self {
+        Check { within, ..self }
+    }
+
+    /// Runs the test with each seed, to the first one that fails.
+    ///
+    /// # Panics
+    /// If the test fails with one of the seeds, the environment names no seeds where it should, or a runtime is there already, as in a `#[tokio::test]`.
+    #[track_caller]
+    pub fn run<Test, Ending>(self, test: Test)
+    where
+        Test: Fn(Sim) -> Ending,
+        Ending: Future<Output: Verdict>,
+    {
+        assert!(
+            Handle::try_current().is_err(),
+            "a check brings its own runtime: run it in a plain #[test], not in a #[tokio::test] or in another check"
+        );
+        for seed in self.wanted(asked_for()) {
+            let (ended, failure) = self.run_seed(seed, &test);
+            let Some(failure) = failure else {
+                continue;
+            };
+            // The second run may be another one, and never end.
+            eprintln!("seed {seed} failed, and runs once more: {failure}");
+            let again = self.run_seed(seed, &test);
+            let stray = match again.0 == ended && again.1.is_some() {
+                true => "",
+                false => STRAYS,
+            };
+            panic!("{failure}\n{stray}\n{}\n", how_to_replay(seed));
+        }
+    }
+}
+
+impl Check {
+    /// The seeds that the test and the environment name, each once.
+    fn wanted(&self, asked: Option<Asked>) -> impl Iterator<Item = u64> + use<> {
+        let (also, named) = (self.also.clone(), self.seeds.clone());
+        let (also, first, further) = match asked {
+            Some(Asked::Only(seed)) => (vec![seed], 0..0, 0..0),
+            // Seeds that a test names itself have failed before, so they always run.
+            Some(Asked::Further(seeds)) => (also, named.unwrap_or_default(), seeds),
+            None => (also, named.unwrap_or(0..SEEDS), 0..0),
+        };
+        let mut seen = BTreeSet::new();
+        let listed: Vec<u64> = also.into_iter().filter(|seed| seen.insert(*seed)).collect();
+        let before = first.clone();
+        let further = further.filter(move |seed| !before.contains(seed));
+        let ranges = first
+            .chain(further)
+            .filter(move |seed| !seen.contains(seed));
+        listed.into_iter().chain(ranges)
+    }
+
+    /// Runs the test with one seed; says how far it came, and what failed, if anything did.
+    fn run_seed<Test, Ending>(&self, seed: u64, test: &Test) -> (Extent, Option<String>)
+    where
+        Test: Fn(Sim) -> Ending,
+        Ending: Future<Output: Verdict>,
+    {
+        let listening = Listening::start();
+        let watchdog = Watchdog::start(seed, self.stands_still);
+        let mut ended = Extent::default();
+        let run = || {
+            let pats = Arc::clone(&watchdog.pats);
+            let pat = move || {
+                pats.fetch_add(1, Ordering::Relaxed);
+            };
+            runtime_telling(pat).block_on(async {
+                let sim = Sim::new(seed);
+                let _until = Until(&sim, &mut ended);
+                to_its_end(test(sim.clone()), self.within, &listening).await
+            })
+        };
+        // The test fails even if another panic hook has replaced ours, or the panic is resumed.
+        let verdict = catch_unwind(AssertUnwindSafe(run));
+        let verdict = verdict.unwrap_or_else(|panic| Err(said(panic.as_ref())));
+        // What panicked first is what matters; what it led to may have panicked too.
+        let failure = listening.failure().or(verdict.err());
+        let at = ended.at;
+        let failure = failure.map(|what| match at.is_zero() {
+            true => what,
+            false => format!("{what}, after {at:?} of virtual time"),
+        });
+        // Tokio's advice would lead astray.
+        let failure = failure.map(|what| match what.contains(TOKIO_WITHOUT_IO) {
+            true => format!("{what}\n{NOTHING_REAL}"),
+            false => what,
+        });
+        (ended, failure)
+    }
+}
+
+/// What the environment asks for.
+enum Asked {
+    /// This seed and no other.
+    Only(u64),
+    /// These, besides those that a test names itself.
+    Further(Range<u64>),
+}
+
+/// How far a run came.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Extent {
+    /// How much virtual time has passed.
+    at: Duration,
+    /// How many datagrams were sent, and how many bytes.
+    sent: (u64, u64),
+}
+
+/// Notes how far a run came when a test ends, also by a panic.
+struct Until<'a>(&'a Sim, &'a mut Extent);
+
+impl Drop for Until<'_> {
+    fn drop(&mut self) {
+        *self.1 = Extent {
+            at: self.0.now(),
+            sent: self.0.sent(),
+        };
+    }
+}
+
+/// Awaits the test's end, until something panics in a task of its own or the time is over.
+async fn to_its_end<Ending>(
+    test: Ending,
+    within: Duration,
+    listening: &Listening,
+) -> Result<(), String>
+where
+    Ending: Future<Output: Verdict>,
+{
+    let panicked = async {
+        while listening.first().is_none() {
+            tokio::time::sleep(LISTEN_EVERY).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = test => ended.failure().map_or(Ok(()), Err),
+        () = panicked => Ok(()),
+        () = tokio::time::sleep(within) => {
+            Err("the test has not ended".to_owned())
+        }
+    }
+}
+
+/// Ends a run in which some task goes on and on without waiting for anything, so that virtual time stands still.
+struct Watchdog {
+    /// How often every task has waited.
+    pats: Arc<AtomicU64>,
+    /// The watch ends when this is dropped.
+    _run: mpsc::Sender<()>,
+}
+
+impl Watchdog {
+    fn start(seed: u64, patience: Duration) -> Self {
+        let pats = Arc::new(AtomicU64::new(0));
+        let (run, ended) = mpsc::channel();
+        let (seen, replay) = (Arc::clone(&pats), how_to_replay(seed));
+        std::thread::spawn(move || {
+            let mut before = None;
+            while ended.recv_timeout(patience) == Err(mpsc::RecvTimeoutError::Timeout) {
+                let now = Some(seen.load(Ordering::Relaxed));
+                if now == before {
+                    let words = format!(
+                        "\nvirtual time has stood still for {patience:?}: some task goes on and on without waiting for anything, or blocks its thread\n\n{replay}\n"
+                    );
+                    // What a test prints is kept until it ends, which this one does not.
+                    let _ = std::io::stderr().write_all(words.as_bytes());
+                    std::process::exit(FAILED);
+                }
+                before = now;
+            }
+        });
+        Watchdog { pats, _run: run }
+    }
+}
+
+/// The command that runs the present test with this seed alone.
+fn how_to_replay(seed: u64) -> String {
+    let thread = std::thread::current();
+    let test = thread.name().filter(|name| *name != "main");
+    let ignored = ignored_too(std::env::args_os().skip(1));
+    let test = test.map_or_else(String::new, |test| format!(" {test} -- --exact{ignored}"));
+    // Cargo sets this variable for tests; the command needs the package to work from anywhere in the workspace.
+    let package = std::env::var("CARGO_PKG_NAME");
+    let package = package.map_or_else(|_| String::new(), |package| format!(" -p {package}"));
+    format!("replay: ROLECAST_SIM_SEED={seed} cargo test{package}{test}")
+}
+
+/// The flag that this test binary was given to run `#[ignore]` tests, which the replay command has to repeat.
+fn ignored_too(told: impl Iterator<Item = OsString>) -> &'static str {
+    let mut flags = told.filter_map(|word| match word.to_str() {
+        Some("--ignored") => Some(" --ignored"),
+        Some("--include-ignored") => Some(" --include-ignored"),
+        _ => None,
+    });
+    flags.next().unwrap_or_default()
+}
+
+/// The seeds that the environment names, if it does.
+fn asked_for() -> Option<Asked> {
+    let named = |name: &str| std::env::var(name).ok();
+    if let Some(text) = named("ROLECAST_SIM_SEED") {
+        let seed: u64 = text.trim().parse().unwrap_or_else(|_| {
+            panic!("ROLECAST_SIM_SEED is to be a seed, such as 17, and not {text:?}")
+        });
+        return Some(Asked::Only(seed));
+    }
+    let text = named("ROLECAST_SIM_SEEDS")?;
+    let range = text.split_once("..").and_then(|(first, end)| {
+        let (first, end) = (first.trim().parse().ok()?, end.trim().parse().ok()?);
+        (first < end).then_some(first..end)
+    });
+    Some(Asked::Further(range.unwrap_or_else(|| {
+        panic!("ROLECAST_SIM_SEEDS is to be a range of seeds, such as 0..1000, and not {text:?}")
+    })))
+}
+
+/// So many seconds, for tests that are read aloud.
+#[must_use]
+pub const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// So many milliseconds.
+#[must_use]
+pub const fn millis(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+/// How many seeds a test runs with when it does not say.
+const SEEDS: u64 = 32;
+/// How much virtual time a test may take when it does not say.
+const WITHIN: Duration = Duration::from_secs(3600);
+/// The hint for a seed that ends differently when it is run again.
+const STRAYS: &str = "\nrun again, this seed ended differently: something in the test follows from more than the seed (docs/testing-your-app.md says what may)\n";
+/// Part of tokio's panic message when a task opens a socket or waits for a signal here.
+const TOKIO_WITHOUT_IO: &str = "IO is disabled";
+/// The hint that is shown for that panic.
+const NOTHING_REAL: &str = "\na simulation has no real sockets and no signals: describe nodes with `sim.builder()`, not with `Node::builder()`";
+/// A run in which virtual time stands still for so long in real time does not end.
+const STANDS_STILL: Duration = Duration::from_secs(60);
+/// The exit code of a test program that has failed.
+const FAILED: i32 = 101;
+/// How often the runner checks for panics, in virtual time.
+const LISTEN_EVERY: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn a_seed_that_is_run_too_leaves_the_others_as_they_are() {
+        let wanted = |check: Check, asked| -> Vec<u64> { check.wanted(asked).collect() };
+        let usual: Vec<u64> = (0..SEEDS).collect();
+        assert_eq!(wanted(Check::new(), None), usual);
+        let too = || Check::new().also(99).also(2).also(99);
+        let others = usual.iter().copied().filter(|seed| *seed != 2);
+        let all: Vec<u64> = [99, 2].into_iter().chain(others).collect();
+        assert_eq!(wanted(too(), None), all);
+        assert_eq!(wanted(too().seeds(2..5), None), [99, 2, 3, 4]);
+        let further = || Some(Asked::Further(98..101));
+        assert_eq!(wanted(too(), further()), [99, 2, 98, 100]);
+        assert_eq!(
+            wanted(too().seeds(100..103), further()),
+            [99, 2, 100, 101, 102, 98]
+        );
+        assert_eq!(wanted(too().seeds(4..6), Some(Asked::Only(7))), [7]);
+    }
+
+    #[test]
+    fn the_line_of_a_test_that_is_usually_ignored_runs_it() {
+        const FAILS: &str = "ROLECAST_TEST_FAILS";
+        if std::env::var_os(FAILS).is_some() {
+            // An unfinished test, which ends in `todo!()` or the like, compiles.
+            Check::new().seeds(5..6).run(|_| async { panic!("to do") });
+        }
+        let mut test = Command::new(std::env::current_exe().expect("it runs"));
+        let name = "checked::tests::the_line_of_a_test_that_is_usually_ignored_runs_it";
+        test.args([name, "--exact", "--nocapture", "--include-ignored"]);
+        let ended = test.env(FAILS, "1").output().expect("it starts");
+        let said = String::from_utf8_lossy(&ended.stderr);
+        let line = format!("{name} -- --exact --include-ignored\n");
+        assert!(said.contains(&line), "{said}");
+        let told = |words: &[&str]| ignored_too(words.iter().map(OsString::from));
+        assert_eq!(told(&["a_test", "--exact", "--ignored"]), " --ignored");
+        assert_eq!(told(&["a_test", "--exact"]), "");
+    }
+
+    #[test]
+    fn a_program_that_spins_is_ended_with_its_line() {
+        const SPINS: &str = "ROLECAST_TEST_SPINS";
+        if std::env::var_os(SPINS).is_some() {
+            let check = Check {
+                stands_still: millis(300),
+                ..Check::new()
+            };
+            check.seeds(5..6).run(|sim| async move {
+                // A run may take longer than this in real time, as long as all tasks wait from time to time.
+                for _ in 0..8 {
+                    std::thread::sleep(millis(100));
+                    sim.sleep(millis(1)).await;
+                }
+                eprintln!("it spins from here on");
+                while sim.now() < secs(1) {
+                    tokio::task::yield_now().await;
+                }
+            });
+        }
+        let mut test = Command::new(std::env::current_exe().expect("it runs"));
+        let name = "checked::tests::a_program_that_spins_is_ended_with_its_line";
+        test.args([name, "--exact", "--nocapture"]).env(SPINS, "1");
+        let ended = test.output().expect("it starts");
+        let said = String::from_utf8_lossy(&ended.stderr);
+        assert_eq!(ended.status.code(), Some(FAILED), "{said}");
+        let spun = said.split_once("it spins from here on");
+        let (_, last) = spun.expect("it is not ended while it waits now and then");
+        assert!(last.contains("ROLECAST_SIM_SEED=5"), "{said}");
+    }
+}

@@ -1,0 +1,346 @@
+//! What applications ask for, as data.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rolecast_membership::{Place, RoleName, Time};
+use rolecast_protocol::{Dissemination, Mode, Order, SlowMembers};
+use serde::{Deserialize, Serialize};
+
+use crate::scenario::plan::Slot;
+
+mod draw;
+mod mode;
+
+pub use draw::{Draft, Style};
+
+/// Everything that the applications of a run ask for, in the order of time.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Workload {
+    /// How many roles there are.
+    pub roles: u8,
+    /// The roles that each node takes up when it starts.
+    pub held: Vec<Vec<RoleIndex>>,
+    /// What they ask for.
+    pub operations: Vec<Operation>,
+    /// For each node, after how many microseconds its multicasts evict a holder that keeps the window full; without a value, they wait.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub evict_after_us: Vec<Option<u64>>,
+    /// For each node, how many keys its multicasts cycle through. Only the last message of each key is kept for a slow holder; without keys, all are kept.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub keep_last_keys: Vec<u8>,
+    /// For each node, how many earlier messages it asks to have replayed when it takes up a role.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replays: Vec<u32>,
+    /// For each node, in which site it is when it starts; no node is in a site, if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub sites: Vec<u8>,
+}
+
+/// One of the run's roles: those with names, then the one of everyone, and then each of them scoped to each site.
+pub type RoleIndex = u8;
+
+/// How many sites there are.
+pub const SITES: u8 = 2;
+
+/// One thing that one application asks its node for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Operation {
+    /// Its number, which its payloads carry; no other operation of the workload has it.
+    pub id: u32,
+    /// When, in microseconds of virtual time.
+    pub at_us: u64,
+    /// At which place; nothing happens if no process runs there at the time.
+    pub node: Slot,
+    /// What.
+    #[serde(flatten)]
+    pub ask: Ask,
+}
+
+impl Ask {
+    /// The length of its payload, or of each chunk of it.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        match self {
+            Ask::Multicast { bytes, .. }
+            | Ask::Pattern { bytes, .. }
+            | Ask::Large { bytes, .. }
+            | Ask::Gather { bytes, .. }
+            | Ask::Anycast { bytes, .. }
+            | Ask::Unicast { bytes, .. } => *bytes as usize,
+            Ask::Cancel | Ask::TakeUp { .. } | Ask::Drop { .. } | Ask::Move { .. } => 0,
+        }
+    }
+}
+
+/// What an application asks for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "ask", rename_all = "snake_case")]
+pub enum Ask {
+    /// Send a batch to all holders.
+    Multicast {
+        /// To whom.
+        role: RoleIndex,
+        /// What is to be promised.
+        #[serde(flatten, with = "mode::ModeData")]
+        mode: Mode,
+        /// How many messages.
+        count: u8,
+        /// The length of each payload in bytes.
+        bytes: u32,
+    },
+    /// Send a batch to all holders of all roles that have names.
+    Pattern {
+        /// What is to be promised.
+        #[serde(flatten, with = "mode::ModeData")]
+        mode: Mode,
+        /// How many messages.
+        count: u8,
+        /// The length of each payload in bytes.
+        bytes: u32,
+    },
+    /// Send a large payload to all holders, chunk by chunk.
+    Large {
+        /// To whom.
+        role: RoleIndex,
+        /// The mode of its announcement; its chunks do not wait for other members.
+        #[serde(flatten, with = "mode::ModeData")]
+        mode: Mode,
+        /// How many chunks.
+        chunks: u8,
+        /// The length of each chunk in bytes.
+        bytes: u32,
+        /// How long after one chunk the next one follows.
+        pause_us: u64,
+        /// Whether its length is announced.
+        announced: bool,
+        /// Whether it is sent to its end, and not broken off.
+        complete: bool,
+    },
+    /// Ask all holders.
+    Gather {
+        /// Whom.
+        role: RoleIndex,
+        /// What is to be promised.
+        #[serde(flatten, with = "mode::ModeData")]
+        mode: Mode,
+        /// The length of the payload in bytes.
+        bytes: u32,
+        /// How long the answers may take.
+        within_us: u64,
+    },
+    /// Send to any one holder, or ask it.
+    Anycast {
+        /// To whom.
+        role: RoleIndex,
+        /// How the holder is chosen.
+        choice: Choice,
+        /// In which site it is to be, if there is one.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        near: Option<u8>,
+        /// Whether an answer is awaited.
+        request: bool,
+        /// The length of the payload in bytes.
+        bytes: u32,
+        /// How long it may take.
+        within_us: u64,
+    },
+    /// Send to one node, or ask it.
+    Unicast {
+        /// The place of the node.
+        to: Slot,
+        /// In which role.
+        role: RoleIndex,
+        /// Whether an answer is awaited.
+        request: bool,
+        /// The length of the payload in bytes.
+        bytes: u32,
+        /// How long it may take.
+        within_us: u64,
+    },
+    /// Give up the oldest call that is outstanding.
+    Cancel,
+    /// Take up a role.
+    TakeUp {
+        /// Which.
+        role: RoleIndex,
+    },
+    /// Drop a role.
+    Drop {
+        /// Which.
+        role: RoleIndex,
+    },
+    /// Say that the node is in this site.
+    Move {
+        /// Which.
+        site: u8,
+    },
+}
+
+/// How one holder is chosen; `rolecast_protocol::Pick` as data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Choice {
+    /// Each in its turn.
+    RoundRobin,
+    /// The one with the fewest pending requests.
+    LeastOutstanding,
+    /// The same for the same key.
+    Sticky(u8),
+}
+
+impl Workload {
+    /// How many roles there are, with those that are scoped to a site.
+    #[must_use]
+    pub fn role_count(&self) -> u8 {
+        let with_everyone = self.roles.saturating_add(1);
+        match self.sites.is_empty() {
+            true => with_everyone,
+            false => with_everyone.saturating_mul(1 + SITES),
+        }
+    }
+
+    /// The most flows that any node sends: one for each role and mode, and one for each large payload.
+    #[must_use]
+    pub fn flows_max(&self) -> usize {
+        let mut flows: BTreeMap<Slot, Vec<(RoleIndex, Option<Mode>)>> = BTreeMap::new();
+        for operation in &self.operations {
+            let sent = flows.entry(operation.node).or_default();
+            let (roles, mode) = match operation.ask {
+                Ask::Multicast { role, mode, .. } | Ask::Gather { role, mode, .. } => {
+                    (role..role + 1, Some(mode))
+                }
+                Ask::Pattern { mode, .. } => (0..self.roles, Some(mode)),
+                Ask::Large { role, .. } => (role..role + 1, None),
+                _ => continue,
+            };
+            for flow in roles.map(|role| (role, mode)) {
+                if mode.is_none() || !sent.contains(&flow) {
+                    sent.push(flow);
+                }
+            }
+        }
+        flows.values().map(Vec::len).max().unwrap_or(0)
+    }
+
+    /// Whether any operation is k-safe.
+    pub(crate) fn is_ever_safe(&self) -> bool {
+        let mut asked = self.operations.iter().map(|operation| &operation.ask);
+        asked.any(|ask| match ask {
+            Ask::Multicast { mode, .. }
+            | Ask::Pattern { mode, .. }
+            | Ask::Large { mode, .. }
+            | Ask::Gather { mode, .. } => mode.k_safe > 1,
+            _ => false,
+        })
+    }
+
+    /// A role that is not scoped.
+    #[must_use]
+    pub fn base(&self, role: RoleIndex) -> RoleIndex {
+        match role.checked_sub(self.roles + 1) {
+            None => role,
+            Some(scoped) => scoped / SITES,
+        }
+    }
+
+    /// What a node's multicasts with this mode do when a holder is slow, and how many keys they bear.
+    #[must_use]
+    pub fn slow_holders(&self, node: Slot, mode: Mode) -> (SlowMembers, u8) {
+        let keys = self.keep_last_keys.get(usize::from(node)).copied();
+        let keys = keys.unwrap_or(0);
+        let gossip = matches!(mode.dissemination, Dissemination::Gossip { .. });
+        if keys > 0 && !gossip && mode.order == Order::Fifo && mode.k_safe <= 1 {
+            return (SlowMembers::KeepLast, keys);
+        }
+        let after_us = self.evict_after_us.get(usize::from(node)).copied();
+        let after = after_us.flatten().map(Duration::from_micros);
+        let evict = |after| SlowMembers::Evict { after };
+        (after.map_or(SlowMembers::Wait, evict), 0)
+    }
+
+    /// How many messages a node asks for that were sent before it takes up a role.
+    #[must_use]
+    pub fn replay(&self, node: Slot) -> u32 {
+        let asked = self.replays.get(usize::from(node)).copied();
+        asked.unwrap_or(0)
+    }
+
+    /// The site that a node declares when it starts; empty if the run has no sites.
+    #[must_use]
+    pub fn first_site(&self, node: Slot) -> String {
+        let site = self.sites.get(usize::from(node));
+        site.map_or_else(String::new, |&site| self.site(site).unwrap_or_default())
+    }
+
+    /// The name that a node declares after it moved to this site, if the run has sites.
+    #[must_use]
+    pub fn site(&self, site: u8) -> Option<String> {
+        (!self.sites.is_empty()).then(|| site_name(site))
+    }
+
+    /// All roles, in the order of their numbers.
+    pub(crate) fn role_names(&self) -> Vec<RoleName> {
+        let named =
+            (0..self.roles).map(|role| RoleName::new(&format!("r{role}")).expect("a valid name"));
+        let whole = named.chain([RoleName::everyone()]).collect();
+        with_scoped(whole, !self.sites.is_empty())
+    }
+
+    /// The same, with senders that wait for slow holders and leave nothing out for them.
+    pub(crate) fn without_haste(mut self) -> Self {
+        self.evict_after_us.fill(None);
+        self.keep_last_keys.fill(0);
+        self
+    }
+
+    /// The same, and all of it once more from then on.
+    pub(crate) fn and_again(mut self, from: Time) -> Self {
+        let first_us = self.operations.iter().map(|op| op.at_us).min();
+        let after = self.operations.iter().map(|op| op.id + 1).max();
+        let (Some(first_us), Some(after)) = (first_us, after) else {
+            return self;
+        };
+        let again = self.operations.clone().into_iter();
+        self.operations.extend(again.map(|operation| Operation {
+            id: after + operation.id,
+            at_us: from.as_micros() + operation.at_us - first_us,
+            ..operation
+        }));
+        self
+    }
+
+    /// When the last thing is asked for.
+    #[must_use]
+    pub fn ends_at(&self) -> Time {
+        let last_us = self.operations.iter().map(|op| op.at_us).max();
+        Time::from_micros(last_us.unwrap_or(0))
+    }
+}
+
+/// The first id of the inboxes of scoped roles, which exist only in the reference model.
+pub(crate) const SCOPED_FIRST: u64 = 1 << 32;
+
+/// A role scoped to a site.
+pub(crate) fn scoped(role: &RoleName, site: u8) -> RoleName {
+    let place = Place {
+        site: Some(site_name(site)),
+        ..Place::default()
+    };
+    role.narrowed(&place).expect("a short name")
+}
+
+/// The name that a node in this site declares.
+pub(crate) fn site_name(site: u8) -> String {
+    format!("s{site}")
+}
+
+/// All roles of a run, in the order of their numbers, followed by the scoped ones if the run has sites.
+pub(crate) fn with_scoped(mut roles: Vec<RoleName>, sites: bool) -> Vec<RoleName> {
+    let scoped = roles
+        .iter()
+        .flat_map(|role| (0..SITES).map(|site| scoped(role, site)));
+    let scoped: Vec<RoleName> = scoped.filter(|_| sites).collect();
+    roles.extend(scoped);
+    roles
+}
