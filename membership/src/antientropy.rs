@@ -1,9 +1,10 @@
-//! What two nodes have to tell each other.
+//! Anti-entropy: finds the records in which two nodes differ.
 //!
-//! A digest of everything is compared first; if it differs, one side answers with digests of ranges of ids, and the other one with finer ones of those that differ, until a range is so small that one side lists what it has of it.
-//! The other one sends what is missing there and asks for what is missing here (Demers et al., section 1.3, "checksum" and "push-pull"; the ranges are those of range-based set reconciliation, Meyer: "Range-Based Set Reconciliation", 2023).
-//! So what an exchange costs depends on how much differs, and only by a logarithm on how large the mesh is.
-//! The lists also repair SWIM's view: a member that a live node has a record of is alive in its view.
+//! The nodes first compare a digest of all records.
+//! If it differs, one side answers with digests of ranges of ids, and the other side with finer digests of the ranges that differ, until a range is small enough for one side to list its entries.
+//! The receiver of a list sends the records that the list lacks and pulls those that it lacks itself (Demers et al., section 1.3, "checksum" and "push-pull"; the ranges are those of Meyer: "Range-Based Set Reconciliation", 2023).
+//! The cost of an exchange therefore grows with the difference, and only logarithmically with the size of the mesh.
+//! The lists also repair SWIM's view: a listed member is alive in the view of the list's sender.
 
 use std::ops::RangeInclusive;
 
@@ -13,24 +14,24 @@ use crate::NodeId;
 use crate::frame::{Frame, Range};
 use crate::registry::{Entry, Registry};
 
-/// All ids that there are.
-pub(crate) const EVERYBODY: RangeInclusive<NodeId> =
+/// The range of all ids.
+pub(crate) const ALL_IDS: RangeInclusive<NodeId> =
     NodeId::from_bytes([0; 32])..=NodeId::from_bytes([0xff; 32]);
-/// So many entries or less are listed.
+/// A range of at most this many entries is listed.
 const LIST_MAX: usize = 32;
-/// Into so many ranges more than that are split.
+/// A longer range is split into this many ranges.
 const RANGES: usize = 32;
 
-/// The difference between what is known here and a list from elsewhere.
+/// The difference between this node's records and a peer's list.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Difference {
-    /// Known here and missing or older there.
+    /// Records that the peer lacks, or has in an older version.
     pub(crate) ours: Vec<NodeId>,
-    /// Known there and missing or older here.
+    /// Records that this node lacks, or has in an older version.
     pub(crate) theirs: Vec<Entry>,
 }
 
-/// The frame that says what this node knows of these nodes: all of it, or, if that is much, in short range by range.
+/// The frame that describes this node's records in a range of ids: a list of entries or, if the list would be long, digests of subranges.
 pub(crate) fn tell(registry: &Registry, ids: RangeInclusive<NodeId>) -> Bytes {
     let entries: Vec<Entry> = registry.entries(ids.clone()).collect();
     let (from, to) = ids.into_inner();
@@ -39,7 +40,7 @@ pub(crate) fn tell(registry: &Registry, ids: RangeInclusive<NodeId>) -> Bytes {
     }
     let pieces: Vec<&[Entry]> = entries.chunks(entries.len().div_ceil(RANGES)).collect();
     let range = |index: usize| {
-        // Together the ranges cover all ids, so that what lies between two pieces is not overlooked.
+        // Together the ranges cover all ids, so that no id between two pieces is overlooked.
         let first = if index == 0 {
             from
         } else {
@@ -53,12 +54,12 @@ pub(crate) fn tell(registry: &Registry, ids: RangeInclusive<NodeId>) -> Bytes {
     Frame::Ranges { from, ranges }.encode()
 }
 
-/// The frames that say what this node knows of those of these ranges of which it knows something else.
+/// Answers a peer's digests of ranges, with one frame for each range that differs.
 pub(crate) fn answer(registry: &Registry, from: NodeId, ranges: &[Range]) -> Vec<Bytes> {
     let mut frames = Vec::new();
     let mut first = Some(from);
     for Range { to, digest } in ranges {
-        // Nobody can have one range looked at twice.
+        // Ranges must not overlap, so that a peer cannot make this node scan a range twice.
         let Some(from) = first.filter(|from| from <= to) else {
             break;
         };
@@ -70,7 +71,7 @@ pub(crate) fn answer(registry: &Registry, from: NodeId, ranges: &[Range]) -> Vec
     frames
 }
 
-/// Compares a list with what is known here.
+/// Compares a peer's list with this node's records.
 pub(crate) fn compare(
     registry: &Registry,
     from: NodeId,
@@ -93,7 +94,7 @@ pub(crate) fn compare(
     difference
 }
 
-/// The id just below another one that is not the lowest.
+/// The predecessor of an id, which must not be the lowest.
 fn before(id: NodeId) -> NodeId {
     let mut bytes = *id.as_bytes();
     for byte in bytes.iter_mut().rev() {
@@ -106,7 +107,7 @@ fn before(id: NodeId) -> NodeId {
     NodeId::from_bytes(bytes)
 }
 
-/// The id just above another one, unless that is the highest.
+/// The successor of an id; `None` for the highest.
 fn after(id: NodeId) -> Option<NodeId> {
     let mut bytes = *id.as_bytes();
     for byte in bytes.iter_mut().rev() {
@@ -153,11 +154,11 @@ mod tests {
         registry
     }
 
-    /// What two nodes say to each other until neither has more to say: what each finds that the other lacks, how many bytes that took, and in how many turns.
+    /// Runs an exchange to its end; returns what each node finds that the other lacks, the bytes sent, and the number of turns.
     fn exchange(a: &Registry, b: &Registry) -> ([BTreeSet<u16>; 2], usize, usize) {
         let mut missing = [BTreeSet::new(), BTreeSet::new()];
         let (mut bytes, mut turns) = (0, 0);
-        let mut said = vec![tell(a, EVERYBODY)];
+        let mut said = vec![tell(a, ALL_IDS)];
         while !said.is_empty() {
             turns += 1;
             let (here, there) = if turns % 2 == 1 { (b, 1) } else { (a, 0) };
@@ -229,14 +230,11 @@ mod tests {
     fn ranges_that_lie_over_each_other_are_not_answered() {
         let many: Vec<(u16, u64)> = (1..=1_000).map(|id| (id, 1)).collect();
         let wrong = Range {
-            to: *EVERYBODY.end(),
+            to: *ALL_IDS.end(),
             digest: Digest::default(),
         };
         let asked = [wrong; 1_000];
-        assert_eq!(
-            answer(&registry(&many), *EVERYBODY.start(), &asked).len(),
-            1
-        );
+        assert_eq!(answer(&registry(&many), *ALL_IDS.start(), &asked).len(), 1);
     }
 
     proptest! {

@@ -26,38 +26,38 @@ pub enum Profile {
     Fast,
 }
 
-/// What a node starts with.
+/// The initial configuration of a node.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The node's own record; its identity is the node's identity, its version the first one.
     ///
     /// It has to pass [`Record::check`].
     pub record: Record,
-    /// Addresses at which some other node may be found; the own one among them does no harm.
+    /// Addresses at which other nodes may listen; this node's own address is ignored.
     pub seeds: Vec<SocketAddr>,
     /// How patient failure detection is.
     pub profile: Profile,
 }
 
-/// What happened outside.
+/// An event that the driver reports.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// A link to this incarnation of a peer can carry packets and frames.
     PeerConnected(Identity),
     /// The link to this peer is gone.
     PeerDisconnected(NodeId),
-    /// The link to this peer is closed because nobody needs it: a packet brings it back, at a price.
+    /// The link to this peer is idle-closed: a packet reopens it, at the cost of a handshake.
     LinkIdleClosed(NodeId),
     /// A SWIM packet arrived from this peer.
     Datagram {
-        /// Who sent it, as the link's handshake proved.
+        /// The sender, as authenticated by the link's handshake.
         from: NodeId,
         /// The packet as it was sent.
         bytes: Bytes,
     },
     /// A membership frame arrived from this peer over the reliable control stream.
     Frame {
-        /// Who sent it, as the link's handshake proved.
+        /// The sender, as authenticated by the link's handshake.
         from: NodeId,
         /// The frame as it was sent.
         bytes: Bytes,
@@ -66,22 +66,22 @@ pub enum Input {
     Timeout,
 }
 
-/// What is to be done outside.
+/// An action that the driver has to carry out.
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send a packet of at most 1,100 bytes, unreliably.
     ///
-    /// Without a link to this node, one is to be opened: packets are how a node that was lost is found again.
-    /// This packet itself may be dropped then.
+    /// If there is no link to the node, the driver opens one: packets are how a lost node is found again.
+    /// The driver may drop the packet in that case.
     Datagram {
-        /// To whom, in the incarnation and at the address known last.
+        /// The receiver, with its last known incarnation and address.
         to: Identity,
         /// The packet.
         bytes: Bytes,
     },
     /// Send a frame of at most 256 KiB over the reliable control stream, if there is a link; drop it if there is none.
     Frame {
-        /// To whom.
+        /// The receiver.
         to: NodeId,
         /// The frame.
         bytes: Bytes,
@@ -91,7 +91,7 @@ pub enum Output {
         /// The address, as it stood in [`Config::seeds`].
         addr: SocketAddr,
     },
-    /// Something that the layer above wants to know; boxed, since it is ten times the size of all else, and rare.
+    /// An event for the layer above; boxed, because it is rare and ten times the size of the other variants.
     Event(Box<Event>),
 }
 
@@ -104,9 +104,9 @@ pub enum Event {
     Joined(Record),
     /// The record of a live node changed within its incarnation: roles, labels.
     Updated {
-        /// What it said until this moment.
+        /// The previous record.
         before: Record,
-        /// What it says from here on.
+        /// The current record.
         after: Record,
     },
     /// A live node came back in a later incarnation, without having been seen down in between.
@@ -126,7 +126,7 @@ pub enum Event {
     Down(Identity),
     /// This node was declared down while it was alive; it goes on in this new incarnation, with the roles and registrations that it had.
     Renewed(Identity),
-    /// Another process runs with this node's key and a higher epoch; this one has to stop, and is silent from here on.
+    /// Another process runs with this node's key and a higher epoch; this process has to stop, and produces no further output.
     Superseded(Identity),
 }
 
@@ -146,17 +146,17 @@ pub enum Event {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Liveness {
-    /// It answers.
+    /// The member answers probes.
     Alive,
-    /// It did not answer lately.
+    /// The member has failed a recent probe.
     Suspect,
 }
 
 /// A live member of the mesh, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// What it says about itself.
+    /// The member's record.
     pub record: Record,
-    /// Whether it answers.
+    /// Whether the member answers probes.
     pub liveness: Liveness,
 }

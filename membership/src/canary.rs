@@ -10,7 +10,7 @@ macro_rules! planted {
     };
 }
 
-/// No bugs are planted in what people use.
+/// Builds without the feature `canaries` have no planted bugs.
 #[cfg(not(feature = "canaries"))]
 macro_rules! planted {
     ($bug:ident) => {
@@ -27,19 +27,19 @@ mod list {
     /// A bug that can be planted to show that a check finds it.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Canary {
-        /// A node that does badly gives its peers no more time.
+        /// A node in poor local health gives its peers no extra time.
         LocalHealthIgnored,
-        /// A suspicion does not last longer for want of confirmations.
+        /// An unconfirmed suspicion lasts no longer than a confirmed one.
         SuspicionStartsShort,
         /// Confirmations do not make a suspicion shorter.
         ConfirmationsIgnored,
-        /// A suspicion that is confirmed late comes true at once.
+        /// A suspicion that is confirmed late expires at once.
         ConfirmedAtOnce,
-        /// A node that hears nobody accuses others as one that does.
+        /// A node that receives nothing declares its peers down as quickly as any other node.
         DeafAccuses,
-        /// Nobody is asked about a member that is suspect.
+        /// No third member is asked about a suspect.
         NobodyAsked,
-        /// Only those who accuse a member tell it so.
+        /// Only its accusers notify a suspect.
         NobodyTold,
     }
 

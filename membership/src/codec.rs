@@ -1,7 +1,7 @@
 //! How SWIM's headers and updates look on the wire.
 //!
 //! Fixed-width and big-endian: an identity is the node id, the epoch, and the address (a tag, the IP, the port).
-//! A header is source, incarnation, destination, a message tag and the message's fields; an update is identity, incarnation and state.
+//! A header is source, SWIM incarnation number, destination, a message tag and the message's fields; an update is identity, SWIM incarnation number and state.
 
 use std::borrow::Cow;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use bytes::{Buf, BufMut};
 use foca::{Codec, Header, Member, Message, State};
 
-use crate::life::Life;
+use crate::id::SwimId;
 use crate::{Epoch, Identity, NodeId};
 
 /// The codec that `foca` is given.
@@ -27,10 +27,10 @@ pub(crate) enum CodecError {
     Tag(u8),
 }
 
-/// A packet of `foca`, as far as it is looked at before `foca` gets it.
+/// The parts of a `foca` packet that are inspected before `foca` gets it.
 pub(crate) struct Parsed<'a> {
-    pub(crate) header: Header<Life>,
-    pub(crate) updates: Vec<Member<Life>>,
+    pub(crate) header: Header<SwimId>,
+    pub(crate) updates: Vec<Member<SwimId>>,
     bytes: &'a [u8],
     header_bytes: usize,
 }
@@ -56,8 +56,8 @@ pub(crate) fn parse(bytes: &[u8]) -> Option<Parsed<'_>> {
 }
 
 impl<'a> Parsed<'a> {
-    /// Drops the updates that are not wanted; gives the packet without them.
-    pub(crate) fn keep(&mut self, wanted: impl Fn(&Member<Life>) -> bool) -> Cow<'a, [u8]> {
+    /// Drops the unwanted updates, and returns the packet without them.
+    pub(crate) fn keep(&mut self, wanted: impl Fn(&Member<SwimId>) -> bool) -> Cow<'a, [u8]> {
         let before = self.updates.len();
         self.updates.retain(wanted);
         if self.updates.len() == before {
@@ -70,54 +70,54 @@ impl<'a> Parsed<'a> {
     }
 }
 
-/// A packet as it travels: without what the receiver knows, which is who sent it and that it is meant for itself.
+/// A packet in its wire form, without what the receiver already knows: the sender's id, and the receiver's id and address.
 ///
-/// That is most of a probe, and what an idle mesh sends is probes.
+/// Those fields are most of a probe, and an idle mesh sends little but probes.
 pub(crate) fn shorten(packet: &[u8]) -> Vec<u8> {
-    // This node wrote the packet.
-    let life_bytes = |bytes: &[u8]| TAG + 3 + if bytes[TAG] == 4 { 4 } else { 16 };
-    let (src, rest) = packet.split_at(life_bytes(packet) + 2);
-    let (dst, rest) = rest.split_at(life_bytes(rest));
+    // This node wrote the packet, so it is well-formed.
+    let identity_bytes = |bytes: &[u8]| TAG + 3 + if bytes[TAG] == 4 { 4 } else { 16 };
+    let (src, rest) = packet.split_at(identity_bytes(packet) + 2);
+    let (dst, rest) = rest.split_at(identity_bytes(rest));
     let parts = [&src[ID_BYTES..], &dst[ID_BYTES..TAG], rest];
     parts.concat()
 }
 
-/// The whole of a packet that came from a peer; `None` if it is malformed.
-pub(crate) fn restore(from: NodeId, own: Life, mut short: &[u8]) -> Option<Vec<u8>> {
+/// Reverses [`shorten`] for a packet from a peer; `None` if it is malformed.
+pub(crate) fn restore(from: NodeId, own: SwimId, mut short: &[u8]) -> Option<Vec<u8>> {
     let mut packet = Vec::with_capacity(short.len() + RESTORED_BYTES);
     packet.put_slice(from.as_bytes());
     packet.put_slice(short);
     let mut rest = &packet[..];
-    take_life(&mut rest).ok()?;
+    take_identity(&mut rest).ok()?;
     rest.try_get_u16().ok()?;
     let src_bytes = packet.len() - rest.len();
     short.advance(src_bytes - ID_BYTES);
     let epoch = Epoch(short.try_get_u64().ok()?);
     packet.truncate(src_bytes);
-    put_life(&mut packet, &Life(Identity { epoch, ..own.0 }));
+    put_identity(&mut packet, &SwimId(Identity { epoch, ..own.0 }));
     packet.put_slice(short);
     Some(packet)
 }
 
-/// The same packet for somebody else, if it is one of gossip, which says nothing to its receiver alone.
-pub(crate) fn gossip_for(packet: &[u8], other: Life) -> Option<Vec<u8>> {
+/// Readdresses a gossip packet, whose content does not depend on the receiver; `None` for any other packet.
+pub(crate) fn gossip_for(packet: &[u8], other: SwimId) -> Option<Vec<u8>> {
     let header = PacketCodec.decode_header(&mut &packet[..]).ok()?;
     if header.message != Message::Gossip {
         return None;
     }
     let mut rest = packet;
-    take_life(&mut rest).ok()?;
+    take_identity(&mut rest).ok()?;
     let dst = packet.len() - rest.len() + 2;
     rest.advance(2);
-    take_life(&mut rest).ok()?;
+    take_identity(&mut rest).ok()?;
     let mut bytes = Vec::with_capacity(packet.len());
     bytes.put_slice(&packet[..dst]);
-    put_life(&mut bytes, &other);
+    put_identity(&mut bytes, &other);
     bytes.put_slice(rest);
     Some(bytes)
 }
 
-/// The number of the probe that a packet is, if it is one.
+/// The probe number of a ping; `None` for any other packet.
 pub(crate) fn ping_number(mut bytes: &[u8]) -> Option<u8> {
     match PacketCodec.decode_header(&mut bytes).ok()?.message {
         Message::Ping(number) => Some(number),
@@ -125,12 +125,12 @@ pub(crate) fn ping_number(mut bytes: &[u8]) -> Option<u8> {
     }
 }
 
-/// Writes a packet with certain updates, which `foca` has no call for.
+/// Writes a packet with the given updates, which `foca` has no call for.
 pub(crate) fn packet(
-    src: Life,
-    dst: Life,
-    message: Message<Life>,
-    updates: &[Member<Life>],
+    src: SwimId,
+    dst: SwimId,
+    message: Message<SwimId>,
+    updates: &[Member<SwimId>],
 ) -> Vec<u8> {
     let header = Header {
         src,
@@ -148,7 +148,7 @@ pub(crate) fn packet(
     bytes
 }
 
-fn put_updates(bytes: &mut Vec<u8>, updates: &[Member<Life>]) {
+fn put_updates(bytes: &mut Vec<u8>, updates: &[Member<SwimId>]) {
     bytes.put_u16(u16::try_from(updates.len()).expect("so many fit into a packet"));
     for update in updates {
         PacketCodec
@@ -157,30 +157,30 @@ fn put_updates(bytes: &mut Vec<u8>, updates: &[Member<Life>]) {
     }
 }
 
-impl Codec<Life> for PacketCodec {
+impl Codec<SwimId> for PacketCodec {
     type Error = CodecError;
 
     fn encode_header(
         &mut self,
-        header: &Header<Life>,
+        header: &Header<SwimId>,
         mut buf: impl BufMut,
     ) -> Result<(), CodecError> {
-        let third = third_party(&header.message).map_or(0, |(life, _)| life_len(life));
-        let len = life_len(&header.src) + 2 + life_len(&header.dst) + 2 + third;
+        let third = third_party(&header.message).map_or(0, |(identity, _)| identity_len(identity));
+        let len = identity_len(&header.src) + 2 + identity_len(&header.dst) + 2 + third;
         if buf.remaining_mut() < len {
             return Err(CodecError::Full);
         }
-        put_life(&mut buf, &header.src);
+        put_identity(&mut buf, &header.src);
         buf.put_u16(header.src_incarnation);
-        put_life(&mut buf, &header.dst);
+        put_identity(&mut buf, &header.dst);
         put_message(&mut buf, &header.message);
         Ok(())
     }
 
-    fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<Life>, CodecError> {
-        let src = take_life(&mut buf)?;
+    fn decode_header(&mut self, mut buf: impl Buf) -> Result<Header<SwimId>, CodecError> {
+        let src = take_identity(&mut buf)?;
         let src_incarnation = buf.try_get_u16().map_err(|_| CodecError::Short)?;
-        let dst = take_life(&mut buf)?;
+        let dst = take_identity(&mut buf)?;
         let message = take_message(&mut buf)?;
         Ok(Header {
             src,
@@ -192,13 +192,13 @@ impl Codec<Life> for PacketCodec {
 
     fn encode_member(
         &mut self,
-        member: &Member<Life>,
+        member: &Member<SwimId>,
         mut buf: impl BufMut,
     ) -> Result<(), CodecError> {
-        if buf.remaining_mut() < life_len(member.id()) + 3 {
+        if buf.remaining_mut() < identity_len(member.id()) + 3 {
             return Err(CodecError::Full);
         }
-        put_life(&mut buf, member.id());
+        put_identity(&mut buf, member.id());
         buf.put_u16(member.incarnation());
         buf.put_u8(match member.state() {
             State::Alive => 0,
@@ -208,8 +208,8 @@ impl Codec<Life> for PacketCodec {
         Ok(())
     }
 
-    fn decode_member(&mut self, mut buf: impl Buf) -> Result<Member<Life>, CodecError> {
-        let life = take_life(&mut buf)?;
+    fn decode_member(&mut self, mut buf: impl Buf) -> Result<Member<SwimId>, CodecError> {
+        let identity = take_identity(&mut buf)?;
         let incarnation = buf.try_get_u16().map_err(|_| CodecError::Short)?;
         let state = match take_u8(&mut buf)? {
             0 => State::Alive,
@@ -217,27 +217,27 @@ impl Codec<Life> for PacketCodec {
             2 => State::Down,
             tag => return Err(CodecError::Tag(tag)),
         };
-        Ok(Member::new(life, incarnation, state))
+        Ok(Member::new(identity, incarnation, state))
     }
 }
 
 const ID_BYTES: usize = 32;
-/// Where a life says of which kind its address is.
+/// The offset of the address tag in an encoded identity.
 const TAG: usize = ID_BYTES + 8;
-/// A life with the longest address.
-const LIFE_BYTES_MAX: usize = TAG + 1 + 16 + 2;
+/// The length of an encoded identity with an IPv6 address.
+const IDENTITY_BYTES_MAX: usize = TAG + 1 + 16 + 2;
 /// Two ids and an address, at most.
 const RESTORED_BYTES: usize = 2 * ID_BYTES + 19;
 
-fn life_len(life: &Life) -> usize {
-    let ip = if life.0.addr.is_ipv4() { 4 } else { 16 };
+fn identity_len(identity: &SwimId) -> usize {
+    let ip = if identity.0.addr.is_ipv4() { 4 } else { 16 };
     TAG + 1 + ip + 2
 }
 
-fn put_life(buf: &mut impl BufMut, life: &Life) {
-    let Identity { id, epoch, addr } = &life.0;
-    // One write instead of five: every packet has at least two lives.
-    let mut bytes = [0; LIFE_BYTES_MAX];
+fn put_identity(buf: &mut impl BufMut, identity: &SwimId) {
+    let Identity { id, epoch, addr } = &identity.0;
+    // One write instead of five: every packet has at least two identities.
+    let mut bytes = [0; IDENTITY_BYTES_MAX];
     bytes[..ID_BYTES].copy_from_slice(id.as_bytes());
     bytes[ID_BYTES..TAG].copy_from_slice(&epoch.0.to_be_bytes());
     let port = match addr.ip() {
@@ -270,7 +270,7 @@ fn take_bytes<const N: usize>(buf: &mut impl Buf) -> Result<[u8; N], CodecError>
     copied.map(|()| bytes).map_err(|_| CodecError::Short)
 }
 
-fn take_life(buf: &mut impl Buf) -> Result<Life, CodecError> {
+fn take_identity(buf: &mut impl Buf) -> Result<SwimId, CodecError> {
     let id = NodeId::from_bytes(take_bytes(buf)?);
     let epoch = Epoch(u64::from_be_bytes(take_bytes(buf)?));
     let ip = match take_u8(buf)? {
@@ -280,33 +280,33 @@ fn take_life(buf: &mut impl Buf) -> Result<Life, CodecError> {
     };
     let port = u16::from_be_bytes(take_bytes(buf)?);
     let addr = SocketAddr::new(ip, port);
-    Ok(Life(Identity { id, epoch, addr }))
+    Ok(SwimId(Identity { id, epoch, addr }))
 }
 
 /// The node that a message of the indirect probe is about, and the probe's number.
-fn third_party(message: &Message<Life>) -> Option<(&Life, u8)> {
+fn third_party(message: &Message<SwimId>) -> Option<(&SwimId, u8)> {
     match message {
         Message::PingReq {
-            target: life,
+            target: identity,
             probe_number,
         }
         | Message::IndirectPing {
-            origin: life,
+            origin: identity,
             probe_number,
         }
         | Message::IndirectAck {
-            target: life,
+            target: identity,
             probe_number,
         }
         | Message::ForwardedAck {
-            origin: life,
+            origin: identity,
             probe_number,
-        } => Some((life, *probe_number)),
+        } => Some((identity, *probe_number)),
         _ => None,
     }
 }
 
-fn put_message(buf: &mut impl BufMut, message: &Message<Life>) {
+fn put_message(buf: &mut impl BufMut, message: &Message<SwimId>) {
     let tag = match message {
         Message::Ping(_) => 0,
         Message::Ack(_) => 1,
@@ -324,30 +324,30 @@ fn put_message(buf: &mut impl BufMut, message: &Message<Life>) {
     if let Message::Ping(number) | Message::Ack(number) = message {
         buf.put_u8(*number);
     }
-    if let Some((life, number)) = third_party(message) {
-        put_life(buf, life);
+    if let Some((identity, number)) = third_party(message) {
+        put_identity(buf, identity);
         buf.put_u8(number);
     }
 }
 
-fn take_message(buf: &mut impl Buf) -> Result<Message<Life>, CodecError> {
+fn take_message(buf: &mut impl Buf) -> Result<Message<SwimId>, CodecError> {
     Ok(match take_u8(buf)? {
         0 => Message::Ping(take_u8(buf)?),
         1 => Message::Ack(take_u8(buf)?),
         2 => Message::PingReq {
-            target: take_life(buf)?,
+            target: take_identity(buf)?,
             probe_number: take_u8(buf)?,
         },
         3 => Message::IndirectPing {
-            origin: take_life(buf)?,
+            origin: take_identity(buf)?,
             probe_number: take_u8(buf)?,
         },
         4 => Message::IndirectAck {
-            target: take_life(buf)?,
+            target: take_identity(buf)?,
             probe_number: take_u8(buf)?,
         },
         5 => Message::ForwardedAck {
-            origin: take_life(buf)?,
+            origin: take_identity(buf)?,
             probe_number: take_u8(buf)?,
         },
         6 => Message::Announce,
@@ -366,10 +366,10 @@ mod tests {
 
     use super::*;
 
-    fn any_life() -> impl Strategy<Value = Life> {
-        // The flow and the scope of an IPv6 address do not travel.
+    fn any_identity() -> impl Strategy<Value = SwimId> {
+        // The flow label and the scope of an IPv6 address are not encoded.
         (any::<[u8; 32]>(), any::<u64>(), any::<(IpAddr, u16)>()).prop_map(|(id, epoch, addr)| {
-            Life(Identity {
+            SwimId(Identity {
                 id: NodeId::from_bytes(id),
                 epoch: Epoch(epoch),
                 addr: addr.into(),
@@ -377,24 +377,24 @@ mod tests {
         })
     }
 
-    fn message() -> impl Strategy<Value = Message<Life>> {
-        (0u8..11, any_life(), any::<u8>()).prop_map(|(tag, life, probe_number)| match tag {
+    fn message() -> impl Strategy<Value = Message<SwimId>> {
+        (0u8..11, any_identity(), any::<u8>()).prop_map(|(tag, identity, probe_number)| match tag {
             0 => Message::Ping(probe_number),
             1 => Message::Ack(probe_number),
             2 => Message::PingReq {
-                target: life,
+                target: identity,
                 probe_number,
             },
             3 => Message::IndirectPing {
-                origin: life,
+                origin: identity,
                 probe_number,
             },
             4 => Message::IndirectAck {
-                target: life,
+                target: identity,
                 probe_number,
             },
             5 => Message::ForwardedAck {
-                origin: life,
+                origin: identity,
                 probe_number,
             },
             6 => Message::Announce,
@@ -405,16 +405,20 @@ mod tests {
         })
     }
 
-    fn update() -> impl Strategy<Value = Member<Life>> {
+    fn update() -> impl Strategy<Value = Member<SwimId>> {
         let states = vec![State::Alive, State::Suspect, State::Down];
-        (any_life(), any::<u16>(), proptest::sample::select(states))
-            .prop_map(|(life, incarnation, state)| Member::new(life, incarnation, state))
+        (
+            any_identity(),
+            any::<u16>(),
+            proptest::sample::select(states),
+        )
+            .prop_map(|(identity, incarnation, state)| Member::new(identity, incarnation, state))
     }
 
     proptest! {
         #[test]
         fn every_packet_comes_back(
-            (src, dst) in (any_life(), any_life()),
+            (src, dst) in (any_identity(), any_identity()),
             src_incarnation in any::<u16>(),
             message in message(),
             updates in vec(update(), 0..4),
@@ -440,9 +444,9 @@ mod tests {
         }
     }
 
-    fn life(number: u8, addr: &str) -> Life {
+    fn identity(number: u8, addr: &str) -> SwimId {
         let id = NodeId::from_bytes([number; 32]);
-        Life(Identity {
+        SwimId(Identity {
             id,
             epoch: Epoch(7),
             addr: addr.parse().expect("an address"),
@@ -450,8 +454,8 @@ mod tests {
     }
 
     #[test]
-    fn every_message_survives_the_way_through_bytes() {
-        let (a, b) = (life(1, "10.0.0.1:7400"), life(2, "[::1]:7400"));
+    fn every_message_round_trips_through_bytes() {
+        let (a, b) = (identity(1, "10.0.0.1:7400"), identity(2, "[::1]:7400"));
         let messages = [
             Message::Ping(3),
             Message::Ack(4),
@@ -498,7 +502,7 @@ mod tests {
 
     #[test]
     fn a_full_buffer_is_left_clean() {
-        let a = life(1, "10.0.0.1:7400");
+        let a = identity(1, "10.0.0.1:7400");
         let mut small = Vec::new();
         let result = PacketCodec.encode_member(&Member::alive(a), (&mut small).limit(49));
         assert_eq!(result, Err(CodecError::Full));

@@ -1,18 +1,18 @@
 //! The frames of membership, which travel on the reliable control stream.
 
 use bytes::Bytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 
-use crate::lives::Lived;
+use crate::incarnations::NodeEpoch;
 use crate::record::RECORD_BYTES_MAX;
 use crate::registry::{Digest, Entry};
 use crate::{Epoch, Identity, NodeId};
 
 /// The largest frame, in bytes.
 pub(crate) const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// How many records one [`Frame::Pull`] asks for, and how many lives one [`Frame::Ask`] asks about.
+/// The most records that one [`Frame::Pull`] asks for, and the most incarnations that one [`Frame::Ask`] asks about.
 pub(crate) const PULL_MAX: usize = 1_024;
-/// How many bytes of records one peer gets between two exchanges; the next one brings the rest.
+/// The most bytes of records that one peer gets between two exchanges; the next exchange brings the rest.
 pub(crate) const ANSWER_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// What a frame has beside its records: a tag, a count, and a length per record.
@@ -21,7 +21,7 @@ const OVERHEAD: usize = 8;
 /// One message between two memberships.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Frame<'a> {
-    /// What the sender knows of all nodes, in short; whoever knows something else says what.
+    /// A digest of all the sender's records; a receiver with a different digest answers with `Have` or `Ranges`.
     Digest(Digest),
     /// All entries the sender has from one id to another.
     Have {
@@ -32,31 +32,31 @@ pub(crate) enum Frame<'a> {
         /// In the order of their ids.
         entries: Vec<Entry>,
     },
-    /// A single entry, whatever else the sender has.
+    /// A single entry, which implies nothing about the sender's other records.
     Hint(Entry),
     /// Asks for the records of these nodes.
     Pull(Vec<NodeId>),
     /// Encoded records.
-    #[serde(borrow, serialize_with = "crate::blob::many")]
+    #[serde(borrow, serialize_with = "serialize_blobs")]
     Records(Vec<&'a [u8]>),
     /// The sender leaves.
     Farewell(Identity),
-    /// Lives that the receiver listed and the sender holds for down.
+    /// Incarnations that the receiver listed and that the sender has declared down.
     Gone(Vec<Gone>),
-    /// What the sender knows of some of the nodes, range by range; whoever knows something else of one of them says what.
+    /// Digests of the sender's records, range by range; the receiver answers for each range that differs.
     Ranges {
-        /// The first id of the first range; every other one begins behind the one before it.
+        /// The first id of the first range; each further range begins after the previous one.
         from: NodeId,
         /// In the order of their ids.
         ranges: Vec<Range>,
     },
-    /// Asks whether there have been these lives.
-    Ask(Vec<Lived>),
-    /// Of the lives that the receiver asked about, those of which the sender knows.
-    Known(Vec<Lived>),
+    /// Asks whether these incarnations have existed.
+    Ask(Vec<NodeEpoch>),
+    /// The answer to `Ask`: those of the incarnations that the sender knows.
+    Known(Vec<NodeEpoch>),
 }
 
-/// What the sender knows of the nodes of a range.
+/// The digest of the sender's records in a range of ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Range {
     /// The last id of the range.
@@ -64,12 +64,12 @@ pub(crate) struct Range {
     pub(crate) digest: Digest,
 }
 
-/// A life that is down in the sender's view.
+/// An incarnation that is down in the sender's view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gone {
     pub(crate) id: NodeId,
     pub(crate) epoch: Epoch,
-    /// It went by its own will, which is no opinion.
+    /// The node left gracefully, which the receiver need not verify.
     pub(crate) left: bool,
 }
 
@@ -78,7 +78,9 @@ impl<'a> Frame<'a> {
         let room = match self {
             Frame::Have { entries, .. } => 80 + entries.len() * size_of::<Entry>(),
             Frame::Ranges { ranges, .. } => 40 + ranges.len() * size_of::<Range>(),
-            Frame::Ask(lives) | Frame::Known(lives) => 8 + lives.len() * size_of::<Lived>(),
+            Frame::Ask(incarnations) | Frame::Known(incarnations) => {
+                8 + incarnations.len() * size_of::<NodeEpoch>()
+            }
             Frame::Records(records) => {
                 let bytes = records.iter().map(|record| record.len() + OVERHEAD);
                 bytes.sum::<usize>() + OVERHEAD
@@ -100,7 +102,7 @@ impl<'a> Frame<'a> {
         Some(frame)
     }
 
-    /// The frames that carry these records, each at most [`FRAME_BYTES_MAX`] long, as far as there is room for them.
+    /// Packs records into frames of at most [`FRAME_BYTES_MAX`] bytes each, until `room` is used up.
     pub(crate) fn records(
         records: impl Iterator<Item = &'a Bytes>,
         room: &mut usize,
@@ -129,10 +131,37 @@ impl<'a> Frame<'a> {
     }
 }
 
+struct Blob<'a>(&'a [u8]);
+
+impl Serialize for Blob<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_bytes(self.0)
+    }
+}
+
+/// For `serialize_with`: one byte string in one write, where serde would write a slice element by element.
+///
+/// With postcard, both give the same bytes.
+pub(crate) fn serialize_blob<S: Serializer>(
+    bytes: &[u8],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.serialize_bytes(bytes)
+}
+
+/// For `serialize_with`: a list of byte strings.
+pub(crate) fn serialize_blobs<S: Serializer>(
+    blobs: &[&[u8]],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(blobs.iter().map(|bytes| Blob(bytes)))
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
+    use serde::Serialize;
 
     use super::*;
     use crate::registry::Stamp;
@@ -170,7 +199,7 @@ mod tests {
             },
         );
         let lived = || {
-            (node(), any::<u64>()).prop_map(|(id, epoch)| Lived {
+            (node(), any::<u64>()).prop_map(|(id, epoch)| NodeEpoch {
                 id,
                 epoch: Epoch(epoch),
             })
@@ -214,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_survive_the_way_through_bytes() {
+    fn frames_round_trip_through_bytes() {
         let frames = [
             Frame::Digest(Digest {
                 sum: u64::MAX,
@@ -253,5 +282,20 @@ mod tests {
         let sent = Frame::records(many.iter(), &mut room);
         assert!(sent.iter().map(Bytes::len).sum::<usize>() <= ANSWER_BYTES_MAX);
         assert!(Frame::records(many.iter(), &mut room).is_empty());
+    }
+
+    #[test]
+    fn the_bytes_are_those_of_slices_of_numbers() {
+        #[derive(Serialize)]
+        struct Plain<'a>(&'a [u8], Vec<&'a [u8]>);
+        #[derive(Serialize)]
+        struct AtOnce<'a>(
+            #[serde(serialize_with = "super::serialize_blob")] &'a [u8],
+            #[serde(serialize_with = "super::serialize_blobs")] Vec<&'a [u8]>,
+        );
+        let long = [7; 300];
+        let blobs: Vec<&[u8]> = vec![b"", b"one", &long];
+        let plain = postcard::to_stdvec(&Plain(b"alone", blobs.clone()));
+        assert_eq!(plain, postcard::to_stdvec(&AtOnce(b"alone", blobs)));
     }
 }

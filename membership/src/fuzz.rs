@@ -8,13 +8,13 @@ use bytes::Bytes;
 
 use crate::codec;
 use crate::frame::Frame;
-use crate::life::Life;
+use crate::id::SwimId;
 use crate::packet::Packet;
 use crate::{
     Config, Epoch, Identity, Input, Membership, NodeId, Output, Profile, Record, RoleName, Time,
 };
 
-/// Reads bytes, and checks that no more is allocated for them than they can stand for.
+/// Runs a decoder, and checks that it allocates no more than the length of its input justifies.
 fn measured(bytes: &[u8], read: impl FnOnce()) {
     let used = allocation_counter::measure(read);
     let most = BYTES_FOR_EACH * bytes.len() + BYTES_IN_ANY_CASE;
@@ -34,7 +34,7 @@ fn decoders() {
             measured(input, || drop(Frame::decode(input)));
             measured(input, || drop(Packet::decode(input)));
             measured(input, || drop(codec::parse(input)));
-            let own = Life(identity(1));
+            let own = SwimId(identity(1));
             measured(input, || drop(codec::restore(id(2), own, input)));
             measured(input, || drop(Record::decode(input)));
             if let Some(frame) = Frame::decode(input) {
@@ -48,7 +48,7 @@ fn decoders() {
         });
 }
 
-/// Two nodes; what the second one says is damaged as the input has it.
+/// Two nodes; the fuzzer's input decides how the second node's output is corrupted.
 #[test]
 fn membership() {
     let scripts = bolero::produce::<Vec<u8>>().with().len(0..=1_024usize);
@@ -61,7 +61,7 @@ fn membership() {
             while !script.is_empty() {
                 pair.step(&mut script);
             }
-            // Whatever it heard, it is what it was.
+            // No input changes the victim's id or roles.
             assert_eq!(pair.victim.record().identity.id, id(1));
             assert!(pair.victim.record().roles.contains_key(&role()));
             assert!(pair.victim.members().count() <= 1 + input.len());
@@ -90,7 +90,7 @@ impl Pair {
         pair
     }
 
-    /// Lets some time pass, and passes on what is said meanwhile.
+    /// Advances the time, and delivers what the nodes send meanwhile.
     fn step(&mut self, script: &mut &[u8]) {
         self.now = self.now + Duration::from_millis(u64::from(byte(script)) * 8);
         self.victim.handle(self.now, Input::Timeout);
@@ -124,7 +124,7 @@ impl Pair {
     }
 }
 
-/// What the other one hears.
+/// The input that an output becomes at the other node.
 fn heard(from: u8, output: Output) -> Option<Input> {
     let from = id(from);
     match output {
@@ -134,7 +134,7 @@ fn heard(from: u8, output: Output) -> Option<Input> {
     }
 }
 
-/// Every other packet, changed, cut or lengthened.
+/// Corrupts about every other packet: changes, truncates or extends it.
 fn damaged(bytes: &Bytes, script: &mut &[u8]) -> Bytes {
     let mut bytes = bytes.to_vec();
     for _ in 0..byte(script).saturating_sub(127) / 32 {
@@ -189,11 +189,11 @@ fn node(number: u8) -> Membership {
     Membership::new(config, u64::from(number), Time::ZERO)
 }
 
-/// So many inputs are tried by a plain `cargo test`.
+/// The number of inputs that a plain `cargo test` tries.
 const ITERATIONS: usize = 2_000;
-/// Questions and answers that follow at once.
+/// The most round trips within one step.
 const ROUNDS: usize = 20;
-/// The most that is allocated for each byte: a member of a list in memory over the shortest one on the wire, and a list that has just doubled.
+/// The most bytes allocated per input byte: the size of a list element in memory over its smallest size on the wire, in a vector that has just doubled.
 const BYTES_FOR_EACH: usize = 256;
-/// What is allocated whatever there is to read.
+/// The bytes that may be allocated for any input.
 const BYTES_IN_ANY_CASE: usize = 1_024;

@@ -1,7 +1,7 @@
-//! News of records, and of suspicions, on their way through the mesh.
+//! Gossip of records and suspicions.
 //!
-//! Rumour mongering by push with a counter (Demers et al.: "Epidemic Algorithms for Replicated Database Maintenance", PODC 1987, section 1.4): whoever hears something passes it on a fixed number of times.
-//! A node passes on at once what it hears, and then goes on once per period; news also ride on every packet of SWIM that has room.
+//! Rumour mongering by push with a counter (Demers et al.: "Epidemic Algorithms for Replicated Database Maintenance", PODC 1987, section 1.4): each node that receives a rumour forwards it a fixed number of times.
+//! A node forwards a rumour at once, and then once per period; rumours are also piggybacked on every SWIM packet that has room.
 //!
 //! `foca` can carry such news too, but puts its own updates first, keeps what never fits for ever, and scans its list for each addition.
 
@@ -17,11 +17,12 @@ use crate::{NodeId, Time};
 
 /// Records up to this size, in bytes, travel in datagrams; of larger ones only a hint does.
 pub(crate) const NEWS_BYTES_MAX: usize = 600;
-/// The least time between a round and one that something new brings forward: what comes in between is sent together.
+/// The least time between a round and an early round that a fresh rumour triggers; rumours that arrive in between are sent together.
 const ROUND_GAP: Duration = Duration::from_millis(10);
-/// So many changes of the own record go out at once, if none came for as many periods before; more of them go out once per period, the newest version each time.
+/// The burst size for changes of this node's record: this many go out at once, after as many quiet periods.
+/// Further changes go out once per period, the newest version each time.
 const OWN_AT_ONCE: u32 = 5;
-/// How many news are tried before a packet counts as full.
+/// How many rumours are tried before a packet counts as full.
 const TRIES_MAX: usize = 16;
 
 struct Rumour {
@@ -46,12 +47,12 @@ pub(crate) struct Gossip {
     pushed: u64,
     last_round: Option<Time>,
     next_round: Option<Time>,
-    /// Until then the changes of the own record have used up the periods of the time.
+    /// The rate limiter's theoretical arrival time for changes of this node's record.
     own_until: Time,
 }
 
 impl Gossip {
-    /// Goes on once per `period`, as long as there are news.
+    /// Gossip that runs one round per `period` while there are rumours.
     pub(crate) fn new(period: Duration) -> Self {
         Gossip {
             period,
@@ -64,9 +65,9 @@ impl Gossip {
         }
     }
 
-    /// Passes on that a record exists; the record itself, if it is small enough.
+    /// Gossips a record, or a hint at it if the record is large.
     pub(crate) fn push(&mut self, now: Time, entry: Entry, encoded: &[u8]) {
-        // Every hint makes all others fetch a large record: of quick changes, most versions are left out.
+        // Every hint makes all other nodes fetch a large record, so most versions of a quickly changing record are skipped.
         let gap = match encoded.len() <= NEWS_BYTES_MAX {
             true => ROUND_GAP,
             false => self.period,
@@ -74,7 +75,7 @@ impl Gossip {
         self.insert(now, About::Record(entry.id), news(entry, encoded), gap);
     }
 
-    /// Passes on that the own record has changed, at the pace of the rounds if it does so all the time: of a storm of changes the others see a few.
+    /// Gossips a change of this node's record; frequent changes are limited to one per round, so peers see only a few of them.
     pub(crate) fn push_own(&mut self, now: Time, entry: Entry, encoded: &[u8]) {
         // The generic cell rate algorithm, as in ITU-T I.371, annex A.
         let until = now.max(self.own_until) + self.period;
@@ -88,13 +89,13 @@ impl Gossip {
         }
     }
 
-    /// Passes on who suspects a member.
+    /// Gossips the accusers of a member.
     pub(crate) fn push_doubt(&mut self, now: Time, doubt: &Doubt) {
         let news = News::Doubt(doubt.clone()).encode();
         self.insert(now, About::Doubt(doubt.id), news, ROUND_GAP);
     }
 
-    /// Takes the place of what is on its way about the same, and goes out `gap` after the last round at the earliest.
+    /// Replaces any rumour about the same subject; the rumour goes out `gap` after the last round at the earliest.
     fn insert(&mut self, now: Time, about: About, news: Bytes, gap: Duration) {
         self.take_out(about);
         self.pushed += 1;
@@ -109,7 +110,7 @@ impl Gossip {
         self.next_round = Some(self.next_round.map_or(soonest, |next| next.min(soonest)));
     }
 
-    /// Stops what is on its way about this node.
+    /// Drops all rumours about this node.
     pub(crate) fn remove(&mut self, id: NodeId) {
         self.take_out(About::Record(id));
         self.take_out(About::Doubt(id));
@@ -121,7 +122,7 @@ impl Gossip {
         }
     }
 
-    /// Fills the rest of a packet to a live member; what was sent often enough is dropped.
+    /// Fills the rest of a packet to a live member, and drops rumours that have been sent `transmissions` times.
     pub(crate) fn fill(&mut self, packet: &mut PacketBuilder, transmissions: u8) {
         let tries: Vec<_> = self.queue.iter().take(TRIES_MAX).copied().collect();
         for key @ (sent, order, about) in tries {
@@ -146,7 +147,7 @@ impl Gossip {
         self.next_round
     }
 
-    /// Whether a round is due; it has to follow then.
+    /// Whether a round is due; if so, the caller has to run it.
     pub(crate) fn begin_round(&mut self, now: Time) -> bool {
         let due = self.next_round.is_some_and(|next| next <= now);
         if due {
@@ -162,7 +163,7 @@ impl Gossip {
     }
 }
 
-/// The record itself, if it is small enough, or that there is one.
+/// The record itself if it is small enough, otherwise a hint.
 fn news(entry: Entry, encoded: &[u8]) -> Bytes {
     match encoded.len() <= NEWS_BYTES_MAX {
         true => News::Record(encoded).encode(),

@@ -1,4 +1,4 @@
-//! Who a node is: the key it holds, the life it is in, and where it is dialled.
+//! A node's identity: its key, its incarnation and its address.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -47,7 +47,7 @@ impl NodeId {
         &self.0
     }
 
-    /// The first bytes as a number, which orders ids as far as it tells them apart.
+    /// The first bytes as a number; ids with different heads are ordered as their heads are.
     #[inline]
     pub(crate) fn head(&self) -> u64 {
         let head = self.0.first_chunk().expect("an id has 32 bytes");
@@ -72,12 +72,12 @@ impl NodeId {
 
 /// The order of the bytes, from the first to the last.
 ///
-/// The head alone tells almost all pairs apart, and is compared without a call: maps by node are looked into for every frame.
+/// The head alone distinguishes almost all pairs, and is compared without a call: every frame causes lookups by node id.
 impl Ord for NodeId {
     #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
         match self.head().cmp(&other.head()) {
-            // What is looked for is mostly there, and equal arrays are compared without a call.
+            // Most lookups succeed, and arrays are tested for equality without a call.
             Ordering::Equal if self == other => Ordering::Equal,
             Ordering::Equal => self.0[HEAD_BYTES..].cmp(&other.0[HEAD_BYTES..]),
             different => different,
@@ -158,12 +158,54 @@ pub struct Identity {
     pub id: NodeId,
     /// Which of its incarnations.
     pub epoch: Epoch,
-    /// Where it is dialled.
+    /// The address at which the node is dialled.
     pub addr: SocketAddr,
 }
 
 /// How many bytes make up the head of an id.
 const HEAD_BYTES: usize = size_of::<u64>();
+
+/// An [`Identity`] for `foca`.
+///
+/// Two are equal if node and epoch are equal.
+/// The address does not identify an incarnation, and two views of it must never make SWIM flap between them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SwimId(pub(crate) Identity);
+
+impl SwimId {
+    pub(crate) fn id(&self) -> NodeId {
+        self.0.id
+    }
+
+    pub(crate) fn epoch(&self) -> Epoch {
+        self.0.epoch
+    }
+}
+
+impl PartialEq for SwimId {
+    fn eq(&self, other: &Self) -> bool {
+        self.0.id == other.0.id && self.0.epoch == other.0.epoch
+    }
+}
+
+impl Eq for SwimId {}
+
+impl foca::Identity for SwimId {
+    type Addr = NodeId;
+
+    fn renew(&self) -> Option<Self> {
+        let epoch = Epoch(self.0.epoch.0.checked_add(1)?);
+        Some(SwimId(Identity { epoch, ..self.0 }))
+    }
+
+    fn addr(&self) -> NodeId {
+        self.0.id
+    }
+
+    fn win_addr_conflict(&self, adversary: &Self) -> bool {
+        self.0.epoch > adversary.0.epoch
+    }
+}
 
 #[cfg(test)]
 mod tests {
@@ -186,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn node_ids_survive_the_way_through_text() {
+    fn node_ids_round_trip_through_text() {
         let id = NodeId::from_bytes(std::array::from_fn(|index| index as u8));
         assert_eq!(id.to_hex().parse(), Ok(id));
         assert_eq!(id.to_string(), "0001020304");

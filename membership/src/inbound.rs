@@ -1,4 +1,4 @@
-//! What peers say: each datagram and frame is taken apart here, and what it says goes to whom it concerns.
+//! Input from peers: each datagram and frame is decoded here and dispatched to its handler.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use foca::{Member as SwimMember, Message, State};
 
 use crate::codec::{Parsed, parse, restore};
 use crate::frame::{Frame, PULL_MAX};
-use crate::life::Life;
+use crate::id::SwimId;
 use crate::membership::{Membership, Phase};
 use crate::packet::{News, Packet, PacketBuilder, Side};
 use crate::peers::HAIL_PAUSE_MIN;
@@ -14,32 +14,32 @@ use crate::registry::{Entry, Stamp};
 use crate::swim::LEFT;
 use crate::{Identity, NodeId, Output, antientropy};
 
-/// The most members that are taken in, whatever peers say.
+/// The most members that are admitted, whatever peers send.
 pub(crate) const MEMBERS_MAX: usize = 8_192;
 
-/// Between two exchanges, so many peers that connect are sent a digest.
+/// Between two exchanges, at most this many peers are sent a digest when they connect.
 ///
-/// Whoever joins a large mesh is connected to all of it within moments, and most digests differ as long as news are on their way: each of those peers would list everything that it knows.
+/// A node that joins a large mesh connects to all members within moments, and most digests differ while rumours are in flight: without the limit, each of those peers would list all its records.
 const GREETED_MAX: u32 = 8;
 
 impl Membership {
-    /// A link is up: whoever does not know the other asks for its record, and some compare what they know.
+    /// A link is up: fetches the peer's record if it is missing, and starts anti-entropy with some peers.
     pub(crate) fn on_connected(&mut self, identity: Identity) {
         let id = identity.id;
         if id == self.registry.own().identity.id {
             return;
         }
         let stranger = self.live_epoch(id) < Some(identity.epoch) && !self.tombs.left(identity);
-        // Its own record says enough once it is here, unless this node holds it for down.
+        // The peer's record is enough to admit it, unless this node has declared it down.
         let patience = match self.tombs.epoch(id) {
             Some(_) => Duration::ZERO,
             None => HAIL_PAUSE_MIN,
         };
-        self.lives.learned += 1;
+        self.incarnations.learned += 1;
         self.peers
             .connect(identity, stranger.then_some(self.now + patience));
         if self.swim.suspects(id) {
-            // It is told so as soon as it can hear it.
+            // The suspect is notified as soon as there is a link to it.
             self.next_watch = self.now;
         }
         self.tell_of_twin(identity);
@@ -55,16 +55,16 @@ impl Membership {
         }
     }
 
-    /// A link is gone: whoever was there has lived, and may be remembered by nothing else.
+    /// A link is gone: records the peer's incarnation, which may be stored nowhere else.
     pub(crate) fn on_disconnected(&mut self, id: NodeId) {
         let epoch = self.peers.disconnect(id);
-        self.note_lived(id, epoch);
+        self.note_linked(id, epoch);
     }
 
-    /// A link is closed until it is needed.
-    pub(crate) fn on_rest(&mut self, id: NodeId) {
-        let epoch = self.peers.rest(id);
-        self.note_lived(id, epoch);
+    /// A link is idle-closed.
+    pub(crate) fn on_idle_closed(&mut self, id: NodeId) {
+        let epoch = self.peers.idle_close(id);
+        self.note_linked(id, epoch);
     }
 
     pub(crate) fn on_datagram(&mut self, from: NodeId, bytes: &[u8]) {
@@ -90,7 +90,7 @@ impl Membership {
                 News::Digest(known) => digest = Some(known),
             }
         }
-        // What came with it counts; and however many there are, one is answered.
+        // The digest is compared after the packet's other news are applied, and only one digest per packet is answered.
         if let Some(digest) = digest.filter(|_| self.phase == Phase::Active) {
             self.on_digest(from, digest);
         }
@@ -122,10 +122,10 @@ impl Membership {
             }
             Some(Frame::Gone(gone)) => self.on_gone(&gone),
             Some(Frame::Farewell(identity)) => self.on_farewell(from, identity),
-            Some(Frame::Ask(lives)) => self.on_asked_about(from, &lives),
-            Some(Frame::Known(lives)) => {
-                for life in lives.into_iter().take(PULL_MAX) {
-                    self.lives.on_known(life);
+            Some(Frame::Ask(incarnations)) => self.on_asked_about(from, &incarnations),
+            Some(Frame::Known(incarnations)) => {
+                for incarnation in incarnations.into_iter().take(PULL_MAX) {
+                    self.incarnations.on_known(incarnation);
                 }
             }
             None => {}
@@ -133,18 +133,18 @@ impl Membership {
     }
 
     fn on_farewell(&mut self, from: NodeId, identity: Identity) {
-        // Whoever is not known in that life yet must not be taken in on the word of others.
+        // This also applies to an unknown incarnation, so that gossip cannot admit it later.
         if identity.id == from {
             self.swim.apply(
                 self.now,
-                [SwimMember::new(Life(identity), LEFT, State::Down)],
+                [SwimMember::new(SwimId(identity), LEFT, State::Down)],
             );
         }
     }
 
-    /// SWIM's part of a packet, which is looked at before `foca` gets it.
+    /// Inspects the SWIM part of a packet, and hands it to `foca`.
     fn on_swim(&mut self, from: NodeId, side: Side, bytes: &[u8]) {
-        let Some(packet) = restore(from, self.swim.life(), bytes) else {
+        let Some(packet) = restore(from, self.swim.identity(), bytes) else {
             return;
         };
         let Some(mut parsed) = parse(&packet) else {
@@ -156,11 +156,11 @@ impl Membership {
         }
         let known = self.live_epoch(from).max(self.tombs.epoch(from));
         if known > Some(src.epoch()) {
-            self.tell_later_life(src);
+            self.tell_later_incarnation(src);
             return;
         }
         let refused = parsed.header.message == Message::TurnUndead
-            && parsed.header.dst == self.swim.life()
+            && parsed.header.dst == self.swim.identity()
             && self.tombs.epoch(from) == Some(src.epoch());
         if refused && !self.yields_to(src, side) {
             return;
@@ -172,13 +172,13 @@ impl Membership {
         if !matches!(parsed.header.message, Message::Ack(_)) {
             self.tell_if_suspect(src);
         }
-        if parsed.header.dst == self.swim.life() && self.tombs.epoch(from).is_none() {
+        if parsed.header.dst == self.swim.identity() && self.tombs.epoch(from).is_none() {
             self.on_probe_message(src, &parsed.header.message);
         }
     }
 
-    /// What a message of a probe says beside what `foca` makes of it.
-    fn on_probe_message(&mut self, src: Life, message: &Message<Life>) {
+    /// Handles what `foca` ignores in the messages of a probe.
+    fn on_probe_message(&mut self, src: SwimId, message: &Message<SwimId>) {
         match message {
             Message::Ack(number) => self.swim.on_ack(self.now, src, *number),
             Message::ForwardedAck {
@@ -198,10 +198,10 @@ impl Membership {
 
     /// Whether an update may change anything.
     ///
-    /// Most say what is known; `foca` would look through all its members for each of them.
-    fn is_news(&self, update: &SwimMember<Life>) -> bool {
+    /// Most updates repeat what is known, and `foca` would scan all its members for each of them.
+    fn is_news(&self, update: &SwimMember<SwimId>) -> bool {
         let (id, epoch) = (update.id().id(), update.id().epoch());
-        if id == self.swim.life().id() {
+        if id == self.swim.identity().id() {
             return true;
         }
         if let Some(down) = self.tombs.epoch(id) {
@@ -215,7 +215,7 @@ impl Membership {
         }
     }
 
-    /// Whether the packet would bring in more members than there may be.
+    /// Whether the packet would take the number of members above [`MEMBERS_MAX`].
     fn is_full_for(&self, parsed: &Parsed<'_>) -> bool {
         if self.swim.active() + parsed.updates.len() < MEMBERS_MAX {
             return false;
@@ -228,8 +228,8 @@ impl Membership {
         unknown > 0 && self.swim.active() + unknown > MEMBERS_MAX
     }
 
-    /// Answers a packet from a former life with what became of it.
-    fn tell_later_life(&mut self, src: Life) {
+    /// Answers a packet from a former incarnation with the state of the node's later one.
+    fn tell_later_incarnation(&mut self, src: SwimId) {
         let Some(known) = self.swim.state(src.id()).cloned() else {
             return;
         };
@@ -244,7 +244,7 @@ mod tests {
     use super::*;
     use crate::codec::{packet, shorten};
     use crate::frame::{ANSWER_BYTES_MAX, Gone};
-    use crate::lives::Lived;
+    use crate::incarnations::NodeEpoch;
     use crate::registry::Digest;
     use crate::tombs::TOMBS_MAX;
     use crate::{Config, Epoch, Event, Input, Profile, Record, Time};
@@ -272,8 +272,8 @@ mod tests {
         membership
     }
 
-    fn packet_from(peer: u32, updates: impl Iterator<Item = SwimMember<Life>>) -> Bytes {
-        let (src, dst) = (Life(identity(peer)), Life(identity(1)));
+    fn packet_from(peer: u32, updates: impl Iterator<Item = SwimMember<SwimId>>) -> Bytes {
+        let (src, dst) = (SwimId(identity(peer)), SwimId(identity(1)));
         let mut swim = packet(src, dst, Message::Gossip, &[]);
         let updates: Vec<_> = updates.collect();
         swim.extend_from_slice(&u16::try_from(updates.len()).expect("few").to_be_bytes());
@@ -300,12 +300,12 @@ mod tests {
             drain(&mut membership);
         }
         assert_eq!(membership.members().count(), MEMBERS_MAX);
-        // Packets bring in nobody either, but those who are in are still heard.
-        let strangers = (20_000..20_010).map(|n| SwimMember::alive(Life(identity(n))));
+        // Packets admit no further members either, but existing members are still heard.
+        let strangers = (20_000..20_010).map(|n| SwimMember::alive(SwimId(identity(n))));
         let bytes = packet_from(2, strangers);
         membership.handle(Time::ZERO, Input::Datagram { from, bytes });
         assert_eq!(membership.swim.states().count(), MEMBERS_MAX);
-        let bytes = packet_from(2, [SwimMember::down(Life(identity(3)))].into_iter());
+        let bytes = packet_from(2, [SwimMember::down(SwimId(identity(3)))].into_iter());
         membership.handle(Time::ZERO, Input::Datagram { from, bytes });
         assert_eq!(membership.members().count(), MEMBERS_MAX - 1);
     }
@@ -315,7 +315,7 @@ mod tests {
         let mut membership = membership();
         let from = identity(2).id;
         for start in (0..10_000).step_by(10) {
-            let dead = (start..start + 10).map(|n| SwimMember::down(Life(identity(n + 100))));
+            let dead = (start..start + 10).map(|n| SwimMember::down(SwimId(identity(n + 100))));
             let bytes = packet_from(2, dead);
             membership.handle(Time::ZERO, Input::Datagram { from, bytes });
             drain(&mut membership);
@@ -337,26 +337,26 @@ mod tests {
         assert!(membership.wants.len() <= crate::wants::HINTS_MAX + 1);
     }
 
-    /// Rumours of it go on for a while, and would be news each time.
+    /// Rumours about the node go on for a while, and would count as news each time.
     #[test]
-    fn who_left_a_moment_ago_is_remembered_however_many_died_before() {
+    fn a_recent_leave_is_remembered_however_many_died_before() {
         let mut membership = membership();
         let from = identity(2).id;
         for start in (0..TOMBS_MAX as u32).step_by(10) {
-            let dead = (start..start + 10).map(|n| SwimMember::down(Life(identity(n + 100))));
+            let dead = (start..start + 10).map(|n| SwimMember::down(SwimId(identity(n + 100))));
             let bytes = packet_from(2, dead);
             membership.handle(Time::ZERO, Input::Datagram { from, bytes });
             drain(&mut membership);
         }
         let gone = identity(50_000);
-        let left = SwimMember::new(Life(gone), LEFT, State::Down);
+        let left = SwimMember::new(SwimId(gone), LEFT, State::Down);
         let bytes = packet_from(2, [left].into_iter());
         membership.handle(Time::ZERO, Input::Datagram { from, bytes });
         assert!(membership.tombs.left(gone));
     }
 
     #[test]
-    fn who_says_farewell_is_no_member_whatever_was_known_of_it() {
+    fn a_farewell_ends_membership_whatever_was_known_of_the_node() {
         let later = Identity {
             epoch: Epoch(2),
             ..identity(2)
@@ -370,12 +370,12 @@ mod tests {
             from: identity.id,
             bytes: Frame::Farewell(identity).encode(),
         };
-        let life = identity(2);
+        let first = identity(2);
         for inputs in [
-            // Others still speak of it.
-            [farewell(life), record(life)],
-            // Its record was here, and then it has started again.
-            [record(life), farewell(later)],
+            // Other nodes still gossip its record.
+            [farewell(first), record(first)],
+            // Its record was known, and then it restarted.
+            [record(first), farewell(later)],
         ] {
             let mut membership = membership();
             for input in inputs {
@@ -438,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_called_where_another_one_lives() {
+    fn a_dead_node_is_not_contacted_at_a_members_address() {
         let mut membership = membership();
         let from = identity(2).id;
         let bytes = Frame::Records(vec![&Record::new(identity(2)).encode()]).encode();
@@ -447,7 +447,7 @@ mod tests {
             addr: ([10, 0, 0, 2], 7400).into(),
             ..identity(4)
         };
-        let dead = [identity(3), elsewhere].map(|life| SwimMember::down(Life(life)));
+        let dead = [identity(3), elsewhere].map(|node| SwimMember::down(SwimId(node)));
         let bytes = packet_from(2, dead.into_iter());
         membership.handle(Time::ZERO, Input::Datagram { from, bytes });
         let mut called = Vec::new();
@@ -483,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_speaks_for_another_node() {
+    fn a_peer_cannot_speak_for_another_node() {
         let mut membership = membership();
         let bytes = packet_from(3, std::iter::empty());
         membership.handle(
@@ -493,7 +493,7 @@ mod tests {
                 bytes: bytes.clone(),
             },
         );
-        // It counts as said by whoever the link is to.
+        // The packet is attributed to the peer of the link.
         assert_eq!(membership.swim.active(), 1);
         assert_eq!(membership.live_epoch(identity(3).id), None);
         membership.handle(
@@ -524,19 +524,19 @@ mod tests {
     }
 
     #[test]
-    fn whoever_suspects_what_was_refuted_is_told_so() {
+    fn a_refuted_suspicion_is_answered_with_the_refutation() {
         let mut membership = membership();
-        let (from, life) = (identity(2).id, Life(identity(3)));
+        let (from, node) = (identity(2).id, SwimId(identity(3)));
         let mut told = |state, incarnation| {
             drain(&mut membership);
-            let update = SwimMember::new(life, incarnation, state);
+            let update = SwimMember::new(node, incarnation, state);
             let bytes = packet_from(2, [update].into_iter());
             membership.handle(Time::ZERO, Input::Datagram { from, bytes });
             let outputs = std::iter::from_fn(|| membership.poll_output());
             let mut told = outputs.filter_map(|output| match output {
                 Output::Datagram { to, bytes } if to.id == from => {
                     let own = Packet::decode(&bytes)?.swim;
-                    let swim = restore(identity(1).id, Life(identity(2)), own)?;
+                    let swim = restore(identity(1).id, SwimId(identity(2)), own)?;
                     Some(parse(&swim)?.updates)
                 }
                 _ => None,
@@ -544,15 +544,15 @@ mod tests {
             told.next()
         };
         assert_eq!(told(State::Alive, 5), None);
-        let refuted = vec![SwimMember::new(life, 5, State::Alive)];
+        let refuted = vec![SwimMember::new(node, 5, State::Alive)];
         assert_eq!(told(State::Suspect, 4), Some(refuted));
-        assert_eq!(told(State::Suspect, 5), None, "nobody has refuted that");
+        assert_eq!(told(State::Suspect, 5), None, "that was not refuted");
         assert_eq!(told(State::Suspect, 4), None, "it is suspected here too");
     }
 
-    /// What a node answers when it is asked about these lives.
-    fn known_to(membership: &mut Membership, lives: &[Lived]) -> Vec<Lived> {
-        let (from, bytes) = (identity(2).id, Frame::Ask(lives.to_vec()).encode());
+    /// A node's answer when it is asked about these incarnations.
+    fn known_to(membership: &mut Membership, incarnations: &[NodeEpoch]) -> Vec<NodeEpoch> {
+        let (from, bytes) = (identity(2).id, Frame::Ask(incarnations.to_vec()).encode());
         drain(membership);
         membership.handle(Time::ZERO, Input::Frame { from, bytes });
         let outputs = std::iter::from_fn(|| membership.poll_output());
@@ -561,79 +561,79 @@ mod tests {
             _ => None,
         });
         let answers = frames.map(|bytes| match Frame::decode(&bytes) {
-            Some(Frame::Known(lives)) => lives,
+            Some(Frame::Known(incarnations)) => incarnations,
             other => panic!("{other:?}"),
         });
         answers.flatten().collect()
     }
 
     #[test]
-    fn who_is_asked_vouches_for_whoever_lives_was_buried_or_was_met() {
+    fn a_node_vouches_for_members_tombstones_and_former_peers() {
         let mut membership = membership();
         let from = identity(2).id;
-        // 3 lives, 4 is down, 5 was connected for a moment, and of 6 nobody spoke.
+        // 3 is alive, 4 is down, 5 was connected for a moment, and 6 was never mentioned.
         let bytes = Frame::Records(vec![&Record::new(identity(3)).encode()]).encode();
         membership.handle(Time::ZERO, Input::Frame { from, bytes });
-        let bytes = packet_from(2, [SwimMember::down(Life(identity(4)))].into_iter());
+        let bytes = packet_from(2, [SwimMember::down(SwimId(identity(4)))].into_iter());
         membership.handle(Time::ZERO, Input::Datagram { from, bytes });
         membership.handle(Time::ZERO, Input::PeerConnected(identity(5)));
-        let life = |number, epoch| Lived {
+        let incarnation = |number, epoch| NodeEpoch {
             id: identity(number).id,
             epoch: Epoch(epoch),
         };
-        let all: Vec<Lived> = (1..7).map(|number| life(number, 1)).collect();
+        let all: Vec<NodeEpoch> = (1..7).map(|number| incarnation(number, 1)).collect();
         assert_eq!(known_to(&mut membership, &all), all[..5]);
         let gone = Input::PeerDisconnected(identity(5).id);
         membership.handle(Time::ZERO, gone);
         assert_eq!(known_to(&mut membership, &all), all[..5]);
-        // Nobody knows what comes after the life that is known.
-        let later: Vec<Lived> = (1..7).map(|number| life(number, 2)).collect();
+        // Incarnations after the known one are unknown.
+        let later: Vec<NodeEpoch> = (1..7).map(|number| incarnation(number, 2)).collect();
         assert_eq!(known_to(&mut membership, &later), []);
     }
 
     #[test]
-    fn a_life_is_known_once_somebody_who_was_asked_says_so() {
+    fn an_incarnation_is_known_once_a_peer_vouches_for_it_on_request() {
         let mut membership = membership();
-        let (from, life) = (identity(2).id, Lived::of(identity(9)));
-        let answer = |lives: &[Lived]| Input::Frame {
+        let (from, incarnation) = (identity(2).id, NodeEpoch::of(identity(9)));
+        let answer = |incarnations: &[NodeEpoch]| Input::Frame {
             from,
-            bytes: Frame::Known(lives.to_vec()).encode(),
+            bytes: Frame::Known(incarnations.to_vec()).encode(),
         };
-        membership.handle(Time::ZERO, answer(&[life]));
+        membership.handle(Time::ZERO, answer(&[incarnation]));
         assert!(
-            !membership.knows_incarnation(life.id, life.epoch),
-            "nobody asked"
+            !membership.knows_incarnation(incarnation.id, incarnation.epoch),
+            "no request is pending"
         );
         drain(&mut membership);
-        membership.ask_about(Time::ZERO, from, &[(life.id, life.epoch)]);
+        membership.ask_about(Time::ZERO, from, &[(incarnation.id, incarnation.epoch)]);
         let asked = membership.poll_output();
         let Some(Output::Frame { to, bytes }) = asked else {
             panic!("{asked:?}");
         };
         assert_eq!(
             (to, Frame::decode(&bytes)),
-            (from, Some(Frame::Ask(vec![life])))
+            (from, Some(Frame::Ask(vec![incarnation])))
         );
         let learned = membership.incarnations_learned();
         membership.handle(
             Time::ZERO,
-            answer(&[Lived {
+            answer(&[NodeEpoch {
                 epoch: Epoch(2),
-                ..life
+                ..incarnation
             }]),
         );
         assert!(
-            !membership.knows_incarnation(life.id, life.epoch),
-            "that was not the question"
+            !membership.knows_incarnation(incarnation.id, incarnation.epoch),
+            "another incarnation was asked about"
         );
-        membership.handle(Time::ZERO, answer(&[life]));
-        assert!(membership.knows_incarnation(life.id, life.epoch));
-        assert!(!membership.knows_incarnation(life.id, Epoch(2)));
+        membership.handle(Time::ZERO, answer(&[incarnation]));
+        assert!(membership.knows_incarnation(incarnation.id, incarnation.epoch));
+        assert!(!membership.knows_incarnation(incarnation.id, Epoch(2)));
         assert!(membership.incarnations_learned() > learned);
     }
 
     #[test]
-    fn a_rumour_of_death_from_elsewhere_is_put_to_question() {
+    fn a_peers_report_of_a_death_starts_a_suspicion() {
         let mut membership = membership();
         let from = identity(2).id;
         let records: Vec<Bytes> = (2..5).map(|n| Record::new(identity(n)).encode()).collect();
@@ -657,7 +657,7 @@ mod tests {
             events
         };
         let expected = [Event::Left(identity(4)), Event::Suspected(identity(3).id)];
-        assert_eq!(events(&mut membership), expected, "a leave is no opinion");
+        assert_eq!(events(&mut membership), expected, "a leave is believed");
         while let Some(now) = membership
             .poll_timeout()
             .filter(|now| *now < Time::from_millis(4_100))

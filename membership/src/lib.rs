@@ -1,21 +1,23 @@
-//! Who is in the mesh, and what each node holds.
+//! The members of the mesh, and the roles that each holds.
 //!
 //! [`Membership`] joins two mechanisms.
 //! SWIM decides who is alive (Das, Gupta, Motivala: "SWIM: Scalable Weakly-consistent Infection-style Process Group Membership Protocol", DSN 2002); the `foca` crate implements it.
 //! Beside it every node publishes one versioned [`Record`] that says where it is and which roles it holds; records spread as broadcasts on SWIM's packets, and anti-entropy repairs what a broadcast missed.
 //!
 //! The crate is pure: it reads no clock, draws no entropy, does no I/O and depends on no hash order.
-//! Time and packets come in through [`Membership::handle`], everything it wants done comes out of [`Membership::poll_output`].
+//! Time and packets come in through [`Membership::handle`], and actions for the driver come out of [`Membership::poll_output`].
+//!
+//! Two counters share a name.
+//! An *incarnation* is one run of a node, numbered by its [`Epoch`].
+//! SWIM's *incarnation number* (`foca::Incarnation`) counts within one such run, and rises when the node refutes a suspicion.
 
 mod antientropy;
 mod api;
-mod blob;
 #[cfg(feature = "canaries")]
 pub mod canary;
 #[cfg(not(feature = "canaries"))]
 mod canary;
 mod codec;
-mod describe;
 mod frame;
 #[cfg(test)]
 mod fuzz;
@@ -23,15 +25,12 @@ mod gossip;
 mod health;
 mod id;
 mod inbound;
-mod life;
-mod lives;
+mod incarnations;
 mod membership;
-mod merge;
 mod own;
 mod packet;
 mod peers;
 mod place;
-mod probe;
 mod random;
 mod record;
 mod records;
@@ -45,13 +44,12 @@ mod tempo;
 mod time;
 mod tombs;
 mod twins;
-mod vouch;
 mod wants;
 
 pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
-pub use describe::Description;
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use membership::Membership;
+pub use own::Description;
 pub use place::{Place, Placed};
 pub use record::{
     LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX, Record,

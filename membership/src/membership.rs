@@ -10,8 +10,8 @@ use rand::rngs::ChaCha8Rng;
 use crate::codec::{packet, shorten};
 use crate::frame::Frame;
 use crate::gossip::Gossip;
-use crate::life::Life;
-use crate::lives::Lives;
+use crate::id::SwimId;
+use crate::incarnations::KnownIncarnations;
 use crate::packet::PacketBuilder;
 use crate::peers::Peers;
 use crate::random::{fork, jitter, sample};
@@ -46,23 +46,23 @@ pub struct Membership {
     pub(crate) registry: Registry,
     pub(crate) gossip: Gossip,
     pub(crate) peers: Peers,
-    /// From whom something came last.
+    /// The sender of the last packet or frame.
     pub(crate) heard: Option<NodeId>,
     pub(crate) seeds: Seeds,
     pub(crate) tombs: Tombs,
     pub(crate) wants: Wants,
-    pub(crate) lives: Lives,
+    pub(crate) incarnations: KnownIncarnations,
     pub(crate) rng: ChaCha8Rng,
     pub(crate) outputs: VecDeque<Output>,
-    /// When a digest is exchanged with some peer, if none rode on a packet before.
+    /// When a digest is next sent to a random peer, unless one is piggybacked on a probe before.
     pub(crate) next_exchange: Time,
-    /// How many peers that connected were sent one since.
+    /// How many peers were sent a digest on connecting since the last exchange.
     pub(crate) greeted: u32,
-    /// How many bytes of records each peer that asked for some since may still get.
+    /// How many more bytes of records each peer may get until the next exchange.
     pub(crate) answered: BTreeMap<NodeId, usize>,
-    /// When those that are down are called, as long as there are any.
+    /// When the nodes that are declared down are next contacted, if there are any.
     pub(crate) next_reach: Time,
-    /// When members are looked at for suspicion, if there is a doubt.
+    /// When the members' suspicion states are next checked, if any may have changed.
     pub(crate) next_watch: Time,
     /// The earliest of all deadlines.
     deadline: Option<Time>,
@@ -72,7 +72,7 @@ pub struct Membership {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     Active,
-    /// It left or was superseded: nothing comes out any more.
+    /// The node left or was superseded, and produces no more output.
     Over,
 }
 
@@ -106,7 +106,7 @@ impl Membership {
             heard: None,
             tombs: Tombs::default(),
             wants: Wants::default(),
-            lives: Lives::default(),
+            incarnations: KnownIncarnations::default(),
             next_exchange: now + jitter(&mut rng, tempo.exchange_period),
             greeted: 0,
             answered: BTreeMap::new(),
@@ -121,15 +121,15 @@ impl Membership {
         membership
     }
 
-    /// Of how many other nodes something is remembered: those that are members, and those that are down or left and are still called now and then.
+    /// The number of other nodes that are remembered: members, and nodes that are down or have left.
     ///
-    /// It is bounded by what lives and by the tombs that are kept, whatever came and went.
+    /// It is bounded by the number of live nodes plus the limit on tombstones, however many nodes came and went.
     #[must_use]
     pub fn remembered(&self) -> usize {
         self.registry.members().count() + self.tombs.len()
     }
 
-    /// Takes in what happened; a peer's bytes cannot make it fail.
+    /// Handles an input; a peer's bytes cannot make it fail.
     pub fn handle(&mut self, now: Time, input: Input) {
         if !self.begin(now) {
             return;
@@ -137,7 +137,7 @@ impl Membership {
         match input {
             Input::PeerConnected(identity) => self.on_connected(identity),
             Input::PeerDisconnected(id) => self.on_disconnected(id),
-            Input::LinkIdleClosed(id) => self.on_rest(id),
+            Input::LinkIdleClosed(id) => self.on_idle_closed(id),
             Input::Datagram { from, bytes } => {
                 self.on_heard(from);
                 self.on_datagram(from, &bytes);
@@ -160,10 +160,10 @@ impl Membership {
     pub fn poll_output(&mut self) -> Option<Output> {
         let output = self.outputs.pop_front();
         if output.is_none() {
-            // What comes next goes where the last was, which is still in the processor's caches.
+            // Clearing resets the ring to its start, which is still in the processor's caches.
             self.outputs.clear();
             if self.outputs.capacity() > OUTPUTS_ROOM {
-                // What there was to say when everybody came at once needs no room for ever.
+                // Frees the capacity left over from a burst, such as a mass join.
                 self.outputs = VecDeque::new();
             }
         }
@@ -176,7 +176,7 @@ impl Membership {
         self.deadline
     }
 
-    /// Takes over when something is due next.
+    /// Recomputes the cached deadline.
     pub(crate) fn find_deadline(&mut self) {
         self.deadline = self.next_deadline();
     }
@@ -208,12 +208,12 @@ impl Membership {
         }
     }
 
-    /// Tells the mesh that this node leaves; nothing but the farewell comes out from here on.
+    /// Tells the mesh that this node leaves; the farewell is the last output.
     pub fn leave(&mut self, now: Time) {
         if !self.begin(now) {
             return;
         }
-        let own = self.swim.life();
+        let own = self.swim.identity();
         let farewell = Frame::Farewell(own.0).encode();
         for to in self.peers.ids() {
             self.outputs.push_back(Output::Frame {
@@ -224,7 +224,7 @@ impl Membership {
         let members = self.registry.members().map(|member| member.record.identity);
         for to in sample(&mut self.rng, members, FAREWELLS_MAX) {
             let down = SwimMember::new(own, LEFT, State::Down);
-            let swim = packet(own, Life(to), Message::Gossip, &[down]);
+            let swim = packet(own, SwimId(to), Message::Gossip, &[down]);
             let bytes = PacketBuilder::new(self.registry.side(), &shorten(&swim)).finish();
             self.outputs.push_back(Output::Datagram { to, bytes });
         }
@@ -261,7 +261,7 @@ impl Membership {
         stamp.map(|stamp| stamp.epoch)
     }
 
-    /// Sets the time; says whether this node takes part at all.
+    /// Advances the clock; returns whether this node is still active.
     pub(crate) fn begin(&mut self, now: Time) -> bool {
         self.now = self.now.max(now);
         if self.phase == Phase::Active {
@@ -270,11 +270,11 @@ impl Membership {
         self.phase == Phase::Active
     }
 
-    /// Does whatever is due, and what follows from it.
+    /// Runs the timers that are due, and applies their effects.
     fn finish(&mut self) {
         self.settle();
         self.find_deadline();
-        // Mostly nothing is.
+        // Usually nothing is due.
         if self.deadline.is_none_or(|deadline| deadline > self.now) {
             return;
         }
@@ -289,7 +289,7 @@ impl Membership {
         self.find_deadline();
     }
 
-    /// Asks connected peers that are no members to take this node in.
+    /// Announces this node to connected peers that are not members.
     fn hail(&mut self) {
         for identity in self.peers.take_hails(self.now) {
             self.swim.announce(self.now, identity);
@@ -308,16 +308,16 @@ impl Membership {
         let members = self.registry.members();
         let mut addrs: Vec<SocketAddr> = members.map(|m| m.record.identity.addr).collect();
         addrs.sort_unstable();
-        let lives_at = |addr| addrs.binary_search(&addr).is_ok();
+        let has_member_at = |addr| addrs.binary_search(&addr).is_ok();
         for addr in self
             .seeds
-            .take_due(self.now, alone, lives_at, &mut self.rng)
+            .take_due(self.now, alone, has_member_at, &mut self.rng)
         {
             self.outputs.push_back(Output::DialSeed { addr });
         }
     }
 
-    /// Tells the layer above.
+    /// Emits an event for the layer above.
     pub(crate) fn tell(&mut self, event: Event) {
         self.outputs.push_back(Output::Event(Box::new(event)));
     }
@@ -327,19 +327,19 @@ impl Membership {
             .extend(frames.into_iter().map(|bytes| Output::Frame { to, bytes }));
     }
 
-    /// Says what this node knows of some members.
-    pub(crate) fn send_updates(&mut self, to: Life, updates: &[SwimMember<Life>]) {
-        let swim = packet(self.swim.life(), to, Message::Gossip, updates);
+    /// Sends SWIM updates to one node.
+    pub(crate) fn send_updates(&mut self, to: SwimId, updates: &[SwimMember<SwimId>]) {
+        let swim = packet(self.swim.identity(), to, Message::Gossip, updates);
         self.send_swim(to, &swim);
     }
 
-    pub(crate) fn send_swim(&mut self, to: Life, swim: &[u8]) {
+    pub(crate) fn send_swim(&mut self, to: SwimId, swim: &[u8]) {
         let bytes = PacketBuilder::new(self.registry.side(), &shorten(swim)).finish();
         self.outputs.push_back(Output::Datagram { to: to.0, bytes });
     }
 }
 
-/// How many members hear of a leave by a packet; every connected peer hears of it by a frame.
+/// How many members learn of a leave by a packet; every connected peer learns of it by a frame.
 const FAREWELLS_MAX: usize = 128;
-/// For so many outputs room is kept when there are none.
+/// The capacity that the empty output queue may keep.
 const OUTPUTS_ROOM: usize = 64;

@@ -1,21 +1,91 @@
-//! What this node says of itself: its own record.
+//! This node's own record: its description and its roles, which may change while it runs.
 //!
-//! *Invariant: every change raises the version, also when the node goes on in another life, so that whoever has two of its records knows which one counts.*
+//! *Invariant: every change raises the version, a change of incarnation included, so that any two records of a node are ordered.*
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::frame::Frame;
 use crate::gossip::NEWS_BYTES_MAX;
-use crate::life::Life;
-use crate::membership::Membership;
+use crate::id::SwimId;
 use crate::registry::{Entry, Stamp};
 use crate::{
-    Event, NodeId, Output, ROLES_MAX, Record, RecordError, Registration, RoleName, Time,
-    UNREACHABLE_MAX,
+    Event, Membership, NodeId, Output, ROLES_MAX, Record, RecordError, Registration, RoleName,
+    Service, Time, UNREACHABLE_MAX,
 };
 
+/// A node's location, service and labels.
+///
+/// ```
+/// # use rolecast_membership::{Description, Epoch, Identity, NodeId, Record};
+/// # let identity = Identity { id: NodeId::from_bytes([1; 32]), epoch: Epoch(1), addr: ([127, 0, 0, 1], 7400).into() };
+/// # let record = Record::new(identity);
+/// let mut description = Description::of(&record);
+/// description.site = "ams".into();
+/// description.labels.insert("rack".into(), "r12".into());
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Description {
+    /// The place the node is in, such as `ams`; may be empty.
+    pub site: String,
+    /// The machine that the node runs on; may be empty.
+    pub host: String,
+    /// The node's service.
+    pub service: Service,
+    /// Free key-value pairs.
+    pub labels: BTreeMap<String, String>,
+}
+
+impl Description {
+    /// The description in a record.
+    #[must_use]
+    pub fn of(record: &Record) -> Self {
+        Description {
+            site: record.site.clone(),
+            host: record.host.clone(),
+            service: record.service.clone(),
+            labels: record.labels.clone(),
+        }
+    }
+}
+
 impl Membership {
-    /// Takes up a role; if it is held already, gives the registration it has.
+    /// Replaces this node's description; returns whether it has changed.
+    ///
+    /// # Errors
+    /// [`RecordError`] if the record would pass a limit; nothing has changed then.
+    pub fn describe(&mut self, now: Time, description: Description) -> Result<bool, RecordError> {
+        let own = self.record();
+        if Description::of(own) == description {
+            return Ok(false);
+        }
+        let Description {
+            site,
+            host,
+            service,
+            labels,
+        } = description;
+        let mut record = own.clone();
+        record.version += 1;
+        let since = record.version;
+        let since = |moved: bool, before: u64| if moved { since } else { before };
+        record.placed.site = since(record.site != site, record.placed.site);
+        record.placed.host = since(record.host != host, record.placed.host);
+        let of_another = record.service.name != service.name;
+        record.placed.service = since(of_another, record.placed.service);
+        let another_one = record.service.instance != service.instance;
+        record.placed.instance = since(another_one, record.placed.instance);
+        record.site = site;
+        record.host = host;
+        record.service = service;
+        record.labels = labels;
+        record.check()?;
+        self.publish(now, record);
+        Ok(true)
+    }
+}
+
+impl Membership {
+    /// Takes up a role; if it is held already, returns the existing registration.
     ///
     /// # Errors
     /// [`RecordError`] if the record would pass a limit; nothing has changed then.
@@ -23,7 +93,7 @@ impl Membership {
         self.take_up_with(now, role, 0)
     }
 
-    /// Takes up a role and asks its senders for so many messages that they sent before; if it is held already, gives the registration it has.
+    /// Takes up a role and asks each of its senders to replay `replay` earlier messages; if it is held already, returns the existing registration.
     ///
     /// # Errors
     /// [`RecordError`] if the record would pass a limit; nothing has changed then.
@@ -54,7 +124,7 @@ impl Membership {
         Ok(registration)
     }
 
-    /// Drops a role; says whether it was held.
+    /// Drops a role; returns whether it was held.
     pub fn drop_role(&mut self, now: Time, role: &RoleName) -> bool {
         if !self.registry.own().roles.contains_key(role) {
             return false;
@@ -67,7 +137,7 @@ impl Membership {
         true
     }
 
-    /// Says which members this node cannot reach itself, if that has changed; the first [`UNREACHABLE_MAX`] of them count.
+    /// Publishes which members this node cannot reach directly, if that has changed; the first [`UNREACHABLE_MAX`] of them count.
     pub fn set_unreachable(&mut self, now: Time, mut unreachable: BTreeSet<NodeId>) {
         while unreachable.len() > UNREACHABLE_MAX {
             unreachable.pop_last();
@@ -78,7 +148,7 @@ impl Membership {
         let mut record = self.registry.own().clone();
         record.version += 1;
         record.unreachable = unreachable;
-        // A record so full that this finds no room goes on saying what it said.
+        // If the record would be too large, the previous one stays.
         if record.check().is_ok() {
             self.publish(now, record);
         }
@@ -95,7 +165,7 @@ impl Membership {
         }
     }
 
-    /// Makes the own record news.
+    /// Queues this node's record for gossip.
     fn push_own(&mut self) {
         let entry = self.own_entry();
         self.gossip
@@ -120,12 +190,12 @@ impl Membership {
         }
     }
 
-    /// This node goes on in a new life, with the record it had.
-    pub(crate) fn renew(&mut self, life: Life) {
+    /// Continues in another incarnation, with the same record.
+    pub(crate) fn renew(&mut self, node: SwimId) {
         let mut record = self.registry.own().clone();
-        record.identity.epoch = life.epoch();
+        record.identity.epoch = node.epoch();
         record.version += 1;
-        // Its inboxes have begun long ago.
+        // Its inboxes are already open, and need no replay.
         record.replays.clear();
         let identity = record.identity;
         let encoded = record.encode();

@@ -4,7 +4,7 @@
 //! kind 1 | live 2 | low 8 | swim length 2 | swim | (news length 2 | news)*
 //! ```
 //!
-//! `live` and `low` say how large the sender's part of the mesh is; they settle who comes back with a new epoch when two parts that took each other for down meet again.
+//! `live` and `low` describe the sender's side of a partition; they decide which side rejoins with new epochs when two sides that declared each other down meet again.
 
 use bytes::{Buf, BufMut, Bytes};
 use serde::{Deserialize, Serialize};
@@ -35,7 +35,7 @@ impl Side {
         }
     }
 
-    /// Whether this side keeps its lives when both took each other for down: the larger does, and of two equals the one with the lower id.
+    /// Whether this side keeps its epochs when both declared each other down: the larger side does, and of two equal sides the one with the lowest id.
     ///
     /// Both sides come to the same answer, or to no answer if they are one side.
     pub(crate) fn outweighs(&self, other: &Side) -> bool {
@@ -47,14 +47,14 @@ impl Side {
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum News<'a> {
     /// An encoded record.
-    Record(#[serde(serialize_with = "crate::blob::one")] &'a [u8]),
-    /// A record that is too large for a datagram is pulled from whoever hints at it.
+    Record(#[serde(serialize_with = "crate::frame::serialize_blob")] &'a [u8]),
+    /// A record that is too large for a datagram; the receiver pulls it from the sender.
     Hint(Entry),
-    /// Who suspects a member by its own probes.
+    /// The nodes whose own probes of a member failed.
     Doubt(Doubt),
-    /// The sender was asked to probe a member for the receiver, in the probe with this number.
+    /// The sender has received the receiver's request for an indirect probe with this number.
     Asked(u8),
-    /// What the sender knows, to be compared.
+    /// The digest of the sender's records, for anti-entropy.
     Digest(Digest),
 }
 
@@ -66,7 +66,7 @@ impl News<'_> {
     }
 }
 
-/// A datagram taken apart.
+/// A decoded datagram.
 #[derive(Debug)]
 pub(crate) struct Packet<'a> {
     pub(crate) side: Side,
@@ -75,7 +75,7 @@ pub(crate) struct Packet<'a> {
 }
 
 impl<'a> Packet<'a> {
-    /// Takes a datagram apart; `None` if its parts are not where they should be.
+    /// Decodes a datagram; `None` if it is malformed.
     pub(crate) fn decode(mut bytes: &'a [u8]) -> Option<Self> {
         if bytes.len() > DATAGRAM_BYTES_MAX || bytes.try_get_u8().ok()? != KIND {
             return None;
@@ -85,7 +85,7 @@ impl<'a> Packet<'a> {
         let swim = take_block(&mut bytes)?;
         let mut news = Vec::new();
         while !bytes.is_empty() {
-            // Later versions may tell of other things.
+            // Later versions may add other kinds of news, which are skipped.
             news.extend(postcard::from_bytes(take_block(&mut bytes)?));
         }
         Some(Packet {
@@ -103,7 +103,7 @@ fn take_block<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(block)
 }
 
-/// A datagram being put together.
+/// A datagram under construction.
 pub(crate) struct PacketBuilder {
     bytes: Vec<u8>,
 }
@@ -120,11 +120,11 @@ impl PacketBuilder {
         PacketBuilder { bytes }
     }
 
-    /// Adds encoded news; says whether there was room.
+    /// Adds encoded news; returns whether there was room.
     pub(crate) fn add(&mut self, news: &[u8]) -> bool {
         let fits = self.bytes.len() + 2 + news.len() <= DATAGRAM_BYTES_MAX;
         if fits {
-            // What is full to the last byte is sent without another allocation.
+            // A vector without spare capacity becomes `Bytes` without another allocation.
             self.bytes.reserve_exact(2 + news.len());
             put_block(&mut self.bytes, news);
         }
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn a_datagram_survives_the_way_through_bytes_and_no_cut_of_it_panics() {
+    fn a_datagram_round_trips_and_no_cut_of_it_panics() {
         let side = Side { live: 3, low: 77 };
         let entry = Entry {
             id: NodeId::from_bytes([9; 32]),

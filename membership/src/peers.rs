@@ -10,77 +10,77 @@ use crate::{Epoch, Identity, NodeId, Time};
 pub(crate) const HAIL_PAUSE_MIN: Duration = Duration::from_millis(500);
 const HAIL_PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// A peer that is connected and no member yet is asked to take this node in.
+/// The schedule on which this node announces itself to a connected peer that is not a member yet.
 struct Hail {
     identity: Identity,
     next: Time,
     pause: Duration,
 }
 
-/// What there is between this node and another one.
+/// The state of the link to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
-    /// A link to this life of it.
+enum LinkStatus {
+    /// There is a link to this incarnation of the peer.
     Linked(Epoch),
-    /// A link that is closed until it is needed.
-    Resting,
-    /// It is a member to which there has not been a link yet; until then that says nothing about it.
+    /// The link is closed until it is needed.
+    IdleClosed,
+    /// The peer is a member without a link so far; until this time, that does not count as a failure.
     Unmet(Time),
 }
 
-impl Standing {
+impl LinkStatus {
     fn linked(self) -> Option<Epoch> {
         match self {
-            Standing::Linked(epoch) => Some(epoch),
-            Standing::Resting | Standing::Unmet(_) => None,
+            LinkStatus::Linked(epoch) => Some(epoch),
+            LinkStatus::IdleClosed | LinkStatus::Unmet(_) => None,
         }
     }
 }
 
-/// Every connected peer, and whom of them to hail.
+/// The state of every link, and the peers to hail.
 #[derive(Default)]
 pub(crate) struct Peers {
-    peers: BTreeMap<NodeId, Standing>,
-    /// Those of them that are linked in no order, so that one can be drawn without a look at all.
+    peers: BTreeMap<NodeId, LinkStatus>,
+    /// The linked peers in no order, so that one can be drawn in constant time.
     linked: Vec<NodeId>,
     /// Empty as long as every connected peer is a member.
     hails: BTreeMap<NodeId, Hail>,
-    /// When the first of them is due; it is asked for with every packet.
+    /// When the first hail is due; cached, because it is read for every packet.
     first_hail: Option<Time>,
-    /// When it is looked next for whom there was time.
+    /// When expired `Unmet` entries are next removed.
     unmet_until: Time,
 }
 
 impl Peers {
-    /// A link to a peer is up; if that is no member, it is hailed from `hail_at` on.
+    /// A link to a peer is up; a peer that is not a member is hailed from `hail_at` on.
     pub(crate) fn connect(&mut self, identity: Identity, hail_at: Option<Time>) {
-        self.put(identity.id, Some(Standing::Linked(identity.epoch)));
+        self.put(identity.id, Some(LinkStatus::Linked(identity.epoch)));
         if let Some(next) = hail_at {
             self.hails.insert(identity.id, Hail::new(identity, next));
             self.find_first_hail();
         }
     }
 
-    /// There is no link to a peer any more; gives the life to which there was one.
+    /// The link to a peer is gone; returns the epoch of the peer, if it was linked.
     pub(crate) fn disconnect(&mut self, id: NodeId) -> Option<Epoch> {
         self.end_hail(id);
         self.put(id, None)
     }
 
-    /// The link to a peer is closed until it is needed; gives the life to which there was one.
-    pub(crate) fn rest(&mut self, id: NodeId) -> Option<Epoch> {
+    /// The link to a peer is idle-closed; returns the epoch of the peer, if it was linked.
+    pub(crate) fn idle_close(&mut self, id: NodeId) -> Option<Epoch> {
         self.end_hail(id);
-        self.put(id, Some(Standing::Resting))
+        self.put(id, Some(LinkStatus::IdleClosed))
     }
 
-    /// Replaces what there is between this node and a peer; gives the life to which there was a link.
-    fn put(&mut self, id: NodeId, standing: Option<Standing>) -> Option<Epoch> {
-        let before = match standing {
-            Some(standing) => self.peers.insert(id, standing),
+    /// Replaces the state of a link; returns the epoch of the peer, if it was linked.
+    fn put(&mut self, id: NodeId, status: Option<LinkStatus>) -> Option<Epoch> {
+        let before = match status {
+            Some(status) => self.peers.insert(id, status),
             None => self.peers.remove(&id),
         };
-        let was_linked = before.and_then(Standing::linked);
-        match (was_linked, standing.and_then(Standing::linked)) {
+        let was_linked = before.and_then(LinkStatus::linked);
+        match (was_linked, status.and_then(LinkStatus::linked)) {
             (None, Some(_)) => self.linked.push(id),
             (Some(_), None) => {
                 let place = self.linked.iter().position(|other| *other == id);
@@ -92,51 +92,51 @@ impl Peers {
         was_linked
     }
 
-    /// Whether what is not meant for this peer alone had better go to another one: its link rests, and others do not.
+    /// Whether gossip should avoid this peer: its link is idle-closed, and other links are open.
     pub(crate) fn spares(&self, id: NodeId) -> bool {
-        !self.linked.is_empty() && self.peers.get(&id) == Some(&Standing::Resting)
+        !self.linked.is_empty() && self.peers.get(&id) == Some(&LinkStatus::IdleClosed)
     }
 
-    /// The life in which a peer is connected.
+    /// The epoch of a connected peer.
     pub(crate) fn epoch(&self, id: NodeId) -> Option<Epoch> {
-        self.peers.get(&id).copied().and_then(Standing::linked)
+        self.peers.get(&id).copied().and_then(LinkStatus::linked)
     }
 
-    /// A node became a member: until then, it is no failure that there is no link to it.
+    /// A node became a member: until `until`, a missing link to it does not count as a failure.
     pub(crate) fn expect(&mut self, now: Time, id: NodeId, until: Time) {
         if self.unmet_until <= now {
             let is_over =
-                |standing: &Standing| matches!(standing, Standing::Unmet(until) if *until <= now);
-            self.peers.retain(|_, standing| !is_over(standing));
+                |status: &LinkStatus| matches!(status, LinkStatus::Unmet(until) if *until <= now);
+            self.peers.retain(|_, status| !is_over(status));
             self.unmet_until = until;
         }
-        let standing = self.peers.entry(id).or_insert(Standing::Unmet(until));
-        if let Standing::Unmet(before) = standing {
+        let status = self.peers.entry(id).or_insert(LinkStatus::Unmet(until));
+        if let LinkStatus::Unmet(before) = status {
             *before = until;
         }
     }
 
-    /// Whether there has been no link to this member yet, and no time for one.
+    /// Whether this member has never had a link and is still within its grace period.
     pub(crate) fn is_new(&self, id: NodeId, now: Time) -> bool {
-        matches!(self.peers.get(&id), Some(Standing::Unmet(until)) if now < *until)
+        matches!(self.peers.get(&id), Some(LinkStatus::Unmet(until)) if now < *until)
     }
 
     pub(crate) fn is_connected(&self, id: NodeId) -> bool {
         self.epoch(id).is_some()
     }
 
-    /// Whether there is a link to it, or will be as soon as it is needed.
+    /// Whether the link to this peer is open or idle-closed.
     pub(crate) fn may_answer(&self, id: NodeId) -> bool {
-        let standing = self.peers.get(&id);
-        matches!(standing, Some(Standing::Linked(_) | Standing::Resting))
+        let status = self.peers.get(&id);
+        matches!(status, Some(LinkStatus::Linked(_) | LinkStatus::IdleClosed))
     }
 
-    /// Those to which there is a link.
+    /// The linked peers.
     pub(crate) fn ids(&self) -> impl Iterator<Item = NodeId> {
         self.linked.iter().copied()
     }
 
-    /// One of them, but not `except`.
+    /// A random linked peer other than `except`.
     pub(crate) fn any(&self, rng: &mut impl Rng, except: Option<NodeId>) -> Option<NodeId> {
         let except = except.filter(|id| self.is_connected(*id));
         let drawn = |place: usize| self.linked.get(place).copied();
@@ -145,14 +145,14 @@ impl Peers {
             .len()
             .checked_sub(1 + usize::from(except.is_some()))?;
         let id = drawn(rng.random_range(0..=last))?;
-        // The last one stands in for the one that is not wanted.
+        // The last peer stands in for the excluded one.
         match Some(id) == except {
             true => drawn(last + 1),
             false => Some(id),
         }
     }
 
-    /// A peer is no member any more: it is hailed as long as the link stands.
+    /// A peer has stopped being a member: it is hailed as long as the link is up.
     pub(crate) fn hail(&mut self, now: Time, identity: Identity) {
         if let Some(epoch) = self.epoch(identity.id) {
             let identity = Identity { epoch, ..identity };
@@ -162,7 +162,7 @@ impl Peers {
         }
     }
 
-    /// A peer is a member, or has left.
+    /// Stops hailing a peer, which is a member or has left.
     pub(crate) fn end_hail(&mut self, id: NodeId) {
         if self.hails.remove(&id).is_some() {
             self.find_first_hail();
@@ -178,7 +178,7 @@ impl Peers {
         self.first_hail = self.hails.values().map(|hail| hail.next).min();
     }
 
-    /// Whom to hail at this moment.
+    /// The peers whose hail is due.
     pub(crate) fn take_hails(&mut self, now: Time) -> Vec<Identity> {
         let mut due = Vec::new();
         for hail in self.hails.values_mut().filter(|hail| hail.next <= now) {
@@ -222,7 +222,7 @@ mod tests {
         let mut rng = ChaCha8Rng::seed_from_u64(1);
         assert_eq!(peers.any(&mut rng, None), None);
         (1..=5).for_each(|number| peers.connect(identity(number), None));
-        peers.rest(identity(2).id);
+        peers.idle_close(identity(2).id);
         peers.disconnect(identity(3).id);
         for except in [1, 2, 3, 4, 5, 6] {
             let except = identity(except).id;
@@ -244,19 +244,19 @@ mod tests {
     }
 
     #[test]
-    fn who_rests_is_spared_as_long_as_others_do_not() {
+    fn an_idle_closed_link_is_spared_while_others_are_open() {
         let [one, two] = [identity(1), identity(2)].map(|identity| identity.id);
         let mut peers = Peers::default();
         peers.connect(identity(1), None);
         peers.connect(identity(2), None);
         assert!(!peers.spares(one));
-        peers.rest(one);
+        peers.idle_close(one);
         assert!(peers.spares(one) && !peers.spares(two) && !peers.is_connected(one));
-        peers.rest(two);
-        assert!(!peers.spares(one), "there is nobody else");
+        peers.idle_close(two);
+        assert!(!peers.spares(one), "there is no other peer");
         peers.connect(identity(2), None);
         peers.disconnect(one);
-        assert!(!peers.spares(one), "it does not rest, it is gone");
+        assert!(!peers.spares(one), "the link is gone, not idle-closed");
     }
 
     #[test]

@@ -1,15 +1,16 @@
-//! Which of a role's holders are meant: those in one place.
+//! Scoped roles, which address the holders of a role in one place.
 //!
-//! A *narrowed* role, such as `news [site=ams]`, is a role of its own, which nobody takes up: whoever holds `news` and says that it is in `ams` holds it too, from the version of its record on at which both became true.
-//! So whatever is promised of a role is promised of a narrowed one, and a node that changes its site drops some of them and takes up others.
-//! Its name has a space in it, so that no program can take it for a role of its own.
+//! A *scoped* role, such as `news [site=ams]`, is a role of its own that is never taken up directly.
+//! A node that holds `news` and is in `ams` holds it too, from the version of its record at which both became true.
+//! Every guarantee for a role therefore applies to a scoped role, and a node that changes its site drops some scoped roles and takes up others.
+//! The name contains a space, so that it cannot collide with a program's role.
 
 use std::fmt::Write as _;
 
 use crate::record::{LABEL_BYTES_MAX, RoleName, RoleNameError};
 use crate::{NodeId, Record, Registration};
 
-/// A place, by whatever of it is named: what is not named may be anything.
+/// A filter on the location of nodes; a field that is `None` matches every node.
 ///
 /// ```
 /// # use rolecast_membership::{Place, RoleName};
@@ -22,7 +23,7 @@ use crate::{NodeId, Record, Registration};
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
-    /// This very node.
+    /// Only this node.
     pub node: Option<NodeId>,
     /// Nodes in this site.
     pub site: Option<String>,
@@ -30,31 +31,31 @@ pub struct Place {
     pub host: Option<String>,
     /// Nodes of this service.
     pub service: Option<String>,
-    /// Nodes that are this one of their kind on their host.
+    /// Nodes with this instance number.
     pub instance: Option<u32>,
 }
 
-/// The versions of a record at which its node was last put somewhere else.
+/// The versions of a record at which each part of its node's place last changed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Placed {
-    /// Since when it is in its site.
+    /// The last change of the site.
     pub site: u64,
-    /// Since when it is on its host.
+    /// The last change of the host.
     pub host: u64,
-    /// Since when it is of its service.
+    /// The last change of the service.
     pub service: u64,
-    /// Since when it is this one of its kind.
+    /// The last change of the instance number.
     pub instance: u64,
 }
 
 impl Place {
-    /// Whether every node is there.
+    /// Whether the place matches every node.
     #[must_use]
     pub fn is_anywhere(&self) -> bool {
         *self == Place::default()
     }
 
-    /// Whether a node that says this about itself is there.
+    /// Whether the node with this record is in the place.
     ///
     /// ```
     /// # use rolecast_membership::{Epoch, Identity, NodeId, Place, Record};
@@ -76,7 +77,7 @@ impl Place {
             && allows(self.instance.as_ref(), &record.service.instance)
     }
 
-    /// A node's holding of the scoped role, if it is there and holds the role so.
+    /// The node's registration of the scoped role, given its registration `held` of the base role; `None` if the node is elsewhere.
     #[must_use]
     pub fn registration(&self, record: &Record, held: Registration) -> Option<Registration> {
         let Placed {
@@ -95,7 +96,7 @@ impl Place {
         self.holds(record).then(|| held.max(Registration(since)))
     }
 
-    /// What both name, what only one of them names, or what this one names where they differ.
+    /// Merges two places; `self` wins where both name a field.
     #[must_use]
     pub fn over(self, other: Place) -> Place {
         Place {
@@ -116,7 +117,7 @@ impl Place {
         }
     }
 
-    /// The part of a narrowed name behind the space.
+    /// The part of a scoped role's name after the space.
     fn write(&self) -> String {
         let node = self.node.map(|node| node.to_hex());
         let instance = self.instance.map(|instance| instance.to_string());
@@ -133,14 +134,14 @@ impl Place {
         format!("[{}]", named.collect::<Vec<_>>().join(SEPARATOR))
     }
 
-    /// Reads what was written so; `None` if this is nothing of that kind.
+    /// Parses the output of `write`; `None` for any other text.
     fn read(text: &str) -> Option<Self> {
         let place = Place::parse(text)?;
-        // Of each place there is one name.
+        // Each place has exactly one name.
         (place.write() == text && place.check().is_ok()).then_some(place)
     }
 
-    /// The same of a text that may be another name for what it says.
+    /// As `read`, but also accepts text that is not canonical.
     fn parse(text: &str) -> Option<Self> {
         let mut place = Place::default();
         let named = text.strip_prefix('[')?.strip_suffix(']')?;
@@ -160,9 +161,9 @@ impl Place {
 }
 
 impl RoleName {
-    /// The role that whoever holds this one in a place holds as well.
+    /// The scoped role that the holders of this role in `place` also hold.
     ///
-    /// Of a scoped role, the place narrows further; what both name counts as it is named here.
+    /// A role that is already scoped is scoped further; `place` wins where both name a field.
     ///
     /// ```
     /// # use rolecast_membership::{Place, RoleName, RoleNameError};
@@ -173,7 +174,7 @@ impl RoleName {
     /// ```
     ///
     /// # Errors
-    /// [`RoleNameError::PlaceTooLong`]: no node says so much about itself.
+    /// [`RoleNameError::PlaceTooLong`]: a name in the place is longer than a record allows.
     pub fn narrowed(&self, place: &Place) -> Result<RoleName, RoleNameError> {
         place.check()?;
         let place = place.clone().over(self.place());
@@ -184,9 +185,9 @@ impl RoleName {
         })
     }
 
-    /// What a message is addressed to: a role, or by a pattern that ends with `*`, every role whose name begins as it does.
+    /// Parses the address of a message: a role, or a pattern that ends with `*` and matches every role with that prefix.
     ///
-    /// A pattern is a role that nobody takes up and everybody holds who holds one of those roles.
+    /// A pattern is never taken up; every holder of a matching role holds it.
     ///
     /// ```
     /// # use rolecast_membership::{RoleName, RoleNameError};
@@ -213,7 +214,7 @@ impl RoleName {
         }
     }
 
-    /// Whether it stands for every role whose name begins as it does.
+    /// Whether this is a pattern, which matches every role with its prefix.
     ///
     /// ```
     /// # use rolecast_membership::{RoleName, RoleNameError};
@@ -226,7 +227,7 @@ impl RoleName {
         self.prefix().is_some()
     }
 
-    /// What the names begin with that a pattern stands for.
+    /// The prefix of a pattern; `None` for a role.
     ///
     /// ```
     /// # use rolecast_membership::{RoleName, RoleNameError};
@@ -241,7 +242,7 @@ impl RoleName {
         name.strip_suffix('*').filter(|prefix| !prefix.is_empty())
     }
 
-    /// Whether this is a pattern that stands for that role.
+    /// Whether this is a pattern that matches `role`.
     ///
     /// ```
     /// # use rolecast_membership::{RoleName, RoleNameError};
@@ -270,7 +271,7 @@ impl RoleName {
         self.as_str().contains(' ')
     }
 
-    /// The role that a node takes up to hold this one in its place.
+    /// The role without its scope, which is the one that a node takes up.
     ///
     /// ```
     /// # use rolecast_membership::{Place, RoleName, RoleNameError};
@@ -304,7 +305,7 @@ impl RoleName {
         place.unwrap_or_default()
     }
 
-    /// Whether this role is the other one, or that one scoped.
+    /// Whether this role is `base`, or `base` with a scope.
     ///
     /// ```
     /// # use rolecast_membership::{Place, RoleName, RoleNameError};
@@ -320,7 +321,7 @@ impl RoleName {
         rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
     }
 
-    /// A name from a peer, which may be narrowed or reserved.
+    /// Parses a name from a peer, which may be scoped or reserved.
     pub(crate) fn parse_any(name: &str) -> Result<RoleName, RoleNameError> {
         let (base, place) = match name.split_once(' ') {
             Some((base, place)) => (base, Some(place)),
@@ -338,11 +339,11 @@ impl RoleName {
     }
 }
 
-/// What a place is told by, in the order in which it is written.
+/// The keys of a place, in the order in which they are written.
 const KEYS: [&str; 5] = ["node", "site", "host", "service", "instance"];
 const SEPARATOR: &str = ", ";
 
-/// A value without the characters that mean something in a narrowed name, or are in no name.
+/// Percent-encodes the characters that are special in a scoped name or forbidden in any name.
 fn escape(value: &str) -> String {
     let mut escaped = String::with_capacity(value.len());
     for c in value.chars() {
@@ -396,7 +397,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_narrowed_role_says_what_it_was_made_of(place in place()) {
+        fn a_scoped_role_gives_back_its_base_and_place(place in place()) {
             let base = RoleName::new("user-list:listener").expect("a good name");
             let role = base.narrowed(&place).expect("a place that may be");
             prop_assert_eq!(role.base(), base.clone());
@@ -417,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_holds_a_narrowed_role_since_it_is_there() {
+    fn a_node_holds_a_scoped_role_since_it_is_there() {
         let identity = Identity {
             id: NodeId::from_bytes([1; 32]),
             epoch: Epoch(1),

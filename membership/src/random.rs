@@ -1,4 +1,4 @@
-//! Choices that follow from the seed.
+//! Seeded random choices.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! What a node says about itself.
+//! The record that a node publishes about itself, and the names of roles.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,7 +17,7 @@ pub const ROLE_NAME_BYTES_MAX: usize = 128;
 pub const ROLES_MAX: usize = 4_096;
 /// The most labels one node may carry.
 pub const LABELS_MAX: usize = 64;
-/// The most members that one node names as out of its reach: with more of them, it is the node that is cut off.
+/// The most members that one node lists as unreachable: beyond that, the node itself is cut off.
 pub const UNREACHABLE_MAX: usize = 256;
 /// The largest encoded record, in bytes: it has to fit into one frame.
 pub const RECORD_BYTES_MAX: usize = 240 * 1024;
@@ -28,7 +28,7 @@ pub const LABEL_BYTES_MAX: usize = 256;
 ///
 /// At most [`ROLE_NAME_BYTES_MAX`] bytes of UTF-8, without white space, control characters or `*`.
 /// The single character `*` is the role that every node holds: [`RoleName::everyone`].
-/// A role may be [scoped](RoleName::narrowed) to those of its holders that are in one [`Place`](crate::Place); such a name has a space in it and is made in no other way.
+/// A role may be [scoped](RoleName::narrowed) to those of its holders that are in one [`Place`](crate::Place); only scoped names contain a space.
 ///
 /// ```
 /// # use rolecast_membership::{RoleName, RoleNameError};
@@ -58,7 +58,7 @@ impl RoleName {
         if name.len() > ROLE_NAME_BYTES_MAX {
             return Err(RoleNameError::TooLong { bytes: name.len() });
         }
-        // Nearly all names are made of these, and every call carries one.
+        // The fast path: nearly all names are printable ASCII, and every call carries one.
         if name.bytes().all(|b| b.is_ascii_graphic() && b != b'*') {
             return Ok(RoleName(name.into()));
         }
@@ -69,12 +69,12 @@ impl RoleName {
         }
     }
 
-    /// A name that is known to be one.
+    /// Wraps a name that is known to be valid.
     pub(crate) fn unchecked(name: &str) -> Self {
         RoleName(name.into())
     }
 
-    /// The role that every node holds as long as it lives; multicasts to it are broadcasts.
+    /// The role that every live node holds; multicasts to it are broadcasts.
     ///
     /// ```
     /// # use rolecast_membership::RoleName;
@@ -147,7 +147,7 @@ pub enum RoleNameError {
         /// The first such character.
         character: char,
     },
-    /// A `*` is in the name, which stands for whatever a name may go on with.
+    /// The name contains `*`, the wildcard of patterns.
     #[error(
         "a role name cannot contain '*': alone it means every node, and at the end of an address every role whose name begins so"
     )]
@@ -227,24 +227,24 @@ pub struct Record {
     pub version: u64,
     /// The place the node is in, such as `ams`; may be empty.
     pub site: String,
-    /// The machine it runs on; may be empty.
+    /// The machine that the node runs on; may be empty.
     pub host: String,
-    /// Its own kind.
+    /// The node's service.
     pub service: Service,
     /// Free key-value pairs.
     pub labels: BTreeMap<String, String>,
-    /// The roles it holds, each with its registration.
+    /// The roles that the node holds, each with its registration.
     pub roles: BTreeMap<RoleName, Registration>,
-    /// Of how many messages that were sent to a role before the node took it up it wants to be told, by each sender that keeps some; none, if the role is not named.
+    /// For each role, how many messages from before its registration the node wants replayed by each sender that keeps some; a role that is not listed wants none.
     pub replays: BTreeMap<RoleName, u32>,
-    /// Since when it is where it is.
+    /// The versions at which the node's place last changed.
     pub placed: Placed,
-    /// The members to which it has no link although it tried; what is for them goes over others.
+    /// The members that the node failed to link to; traffic for them is routed over other nodes.
     pub unreachable: BTreeSet<NodeId>,
 }
 
 impl Record {
-    /// The record of a node that holds nothing yet and says nothing of itself.
+    /// A record without roles or description.
     #[must_use]
     pub fn new(identity: Identity) -> Self {
         Record {
@@ -329,14 +329,14 @@ impl Record {
         }
     }
 
-    /// The record as it travels.
+    /// The record in its wire format.
     pub(crate) fn encode(&self) -> Bytes {
         postcard::to_stdvec(self)
             .expect("a record can be encoded")
             .into()
     }
 
-    /// Reads the head of an encoded record, which says whose it is and how new.
+    /// Reads only the identity and the version of an encoded record.
     pub(crate) fn peek(bytes: &[u8]) -> Option<(Identity, u64)> {
         postcard::take_from_bytes(bytes).ok().map(|(head, _)| head)
     }

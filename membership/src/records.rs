@@ -1,14 +1,14 @@
-//! How the records of members get around: as news, by being fetched, and by anti-entropy, which finds whatever was missed.
+//! Dissemination of records: by gossip, by fetching, and by anti-entropy, which finds whatever was missed.
 //!
-//! *Invariant: a record is kept only as long as SWIM holds its node for alive in that life.*
+//! *Invariant: a record is kept only while SWIM considers that incarnation of its node alive.*
 
 use bytes::Bytes;
 
-use crate::antientropy::{self, EVERYBODY};
+use crate::antientropy::{self, ALL_IDS};
 use crate::codec::ping_number;
 use crate::frame::{ANSWER_BYTES_MAX, Frame, PULL_MAX};
+use crate::id::SwimId;
 use crate::inbound::MEMBERS_MAX;
-use crate::life::Life;
 use crate::membership::{Membership, Phase};
 use crate::packet::{News, PacketBuilder};
 use crate::random::jitter;
@@ -18,9 +18,9 @@ use crate::wants::Ask;
 use crate::{Event, NodeId, Output, Record};
 
 impl Membership {
-    /// Takes in a record, if it is newer than what is known and its node is not down in that life.
+    /// Accepts a record if it is newer than the known one and its incarnation is not declared down.
     ///
-    /// `news` says that it came as news, and is passed on as such; a record from its own node is news too.
+    /// `news` means that the record came by gossip and is gossiped on; so is a record that comes from its own node.
     pub(crate) fn on_record(&mut self, from: NodeId, encoded: &[u8], news: bool) {
         if self.phase == Phase::Over {
             return;
@@ -35,22 +35,22 @@ impl Membership {
                 version,
             },
         };
-        if entry.id == self.swim.life().id() {
+        if entry.id == self.swim.identity().id() {
             self.on_own_record(identity, version);
             return;
         }
         if !self.is_wanted(entry) {
-            // Whoever compares what is known shows what it has, not whom it misses.
-            let life = (entry.id, identity.epoch);
-            self.tombs.doubt(self.now, from, life);
+            // Anti-entropy sends only records of live nodes, so the sender is a witness that this one is alive.
+            let incarnation = (entry.id, identity.epoch);
+            self.tombs.doubt(self.now, from, incarnation);
             return;
         }
         let Some(record) = Record::decode(encoded) else {
             return;
         };
         if self.live_epoch(entry.id) != Some(identity.epoch) {
-            // Its record is the news of it: SWIM need not tell the same once more.
-            self.swim.admit(self.now, Life(identity));
+            // The record itself announces the member, so SWIM need not gossip it too.
+            self.swim.admit(self.now, SwimId(identity));
             self.settle();
         }
         if self.live_epoch(entry.id) == Some(identity.epoch) {
@@ -62,10 +62,10 @@ impl Membership {
         }
     }
 
-    /// Whether a record would be taken in.
+    /// Whether a record would be accepted.
     fn is_wanted(&self, entry: Entry) -> bool {
         let Entry { id, stamp } = entry;
-        // Most of what is told is known.
+        // Most records are already known.
         if self.registry.stamp(id).is_some_and(|known| known >= stamp) {
             return false;
         }
@@ -76,7 +76,7 @@ impl Membership {
             && (live.is_some() || self.swim.active() < MEMBERS_MAX)
     }
 
-    /// Puts in the record of a member that is alive in that life.
+    /// Stores the record of a live incarnation.
     fn accept(&mut self, record: Record, encoded: Bytes, news: bool) {
         let entry = Entry {
             id: record.identity.id,
@@ -121,7 +121,7 @@ impl Membership {
 
     pub(crate) fn on_digest(&mut self, from: NodeId, digest: Digest) {
         if digest != self.registry.digest() {
-            let known = antientropy::tell(&self.registry, EVERYBODY);
+            let known = antientropy::tell(&self.registry, ALL_IDS);
             self.send_frames(from, vec![known]);
         }
     }
@@ -137,9 +137,9 @@ impl Membership {
         self.send_frames(from, frames);
         let (mut pull, mut gone) = (Vec::new(), Vec::new());
         for entry in difference.theirs {
-            // Whom one holds for alive and the other for down is worth a call from both.
-            let life = (entry.id, entry.stamp.epoch);
-            gone.extend(self.tombs.doubt(self.now, from, life));
+            // If the peer lists a node that is declared down here, both should contact that node.
+            let incarnation = (entry.id, entry.stamp.epoch);
+            gone.extend(self.tombs.doubt(self.now, from, incarnation));
             if self.is_wanted(entry) {
                 pull.push(entry.id);
             }
@@ -174,7 +174,7 @@ impl Membership {
                 });
             }
         }
-        // Without members there is nobody to tell; who comes is news, which begins the next round.
+        // Without members no further round is scheduled; the record of the next member starts one.
         if self.registry.len() > 0 {
             self.gossip.end_round(self.now);
         }
@@ -198,7 +198,7 @@ impl Membership {
         }
     }
 
-    /// Compares what is known with some peer.
+    /// Starts anti-entropy with a random peer, if it is due.
     pub(crate) fn exchange(&mut self) {
         if self.next_exchange > self.now {
             return;
@@ -216,7 +216,8 @@ impl Membership {
         self.answered.clear();
     }
 
-    /// A digest that is due soon rides on a probe, which goes to a random member anyway: an idle node mostly sends no other packet for it, and wakes for none.
+    /// Piggybacks a digest that is due soon on a probe, which goes to a random member anyway.
+    /// An idle node then rarely sends a packet or wakes up just for anti-entropy.
     pub(crate) fn add_digest(&mut self, to: NodeId, swim: &[u8], packet: &mut PacketBuilder) {
         let soon = self.now + self.tempo.exchange_period / 2;
         if self.next_exchange <= soon

@@ -1,4 +1,4 @@
-//! The records: the own one and those of the live members.
+//! The store of records: this node's own and those of the live members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher as _;
@@ -13,7 +13,7 @@ use crate::packet::Side;
 use crate::random::sample;
 use crate::{Epoch, Liveness, Member, NodeId, Record};
 
-/// How new a record is: a later life wins over everything, then the version.
+/// The age of a record, ordered by epoch and then by version.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
@@ -31,7 +31,7 @@ impl Stamp {
     }
 }
 
-/// Which record of which node.
+/// Identifies one version of one node's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) id: NodeId,
@@ -80,7 +80,7 @@ impl Held {
     }
 }
 
-/// What is known of some of the nodes, in short.
+/// A summary of a set of records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Digest {
     /// The wrapping sum of the hashes of their entries.
@@ -98,21 +98,21 @@ impl Digest {
     }
 }
 
-/// With fewer members than this, all are looked at to draw some.
+/// With fewer members than this, a draw scans all of them.
 const LARGE: usize = 64;
-/// How often one is drawn for each that is wanted, before all are looked at after all.
+/// The random draws per wanted member, before a draw falls back to a scan.
 const DRAWS: usize = 4;
 
-/// What is known of the mesh.
+/// The records of the mesh.
 ///
-/// Its size is bounded by who adds to it: only records of members that SWIM holds for alive are put in.
+/// The caller bounds its size: it adds only records of members that SWIM considers alive.
 pub(crate) struct Registry {
     own: Held,
-    /// In boxes, so that looking for one goes over little.
+    /// Boxed, so that a lookup touches little memory.
     members: BTreeMap<NodeId, Box<Held>>,
-    /// The same in no order, so that some can be drawn without a look at all.
+    /// The same ids in no order, so that members can be drawn without a scan.
     drawn_from: Vec<NodeId>,
-    /// Those members that are suspect, so that a look at all of them need not look up each.
+    /// The suspect members, so that a check need not look up the record.
     suspects: BTreeSet<NodeId>,
     /// The wrapping sum of the hashes of all entries, the own one included.
     sum: u64,
@@ -165,7 +165,7 @@ impl Registry {
         count: usize,
         wanted: impl Fn(NodeId) -> bool,
     ) -> Vec<NodeId> {
-        // In a large mesh mostly nearly all are wanted, and a look at all of them costs more than to draw again.
+        // In a large mesh nearly all members are usually wanted, and drawing again is cheaper than a scan.
         let draws = match self.len() >= LARGE {
             true => DRAWS * count,
             false => 0,
@@ -183,7 +183,7 @@ impl Registry {
         sample(rng, self.ids().filter(|id| wanted(*id)), count)
     }
 
-    /// The ids of the live members, which lie closer together than their records.
+    /// The ids of the live members, which are cheaper to scan than their records.
     pub(crate) fn ids(&self) -> impl Iterator<Item = NodeId> {
         self.members.keys().copied()
     }
@@ -192,12 +192,12 @@ impl Registry {
         self.members.len()
     }
 
-    /// Puts in a member's record, and gives the one it replaces.
+    /// Stores a member's record, and returns the one it replaces.
     pub(crate) fn put(&mut self, record: Record, encoded: Bytes) -> Option<Record> {
         let id = record.identity.id;
-        let same_life =
+        let same_incarnation =
             |held: &&mut Box<Held>| held.member.record.identity.epoch == record.identity.epoch;
-        let liveness = match self.members.get_mut(&id).filter(same_life) {
+        let liveness = match self.members.get_mut(&id).filter(same_incarnation) {
             Some(held) => held.member.liveness,
             None => {
                 self.suspects.remove(&id);
@@ -224,7 +224,7 @@ impl Registry {
         Some(held.member.record)
     }
 
-    /// Sets whether a member answers; says whether that is a change.
+    /// Sets a member's liveness; returns whether it changed.
     pub(crate) fn set_liveness(&mut self, id: NodeId, liveness: Liveness) -> bool {
         let suspect = liveness == Liveness::Suspect;
         if self.suspects.contains(&id) == suspect {
@@ -240,22 +240,22 @@ impl Registry {
         }
     }
 
-    /// How new the record of this node is, the own one included.
+    /// The stamp of a node's record, which may be this node's own.
     pub(crate) fn stamp(&self, id: NodeId) -> Option<Stamp> {
         self.held(id).map(|held| held.entry().stamp)
     }
 
-    /// The encoded record of this node, the own one included.
+    /// The encoded record of a node, which may be this node's own.
     pub(crate) fn encoded(&self, id: NodeId) -> Option<&Bytes> {
         self.held(id).map(|held| &held.encoded)
     }
 
-    /// The entries of these nodes in the order of their ids, that of the own one included.
+    /// The entries in a range of ids, in order, this node's own included.
     pub(crate) fn entries(&self, ids: RangeInclusive<NodeId>) -> impl Iterator<Item = Entry> {
         self.range(ids).map(Held::entry)
     }
 
-    /// What is known of these nodes, in short, the own one included.
+    /// The digest of a range of ids, this node's own included.
     pub(crate) fn digest_of(&self, ids: RangeInclusive<NodeId>) -> Digest {
         let hashes = self.range(ids).map(|held| held.hash);
         hashes.fold(Digest::default(), Digest::add)
@@ -265,7 +265,7 @@ impl Registry {
         let (first, last) = ids.into_inner();
         let own = self.own.entry().id;
         let is_own_in = (first..=last).contains(&own);
-        // The own one has its place between those before it and those after it.
+        // This node's own record is stored apart, and is merged in at its position.
         let (before, after) = match is_own_in {
             true => (Some((first, own)), Some((own, last))),
             false => (Some((first, last)).filter(|_| first <= last), None),
@@ -279,7 +279,7 @@ impl Registry {
             .chain(members(after))
     }
 
-    /// What is known of all nodes, in short.
+    /// The digest of all records.
     pub(crate) fn digest(&self) -> Digest {
         Digest {
             sum: self.sum,
@@ -312,7 +312,7 @@ mod tests {
 
     use super::*;
     use crate::Identity;
-    use crate::antientropy::EVERYBODY;
+    use crate::antientropy::ALL_IDS;
 
     fn record(number: u8, epoch: u64, version: u64) -> Record {
         let mut record = Record::new(Identity {
@@ -344,14 +344,14 @@ mod tests {
         a.set_own(record(5, 2, 1), Bytes::new());
         assert_ne!(a.digest(), b.digest());
         let ids: Vec<u8> = b
-            .entries(EVERYBODY)
+            .entries(ALL_IDS)
             .map(|entry| entry.id.as_bytes()[0])
             .collect();
         assert_eq!(ids, [3, 5, 9]);
     }
 
     proptest! {
-        /// Whatever happened on the way, a registry is what it would be if it had been told the end at once.
+        /// A registry depends only on its final records, not on the history of changes.
         #[test]
         fn only_the_end_counts(
             steps in proptest::collection::vec((0u8..4, 1u8..6, 1u64..4, 1u64..4), 0..60),
@@ -383,8 +383,8 @@ mod tests {
             }
             prop_assert_eq!(registry.digest(), told.digest());
             prop_assert_eq!(registry.len(), known.len());
-            let entries: Vec<Entry> = registry.entries(EVERYBODY).collect();
-            prop_assert_eq!(registry.digest_of(EVERYBODY), registry.digest());
+            let entries: Vec<Entry> = registry.entries(ALL_IDS).collect();
+            prop_assert_eq!(registry.digest_of(ALL_IDS), registry.digest());
             for middle in 0..=9 {
                 let id = |number| NodeId::from_bytes([number; 32]);
                 let lower = registry.digest_of(id(0)..=id(middle));
@@ -392,12 +392,12 @@ mod tests {
                 let sum = lower.sum.wrapping_add(upper.sum);
                 prop_assert_eq!((sum, lower.count + upper.count), (registry.sum, told.digest().count));
             }
-            prop_assert_eq!(entries, told.entries(EVERYBODY).collect::<Vec<Entry>>());
+            prop_assert_eq!(entries, told.entries(ALL_IDS).collect::<Vec<Entry>>());
         }
     }
 
     #[test]
-    fn suspicion_outlives_an_update_but_not_a_life() {
+    fn suspicion_outlasts_an_update_but_not_an_incarnation() {
         let mut registry = Registry::new(record(5, 1, 1), Bytes::new());
         let id = NodeId::from_bytes([3; 32]);
         registry.put(record(3, 1, 1), Bytes::new());

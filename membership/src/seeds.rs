@@ -1,7 +1,7 @@
 //! The addresses at which a node looks for its mesh.
 //!
-//! Without company they are all dialled, at first often and then every ten seconds, so that the order in which nodes start does not matter.
-//! In company, those at which no member lives are dialled every now and then: a mesh that was split finds its other half there.
+//! A node that is alone dials all of them, at first often and then every ten seconds, so that the order in which nodes start does not matter.
+//! A node with peers occasionally dials the seeds at which no member listens: that is how a split mesh finds its other half.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -43,7 +43,7 @@ impl Seeds {
         seeds
     }
 
-    /// Takes these addresses instead of the former ones; those that stay are dialled when they were due anyway, and others at once.
+    /// Replaces the addresses; those that stay keep their schedule, and the others are dialled at once.
     pub(crate) fn replace(&mut self, now: Time, addrs: Vec<SocketAddr>) {
         let mut kept: BTreeMap<SocketAddr, Seed> = std::mem::take(&mut self.seeds)
             .into_iter()
@@ -63,7 +63,7 @@ impl Seeds {
         self.find_next();
     }
 
-    /// Begins anew, because the mesh was lost.
+    /// Resets the backoff, because the mesh was lost.
     pub(crate) fn restart(&mut self, now: Time, rng: &mut impl Rng) {
         let jitter = Jitter::draw(rng);
         for seed in &mut self.seeds {
@@ -82,19 +82,19 @@ impl Seeds {
         self.next = self.seeds.iter().map(|seed| seed.next).min();
     }
 
-    /// Those to dial at this moment, but for those at which a member lives.
+    /// The seeds that are due, except those at which a member listens.
     pub(crate) fn take_due(
         &mut self,
         now: Time,
         alone: bool,
-        lives_at: impl Fn(SocketAddr) -> bool,
+        has_member_at: impl Fn(SocketAddr) -> bool,
         rng: &mut impl Rng,
     ) -> Vec<SocketAddr> {
         let mut due = Vec::new();
         // One draw for all, so that what is due together stays together, and wakes the node once.
         let jitter = Jitter::draw(rng);
         for seed in self.seeds.iter_mut().filter(|seed| seed.next <= now) {
-            let found = lives_at(seed.addr);
+            let found = has_member_at(seed.addr);
             if !found {
                 due.push(seed.addr);
             }
@@ -122,24 +122,24 @@ mod tests {
         let [own, stays, goes, comes] = [1, 2, 3, 4].map(|port| ([127, 0, 0, 1], port).into());
         let mut rng = fork(1, 1);
         let mut seeds = Seeds::new(Time::ZERO, vec![stays, goes], own);
-        let nobody = |_| false;
+        let no_member = |_| false;
         assert_eq!(
-            seeds.take_due(Time::ZERO, true, nobody, &mut rng),
+            seeds.take_due(Time::ZERO, true, no_member, &mut rng),
             [stays, goes]
         );
         let now = Time::from_millis(1);
         seeds.replace(now, vec![comes, own, stays, comes]);
-        assert_eq!(seeds.take_due(now, true, nobody, &mut rng), [comes]);
+        assert_eq!(seeds.take_due(now, true, no_member, &mut rng), [comes]);
         let later = Time::from_millis(200);
         assert_eq!(
-            seeds.take_due(later, true, nobody, &mut rng),
+            seeds.take_due(later, true, no_member, &mut rng),
             [stays, comes]
         );
         seeds.replace(later, Vec::new());
         assert_eq!(seeds.deadline(), None);
         let many = (1000..3000).map(|port| ([127, 0, 0, 1], port).into());
         seeds.replace(later, many.collect());
-        let due = seeds.take_due(later, true, nobody, &mut rng);
+        let due = seeds.take_due(later, true, no_member, &mut rng);
         assert_eq!(due.len(), SEEDS_MAX);
     }
 

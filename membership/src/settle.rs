@@ -1,4 +1,4 @@
-//! What follows from SWIM's decisions.
+//! Applies the effects of SWIM's decisions.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use bytes::Bytes;
 use foca::Member as SwimMember;
 
 use crate::codec::{gossip_for, shorten};
-use crate::life::Life;
-use crate::lives::Lived;
+use crate::id::SwimId;
+use crate::incarnations::NodeEpoch;
 use crate::membership::{Membership, Phase};
 use crate::packet::PacketBuilder;
 use crate::registry::{Entry, Stamp};
@@ -17,7 +17,7 @@ use crate::tempo::transmissions;
 use crate::{Event, Identity, NodeId, Output};
 
 impl Membership {
-    /// Carries out what SWIM wants, until it wants nothing more.
+    /// Applies SWIM's effects until there are no more.
     pub(crate) fn settle(&mut self) {
         loop {
             let Some(effects) = self.swim.take_effects() else {
@@ -29,15 +29,15 @@ impl Membership {
             for doubt in effects.doubts {
                 self.spread_doubt(&doubt);
             }
-            for life in effects.downs {
-                self.bury(life);
+            for node in effects.downs {
+                self.bury(node);
             }
             if !effects.touched.is_empty() {
                 self.reconcile(&effects.touched);
                 self.swim.adapt();
             }
-            if let Some(life) = effects.renewed {
-                self.renew(life);
+            if let Some(node) = effects.renewed {
+                self.renew(node);
             }
             if effects.idle {
                 self.seeds.restart(self.now, &mut self.rng);
@@ -48,57 +48,57 @@ impl Membership {
         }
     }
 
-    /// A life is down: it is remembered for a while.
-    fn bury(&mut self, life: Life) {
-        let Some(state) = self.swim.state(life.id()) else {
+    /// Adds a tombstone for an incarnation that is down.
+    fn bury(&mut self, node: SwimId) {
+        let Some(state) = self.swim.state(node.id()) else {
             return;
         };
-        if is_active(state) || *state.id() != life {
+        if is_active(state) || *state.id() != node {
             return;
         }
-        // A former life of this very node is not to be called either.
-        let left = state.incarnation() == LEFT || life.id() == self.swim.life().id();
-        self.lives.learned += 1;
-        if let Some(oldest) = self.tombs.bury(self.now, life.0, left) {
-            self.lives.note(Lived::of(oldest));
+        // A former incarnation of this node counts as having left, so that it is never contacted.
+        let left = state.incarnation() == LEFT || node.id() == self.swim.identity().id();
+        self.incarnations.learned += 1;
+        if let Some(oldest) = self.tombs.bury(self.now, node.0, left) {
+            self.incarnations.note(NodeEpoch::of(oldest));
             self.swim.forget(self.now, oldest);
         }
     }
 
-    /// Brings what is known about nodes in line with what SWIM decided.
-    fn reconcile(&mut self, touched: &BTreeMap<NodeId, Option<Life>>) {
-        for &life in touched.values().flatten() {
-            self.on_active(life);
+    /// Brings the registry in line with SWIM's decisions.
+    fn reconcile(&mut self, touched: &BTreeMap<NodeId, Option<SwimId>>) {
+        for &node in touched.values().flatten() {
+            self.on_active(node);
         }
         if touched.values().all(Option::is_some) {
             return;
         }
-        let is_unsure = |state: &&SwimMember<Life>| touched.get(&state.id().id()) == Some(&None);
+        let is_unsure = |state: &&SwimMember<SwimId>| touched.get(&state.id().id()) == Some(&None);
         let states: Vec<_> = self.swim.states().filter(is_unsure).cloned().collect();
         for state in states {
             if is_active(&state) {
                 self.on_active(*state.id());
-            } else if state.id().id() != self.swim.life().id() {
+            } else if state.id().id() != self.swim.identity().id() {
                 self.lose(state.id().0, state.incarnation() == LEFT);
             }
         }
     }
 
-    /// A node is a member in this life.
-    fn on_active(&mut self, life: Life) {
-        let id = life.id();
-        if id == self.swim.life().id() {
+    /// This incarnation is a member.
+    fn on_active(&mut self, node: SwimId) {
+        let id = node.id();
+        if id == self.swim.identity().id() {
             return;
         }
         self.tombs.remove(id);
         self.peers.end_hail(id);
-        if self.live_epoch(id) == Some(life.epoch()) {
+        if self.live_epoch(id) == Some(node.epoch()) {
             return;
         }
-        self.lives.learned += 1;
+        self.incarnations.learned += 1;
         let until = self.now + self.tempo.probe_period * MEETING_PROBES;
         self.peers.expect(self.now, id, until);
-        let (epoch, version) = (life.epoch(), 1);
+        let (epoch, version) = (node.epoch(), 1);
         let stamp = Stamp { epoch, version };
         self.wants.add_vital(self.now, Entry { id, stamp });
     }
@@ -123,14 +123,14 @@ impl Membership {
         }
     }
 
-    /// Tells others of a suspicion that is confirmed by one more node.
+    /// Gossips a suspicion that has one more accuser.
     pub(crate) fn spread_doubt(&mut self, doubt: &Doubt) {
         self.gossip.push_doubt(self.now, doubt);
     }
 
     /// Sends one of SWIM's packets, with news if it goes to a live member.
-    fn forward(&mut self, to: Life, swim: &Bytes) {
-        if to.id() == self.swim.life().id() {
+    fn forward(&mut self, to: SwimId, swim: &Bytes) {
+        if to.id() == self.swim.identity().id() {
             return;
         }
         if let Some((other, swim)) = self.instead_of_waking(to, swim) {
@@ -149,27 +149,27 @@ impl Membership {
         });
     }
 
-    /// Gossip for a peer whose link rests is as good for one whose link is awake.
-    fn instead_of_waking(&mut self, to: Life, swim: &Bytes) -> Option<(Life, Bytes)> {
+    /// Redirects gossip from a peer whose link is idle-closed to a peer whose link is open.
+    fn instead_of_waking(&mut self, to: SwimId, swim: &Bytes) -> Option<(SwimId, Bytes)> {
         if !self.peers.spares(to.id()) {
             return None;
         }
         let other = self.peers.any(&mut self.rng, None)?;
-        let other = Life(self.registry.member(other)?.record.identity);
+        let other = SwimId(self.registry.member(other)?.record.identity);
         Some((other, Bytes::from(gossip_for(swim, other)?)))
     }
 
-    /// A life with the address that the node itself gives, if its record is known.
-    fn reachable(&self, life: Life) -> Identity {
+    /// The identity with the address from the node's own record, if that is known.
+    fn reachable(&self, node: SwimId) -> Identity {
         let member = self
             .registry
-            .member(life.id())
+            .member(node.id())
             .map(|member| member.record.identity);
         member
-            .filter(|identity| identity.epoch == life.epoch())
-            .unwrap_or(life.0)
+            .filter(|identity| identity.epoch == node.epoch())
+            .unwrap_or(node.0)
     }
 }
 
-/// For so many periods of a probe, a member to which there has been no link yet cannot fail one.
+/// The grace period, in probe periods, in which a member that has never had a link cannot fail a probe.
 const MEETING_PROBES: u32 = 3;

@@ -1,4 +1,4 @@
-//! What is done about members that are suspect: they are told so, others are asked about them, and what they refuted is passed on.
+//! Handling of suspects: they are notified, other members are asked about them, and their refutations are forwarded.
 
 use std::time::Duration;
 
@@ -8,21 +8,21 @@ use rand::rngs::ChaCha8Rng;
 
 use crate::canary::planted;
 use crate::codec::{Parsed, packet};
-use crate::life::Life;
+use crate::id::SwimId;
 use crate::membership::Membership;
 use crate::random::sample;
 use crate::swim::is_active;
 use crate::{Event, Liveness, NodeId, Output};
 
-/// How often suspicions are looked at, while there is a doubt; more often where a probe has less time.
+/// How often suspicions are checked while there are any; more often if the probe timeout is shorter.
 const WATCH_PERIOD: Duration = Duration::from_millis(250);
-/// So many suspects another member is asked about at once.
+/// The most suspects that another member is asked about at once.
 const ASKED_MAX: usize = 8;
-/// If all have a link to a suspect, so many who do not accuse it tell it each time, on average.
+/// How many members beside its accusers notify a suspect per check, on average, if all have a link to it.
 const TELLERS: usize = 8;
 
 impl Membership {
-    /// Compares SWIM's suspicions with what was reported, if there is a doubt.
+    /// Reports changes of SWIM's suspicions and follows up on the suspects, if a check is due.
     pub(crate) fn watch(&mut self) {
         if !self.swim.in_doubt() || self.next_watch > self.now {
             return;
@@ -51,35 +51,36 @@ impl Membership {
         self.challenge(suspects);
     }
 
-    /// Asks another member about those who are suspect here.
+    /// Asks another member about this node's suspects.
     ///
-    /// SWIM tells each news a few times and then no more.
-    /// Where links are dead and not known to be, a refutation may stop on its way here, and what this node tells the suspect itself does not arrive; but some neighbour knows of it, or will, since it asks too.
-    fn ask_about_suspects(&mut self, suspects: &[SwimMember<Life>]) {
+    /// SWIM gossips each update only a few times.
+    /// If links have failed unnoticed, a refutation may not reach this node, and this node's own notice may not reach the suspect.
+    /// Some neighbour knows of the refutation, or will learn of it, because it asks too.
+    fn ask_about_suspects(&mut self, suspects: &[SwimMember<SwimId>]) {
         if suspects.is_empty() || planted!(NobodyAsked) {
             return;
         }
         let peers = &self.peers;
         let place = |id| suspects.binary_search_by_key(&id, |suspect| suspect.id().id());
         let suits = |id| !peers.spares(id) && place(id).is_err();
-        // Every other time the one that spoke last: while most links are dead, it may be the only one that can answer.
+        // Half of the time, asks the peer that was heard last: while most links are dead, it may be the only one that can answer.
         let heard = self
             .heard
             .filter(|&id| suits(id) && self.rng.random_bool(0.5));
         let asked = heard.or_else(|| self.registry.draw(&mut self.rng, 1, suits).pop());
         let asked = asked.and_then(|asked| self.registry.member(asked));
-        if let Some(asked) = asked.map(|asked| Life(asked.record.identity)) {
+        if let Some(asked) = asked.map(|asked| SwimId(asked.record.identity)) {
             let about = sample(&mut self.rng, suspects.iter().cloned(), ASKED_MAX);
             self.send_updates(asked, &about);
         }
     }
 
-    /// Tells those who are suspect so, until they answer.
+    /// Notifies the suspects, until they refute.
     ///
     /// In plain SWIM one rumour has to reach the suspect and another one has to come back; with loss one of them sometimes does not.
     /// (The "buddy system" of Dadgar, Phillips, Currey: "Lifeguard: Local Health Awareness for More Accurate Failure Detection", 2017, section IV-C.)
-    /// Whoever accuses a member may do so because the link between the two is dead, so that some of the others tell it too.
-    fn challenge(&mut self, suspects: Vec<SwimMember<Life>>) {
+    /// The link between an accuser and the suspect may be dead, so some other members notify the suspect too.
+    fn challenge(&mut self, suspects: Vec<SwimMember<SwimId>>) {
         for suspect in suspects {
             let to = *suspect.id();
             if self.swim.suspects(to.id()) || self.is_teller(to.id()) {
@@ -88,31 +89,31 @@ impl Membership {
         }
     }
 
-    /// Tells a suspect that has just spoken: of all links, this is one that works.
-    pub(crate) fn tell_if_suspect(&mut self, life: Life) {
+    /// Notifies a suspect that has just sent a packet, because this link evidently works.
+    pub(crate) fn tell_if_suspect(&mut self, node: SwimId) {
         let doubted = self.swim.in_doubt() && !planted!(NobodyTold);
-        let state = doubted.then(|| self.swim.state(life.id())).flatten();
-        let state = state.filter(|state| *state.id() == life && state.state() == State::Suspect);
+        let state = doubted.then(|| self.swim.state(node.id())).flatten();
+        let state = state.filter(|state| *state.id() == node && state.state() == State::Suspect);
         if let Some(suspect) = state.cloned() {
-            self.tell_suspect(life, suspect);
+            self.tell_suspect(node, suspect);
         }
     }
 
-    fn tell_suspect(&mut self, to: Life, suspect: SwimMember<Life>) {
-        // The answer counts by its incarnation, whether a probe has this number or not.
-        let swim = packet(self.swim.life(), to, Message::Ping(0), &[suspect]);
+    fn tell_suspect(&mut self, to: SwimId, suspect: SwimMember<SwimId>) {
+        // The answer refutes by its incarnation number, so the probe number does not matter.
+        let swim = packet(self.swim.identity(), to, Message::Ping(0), &[suspect]);
         self.send_swim(to, &swim);
     }
 
-    /// Whether it falls to this node to tell a member that others suspect.
+    /// Draws whether this node notifies a member that other nodes suspect.
     fn is_teller(&mut self, suspect: NodeId) -> bool {
         let members = self.registry.len().max(1);
         let drawn = |rng: &mut ChaCha8Rng| rng.random_range(0..members) < TELLERS;
         self.peers.is_connected(suspect) && !planted!(NobodyTold) && drawn(&mut self.rng)
     }
 
-    /// Tells whoever suspects members so that have refuted it since.
-    pub(crate) fn answer_suspicions(&mut self, src: Life, parsed: &Parsed<'_>) {
+    /// Sends the refutations of any outdated suspicions in a packet back to its sender.
+    pub(crate) fn answer_suspicions(&mut self, src: SwimId, parsed: &Parsed<'_>) {
         let suspects = parsed.updates.iter();
         let refuted = suspects
             .filter(|update| update.state() == State::Suspect)
@@ -127,9 +128,9 @@ impl Membership {
         }
     }
 
-    /// Whom the packet names as suspects.
+    /// Notes the suspicions in a packet, of this node or of others.
     pub(crate) fn notice_suspicions(&mut self, parsed: &Parsed<'_>) {
-        let own = self.swim.life();
+        let own = self.swim.identity();
         let suspects = parsed.updates.iter();
         for update in suspects.filter(|update| update.state() == State::Suspect) {
             if *update.id() == own {

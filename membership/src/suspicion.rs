@@ -1,8 +1,8 @@
-//! Suspicions that this node will make true unless they are refuted, and who shares them.
+//! This node's suspicions, which end in a declaration of failure unless they are refuted, and their confirmations.
 //!
 //! A suspicion starts long and gets shorter with every other node that comes to it by its own probes (Dadgar, Phillips, Currey: "Lifeguard: Local Health Awareness for More Accurate Failure Detection", 2017, section IV-B): a node that alone cannot reach a member is likely to be at fault itself.
-//! Those who share a suspicion are gossiped as a [`Doubt`], so that confirmations get around as fast as any news.
-//! Nothing is kept about a member that nobody suspects.
+//! The accusers are gossiped as a [`Doubt`], so that confirmations spread as fast as any rumour.
+//! Nothing is kept about a member that is not suspected.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use foca::{Incarnation, Timer};
 use serde::{Deserialize, Serialize};
 
 use crate::canary::planted;
-use crate::life::Life;
+use crate::id::SwimId;
 use crate::{Epoch, NodeId, Time};
 
 /// How many confirmations make a suspicion as short as it gets (Lifeguard's K).
 pub(crate) const CONFIRMATIONS_MAX: usize = 3;
-/// By how many times the longest suspicion is longer yet at a node that hears nobody.
+/// The factor by which a suspicion may last longer still at a node that receives nothing.
 const UNHEARD: u32 = 2;
 /// How many accusers are named: the first, and those that confirm it.
 const ACCUSERS_MAX: usize = CONFIRMATIONS_MAX + 1;
 
-/// Who suspects a member by its own probes.
+/// The nodes whose own probes of a member failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Doubt {
     pub(crate) id: NodeId,
@@ -33,28 +33,28 @@ pub(crate) struct Doubt {
 
 /// A suspicion of this node's own.
 struct Suspicion {
-    life: Life,
+    node: SwimId,
     incarnation: Incarnation,
     since: Time,
     due: Time,
-    /// However little this node hears, it comes true by then.
+    /// The suspicion expires by this time even if this node receives nothing.
     latest: Time,
-    timer: Timer<Life>,
+    timer: Timer<SwimId>,
 }
 
 /// How long a suspicion lasts.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Patience {
-    /// With all the confirmations there can be.
+    /// With all possible confirmations.
     pub(crate) least: Duration,
-    /// Without any.
+    /// Without any confirmation.
     pub(crate) most: Duration,
     /// How many confirmations there can be.
     pub(crate) confirmations: usize,
 }
 
 impl Patience {
-    /// How long a suspicion lasts that so many others share.
+    /// How long a suspicion with this many confirmations lasts.
     fn after(&self, confirmations: usize) -> Duration {
         /// In hundredths: 1 - log(c + 1) / log(k + 1) for c of k confirmations; integers, because logarithms of floats differ between machines.
         const LEFT: [&[u32]; CONFIRMATIONS_MAX + 1] =
@@ -70,60 +70,60 @@ impl Patience {
 pub(crate) struct Suspicions {
     own: BTreeMap<NodeId, Suspicion>,
     doubts: BTreeMap<NodeId, Doubt>,
-    /// Nothing comes true before, as long as it may be put off.
+    /// No suspicion expires before this time, unless it has reached its `latest`.
     not_before: Time,
-    /// When the first suspicion of its own is over; it is asked for with every packet.
+    /// When the first of this node's suspicions expires; cached, because it is read for every packet.
     first_due: Option<Time>,
 }
 
 impl Suspicions {
-    /// This node suspects a member by its own probe: `timer` is to run when nothing refutes it.
+    /// This node's probe of a member failed: `timer` runs unless the member refutes.
     ///
-    /// Gives the doubt to be told, if it is news.
+    /// Returns the doubt to gossip, if it is news.
     pub(crate) fn accuse(
         &mut self,
         now: Time,
         me: NodeId,
-        timer: Timer<Life>,
+        timer: Timer<SwimId>,
         patience: Patience,
     ) -> Option<Doubt> {
         let Timer::ChangeSuspectToDown {
-            member_id: life,
+            member_id: node,
             incarnation,
             ..
         } = timer
         else {
             return None;
         };
-        let known = self.own.get(&life.id());
-        if known.is_some_and(|known| known.life == life && known.incarnation >= incarnation) {
+        let known = self.own.get(&node.id());
+        if known.is_some_and(|known| known.node == node && known.incarnation >= incarnation) {
             return None;
         }
         let suspicion = Suspicion {
-            life,
+            node,
             incarnation,
             since: now,
             due: now + patience.most,
             latest: now + patience.most * UNHEARD,
             timer,
         };
-        self.own.insert(life.id(), suspicion);
+        self.own.insert(node.id(), suspicion);
         let doubt = Doubt {
-            id: life.id(),
-            epoch: life.epoch(),
+            id: node.id(),
+            epoch: node.epoch(),
             incarnation,
             accusers: vec![me.head()],
         };
         let news = self.add(doubt);
-        self.shorten(life.id(), me, patience);
+        self.shorten(node.id(), me, patience);
         self.find_first_due();
         news
     }
 
-    /// Suspects a member as if everyone had confirmed it.
-    pub(crate) fn believe(&mut self, now: Time, timer: Timer<Life>, patience: Patience) {
+    /// Suspects a member as if the suspicion were fully confirmed.
+    pub(crate) fn believe(&mut self, now: Time, timer: Timer<SwimId>, patience: Patience) {
         let Timer::ChangeSuspectToDown {
-            member_id: life,
+            member_id: node,
             incarnation,
             ..
         } = timer
@@ -131,18 +131,18 @@ impl Suspicions {
             return;
         };
         let suspicion = Suspicion {
-            life,
+            node,
             incarnation,
             since: now,
             due: now + patience.least,
             latest: now + patience.most * UNHEARD,
             timer,
         };
-        self.own.insert(life.id(), suspicion);
+        self.own.insert(node.id(), suspicion);
         self.find_first_due();
     }
 
-    /// Whether nothing in this doubt is news; most of what is gossiped was heard before.
+    /// Whether this doubt holds no news, as is true of most gossip.
     pub(crate) fn knows(&self, doubt: &Doubt) -> bool {
         self.doubts.get(&doubt.id).is_some_and(|known| {
             (known.epoch, known.incarnation) == (doubt.epoch, doubt.incarnation)
@@ -154,7 +154,7 @@ impl Suspicions {
         })
     }
 
-    /// Someone has a doubt; gives what is known of it by now, if that is news.
+    /// Merges a peer's doubt; returns the result if it is news.
     pub(crate) fn hear(&mut self, me: NodeId, doubt: Doubt, patience: Patience) -> Option<Doubt> {
         let id = doubt.id;
         let news = self.add(doubt)?;
@@ -189,33 +189,33 @@ impl Suspicions {
         (known.accusers.len() > before).then(|| known.clone())
     }
 
-    /// Counts anew who shares a suspicion.
+    /// Recounts the confirmations of a suspicion.
     fn shorten(&mut self, id: NodeId, me: NodeId, patience: Patience) {
         let (Some(own), Some(doubt)) = (self.own.get_mut(&id), self.doubts.get(&id)) else {
             return;
         };
-        let same = (doubt.epoch, doubt.incarnation) == (own.life.epoch(), own.incarnation);
+        let same = (doubt.epoch, doubt.incarnation) == (own.node.epoch(), own.incarnation);
         if same && !planted!(ConfirmationsIgnored) {
             let others = doubt.accusers.iter().filter(|head| **head != me.head());
             let due = own.since + patience.after(others.count());
-            // What confirms it may have waited for long, and the answer may be right behind it.
+            // The confirmation may have been delayed, and the refutation may be right behind it.
             let earliest = self.not_before.min(own.latest);
             own.due = own.due.min(due.max(earliest));
         }
     }
 
-    /// Whether this node suspects this life in this incarnation, or a later one.
-    pub(crate) fn is_accused(&self, life: Life, incarnation: Incarnation) -> bool {
-        let own = self.own.get(&life.id());
-        own.is_some_and(|own| own.life == life && own.incarnation >= incarnation)
+    /// Whether this node suspects `node` at this SWIM incarnation number or a later one.
+    pub(crate) fn is_accused(&self, node: SwimId, incarnation: Incarnation) -> bool {
+        let own = self.own.get(&node.id());
+        own.is_some_and(|own| own.node == node && own.incarnation >= incarnation)
     }
 
-    /// Whether this node suspects any life of that node.
+    /// Whether this node suspects any incarnation of that node.
     pub(crate) fn accuses(&self, id: NodeId) -> bool {
         self.own.contains_key(&id)
     }
 
-    /// When the first suspicion is over.
+    /// When the first suspicion expires.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.first_due
     }
@@ -224,17 +224,17 @@ impl Suspicions {
         self.first_due = self.own.values().map(|own| own.due).min();
     }
 
-    /// The timer of a suspicion that is over at this moment.
-    pub(crate) fn take_due(&mut self, now: Time) -> Option<Timer<Life>> {
+    /// The timer of a suspicion that has expired.
+    pub(crate) fn take_due(&mut self, now: Time) -> Option<Timer<SwimId>> {
         self.first_due.filter(|due| *due <= now)?;
         let due = self.own.values().find(|own| own.due <= now)?;
-        let id = due.life.id();
+        let id = due.node.id();
         let over = self.own.remove(&id);
         self.find_first_due();
         over.map(|own| own.timer)
     }
 
-    /// For so long this process did not run.
+    /// Postpones all suspicions by the time for which this process did not run.
     pub(crate) fn put_off(&mut self, late: Duration) {
         for own in self.own.values_mut() {
             own.since = own.since + late;
@@ -244,7 +244,7 @@ impl Suspicions {
         self.find_first_due();
     }
 
-    /// This node hears nobody, or has not until now: nothing comes true before `until`, as long as it may be put off.
+    /// Postpones all suspicions to `until`, but not beyond their `latest`, because this node has not been receiving anything.
     pub(crate) fn wait_until(&mut self, until: Time) {
         if !planted!(ConfirmedAtOnce) {
             self.not_before = until;
@@ -260,19 +260,19 @@ impl Suspicions {
         self.own.len()
     }
 
-    /// Keeps what is said of members that are still suspect in the incarnation that `suspect` gives.
-    pub(crate) fn retain(&mut self, suspect: impl Fn(NodeId) -> Option<(Life, Incarnation)>) {
+    /// Keeps only the entries of members that are still suspect at the incarnation number that `suspect` returns.
+    pub(crate) fn retain(&mut self, suspect: impl Fn(NodeId) -> Option<(SwimId, Incarnation)>) {
         self.own.retain(|id, own| {
-            suspect(*id).is_some_and(|(life, at)| life == own.life && at == own.incarnation)
+            suspect(*id).is_some_and(|(node, at)| node == own.node && at == own.incarnation)
         });
         self.doubts.retain(|id, doubt| {
             suspect(*id)
-                .is_some_and(|(life, at)| life.epoch() == doubt.epoch && at <= doubt.incarnation)
+                .is_some_and(|(node, at)| node.epoch() == doubt.epoch && at <= doubt.incarnation)
         });
         self.find_first_due();
     }
 
-    /// The suspicions of a former life of this node's are void.
+    /// Drops this node's suspicions, which belong to its former incarnation.
     pub(crate) fn clear_own(&mut self) {
         self.own.clear();
         self.first_due = None;
@@ -290,16 +290,16 @@ mod tests {
         NodeId::from_bytes([number; 32])
     }
 
-    fn timer(number: u8, incarnation: Incarnation) -> Timer<Life> {
+    fn timer(number: u8, incarnation: Incarnation) -> Timer<SwimId> {
         Timer::ChangeSuspectToDown {
-            member_id: life(number),
+            member_id: node(number),
             incarnation,
             token: 0,
         }
     }
 
-    fn life(number: u8) -> Life {
-        Life(Identity {
+    fn node(number: u8) -> SwimId {
+        SwimId(Identity {
             id: id(number),
             epoch: Epoch(1),
             addr: ([10, 0, 0, number], 7400).into(),
@@ -332,7 +332,7 @@ mod tests {
         );
         assert_eq!([0, 1, 2].map(|c| lasts(2, c)), [18_000, 8_550, 3_000]);
         assert_eq!([0, 1].map(|c| lasts(1, c)), [18_000, 3_000]);
-        assert_eq!(lasts(0, 0), 3_000, "nobody else is left to confirm it");
+        assert_eq!(lasts(0, 0), 3_000, "no other node can confirm it");
     }
 
     #[test]
@@ -369,8 +369,8 @@ mod tests {
         suspicions.accuse(Time::ZERO, me, timer(9, 1), patience(3));
         assert_eq!(suspicions.deadline(), Some(Time::from_millis(18_000)));
         assert_eq!(suspicions.hear(me, doubt(0, &[5]), patience(3)), None);
-        assert!(suspicions.is_accused(life(9), 1) && !suspicions.is_accused(life(9), 2));
-        suspicions.retain(|_| Some((life(9), 2)));
+        assert!(suspicions.is_accused(node(9), 1) && !suspicions.is_accused(node(9), 2));
+        suspicions.retain(|_| Some((node(9), 2)));
         assert_eq!((suspicions.deadline(), suspicions.doubts.len()), (None, 0));
     }
 
@@ -393,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn who_hears_nobody_waits_and_not_for_ever() {
+    fn a_node_that_receives_nothing_waits_but_not_for_ever() {
         let (mut suspicions, me) = (Suspicions::default(), id(1));
         suspicions.accuse(Time::ZERO, me, timer(9, 0), patience(3));
         suspicions.wait_until(Time::from_millis(1_000));

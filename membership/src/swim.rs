@@ -1,10 +1,8 @@
-//! SWIM, with our time and our randomness.
+//! SWIM, driven by the caller's clock and a seeded generator.
 //!
 //! `foca` decides who is alive; it asks for packets to be sent and for timers, and says what changed.
 //! All of that is collected in [`Effects`], so that nothing happens while `foca` runs.
 //! No error of `foca` stops anything: it means that one packet or one step of a probe was lost, which SWIM survives.
-
-mod accusations;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,36 +14,36 @@ use foca::{
 };
 use rand::rngs::ChaCha8Rng;
 
+use crate::canary::planted;
 use crate::codec::{PacketCodec, packet, ping_number};
-use crate::health::Health;
-use crate::life::Life;
+use crate::health::{Health, Probe};
+use crate::id::SwimId;
 use crate::peers::Peers;
-use crate::probe::Probe;
 use crate::suspicion::{Doubt, Suspicions};
 use crate::tempo::Tempo;
 use crate::{Identity, NodeId, Time};
 
-/// The incarnation of a member that left by its own will.
+/// The SWIM incarnation number of a member that left gracefully.
 ///
-/// Down wins over whatever was known, with any incarnation; so the incarnation can say why, and says it wherever the update spreads.
+/// `Down` overrides every state regardless of the number, so the number is free to carry the reason wherever the update spreads.
 pub(crate) const LEFT: foca::Incarnation = foca::Incarnation::MAX;
 
-/// What `foca` wants done, and whom it changed its mind about.
+/// The actions that `foca` requests, and the members whose state it changed.
 #[derive(Default)]
 pub(crate) struct Effects {
     /// Packets to send.
-    pub(crate) sends: Vec<(Life, Bytes)>,
-    /// Lives that are down from here on.
-    pub(crate) downs: Vec<Life>,
-    /// Nodes whose state may have changed, with the life in which they are up if `foca` said so.
-    pub(crate) touched: BTreeMap<NodeId, Option<Life>>,
-    /// The own new life, if the old one was declared down.
-    pub(crate) renewed: Option<Life>,
-    /// Suspicions of this node's own, which others are to hear of.
+    pub(crate) sends: Vec<(SwimId, Bytes)>,
+    /// Incarnations that were declared down.
+    pub(crate) downs: Vec<SwimId>,
+    /// Nodes whose state may have changed, each with its incarnation if `foca` reported it as up.
+    pub(crate) touched: BTreeMap<NodeId, Option<SwimId>>,
+    /// This node's next incarnation, if the previous one was declared down.
+    pub(crate) renewed: Option<SwimId>,
+    /// This node's own suspicions, to be gossiped.
     pub(crate) doubts: Vec<Doubt>,
     /// Whether the last active member was lost.
     pub(crate) idle: bool,
-    timers: Vec<(Duration, Timer<Life>)>,
+    timers: Vec<(Duration, Timer<SwimId>)>,
 }
 
 impl Effects {
@@ -60,56 +58,56 @@ impl Effects {
     }
 }
 
-impl Runtime<Life> for Effects {
-    fn notify(&mut self, notification: Notification<'_, Life>) {
+impl Runtime<SwimId> for Effects {
+    fn notify(&mut self, notification: Notification<'_, SwimId>) {
         match notification {
-            Notification::MemberUp(life) => {
-                self.touched.insert(life.id(), Some(*life));
+            Notification::MemberUp(node) => {
+                self.touched.insert(node.id(), Some(*node));
             }
-            Notification::MemberDown(life) | Notification::Rename(_, life) => {
-                self.touched.insert(life.id(), None);
+            Notification::MemberDown(node) | Notification::Rename(_, node) => {
+                self.touched.insert(node.id(), None);
             }
-            Notification::Rejoin(life) => self.renewed = Some(*life),
+            Notification::Rejoin(node) => self.renewed = Some(*node),
             Notification::Idle => self.idle = true,
             Notification::Active | Notification::Defunct => {}
         }
     }
 
-    fn send_to(&mut self, to: Life, data: &[u8]) {
+    fn send_to(&mut self, to: SwimId, data: &[u8]) {
         self.sends.push((to, Bytes::copy_from_slice(data)));
     }
 
-    fn submit_after(&mut self, timer: Timer<Life>, after: Duration) {
+    fn submit_after(&mut self, timer: Timer<SwimId>, after: Duration) {
         match timer {
-            Timer::RemoveDown(life) => self.downs.push(life),
+            Timer::RemoveDown(node) => self.downs.push(node),
             timer => self.timers.push((after, timer)),
         }
     }
 }
 
-type Inner = Foca<Life, PacketCodec, ChaCha8Rng, NoCustomBroadcast>;
+type Inner = Foca<SwimId, PacketCodec, ChaCha8Rng, NoCustomBroadcast>;
 
 /// One node's SWIM.
 pub(crate) struct Swim {
     foca: Inner,
     tempo: Tempo,
     /// Ordered by deadline, then by order of submission.
-    timers: BTreeMap<(Time, u64), Timer<Life>>,
+    timers: BTreeMap<(Time, u64), Timer<SwimId>>,
     submitted: u64,
     /// The timer token that `foca` accepts; timers with another one are dead.
     token: foca::TimerToken,
     effects: Effects,
     health: Health,
     suspicions: Suspicions,
-    /// When something came from another node last.
+    /// When the last packet or frame arrived.
     heard_at: Time,
     /// The last probe.
     probing: Option<Probe>,
-    /// The least incarnation in which an accusation of this node would be news.
+    /// The lowest SWIM incarnation number at which this node has not been accused yet.
     unrefuted: Incarnation,
-    /// The next round of gossip and when it is due, as long as there is nothing to tell.
-    resting: Option<(Time, Timer<Life>)>,
-    /// When there was nothing to tell last.
+    /// The timer of the next gossip round, held back while there is nothing to gossip.
+    paused_gossip: Option<(Time, Timer<SwimId>)>,
+    /// When the gossip backlog was last empty.
     told_at: Time,
     transmissions: u8,
     /// Whether a member may have become suspect, or may have stopped being it.
@@ -122,7 +120,7 @@ impl Swim {
         Swim {
             transmissions: config.max_transmissions.get(),
             foca: Foca::with_custom_broadcast(
-                Life(identity),
+                SwimId(identity),
                 config,
                 rng,
                 PacketCodec,
@@ -138,14 +136,14 @@ impl Swim {
             heard_at: Time::ZERO,
             probing: None,
             unrefuted: 0,
-            resting: None,
+            paused_gossip: None,
             told_at: Time::ZERO,
             doubt: false,
         }
     }
 
-    /// The own life.
-    pub(crate) fn life(&self) -> Life {
+    /// This node's identity.
+    pub(crate) fn identity(&self) -> SwimId {
         *self.foca.identity()
     }
 
@@ -160,7 +158,7 @@ impl Swim {
         Time::first_of([timer, self.suspicions.deadline()])
     }
 
-    /// What is to be done since the last call, if there is anything.
+    /// The effects since the last call, if there are any.
     pub(crate) fn take_effects(&mut self) -> Option<Effects> {
         (!self.effects.is_empty()).then(|| std::mem::take(&mut self.effects))
     }
@@ -171,71 +169,71 @@ impl Swim {
     }
 
     /// Lets `foca` know about members.
-    pub(crate) fn apply(&mut self, now: Time, members: impl IntoIterator<Item = Member<Life>>) {
+    pub(crate) fn apply(&mut self, now: Time, members: impl IntoIterator<Item = Member<SwimId>>) {
         self.attempt(now, |foca, effects| {
             foca.apply_many(members.into_iter(), true, effects)
         });
     }
 
-    /// Lets `foca` know about a member of which the others hear in another way.
-    pub(crate) fn admit(&mut self, now: Time, life: Life) {
+    /// Adds a member without gossiping it, because its record announces it.
+    pub(crate) fn admit(&mut self, now: Time, node: SwimId) {
         self.attempt(now, |foca, effects| {
-            foca.apply_many(std::iter::once(Member::alive(life)), false, effects)
+            foca.apply_many(std::iter::once(Member::alive(node)), false, effects)
         });
     }
 
-    /// Asks a node to take this one in.
+    /// Asks a node to admit this one.
     pub(crate) fn announce(&mut self, now: Time, to: Identity) {
-        self.attempt(now, |foca, effects| foca.announce(Life(to), effects));
+        self.attempt(now, |foca, effects| foca.announce(SwimId(to), effects));
     }
 
-    /// Goes on in another life.
-    pub(crate) fn change_life(&mut self, now: Time, life: Life) {
-        self.attempt(now, |foca, effects| foca.change_identity(life, effects));
-        self.effects.renewed = Some(life);
+    /// Continues in another incarnation.
+    pub(crate) fn change_identity(&mut self, now: Time, node: SwimId) {
+        self.attempt(now, |foca, effects| foca.change_identity(node, effects));
+        self.effects.renewed = Some(node);
     }
 
-    /// Takes up probing after the life changed, which `foca` puts off until a packet arrives.
+    /// Resumes probing after a change of identity, which `foca` puts off until a packet arrives.
     pub(crate) fn reconnect(&mut self, now: Time) {
         self.unrefuted = 0;
         self.apply(now, []);
     }
 
-    /// Whatever changed before has been told as often as it is.
+    /// The time before which every update has been gossiped in full.
     pub(crate) fn told_at(&self) -> Time {
         self.told_at
     }
 
-    /// Forgets that a life is down.
-    pub(crate) fn forget(&mut self, now: Time, life: Identity) {
+    /// Forgets that an incarnation is down.
+    pub(crate) fn forget(&mut self, now: Time, node: Identity) {
         self.attempt(now, |foca, effects| {
-            foca.handle_timer(Timer::RemoveDown(Life(life)), effects)
+            foca.handle_timer(Timer::RemoveDown(SwimId(node)), effects)
         });
     }
 
     /// All that `foca` knows: active members and those that are down.
-    pub(crate) fn states(&self) -> impl Iterator<Item = &Member<Life>> {
+    pub(crate) fn states(&self) -> impl Iterator<Item = &Member<SwimId>> {
         self.foca.iter_membership_state()
     }
 
     /// What `foca` knows about one node.
-    pub(crate) fn state(&self, id: NodeId) -> Option<&Member<Life>> {
+    pub(crate) fn state(&self, id: NodeId) -> Option<&Member<SwimId>> {
         self.states().find(|member| member.id().id() == id)
     }
 
-    /// Says whether there is a doubt from here on.
+    /// Sets the flag that [`Swim::in_doubt`] returns.
     pub(crate) fn set_doubt(&mut self, doubt: bool) {
         self.doubt = doubt;
     }
 
-    /// Whether someone may have become suspect, or may have stopped being it.
+    /// Whether a member may have become suspect, or may have stopped being suspect.
     pub(crate) fn in_doubt(&self) -> bool {
         self.doubt
     }
 
-    /// Runs what is due, given to whom there are links.
+    /// Runs the timers that are due.
     ///
-    /// What is periodic is scheduled anew after `now`, so however late the call comes, every periodic timer runs once.
+    /// Periodic timers are rescheduled from `now`, so each runs once however late the call comes.
     pub(crate) fn on_timeout(&mut self, now: Time, peers: &Peers) {
         while let Some(timer) = self.take_due(now) {
             match timer {
@@ -255,8 +253,8 @@ impl Swim {
         }
     }
 
-    /// A timer that is due, or a suspicion that is over.
-    fn take_due(&mut self, now: Time) -> Option<Timer<Life>> {
+    /// A timer that is due, or that of an expired suspicion.
+    fn take_due(&mut self, now: Time) -> Option<Timer<SwimId>> {
         let timer = self.timers.first_entry();
         match timer.filter(|entry| entry.key().0 <= now) {
             Some(entry) => Some(entry.remove()),
@@ -270,7 +268,7 @@ impl Swim {
     }
 
     /// Ends one probe and begins the next one.
-    fn probe(&mut self, now: Time, timer: Timer<Life>, peers: &Peers) {
+    fn probe(&mut self, now: Time, timer: Timer<SwimId>, peers: &Peers) {
         if let Some(probe) = self.probing.take() {
             self.judge(now, probe, peers);
         }
@@ -284,23 +282,23 @@ impl Swim {
         self.probing = ping.and_then(|(to, bytes)| Some(Probe::new(*to, ping_number(bytes)?)));
     }
 
-    /// What a probe that is over says about this node itself, and whether it says anything about the other one.
+    /// Updates the local health from a finished probe, and excuses a member that has had no time for a link.
     fn judge(&mut self, now: Time, probe: Probe, peers: &Peers) {
         if probe.is_answered() {
             self.health.improve();
-        } else if peers.is_new(probe.life.id(), now) {
-            // `foca` counts it as answered, and so as no failure.
-            let ack = packet(probe.life, self.life(), Message::Ack(probe.number), &[]);
+        } else if peers.is_new(probe.node.id(), now) {
+            // A forged ack makes `foca` count the probe as answered.
+            let ack = packet(probe.node, self.identity(), Message::Ack(probe.number), &[]);
             self.attempt(now, |foca, effects| foca.handle_data(&ack, effects));
         } else if probe.is_own_fault() {
             self.health.worsen();
         }
     }
 
-    /// A member has answered, in a packet that was taken in before.
+    /// A member has answered a probe; `foca` has already seen the packet.
     ///
-    /// If that was the last probe, nobody else is to be asked about it, and no timer is needed for that.
-    pub(crate) fn on_ack(&mut self, now: Time, from: Life, number: ProbeNumber) {
+    /// If that was the current probe, no indirect probe is needed, and its timer is run early to save a wake-up.
+    pub(crate) fn on_ack(&mut self, now: Time, from: SwimId, number: ProbeNumber) {
         let Some(probe) = self
             .probing
             .as_mut()
@@ -309,7 +307,7 @@ impl Swim {
             return;
         };
         probe.answer();
-        let asks = |timer: &Timer<Life>| matches!(timer, Timer::SendIndirectProbe { probed_id, .. } if *probed_id == from);
+        let asks = |timer: &Timer<SwimId>| matches!(timer, Timer::SendIndirectProbe { probed_id, .. } if *probed_id == from);
         let waiting = self.timers.iter().find(|(_, timer)| asks(timer));
         if let Some(&key) = waiting.map(|(key, _)| key)
             && let Some(timer) = self.timers.remove(&key)
@@ -319,14 +317,14 @@ impl Swim {
     }
 
     /// A helper has passed on a member's answer.
-    pub(crate) fn on_forwarded_ack(&mut self, about: Life, number: ProbeNumber) {
+    pub(crate) fn on_forwarded_ack(&mut self, about: SwimId, number: ProbeNumber) {
         let probe = self.probing.as_mut();
         if let Some(probe) = probe.filter(|probe| probe.is_of(about.id(), number)) {
             probe.answer();
         }
     }
 
-    /// A helper says that it was asked.
+    /// A helper confirms the request for an indirect probe.
     pub(crate) fn on_asked(&mut self, number: ProbeNumber) {
         if let Some(probe) = &mut self.probing {
             probe.on_asked(number);
@@ -335,7 +333,7 @@ impl Swim {
 
     /// Shifts all timers by the time for which this process did not run.
     ///
-    /// Who was stopped has not seen the answers of those whom it suspects: it must not declare them down first thing.
+    /// A stalled process has not read the answers of its suspects yet, and must not declare them down as soon as it resumes.
     pub(crate) fn absorb_stall(&mut self, now: Time) {
         let Some(late) = self.deadline().map(|deadline| now.since(deadline)) else {
             return;
@@ -361,8 +359,8 @@ impl Swim {
         }
     }
 
-    /// `foca` schedules the next probe last: an error on the way there must not end all probing.
-    fn keep_probing(&mut self, now: Time, timer: Timer<Life>, error: &Error) {
+    /// `foca` schedules the next probe last, so an earlier error would otherwise end all probing.
+    fn keep_probing(&mut self, now: Time, timer: Timer<SwimId>, error: &Error) {
         let scheduled = self
             .timers
             .values()
@@ -393,7 +391,7 @@ impl Swim {
             match timer {
                 Timer::ProbeRandomMember(token) => self.accept_token(token),
                 Timer::PeriodicGossip(_) => {
-                    self.resting = Some((at, timer));
+                    self.paused_gossip = Some((at, timer));
                     continue;
                 }
                 Timer::ChangeSuspectToDown { .. } => {
@@ -404,51 +402,51 @@ impl Swim {
             }
             let at = match timer {
                 Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } => {
-                    now + self.health.stretch(after)
+                    now + self.health.scale(after)
                 }
                 _ => at,
             };
             self.submit(at, timer);
         }
-        // Its room is used again.
+        // Reuses the vector's capacity.
         self.effects.timers = timers;
         self.resume_gossip(now);
         result
     }
 
-    /// Goes on with the rounds of gossip where they would be without the rest, if there is something to tell.
+    /// Resumes the gossip rounds on their original schedule, if there is something to gossip.
     ///
-    /// `foca` would wake up for every one of them.
+    /// Left to itself, `foca` would wake up for every round, empty ones included.
     fn resume_gossip(&mut self, now: Time) {
         if self.foca.updates_backlog() == 0 {
             self.told_at = now;
             return;
         }
-        if let Some((due, timer)) = self.resting.take() {
+        if let Some((due, timer)) = self.paused_gossip.take() {
             let at = due.in_step(self.tempo.gossip_period, now);
             self.submit(at, timer);
         }
     }
 
-    fn submit(&mut self, at: Time, timer: Timer<Life>) {
+    fn submit(&mut self, at: Time, timer: Timer<SwimId>) {
         self.submitted += 1;
         self.timers.insert((at, self.submitted), timer);
     }
 
-    /// Drops the timers of former tokens, which would otherwise pile up if someone flaps.
+    /// Drops the timers of former tokens, which would otherwise pile up when a member flaps.
     fn accept_token(&mut self, token: foca::TimerToken) {
         if token != self.token {
             self.token = token;
             self.timers
                 .retain(|_, timer| token_of(timer) == Some(token));
-            // Their timers are dead.
+            // The suspicions' timers carry the former token too.
             self.suspicions.clear_own();
-            self.resting = None;
+            self.paused_gossip = None;
         }
     }
 }
 
-fn token_of(timer: &Timer<Life>) -> Option<foca::TimerToken> {
+fn token_of(timer: &Timer<SwimId>) -> Option<foca::TimerToken> {
     match timer {
         Timer::ProbeRandomMember(token)
         | Timer::SendIndirectProbe { token, .. }
@@ -461,8 +459,129 @@ fn token_of(timer: &Timer<Life>) -> Option<foca::TimerToken> {
 }
 
 /// Whether SWIM counts a member in this state as alive.
-pub(crate) fn is_active(member: &Member<Life>) -> bool {
+pub(crate) fn is_active(member: &Member<SwimId>) -> bool {
     member.state() != State::Down
+}
+
+/// How accusations start, spread and end.
+impl Swim {
+    /// Suspects a member that a peer has declared down, as if the suspicion were fully confirmed.
+    pub(crate) fn accuse(&mut self, now: Time, node: SwimId, incarnation: Incarnation) {
+        if self.suspicions.is_accused(node, incarnation) {
+            return;
+        }
+        self.apply(now, [Member::new(node, incarnation, State::Suspect)]);
+        let timer = Timer::ChangeSuspectToDown {
+            member_id: node,
+            incarnation,
+            token: self.token,
+        };
+        let patience = self.tempo.patience(self.active() + 1);
+        self.suspicions.believe(now, timer, patience);
+        self.doubt = true;
+    }
+
+    /// Another node's probe of a member failed; returns the merged doubt if it is news.
+    pub(crate) fn on_doubt(&mut self, now: Time, doubt: Doubt) -> Option<Doubt> {
+        if doubt.id == self.identity().id() {
+            let own = Member::new(self.identity(), doubt.incarnation, State::Suspect);
+            if doubt.epoch == self.identity().epoch() {
+                self.on_accused(doubt.incarnation);
+                self.apply(now, [own]);
+            }
+            return None;
+        }
+        if self.suspicions.knows(&doubt) {
+            return None;
+        }
+        let state = self.state(doubt.id)?;
+        let (node, incarnation) = (*state.id(), state.incarnation());
+        if node.epoch() != doubt.epoch || incarnation > doubt.incarnation || !is_active(state) {
+            return None;
+        }
+        if incarnation < doubt.incarnation || state.state() == State::Alive {
+            self.apply(now, [Member::new(node, doubt.incarnation, State::Suspect)]);
+        }
+        self.doubt = true;
+        let patience = self.tempo.patience(self.active() + 1);
+        self.suspicions.hear(self.identity().id(), doubt, patience)
+    }
+
+    /// A packet or frame arrived.
+    ///
+    /// After a silence this node has missed the answers of its suspects too, so it gives them another round trip.
+    pub(crate) fn on_heard(&mut self, now: Time) {
+        if self.is_deaf(now) {
+            self.suspicions.wait_until(now + self.tempo.probe_rtt);
+        }
+        self.heard_at = now;
+    }
+
+    /// Whether nothing has arrived for so long that this node is likely to be at fault itself.
+    ///
+    /// That does not apply if it suspects every member, because no peer is left to hear from.
+    fn is_deaf(&self, now: Time) -> bool {
+        let silent = now.since(self.heard_at) > self.tempo.silence();
+        silent && self.suspicions.count() < self.active() && !planted!(DeafAccuses)
+    }
+
+    /// A peer suspects this node, which refutes it.
+    pub(crate) fn on_accused(&mut self, incarnation: Incarnation) {
+        if incarnation >= self.unrefuted {
+            self.unrefuted = incarnation.saturating_add(1);
+            self.health.worsen();
+        }
+    }
+
+    /// Forgets the suspicions that were refuted or have expired, and returns all suspects, regardless of the accuser, in the order of their ids.
+    pub(crate) fn take_stock(&mut self) -> Vec<Member<SwimId>> {
+        let suspect = |state: &&Member<SwimId>| state.state() == State::Suspect;
+        let suspects: BTreeMap<NodeId, &Member<SwimId>> = self
+            .foca
+            .iter_membership_state()
+            .filter(suspect)
+            .map(|state| (state.id().id(), state))
+            .collect();
+        self.suspicions.retain(|id| {
+            let state = suspects.get(&id)?;
+            Some((*state.id(), state.incarnation()))
+        });
+        suspects.into_values().cloned().collect()
+    }
+
+    /// Whether this node suspects another one.
+    pub(crate) fn suspects(&self, id: NodeId) -> bool {
+        self.suspicions.accuses(id)
+    }
+
+    /// A probe has failed: `timer` is to run unless the member answers.
+    fn on_probe_failed(&mut self, now: Time, timer: Timer<SwimId>) {
+        // The member may meanwhile have refuted another node's suspicion.
+        if self.is_refuted(&timer) {
+            return;
+        }
+        self.doubt = true;
+        let patience = self.tempo.patience(self.active() + 1);
+        let me = self.identity().id();
+        let doubt = self.suspicions.accuse(now, me, timer, patience);
+        self.effects.doubts.extend(doubt);
+    }
+
+    /// Whether this timer would end a suspicion that was refuted in time.
+    ///
+    /// `foca` leaves such a member alive but still tells it that it is down, and the member would change its incarnation needlessly.
+    fn is_refuted(&self, timer: &Timer<SwimId>) -> bool {
+        let Timer::ChangeSuspectToDown {
+            member_id,
+            incarnation,
+            ..
+        } = timer
+        else {
+            return false;
+        };
+        let suspect = Member::new(*member_id, *incarnation, State::Suspect);
+        self.states().all(|state| *state != suspect)
+    }
 }
 
 #[cfg(test)]
@@ -474,8 +593,8 @@ mod tests {
     use crate::codec::parse;
     use crate::{Epoch, Profile};
 
-    fn life(number: u8) -> Life {
-        Life(Identity {
+    fn node(number: u8) -> SwimId {
+        SwimId(Identity {
             id: NodeId::from_bytes([number; 32]),
             epoch: Epoch(1),
             addr: ([127, 0, 0, 1], 7400 + u16::from(number)).into(),
@@ -483,11 +602,11 @@ mod tests {
     }
 
     #[test]
-    fn who_refutes_every_suspicion_is_never_told_that_it_is_down() {
+    fn a_member_that_refutes_every_suspicion_is_never_told_that_it_is_down() {
         let tempo = Tempo::of(Profile::Local);
-        let mut swim = Swim::new(life(1).0, tempo, ChaCha8Rng::seed_from_u64(1));
+        let mut swim = Swim::new(node(1).0, tempo, ChaCha8Rng::seed_from_u64(1));
         let (mut now, end) = (Time::ZERO, Time::from_millis(60_000));
-        swim.apply(now, [Member::alive(life(2))]);
+        swim.apply(now, [Member::alive(node(2))]);
         let mut suspicions = 0;
         while now < end {
             now = swim.deadline().expect("it probes");
@@ -497,10 +616,10 @@ mod tests {
                 let message = parse(&bytes).expect("well-formed").header.message;
                 assert_ne!(message, Message::TurnUndead, "to {to:?} at {now}");
             }
-            let other = swim.state(life(2).id()).expect("it is a member").clone();
+            let other = swim.state(node(2).id()).expect("it is a member").clone();
             if other.state() == State::Suspect {
                 suspicions += 1;
-                let refuted = Member::new(life(2), other.incarnation() + 1, State::Alive);
+                let refuted = Member::new(node(2), other.incarnation() + 1, State::Alive);
                 swim.apply(now, [refuted]);
             }
         }
@@ -508,18 +627,18 @@ mod tests {
     }
 
     #[test]
-    fn an_accusation_is_news_in_every_life() {
+    fn an_accusation_is_news_in_every_incarnation() {
         let tempo = Tempo::of(Profile::Local);
-        let mut swim = Swim::new(life(1).0, tempo, ChaCha8Rng::seed_from_u64(1));
-        swim.apply(Time::ZERO, [Member::alive(life(2))]);
+        let mut swim = Swim::new(node(1).0, tempo, ChaCha8Rng::seed_from_u64(1));
+        swim.apply(Time::ZERO, [Member::alive(node(2))]);
         swim.on_accused(3);
-        let undead = packet(life(2), life(1), Message::TurnUndead, &[]);
+        let undead = packet(node(2), node(1), Message::TurnUndead, &[]);
         swim.on_packet(Time::ZERO, &undead);
-        assert_eq!(swim.life().epoch(), Epoch(2));
+        assert_eq!(swim.identity().epoch(), Epoch(2));
         swim.reconnect(Time::ZERO);
         let second = Duration::from_secs(1);
-        let before = swim.health.stretch(second);
+        let before = swim.health.scale(second);
         swim.on_accused(0);
-        assert!(swim.health.stretch(second) > before);
+        assert!(swim.health.scale(second) > before);
     }
 }

@@ -1,4 +1,4 @@
-//! How fast everything goes, by profile and size of the mesh.
+//! Periods and timeouts, by profile and size of the mesh.
 
 use std::num::{NonZeroU8, NonZeroUsize};
 use std::time::Duration;
@@ -25,17 +25,17 @@ pub(crate) struct Tempo {
     pub(crate) probe_period: Duration,
     /// How long a direct probe may take before others are asked.
     pub(crate) probe_rtt: Duration,
-    /// How long a suspicion lasts that others confirm, in a mesh of up to ten.
+    /// How long a fully confirmed suspicion lasts, in a mesh of up to ten.
     suspicion: Duration,
-    /// How often news are passed on, as long as there are any.
+    /// The period of gossip rounds, while there are rumours.
     pub(crate) gossip_period: Duration,
-    /// To how many members.
+    /// How many members each round goes to.
     pub(crate) gossip_fanout: usize,
-    /// How often some member is asked whom it knows.
+    /// How often a random member is asked for the members that it knows.
     announce_period: Duration,
     /// How often a digest is exchanged with some connected peer.
     pub(crate) exchange_period: Duration,
-    /// How often members that are down are called.
+    /// How often nodes that are declared down are contacted.
     pub(crate) reach_period: Duration,
 }
 
@@ -87,7 +87,7 @@ impl Tempo {
 
     /// How long a suspicion lasts in a mesh of `size` nodes.
     ///
-    /// Those who may confirm it are neither the suspect nor the first accuser.
+    /// Every node but the suspect and the first accuser can confirm it.
     pub(crate) fn patience(&self, size: usize) -> Patience {
         let least = self.suspicion * suspicion_percent(size) / 100;
         let confirmations = CONFIRMATIONS_MAX.min(size.saturating_sub(2));
@@ -103,7 +103,7 @@ impl Tempo {
         }
     }
 
-    /// After so long without a word from anybody a node doubts that it can hear.
+    /// After this long without any packet, a node suspects its own connectivity.
     ///
     /// Each node is probed once in a period, and probes one other.
     pub(crate) fn silence(&self) -> Duration {
@@ -120,9 +120,9 @@ impl Tempo {
             probe_rtt: self.probe_rtt,
             num_indirect_probes: count(3),
             max_transmissions: NonZeroU8::new(transmissions(size)).expect("at least six"),
-            // Which of these timers run, and when, is for `suspicion` to say.
+            // The `suspicion` module decides which of these timers run, and when.
             suspect_to_down_after: self.patience(size).least,
-            // Whatever `foca` hands out as a timer for this is kept as a tombstone instead.
+            // `foca`'s timers for this are never run; they become tombstones instead.
             remove_down_after: Some(TOMBSTONE_TIME),
             max_packet_size: count(SWIM_BYTES_MAX),
             notify_down_members: true,
@@ -130,7 +130,7 @@ impl Tempo {
                 frequency: self.announce_period,
                 num_members: count(1),
             }),
-            // Members that are down are called by `tombs`, which also works in a mesh of one, and gets rarer with time.
+            // `tombs` contacts the nodes that are down instead: it also works in a mesh of one, and backs off.
             periodic_announce_to_down_members: None,
             periodic_gossip: Some(foca::PeriodicParams {
                 frequency: self.gossip_period,
@@ -140,16 +140,16 @@ impl Tempo {
     }
 }
 
-/// By how much a suspicion that nobody confirms lasts longer (Lifeguard's β; with 6 it found the fewest false alarms).
+/// The factor by which an unconfirmed suspicion lasts longer (Lifeguard's β; with 6 it found the fewest false alarms).
 const UNCONFIRMED: u32 = 6;
 
-/// How long it is remembered that somebody left, and how long one that was taken for dead is called often: longer than any rumour of it lives.
+/// How long a leave is remembered, and how long a node that is declared down is contacted often: longer than any rumour about it lasts.
 pub(crate) const TOMBSTONE_TIME: Duration = Duration::from_secs(24 * 3_600);
 
 /// How often one record or one SWIM update is passed on by each node.
 ///
 /// Every node that heard it sends it this often to random others, so that one is missed with probability exp(-transmissions): 6 in a million at 100 nodes, one in ten thousand if a quarter of the packets is lost.
-/// (memberlist's 4·log10(n + 1) gives 8 there: with a hundred nodes every thirtieth rumour misses someone.)
+/// (memberlist's 4·log10(n + 1) gives 8 there: with a hundred nodes every thirtieth rumour misses a node.)
 /// Anti-entropy repairs the rest.
 pub(crate) fn transmissions(size: usize) -> u8 {
     6 + log2(size + 1)

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// A point in time, in microseconds since an origin that the driver chose.
 ///
-/// The pure crates never read a clock: whoever drives them says what time it is.
+/// The pure crates never read a clock: the driver passes the time in.
 /// Time given to one instance must not go backwards.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
@@ -43,7 +43,7 @@ impl Time {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
-    /// The first point that is not before `now`, of this one and those that follow it at this distance.
+    /// The first of the points `self + n * distance` that is not before `now`.
     #[must_use]
     pub fn in_step(self, distance: Duration, now: Time) -> Time {
         let distance = u64::try_from(distance.as_micros()).unwrap_or(u64::MAX);
@@ -51,7 +51,7 @@ impl Time {
         Time(self.0.saturating_add(steps.saturating_mul(distance)))
     }
 
-    /// The first of these points, as far as there are any.
+    /// The earliest of these points, if there is any.
     ///
     /// ```
     /// # use rolecast_membership::Time;
@@ -62,7 +62,7 @@ impl Time {
     #[must_use]
     #[inline]
     pub fn first_of<const N: usize>(times: [Option<Time>; N]) -> Option<Time> {
-        // Asked after every event: as a chain of iterators it takes a third more instructions.
+        // Called after every event; a chain of iterators takes a third more instructions.
         let mut first = None;
         for time in times {
             if let Some(at) = time

@@ -1,50 +1,62 @@
-//! The lives that are down: they are called now and then, since a partition looks like many deaths.
+//! Tombstones of the incarnations that are down, and the healing of partitions.
+//!
+//! A partition looks like many deaths: each side declares the other down.
+//! Nodes that are declared down are contacted periodically, and an answer shows which side is larger.
+//! *Invariant: of two sides that declared each other down, the smaller one rejoins with new epochs, and the larger one keeps its epochs.*
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use foca::{Member as SwimMember, Message, State};
 use rand::Rng;
 
+use crate::codec::packet;
 use crate::frame::Gone;
+use crate::id::SwimId;
 use crate::inbound::MEMBERS_MAX;
+use crate::incarnations::NodeEpoch;
+use crate::membership::Membership;
+use crate::packet::Side;
 use crate::random::jitter;
+use crate::swim::LEFT;
 use crate::tempo::TOMBSTONE_TIME;
 use crate::{Epoch, Identity, NodeId, Time};
 
-/// The most lives that are remembered as down: all members may be at once, and one that is forgotten while others gossip of its death would be news again and again.
+/// The most tombstones.
+/// All members may be down at once, and a death that is forgotten while peers still gossip it would be news again and again.
 pub(crate) const TOMBS_MAX: usize = MEMBERS_MAX;
-/// Of so many who hold one for alive it is remembered that they do.
+/// The most witnesses that are remembered per tombstone.
 const WITNESSES_MAX: usize = 16;
-/// For so long after a death others may still speak of it.
+/// How long peers may still gossip a death.
 const RUMOUR_TIME: Duration = Duration::from_secs(60);
-/// How many are called at a time.
+/// The most nodes that are contacted at a time.
 const CALLS_MAX: usize = 3;
 
 struct Tomb {
-    life: Identity,
+    node: Identity,
     since: Time,
-    /// It went by its own will, and will not answer.
+    /// The node left gracefully, and will not answer.
     left: bool,
-    /// SWIM has forgotten that it is down; it is called all the same.
+    /// SWIM has forgotten that the node is down; it is still contacted.
     pardoned: bool,
     next_call: Time,
-    /// When it was last told, although it says the same of us, that it is down.
+    /// When the node was last told that it is down, in reply to its claim that this node is down.
     refused: Option<Time>,
-    /// Who has held it for alive since, the last ones.
+    /// The latest peers that reported the node as alive since.
     witnesses: VecDeque<NodeId>,
 }
 
-/// Exactly the members that SWIM holds for down, and those that were pardoned and have not been heard of since.
+/// Exactly the members that SWIM has declared down, and those that were pardoned and have not been heard of since.
 #[derive(Default)]
 pub(crate) struct Tombs {
     tombs: BTreeMap<NodeId, Tomb>,
 }
 
 impl Tombs {
-    /// Adds a life that is down; gives the oldest one to be forgotten, if there are too many.
-    pub(crate) fn bury(&mut self, now: Time, life: Identity, left: bool) -> Option<Identity> {
+    /// Adds a tombstone; returns the incarnation that is evicted, if there are too many.
+    pub(crate) fn bury(&mut self, now: Time, node: Identity, left: bool) -> Option<Identity> {
         let tomb = Tomb {
-            life,
+            node,
             since: now,
             left,
             pardoned: false,
@@ -52,14 +64,14 @@ impl Tombs {
             refused: None,
             witnesses: VecDeque::new(),
         };
-        self.tombs.insert(life.id, tomb);
+        self.tombs.insert(node.id, tomb);
         if self.tombs.len() <= TOMBS_MAX {
             return None;
         }
-        // Who left will not come back in that life, so that of these the mesh needs to know least, once nobody speaks of them.
+        // A node that left never returns in that incarnation, so its tombstone is evicted first, once the gossip about it has ended.
         let is_over = |tomb: &Tomb| tomb.left && now.since(tomb.since) >= RUMOUR_TIME;
         let tombs = self.tombs.values();
-        let oldest = tombs.min_by_key(|tomb| (!is_over(tomb), tomb.since))?.life;
+        let oldest = tombs.min_by_key(|tomb| (!is_over(tomb), tomb.since))?.node;
         self.remove(oldest.id);
         Some(oldest)
     }
@@ -79,22 +91,22 @@ impl Tombs {
     /// The epoch in which this node is down.
     pub(crate) fn epoch(&self, id: NodeId) -> Option<Epoch> {
         let tomb = self.tombs.get(&id).filter(|tomb| !tomb.pardoned);
-        tomb.map(|tomb| tomb.life.epoch)
+        tomb.map(|tomb| tomb.node.epoch)
     }
 
-    /// Whether this life left by its own will.
-    pub(crate) fn left(&self, life: Identity) -> bool {
+    /// Whether this incarnation left gracefully.
+    pub(crate) fn left(&self, node: Identity) -> bool {
         self.tombs
-            .get(&life.id)
-            .is_some_and(|tomb| tomb.left && tomb.life.epoch >= life.epoch)
+            .get(&node.id)
+            .is_some_and(|tomb| tomb.left && tomb.node.epoch >= node.epoch)
     }
 
-    /// Nobody counts as down any more who did not leave by its own will; says since when they did.
+    /// Withdraws all declarations of failure, but not the leaves; returns the incarnations, each with the time at which it was declared down.
     pub(crate) fn pardon_all(&mut self) -> Vec<(Time, Identity)> {
         let tombs = self.tombs.values_mut();
         let pardon = |tomb: &mut Tomb| {
             tomb.pardoned = true;
-            (tomb.since, tomb.life)
+            (tomb.since, tomb.node)
         };
         tombs
             .filter(|tomb| !tomb.left && !tomb.pardoned)
@@ -102,25 +114,25 @@ impl Tombs {
             .collect()
     }
 
-    /// Takes out all that left long enough ago.
+    /// Removes the tombstones of nodes that left long enough ago.
     ///
-    /// Who was taken for dead may have slept or been cut off, for however long, and has to be told so when it comes back: it is remembered as long as there is room.
+    /// A node that was declared down may have been suspended or cut off for any length of time, and has to be told when it returns: its tombstone stays as long as there is room.
     pub(crate) fn take_expired(&mut self, now: Time) -> Vec<Identity> {
         let expired = |tomb: &Tomb| tomb.left && now.since(tomb.since) >= TOMBSTONE_TIME;
-        let lives = self
+        let nodes = self
             .tombs
             .values()
             .filter(|tomb| expired(tomb))
-            .map(|tomb| tomb.life)
+            .map(|tomb| tomb.node)
             .collect();
         self.tombs.retain(|_, tomb| !expired(tomb));
-        lives
+        nodes
     }
 
-    /// Those to call at this moment: first who has waited longest.
+    /// The nodes to contact at this moment, the longest overdue first.
     ///
-    /// The longer a life has been down, the rarer it is called: every tenth part of that time.
-    /// The `live` nodes of this side all call it, so a few of them, or one alone, call more often than many: some call goes out every `period` whatever the size.
+    /// The pause grows with the age of the tombstone, as a tenth of it.
+    /// All `live` nodes of this side contact the node, so the pause is capped in proportion to their number: some attempt goes out every `period` whatever the size.
     pub(crate) fn take_calls(
         &mut self,
         now: Time,
@@ -139,20 +151,20 @@ impl Tombs {
         due.into_iter()
             .map(|tomb| {
                 let age = now.since(tomb.since);
-                // There may be thousands of the old ones.
+                // There may be thousands of old tombstones.
                 let pause = match age < TOMBSTONE_TIME {
                     true => period.max(shared.min(age / 10)),
                     false => age / 10,
                 };
                 tomb.next_call = now + jitter(rng, pause);
-                tomb.life
+                tomb.node
             })
             .collect()
     }
 
-    /// Calls this life at the next occasion, if it is the one that is down: `witness` holds it for alive.
+    /// `witness` reports this incarnation as alive: if it is declared down here, it is contacted at the next occasion.
     ///
-    /// Says how that one may be answered.
+    /// Returns the entry with which the witness may be answered.
     pub(crate) fn doubt(
         &mut self,
         now: Time,
@@ -162,7 +174,7 @@ impl Tombs {
         let tomb = self
             .tombs
             .get_mut(&id)
-            .filter(|tomb| tomb.life.epoch == epoch && !tomb.pardoned)?;
+            .filter(|tomb| tomb.node.epoch == epoch && !tomb.pardoned)?;
         tomb.next_call = tomb.next_call.min(now);
         if !tomb.witnesses.contains(&witness) {
             tomb.witnesses.truncate(WITNESSES_MAX - 1);
@@ -175,13 +187,13 @@ impl Tombs {
         })
     }
 
-    /// Who holds a node for alive that is down here.
+    /// The peers that reported as alive a node that is declared down here.
     pub(crate) fn witnesses(&self, id: NodeId) -> impl Iterator<Item = NodeId> {
         let tomb = self.tombs.get(&id).into_iter();
         tomb.flat_map(|tomb| &tomb.witnesses).copied()
     }
 
-    /// Whether this life may be told that it is down, which it is at most once per `pause`.
+    /// Whether this node may be told that it is down, which happens at most once per `pause`.
     pub(crate) fn may_refuse(&mut self, now: Time, id: NodeId, pause: Duration) -> bool {
         let Some(tomb) = self.tombs.get_mut(&id) else {
             return false;
@@ -194,12 +206,101 @@ impl Tombs {
     }
 }
 
+/// How often the tombstones are checked for nodes to contact.
+const REACH_TICK: Duration = Duration::from_secs(1);
+/// The most entries of one `Gone` frame that are handled.
+const GONE_MAX: usize = 1_024;
+
+impl Membership {
+    /// The peers that recently reported as alive a node that is declared down here: they may be able to relay to it.
+    pub fn witnesses(&self, id: NodeId) -> impl Iterator<Item = NodeId> {
+        self.tombs.witnesses(id)
+    }
+
+    /// Contacts the nodes that are declared down.
+    pub(crate) fn reach(&mut self) {
+        if self.tombs.is_empty() || self.next_reach > self.now {
+            return;
+        }
+        self.next_reach = self.now + jitter(&mut self.rng, REACH_TICK);
+        for node in self.tombs.take_expired(self.now) {
+            self.incarnations.note(NodeEpoch::of(node));
+            self.swim.forget(self.now, node);
+        }
+        let period = self.tempo.reach_period;
+        let live = self.registry.len() + 1;
+        for node in self.tombs.take_calls(self.now, period, live, &mut self.rng) {
+            // A member at the same address would go through a useless handshake for each node that died there.
+            let mut members = self.registry.members();
+            if members.all(|member| member.record.identity.addr != node.addr) {
+                self.swim.announce(self.now, node);
+            }
+        }
+    }
+
+    /// Two sides of the mesh declared each other down: decides whether this node rejoins with a new epoch.
+    ///
+    /// If so, this node withdraws its own declarations, because the other side keeps its epochs.
+    /// The other side then reports which of those nodes are alive.
+    pub(crate) fn yields_to(&mut self, src: SwimId, theirs: Side) -> bool {
+        if self.tombs.left(src.0) {
+            return false;
+        }
+        let ours = self.registry.side();
+        let own = self.swim.identity();
+        if ours.outweighs(&theirs) || (ours == theirs && own.id() < src.id()) {
+            if self
+                .tombs
+                .may_refuse(self.now, src.id(), self.tempo.probe_rtt)
+            {
+                let swim = packet(own, src, Message::TurnUndead, &[]);
+                self.send_swim(src, &swim);
+            }
+            return false;
+        }
+        let pardoned = self.tombs.pardon_all();
+        for &(_, node) in &pardoned {
+            self.incarnations.note(NodeEpoch::of(node));
+            self.swim.forget(self.now, node);
+        }
+        let ids: Vec<NodeId> = pardoned.iter().map(|(_, node)| node.id).collect();
+        self.pull(src.id(), &ids);
+        // Retracts the deaths that are still queued for gossip.
+        let told_at = self.swim.told_at();
+        let untold = pardoned.into_iter().filter(|(since, _)| *since >= told_at);
+        let alive = untold.map(|(_, node)| SwimMember::alive(SwimId(node)));
+        self.swim.apply(self.now, alive);
+        true
+    }
+
+    /// A peer has declared down incarnations that are alive here: the rumour of their death was lost, or it was false.
+    ///
+    /// A graceful leave is believed; any other node becomes suspect, and has time to refute.
+    pub(crate) fn on_gone(&mut self, gone: &[Gone]) {
+        for Gone { id, epoch, left } in gone.iter().take(GONE_MAX) {
+            if *id == self.swim.identity().id() || self.live_epoch(*id) != Some(*epoch) {
+                continue;
+            }
+            let Some(state) = self.swim.state(*id) else {
+                continue;
+            };
+            if *left {
+                let down = SwimMember::new(*state.id(), LEFT, State::Down);
+                self.swim.apply(self.now, [down]);
+            } else {
+                let (node, incarnation) = (*state.id(), state.incarnation());
+                self.swim.accuse(self.now, node, incarnation);
+            }
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::random::fork;
 
-    fn life(number: u32, epoch: u64) -> Identity {
+    fn node(number: u32, epoch: u64) -> Identity {
         let mut id = [0; 32];
         id[..4].copy_from_slice(&number.to_be_bytes());
         let addr = ([10, 0, 0, 1], 7400).into();
@@ -211,16 +312,16 @@ mod tests {
     }
 
     #[test]
-    fn the_longer_a_life_is_down_the_rarer_it_is_called() {
+    fn the_longer_a_node_is_down_the_less_often_it_is_contacted() {
         let (mut tombs, mut rng) = (Tombs::default(), fork(1, 1));
-        tombs.bury(Time::ZERO, life(1, 1), false);
-        tombs.bury(Time::ZERO, life(2, 1), true);
+        tombs.bury(Time::ZERO, node(1, 1), false);
+        tombs.bury(Time::ZERO, node(2, 1), true);
         let period = Duration::from_secs(4);
         let mut calls = Vec::new();
         for second in 0..3_600 {
             let now = Time::from_millis(second * 1_000);
             for called in tombs.take_calls(now, period, 1_000, &mut rng) {
-                assert_eq!(called, life(1, 1), "who left is not called");
+                assert_eq!(called, node(1, 1), "a node that left is not contacted");
                 calls.push(second);
             }
         }
@@ -228,17 +329,21 @@ mod tests {
         assert!((8..=15).contains(&within(0, 40)), "{calls:?}");
         assert!((1..=4).contains(&within(1_000, 1_200)), "{calls:?}");
         let expired = tombs.take_expired(Time::ZERO + TOMBSTONE_TIME);
-        assert_eq!(expired, [life(2, 1)], "who may come back is remembered");
+        assert_eq!(
+            expired,
+            [node(2, 1)],
+            "a node that may return is remembered"
+        );
     }
 
     #[test]
-    fn who_is_alone_goes_on_calling() {
+    fn a_lone_node_keeps_contacting_those_that_are_down() {
         let (mut tombs, mut rng) = (Tombs::default(), fork(1, 1));
-        tombs.bury(Time::ZERO, life(1, 1), false);
+        tombs.bury(Time::ZERO, node(1, 1), false);
         for second in (0..3_000).step_by(5) {
             let now = Time::from_millis(second * 1_000);
             let called = tombs.take_calls(now, Duration::from_secs(4), 1, &mut rng);
-            assert_eq!(called, [life(1, 1)], "after {second} s");
+            assert_eq!(called, [node(1, 1)], "after {second} s");
         }
     }
 
@@ -247,33 +352,33 @@ mod tests {
         let mut tombs = Tombs::default();
         for number in 0..TOMBS_MAX as u32 {
             let now = Time::from_millis(10_000 - u64::from(number));
-            assert_eq!(tombs.bury(now, life(number, 1), false), None);
+            assert_eq!(tombs.bury(now, node(number, 1), false), None);
         }
         let oldest = TOMBS_MAX as u32 - 1;
         let now = Time::from_millis(20_000);
         assert_eq!(
-            tombs.bury(now, life(50_000, 1), false),
-            Some(life(oldest, 1))
+            tombs.bury(now, node(50_000, 1), false),
+            Some(node(oldest, 1))
         );
-        assert_eq!(tombs.epoch(life(oldest, 1).id), None);
+        assert_eq!(tombs.epoch(node(oldest, 1).id), None);
     }
 
     #[test]
-    fn a_pardon_leaves_out_who_left() {
+    fn a_pardon_excludes_nodes_that_left() {
         let mut tombs = Tombs::default();
-        tombs.bury(Time::ZERO, life(1, 1), false);
-        tombs.bury(Time::ZERO, life(2, 1), true);
-        assert_eq!(tombs.pardon_all(), [(Time::ZERO, life(1, 1))]);
+        tombs.bury(Time::ZERO, node(1, 1), false);
+        tombs.bury(Time::ZERO, node(2, 1), true);
+        assert_eq!(tombs.pardon_all(), [(Time::ZERO, node(1, 1))]);
         assert_eq!(
-            [1, 2].map(|n| tombs.epoch(life(n, 1).id)),
+            [1, 2].map(|n| tombs.epoch(node(n, 1).id)),
             [None, Some(Epoch(1))]
         );
         let called = tombs.take_calls(Time::ZERO, Duration::from_secs(4), 1, &mut fork(1, 1));
-        assert_eq!(called, [life(1, 1)], "it may be cut off still");
-        assert!(tombs.left(life(2, 1)) && !tombs.left(life(2, 2)));
+        assert_eq!(called, [node(1, 1)], "it may be cut off still");
+        assert!(tombs.left(node(2, 1)) && !tombs.left(node(2, 2)));
         let pause = Duration::from_secs(1);
-        assert!(tombs.may_refuse(Time::ZERO, life(2, 1).id, pause));
-        assert!(!tombs.may_refuse(Time::from_millis(999), life(2, 1).id, pause));
-        assert!(tombs.may_refuse(Time::from_millis(1_000), life(2, 1).id, pause));
+        assert!(tombs.may_refuse(Time::ZERO, node(2, 1).id, pause));
+        assert!(!tombs.may_refuse(Time::from_millis(999), node(2, 1).id, pause));
+        assert!(tombs.may_refuse(Time::from_millis(1_000), node(2, 1).id, pause));
     }
 }

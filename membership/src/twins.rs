@@ -1,21 +1,21 @@
-//! Other lives of this very node that are not its past: a process that was started with the same key, or a former one whose clock was ahead.
+//! Incarnations with this node's key that are not its past: another process with the same key, or a former one whose clock was ahead.
 //!
-//! Each of them hears of the other from whoever knows both.
-//! *Invariant: whoever hears of a later life of its own that goes on is over, so that one goes on in the end.*
+//! Each of them learns of the other from a peer that knows both.
+//! *Invariant: a process that learns of a later, live incarnation of its own node stops, so that only one remains.*
 
 use foca::State;
 use rand::RngExt as _;
 
 use crate::codec::Parsed;
-use crate::life::Life;
+use crate::id::SwimId;
 use crate::membership::{Membership, Phase};
 use crate::{Epoch, Event, Identity};
 
-/// Two processes in one life go on in others, which are at most so many epochs later.
+/// Two processes with the same epoch each advance it by a random number up to this.
 const EPOCHS_APART: u64 = 1_024;
 
 impl Membership {
-    /// Shows a peer what is held of its life if that comes from another place: two processes have its key, and took the same epoch.
+    /// Sends a peer the stored record of its incarnation if that has another address: two processes have its key and chose the same epoch.
     pub(crate) fn tell_of_twin(&mut self, identity: Identity) {
         let known = self.registry.member(identity.id);
         let known = known.map(|member| member.record.identity);
@@ -24,12 +24,12 @@ impl Membership {
         }
     }
 
-    /// Whether the packet knows a later life of this very node.
+    /// Whether the packet mentions a later incarnation of this node.
     ///
-    /// If that life is over, this one goes on behind it: it was started with a clock or a memory that lagged.
+    /// If that incarnation is down, this process continues with the epoch after it: it was started with a clock or stored state that lagged.
     pub(crate) fn meets_later_self(&mut self, parsed: &Parsed<'_>) -> bool {
-        let own = self.swim.life();
-        let later = |life: &Life| life.id() == own.id() && life.epoch() > own.epoch();
+        let own = self.swim.identity();
+        let later = |node: &SwimId| node.id() == own.id() && node.epoch() > own.epoch();
         let mentioned = parsed.updates.iter().find(|update| later(update.id()));
         if later(&parsed.header.src) {
             self.supersede(parsed.header.src.0);
@@ -40,34 +40,34 @@ impl Membership {
         };
         match (update.state(), foca::Identity::renew(update.id())) {
             (State::Down, Some(next)) => {
-                let life = Life(Identity {
+                let node = SwimId(Identity {
                     addr: own.0.addr,
                     ..next.0
                 });
-                self.swim.change_life(self.now, life);
+                self.swim.change_identity(self.now, node);
             }
             _ => self.supersede(update.id().0),
         }
         true
     }
 
-    /// What others hold of this node: its own words, or those of another process with its key.
+    /// A peer sent a record of this node, which this process or another one with its key has published.
     pub(crate) fn on_own_record(&mut self, identity: Identity, version: u64) {
         let own = self.registry.own();
         let foreign = identity.addr != own.identity.addr || version > own.version;
         if identity.epoch > own.identity.epoch {
             self.supersede(identity);
         } else if identity.epoch == own.identity.epoch && foreign {
-            // The other one may find out at the same moment: chance says who comes out later and goes on.
+            // The other process may find out at the same moment, so chance decides which gets the later epoch and survives.
             let ahead = self.rng.random_range(1..=EPOCHS_APART);
             let Some(epoch) = identity.epoch.0.checked_add(ahead) else {
                 return;
             };
-            let life = Life(Identity {
+            let node = SwimId(Identity {
                 epoch: Epoch(epoch),
                 ..own.identity
             });
-            self.swim.change_life(self.now, life);
+            self.swim.change_identity(self.now, node);
             self.settle();
         }
     }

@@ -15,13 +15,13 @@ const TRIES_MAX: u32 = 8;
 
 /// A record to be fetched.
 struct Want {
-    /// At least this new.
+    /// The oldest version that will do.
     stamp: Stamp,
     /// The member is alive, but takes no part before its record is here.
     vital: bool,
     /// Whether the record is to be passed on as news.
     relay: bool,
-    /// Who is known to have it.
+    /// A peer that is known to have the record.
     source: Option<NodeId>,
     tries: u32,
     next: Time,
@@ -43,12 +43,12 @@ pub(crate) enum Ask {
 #[derive(Default)]
 pub(crate) struct Wants {
     wants: BTreeMap<NodeId, Want>,
-    /// When the first question is due; it is asked for with every packet.
+    /// When the first request is due; cached, because it is read for every packet.
     first_due: Option<Time>,
 }
 
 impl Wants {
-    /// Asks for the record of a member that is alive in this life.
+    /// Asks for the record of a member that is alive in this incarnation.
     pub(crate) fn add_vital(&mut self, now: Time, entry: Entry) {
         let known = self.wants.get(&entry.id);
         let source = known.and_then(|want| want.source);
@@ -65,7 +65,7 @@ impl Wants {
                 relay |= known.relay;
                 vital = known.vital;
                 if vital {
-                    // Which life is alive is not for a hint to say.
+                    // A hint does not decide which incarnation is alive.
                     entry.stamp.epoch = known.stamp.epoch;
                 }
             }
@@ -105,14 +105,14 @@ impl Wants {
         }
     }
 
-    /// A record is here; says whether it is to be passed on as news.
+    /// A record has arrived; returns whether it is to be gossiped.
     pub(crate) fn on_record(&mut self, Entry { id, stamp }: Entry) -> bool {
         let Some(want) = self.wants.get_mut(&id) else {
             return false;
         };
         let relay = want.relay;
         if want.stamp > stamp {
-            // The newer one is on its way.
+            // The newer version is still to be fetched.
             want.vital = false;
         } else {
             self.remove(id);
@@ -124,7 +124,7 @@ impl Wants {
         self.first_due = self.wants.values().map(|want| want.next).min();
     }
 
-    /// The life of a member that is alive and has no record yet.
+    /// The stamp of a member that is alive and has no record yet.
     pub(crate) fn vital(&self, id: NodeId) -> Option<Stamp> {
         self.wants
             .get(&id)
@@ -137,12 +137,12 @@ impl Wants {
         self.wants.len()
     }
 
-    /// When the next question is due.
+    /// When the next request is due.
     pub(crate) fn deadline(&self) -> Option<Time> {
         self.first_due
     }
 
-    /// The questions that are due: the source first, then in turns the node itself and anyone.
+    /// The requests that are due: to the source first, then alternately to the node itself and to a random peer.
     pub(crate) fn take_due(&mut self, now: Time) -> Vec<(NodeId, Ask)> {
         let mut due = Vec::new();
         if self.deadline().is_none_or(|next| next > now) {
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_is_given_up_and_does_not_say_which_life_is_alive() {
+    fn a_hint_is_given_up_and_does_not_say_which_incarnation_is_alive() {
         let mut wants = Wants::default();
         let source = NodeId::from_bytes([9; 32]);
         wants.add_hint(Time::ZERO, entry(1, 1, 5), false, source);

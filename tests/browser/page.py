@@ -130,7 +130,7 @@ class Mesh:
         listen = ["--listen", "127.0.0.1:0"]
         command = self.command(*arguments, *listen)
         process = Process(name, command, self.directory)
-        # Nobody is left to hear a farewell, which takes a second.
+        # No node is left to hear a farewell, which takes a second.
         self.stack.callback(process.end, signal.SIGKILL)
         started = json.loads(process.find(r'^(\{.*"event":"started".*\})$'))
         self.seed = self.seed or ["--seed", started["addr"]]
@@ -316,7 +316,7 @@ def check_markup(browser: Browser, mesh: Mesh, node: str, title: str) -> None:
 
 
 def check_address(browser: Browser, node: str) -> None:
-    """Whoever opens the page's address sees the member that was chosen."""
+    """A user who opens the page's address sees the member that was chosen."""
     browser.click(f"#member-table .name[title='{node}']")
     read = functools.partial(browser.run, "return location.href")
     address = soon("the address names the node", read, lambda url: node in url)
@@ -393,7 +393,7 @@ def main() -> int:
     parser.add_argument("rolecast", nargs="?", default="target/debug/rolecast")
     parser.add_argument("--browser", default="chromium", help="its name or path")
     arguments = parser.parse_args()
-    # The mesh of whoever runs this is no part of the test.
+    # The user's own mesh is no part of the test.
     for name in [name for name in os.environ if name.startswith("ROLECAST_")]:
         del os.environ[name]
     # A test that is ended from outside ends what it has started, too.

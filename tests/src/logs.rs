@@ -1,17 +1,17 @@
-//! Compares what several processes heard in one round: agreement, order, and that nobody made anything up.
+//! Compares what several processes heard in one round: agreement, order, and no creation.
 
 use std::collections::BTreeMap;
 
-use crate::talk::{Life, Word};
+use crate::talk::{Incarnation, Word};
 
 /// What was promised in a round.
 #[derive(Clone, Debug)]
 pub struct Promised {
-    /// How many words each life said; `None` for one that was killed while it spoke.
-    pub said: BTreeMap<Life, Option<u64>>,
-    /// Whether nobody heard a word before what its speaker had heard.
+    /// How many words each incarnation said; `None` for one that was killed while it spoke.
+    pub said: BTreeMap<Incarnation, Option<u64>>,
+    /// Whether the order is causal: no process hears a word before the words that its speaker had heard.
     pub causal: bool,
-    /// Whether what the one that was killed heard, the others heard too.
+    /// Whether agreement is uniform: the survivors hear all that the killed process heard.
     pub uniform: bool,
 }
 
@@ -22,23 +22,23 @@ pub struct Log {
     pub heard: Vec<Heard>,
     /// Whether the process was killed.
     pub killed: bool,
-    /// After how many words it was declared down while it lived, if it was.
+    /// After how many words it was declared down while it was alive, if it was.
     pub interrupted: Option<usize>,
 }
 
-/// A word, and who said it.
+/// A word and its speaker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Heard {
-    /// Who said it.
-    pub from: Life,
+    /// The speaker.
+    pub from: Incarnation,
     /// The word.
     pub word: Word,
 }
 
 impl Log {
-    /// How far each life was heard.
+    /// How far each incarnation was heard.
     #[must_use]
-    pub fn upto(&self) -> BTreeMap<Life, u64> {
+    pub fn upto(&self) -> BTreeMap<Incarnation, u64> {
         let numbers = self
             .heard
             .iter()
@@ -46,7 +46,7 @@ impl Log {
         numbers.collect()
     }
 
-    /// Whether all promises are made to it.
+    /// Whether all guarantees apply to this process.
     #[must_use]
     pub fn counts(&self) -> bool {
         !self.killed && self.interrupted.is_none()
@@ -55,7 +55,7 @@ impl Log {
 
 /// Everything that is wrong with these logs, one line each.
 #[must_use]
-pub fn violations(promised: &Promised, logs: &BTreeMap<Life, Log>) -> Vec<String> {
+pub fn violations(promised: &Promised, logs: &BTreeMap<Incarnation, Log>) -> Vec<String> {
     let mut violations = Vec::new();
     for (at, log) in logs {
         check_order(promised, log, |what| {
@@ -63,15 +63,15 @@ pub fn violations(promised: &Promised, logs: &BTreeMap<Life, Log>) -> Vec<String
         });
     }
     let counting = || logs.iter().filter(|(_, log)| log.counts());
-    // What must have been heard by everybody: what was said by who went on, and what somebody heard who did.
-    let mut due: BTreeMap<Life, u64> = BTreeMap::new();
-    let mut owe = |from: Life, upto: u64| {
+    // Every survivor must have heard what any survivor said or heard.
+    let mut due: BTreeMap<Incarnation, u64> = BTreeMap::new();
+    let mut require = |from: Incarnation, upto: u64| {
         let due = due.entry(from).or_default();
         *due = upto.max(*due);
     };
     for (speaker, _) in counting() {
         if let Some(Some(said)) = promised.said.get(speaker) {
-            owe(*speaker, *said);
+            require(*speaker, *said);
         }
     }
     let witnesses = logs
@@ -79,7 +79,7 @@ pub fn violations(promised: &Promised, logs: &BTreeMap<Life, Log>) -> Vec<String
         .filter(|log| log.counts() || (promised.uniform && log.killed));
     for log in witnesses {
         for (from, upto) in log.upto() {
-            owe(from, upto);
+            require(from, upto);
         }
     }
     for (at, log) in counting() {
@@ -97,15 +97,15 @@ pub fn violations(promised: &Promised, logs: &BTreeMap<Life, Log>) -> Vec<String
     violations
 }
 
-/// Whether the words of every life come in order, once, without a hole, and none that was not said; and after what they depend on.
+/// Checks that each incarnation's words come in order, once, without a gap and after their dependencies, and that all were said.
 fn check_order(promised: &Promised, log: &Log, mut violation: impl FnMut(String)) {
-    let mut upto: BTreeMap<Life, u64> = BTreeMap::new();
+    let mut upto: BTreeMap<Incarnation, u64> = BTreeMap::new();
     for (index, Heard { from, word }) in log.heard.iter().enumerate() {
         let number = word.number;
         let interrupted = log.interrupted.is_some_and(|after| index >= after);
         let known = promised.said.get(from);
         let before = upto.insert(*from, number);
-        // One that was declared down misses what came meanwhile, and a life that began in the round does not begin with the first word.
+        // A process that was declared down misses what came meanwhile, and an incarnation that began in the round does not begin with the first word.
         let begins_anywhere = interrupted || (before.is_none() && known.is_none());
         let next = before.map_or(1, |before| before + 1);
         if number != next && !(begins_anywhere && number > next) {
@@ -120,12 +120,12 @@ fn check_order(promised: &Promised, log: &Log, mut violation: impl FnMut(String)
             ));
         }
         if promised.causal && !interrupted && known.is_some() {
-            for (life, needed) in &word.after {
-                let heard = upto.get(life).copied().unwrap_or(0);
-                if heard < *needed && (life, needed) != (from, &number) {
+            for (incarnation, needed) in &word.after {
+                let heard = upto.get(incarnation).copied().unwrap_or(0);
+                if heard < *needed && (incarnation, needed) != (from, &number) {
                     violation(format!(
                         "heard {number} of {} before {needed} of {}",
-                        from.node, life.node
+                        from.node, incarnation.node
                     ));
                 }
             }
@@ -139,8 +139,8 @@ mod tests {
 
     use super::*;
 
-    fn life(number: u8) -> Life {
-        Life {
+    fn incarnation(number: u8) -> Incarnation {
+        Incarnation {
             node: NodeId::from_bytes([number; 32]),
             epoch: Epoch(1),
         }
@@ -151,7 +151,7 @@ mod tests {
         let said = |text: &str| {
             let (speaker, number) = text.split_once('.').expect("SPEAKER.NUMBER");
             let speaker = speaker.parse().expect("a speaker");
-            (life(speaker), number.parse().expect("a number"))
+            (incarnation(speaker), number.parse().expect("a number"))
         };
         let heard = text.split_whitespace().map(|text| {
             let (word, after) = text.split_once('<').unwrap_or((text, ""));
@@ -174,7 +174,11 @@ mod tests {
     /// The first two said two words each, and the third one was killed.
     fn check(change: impl FnOnce(&mut Promised, &mut Vec<Log>), expected: &[&str]) {
         let mut promised = Promised {
-            said: BTreeMap::from([(life(1), Some(2)), (life(2), Some(2)), (life(3), None)]),
+            said: BTreeMap::from([
+                (incarnation(1), Some(2)),
+                (incarnation(2), Some(2)),
+                (incarnation(3), None),
+            ]),
             causal: true,
             uniform: true,
         };
@@ -185,8 +189,8 @@ mod tests {
         ];
         logs[2].killed = true;
         change(&mut promised, &mut logs);
-        let logs = (1..).map(life).zip(logs).collect();
-        let shown = |number: u8| (format!("n{number}"), life(number).node.to_string());
+        let logs = (1..).map(incarnation).zip(logs).collect();
+        let shown = |number: u8| (format!("n{number}"), incarnation(number).node.to_string());
         let mut found = violations(&promised, &logs).join("\n");
         for (name, id) in (1..=4).map(shown) {
             found = found.replace(&id, &name);
@@ -205,7 +209,7 @@ mod tests {
             },
             &[],
         );
-        // What nobody heard who went on is gone.
+        // A word that no survivor heard may be lost.
         check(
             |promised, logs| {
                 promised.uniform = false;
@@ -217,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_declared_down_misses_words_and_says_so() {
+    fn a_node_that_was_declared_down_misses_words_and_says_so() {
         check(
             |_, logs| {
                 logs[1] = log("2.1 3.1 1.2 2.2");
@@ -235,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_life_that_begins_in_the_round_may_begin_anywhere() {
+    fn an_incarnation_that_begins_in_the_round_may_begin_anywhere() {
         let with = |text: &str| log(&format!("3.1 1.1 2.1 1.2 2.2 3.2 {text}"));
         check(
             |_, logs| (logs[0], logs[1]) = (with("4.5 4.6"), with("4.5 4.6")),
@@ -287,7 +291,7 @@ mod tests {
                 "n2 heard n3 up to 2, which said or was heard up to 3",
             ],
         );
-        // An answer before its question.
+        // An effect before its cause.
         check(
             |_, logs| logs[0] = log("3.1 1.1<3.1 1.2<2.1 2.1 2.2 3.2"),
             &["n1 heard 2 of n1 before 1 of n2"],

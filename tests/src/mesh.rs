@@ -68,7 +68,7 @@ impl Mesh {
         self.seed.as_deref()
     }
 
-    /// Has whoever is started from here on find the mesh at this address.
+    /// Makes this address the seed of the nodes that are started from here on.
     pub fn use_seed(&mut self, addr: &str) {
         self.seed = Some(addr.to_owned());
     }

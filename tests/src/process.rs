@@ -124,7 +124,7 @@ impl Process {
         let written = self.stdout.lock();
         let nothing = |written: &mut Written| written.lines.len() <= seen && !written.ended;
         let changed = &self.stdout.changed;
-        // Whoever waits looks for itself what has come.
+        // The caller checks for itself what has arrived.
         drop(changed.wait_timeout_while(written, at_most, nothing));
     }
 
@@ -217,7 +217,7 @@ impl Lines {
             while output.read_line(&mut line).is_ok_and(|bytes| bytes > 0) {
                 written.lock().lines.push(line.trim_end().to_owned());
                 line.clear();
-                // Whoever waits looks at everything, so it is woken once for what came together.
+                // A waiter scans all lines, so it is woken once for lines that arrive together.
                 if output.buffer().is_empty() {
                     written.changed.notify_all();
                 }

@@ -24,17 +24,17 @@ pub enum Task {
         /// Where it keeps its key.
         state_dir: PathBuf,
     },
-    /// Wait until the holders in this node's view are as many, none in an earlier life than these, answered with [`Report::Sees`].
+    /// Wait until this node sees as many holders as these, none in an earlier incarnation; answered with [`Report::Sees`].
     Expect {
-        /// As many holders as these, and those nodes in these lives or later ones.
-        lives: Vec<Life>,
+        /// The expected holders; later incarnations of them count too.
+        incarnations: Vec<Incarnation>,
     },
     /// Multicast numbered words, answered with [`Report::Said`] and [`Report::Settled`].
     Say {
         /// The round to which they belong.
         round: u64,
         /// How they are sent.
-        way: Way,
+        mode: Mode,
         /// How many; without it, until the process is killed.
         count: Option<u64>,
     },
@@ -45,32 +45,32 @@ pub enum Task {
 pub enum Report {
     /// It listens, and holds the role.
     Started {
-        /// In which life it is.
-        life: Life,
+        /// Its incarnation.
+        incarnation: Incarnation,
         /// Where it is dialled.
         addr: SocketAddr,
     },
     /// Those are the holders of the role, sorted.
     Sees {
         /// The holders.
-        lives: Vec<Life>,
+        incarnations: Vec<Incarnation>,
     },
     /// A word came out of its inbox.
     Heard {
-        /// Who said it.
-        from: Life,
+        /// The sender.
+        from: Incarnation,
         /// The word.
         word: Word,
     },
-    /// It was declared down while it lived, and goes on in another life.
+    /// It was declared down while it was alive, and goes on in another incarnation.
     Interrupted {
         /// The round of the last words that it was told to say.
         round: u64,
     },
     /// Its inbox names messages that are lost for good.
     Lost {
-        /// Who said them.
-        from: Life,
+        /// Their sender.
+        from: Incarnation,
     },
     /// It has sent everything that it was told to.
     Said {
@@ -91,23 +91,23 @@ pub enum Report {
     },
 }
 
-/// A node in one of its lives.
+/// One incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Life {
+pub struct Incarnation {
     /// The node.
     pub node: NodeId,
-    /// Its life.
+    /// Its epoch.
     pub epoch: Epoch,
 }
 
 /// How words are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Way {
+pub struct Mode {
     /// How they spread.
     pub dissemination: Dissemination,
     /// In which order they come.
     pub order: Order,
-    /// How many hold a word before one hears it.
+    /// How many nodes hold a word before any delivers it.
     pub k_safe: u8,
 }
 
@@ -116,10 +116,10 @@ pub struct Way {
 pub struct Word {
     /// In which round it was said.
     pub round: u64,
-    /// The how manieth it was of whoever said it, from 1.
+    /// Its number among its sender's words, from 1.
     pub number: u64,
-    /// How far whoever said it in causal order had heard the others in this round, itself included.
-    pub after: Vec<(Life, u64)>,
+    /// In causal order, how far the sender had heard each talker in this round, itself included.
+    pub after: Vec<(Incarnation, u64)>,
 }
 
 impl Word {
@@ -145,5 +145,6 @@ impl Word {
     }
 }
 
-/// Bytes of a word: some hundreds are far more than QUIC has on the way at once, and fit into the window of a flow (4 MiB), so that nobody waits for a process that is stopped for a while.
+/// The size of a word in bytes.
+/// Some hundreds of words are far more than QUIC has in flight at once, but fit into the window of a flow (4 MiB), so that no sender waits for a process that is stopped for a while.
 const WORD_BYTES: usize = 4_000;

@@ -202,7 +202,7 @@ fn every_direct_dependency_has_its_reason() {
         assert!(reason.len() > 30, "that is no reason for {name}: {reason}");
     }
     let left: Vec<_> = written.keys().collect();
-    assert!(left.is_empty(), "nobody depends directly on {left:?}");
+    assert!(left.is_empty(), "no crate depends directly on {left:?}");
 }
 
 /// The table in docs/dependencies.md: who uses a dependency, and why.

@@ -104,7 +104,7 @@ impl Cable {
             Err(why) => {
                 // Not with `eprintln`, whose lines only a failing test shows.
                 let said = writeln!(stderr(), "SKIPPED: no network namespaces here: {why}");
-                said.expect("somebody reads it");
+                said.expect("the standard error is open");
                 None
             }
         }
@@ -128,7 +128,7 @@ impl Cable {
     /// Writes the hosts file of one end.
     fn name_hosts(&self, end: usize, hosts: &str) {
         let dir = self.files(end);
-        fs::create_dir_all(&dir).expect("whoever makes namespaces may write there");
+        fs::create_dir_all(&dir).expect("a user who may make namespaces may write there");
         fs::write(dir.join("hosts"), hosts).expect("a file can be written");
     }
 

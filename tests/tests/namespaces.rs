@@ -22,7 +22,7 @@ fn dead_links_are_not_dead_nodes() {
         Err(why) => {
             // Not with `eprintln`, whose lines only a failing test shows.
             let said = writeln!(stderr(), "SKIPPED: no network namespaces here: {why}");
-            return said.expect("somebody reads it");
+            return said.expect("the standard error is open");
         }
     };
     let mesh = Mesh::new();
@@ -36,7 +36,7 @@ fn dead_links_are_not_dead_nodes() {
     }
     let watch = places.run(&mesh, 0, &["members", "--watch"], ":0");
     let mut sender = places.run(&mesh, 0, &["send", "log", "--timeout", "120s"], ":0");
-    // Whoever watches counts both visitors and members from here on.
+    // The watcher counts both visitors and members from here on.
     wait_for_members(&watch, PLACES + 1);
     let mut lines = sender.take_stdin();
     let everywhere: Vec<&Member> = members.iter().collect();
@@ -53,7 +53,7 @@ fn dead_links_are_not_dead_nodes() {
     wait_for_link(&watch, &members[2].id, "via", seen);
     send(&mut lines, 41..=60);
     wait_for_all(&everywhere, &origin, 60);
-    assert_nobody_is_down(&members, &watch);
+    assert_no_node_is_down(&members, &watch);
 
     // Only what goes from 2 to 0 is lost.
     places.heal_all();
@@ -65,16 +65,25 @@ fn dead_links_are_not_dead_nodes() {
     wait_for_link(&watch, &members[2].id, "via", seen);
     send(&mut lines, 81..=100);
     wait_for_all(&everywhere, &origin, 100);
-    assert_nobody_is_down(&members, &watch);
+    assert_no_node_is_down(&members, &watch);
 
-    // Place 4 is cut off from everybody: that is no dead link.
+    cut_off_one_node(&places, &members, &mut lines, &origin);
+    drop(lines);
+    assert_lost_at(&sender, &members[4], 101..=120);
+
+    request_over_other_nodes(&places, &mesh, &members[0]);
+}
+
+/// Cuts place 4 off from all others, which is no dead link: it is declared down, and comes back.
+fn cut_off_one_node(places: &Places, members: &[Member], lines: &mut ChildStdin, origin: &str) {
+    let everywhere: Vec<&Member> = members.iter().collect();
     places.heal_all();
     for other in 0..4 {
         places.cut(other, 4);
         places.cut(4, other);
     }
-    send(&mut lines, 101..=120);
-    wait_for_all(&everywhere[..4], &origin, 120);
+    send(lines, 101..=120);
+    wait_for_all(&everywhere[..4], origin, 120);
     members[0]
         .process
         .wait_for_event("down", Some(&members[4].id));
@@ -91,23 +100,23 @@ fn dead_links_are_not_dead_nodes() {
         });
     // The sender hears of that on its own, and sends nothing there until then.
     let mut known = 120;
-    while last_line(&members[4], &origin) <= 120 {
+    while last_line(&members[4], origin) <= 120 {
         known += 1;
-        send(&mut lines, known..=known);
+        send(lines, known..=known);
         wait_for_line(&members[0], known);
     }
     let last = known + 20;
-    send(&mut lines, known + 1..=last);
-    wait_for_all(&everywhere[..4], &origin, last);
+    send(lines, known + 1..=last);
+    wait_for_all(&everywhere[..4], origin, last);
     wait_for_line(&members[4], last);
-    assert_lacks_only(&members[4], &origin, 101..=known, last);
-    drop(lines);
-    assert_lost_at(&sender, &members[4], 101..=120);
+    assert_lacks_only(&members[4], origin, 101..=known, last);
+}
 
-    // A question and its answer go over others as well, of nodes that never had a link.
-    let answering = places.run(&mesh, 2, &["listen", "echo", "--reply", "heard"], ":0");
+/// A request and its answer are routed over other nodes too, between nodes that never had a link.
+fn request_over_other_nodes(places: &Places, mesh: &Mesh, witness: &Member) {
+    let answering = places.run(mesh, 2, &["listen", "echo", "--reply", "heard"], ":0");
     let answering = Member::from(answering);
-    members[0].wait_until_joined(&answering.id);
+    witness.wait_until_joined(&answering.id);
     places.cut(0, 2);
     places.cut(2, 0);
     let request = [
@@ -119,7 +128,7 @@ fn dead_links_are_not_dead_nodes() {
         "--timeout",
         "60s",
     ];
-    let answer = places.run(&mesh, 0, &request, ":0");
+    let answer = places.run(mesh, 0, &request, ":0");
     let answer = answer.wait_for_event("reply", None);
     assert_eq!(answer["payload"], "heard");
 }
@@ -179,8 +188,8 @@ fn wait_for_members(watch: &Process, count: usize) {
     });
 }
 
-/// Nobody has been taken for dead: not by a member, and not by the node that watches from the place of the sender; nor have they taken those two for dead.
-fn assert_nobody_is_down(members: &[Member], watch: &Process) {
+/// No node has been declared down, by a member or by the watcher at the sender's place; that includes the watcher and the sender.
+fn assert_no_node_is_down(members: &[Member], watch: &Process) {
     for member in members {
         let objects = member.process.objects();
         let down = objects.iter().find(|object| object["event"] == "down");
@@ -209,7 +218,7 @@ fn assert_lacks_only(member: &Member, origin: &str, maybe: RangeInclusive<u64>, 
     assert_eq!(came, expected, "{member:?}");
 }
 
-/// The sender has lost at most so many messages, and all of them at this member: it has taken nobody else for dead.
+/// The sender has lost at most these messages, and all of them at this member: it has declared no other node down.
 fn assert_lost_at(sender: &Process, member: &Member, lost: RangeInclusive<u64>) {
     let receipt = sender.wait_for_event("receipt", None);
     let all = receipt["lost"].as_array().expect("a list");

@@ -184,7 +184,7 @@ async fn transport_trips() -> Result<Vec<Duration>, Failure> {
     let mut trips = Vec::with_capacity(TRIPS);
     let mut link = None;
     let mut sent = Instant::now();
-    let question = Bytes::from(vec![7; 64]);
+    let request = Bytes::from(vec![7; 64]);
     while trips.len() < TRIPS {
         events.recv_many(&mut happened, 64).await;
         for event in happened.drain(..) {
@@ -195,7 +195,7 @@ async fn transport_trips() -> Result<Vec<Duration>, Failure> {
             }
             sent = Instant::now();
             if let Some(link) = &link {
-                link.queue_frame(StreamKind::Data, Bytes::new(), question.clone());
+                link.queue_frame(StreamKind::Data, Bytes::new(), request.clone());
             }
         }
     }
@@ -325,9 +325,9 @@ async fn bare_trips() -> Result<Vec<Duration>, Failure> {
     let answers = tokio::spawn(async move {
         let mut send = into.open_uni().await.expect("one stream is allowed");
         let mut receive = into.accept_uni().await.expect("the asker opens one");
-        let mut question = [0; 68];
-        while receive.read_exact(&mut question).await.is_ok() {
-            send.write_all(&question).await.expect("the asker reads");
+        let mut request = [0; 68];
+        while receive.read_exact(&mut request).await.is_ok() {
+            send.write_all(&request).await.expect("the asker reads");
         }
     });
     let mut send = out.open_uni().await?;

@@ -1,4 +1,4 @@
-//! What a transport starts with.
+//! The configuration of a transport.
 
 use std::io;
 use std::net::SocketAddr;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use crate::trust::Trust;
 
-/// What a [`Transport`](crate::Transport) starts with.
+/// The configuration of a [`Transport`](crate::Transport).
 #[derive(Debug)]
 pub struct TransportConfig {
     /// Where packets come in and go out.
@@ -15,13 +15,13 @@ pub struct TransportConfig {
     pub trust: Trust,
     /// Tells incarnations of one key apart, such as the node's epoch at start; the same for as long as the transport exists.
     pub instance: u64,
-    /// The bounds of everything that is kept.
+    /// The limits on buffers and handshakes.
     pub limits: Limits,
     /// Where QUIC's random choices (connection ids, packet number skips) come from instead of the operating system; for simulations.
     ///
     /// TLS keys are drawn from the operating system nevertheless: they change bytes, never lengths or times.
     pub rng_seed: Option<[u8; 32]>,
-    /// Where QUIC writes down what it does, if anywhere.
+    /// Where QUIC writes its qlog files, if anywhere.
     #[cfg(feature = "qlog")]
     pub qlog: Option<crate::qlog::Qlog>,
 }
@@ -58,7 +58,7 @@ pub enum Socket {
     },
 }
 
-/// The bounds of everything that is kept.
+/// The limits on buffers and handshakes.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// The largest control frame, in bytes.
@@ -71,9 +71,9 @@ pub struct Limits {
     pub bulk_queue_bytes: usize,
     /// Bytes of received control frames that wait for the driver, over all links; beyond it peers are held back.
     pub control_queue_bytes: usize,
-    /// Bytes that QUIC has taken on, over all links, which are only told of together with something else; more of them are told of at once.
+    /// Bytes that QUIC may accept, over all links, before the driver is woken to hear of it; fewer are reported with the next event.
     pub written_bytes_quiet: usize,
-    /// Incoming connections that are still shaking hands; beyond it more are refused and counted.
+    /// Incoming connections in their handshake; beyond it more are refused and counted.
     pub handshakes_max: usize,
 }
 

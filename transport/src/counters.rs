@@ -1,4 +1,4 @@
-//! What went wrong, and how often.
+//! Counters of links, dials and failures.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -16,7 +16,7 @@ pub struct Counters {
     pub dials_failed: u64,
     /// Incoming connections refused: another mesh, an expired certificate, a wrong protocol version, rubbish.
     pub refused: u64,
-    /// Incoming connections turned away because too many were shaking hands.
+    /// Incoming connections refused because too many handshakes were in progress.
     pub overloaded: u64,
     /// Links closed because the peer broke the protocol.
     pub violations: u64,
@@ -26,7 +26,7 @@ pub struct Counters {
     pub datagrams_oversized: u64,
 }
 
-/// Where it is counted.
+/// The atomic counters behind [`Counters`].
 #[derive(Debug, Default)]
 pub(crate) struct Tally {
     pub(crate) links_up: Count,
@@ -57,12 +57,12 @@ impl Tally {
     }
 }
 
-/// One figure that only rises.
+/// A counter that only rises.
 #[derive(Debug, Default)]
 pub(crate) struct Count(AtomicU64);
 
 impl Count {
-    /// One more.
+    /// Adds one.
     pub(crate) fn up(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }

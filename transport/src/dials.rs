@@ -1,16 +1,24 @@
-//! The dials that are under way, and what is known of the addresses that were dialled.
+//! The dials in progress, and the history of the dialled addresses.
 //!
-//! QUIC takes it that packets get lost, and waits: it does not tell that the system has no route to an address, nor that nobody has answered there for minutes.
+//! QUIC assumes that packets get lost, and waits: it reports neither that the system has no route to an address, nor that an address has not answered for minutes.
+//!
+//! After unanswered dials, some come from a fresh port instead of the node's own.
+//! A router that forwards a port, as a host does for its containers, remembers for each pair of addresses and ports where packets go, for as long as they come.
+//! If the machine behind the port is replaced, a node that keeps dialling from the same port keeps the stale entry alive, and never gets through.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quinn::{Endpoint, EndpointConfig, VarInt};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::sync::lock;
+use crate::endpoint::{bind, system};
+use crate::receive_first::ReceiveFirst;
+use crate::shared::lock;
 
 /// The dials of one transport.
 #[derive(Debug, Default)]
@@ -18,14 +26,14 @@ pub(crate) struct Dials(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    under_way: BTreeMap<SocketAddr, UnderWay>,
-    /// How many dials in a row nobody answered, and when the last of them ended.
+    in_progress: BTreeMap<SocketAddr, InProgress>,
+    /// How many dials in a row were unanswered, and when the last of them ended.
     unanswered: BTreeMap<SocketAddr, (u32, Instant)>,
 }
 
 #[derive(Debug)]
-struct UnderWay {
-    /// Tells that the system cannot send there, once.
+struct InProgress {
+    /// Reports, once, that the system has no route to the address.
     no_route: Option<oneshot::Sender<String>>,
     from_fresh_port: bool,
 }
@@ -33,30 +41,30 @@ struct UnderWay {
 /// A dial that has begun.
 #[derive(Debug)]
 pub(crate) struct Begun {
-    /// Says why, if the system cannot send there.
+    /// Yields the error if the system has no route to the address.
     pub(crate) no_route: oneshot::Receiver<String>,
     /// Whether it is worth trying from another port than the node's own.
     pub(crate) from_fresh_port: bool,
 }
 
 impl Dials {
-    /// A dial to this address begins, unless there is one under way.
+    /// Begins a dial to this address, unless one is in progress.
     pub(crate) fn begin(&self, addr: SocketAddr) -> Option<Begun> {
         let mut inner = lock(&self.0);
-        if inner.under_way.contains_key(&addr) {
+        if inner.in_progress.contains_key(&addr) {
             return None;
         }
         let unanswered = inner.unanswered.get(&addr);
         let unanswered = unanswered.filter(|(_, at)| at.elapsed() < REMEMBERED_FOR);
         let unanswered = unanswered.map_or(0, |&(times, _)| times);
-        // A firewall may let nothing through but the node's own port, so that this is tried in turn.
+        // A firewall may pass only the node's own port, so the two kinds of port alternate.
         let from_fresh_port = unanswered >= UNANSWERED_MIN && unanswered.is_multiple_of(2);
         let (tell, no_route) = oneshot::channel();
-        let dial = UnderWay {
+        let dial = InProgress {
             no_route: Some(tell),
             from_fresh_port,
         };
-        inner.under_way.insert(addr, dial);
+        inner.in_progress.insert(addr, dial);
         Some(Begun {
             no_route,
             from_fresh_port,
@@ -66,9 +74,9 @@ impl Dials {
     /// The dial to this address is over.
     pub(crate) fn end(&self, addr: SocketAddr, answered: bool) {
         let mut inner = lock(&self.0);
-        let dial = inner.under_way.remove(&addr);
+        let dial = inner.in_progress.remove(&addr);
         if answered {
-            // That a fresh port works says nothing of the node's own, and the next dial comes from a fresh one too.
+            // Success from a fresh port says nothing about the node's own port, so the next dial uses a fresh port too.
             if !dial.is_some_and(|dial| dial.from_fresh_port) {
                 inner.unanswered.remove(&addr);
             }
@@ -92,30 +100,79 @@ impl Dials {
         // On a socket for both IP versions, IPv4 addresses are written as IPv6 ones.
         let addr = SocketAddr::new(addr.ip().to_canonical(), addr.port());
         let mut inner = lock(&self.0);
-        let dial = inner.under_way.get_mut(&addr);
+        let dial = inner.in_progress.get_mut(&addr);
         if let Some(tell) = dial.and_then(|dial| dial.no_route.take()) {
-            // It may just have ended.
+            // The dial may just have ended.
             let _ = tell.send(error.to_string());
         }
     }
 }
 
-/// After so many dials that nobody answered, the port that they came from may be the reason.
+/// After this many unanswered dials, the source port may be the cause.
 const UNANSWERED_MIN: u32 = 2;
 /// Dials further apart than this are not in a row.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
-/// Of so many addresses it is remembered.
+/// The most addresses whose history is kept.
 const REMEMBERED_MAX: usize = 4_096;
+
+/// The transport's additional sockets, each with a QUIC endpoint that dials and does not accept.
+#[derive(Debug)]
+pub(crate) struct FreshPorts {
+    /// The transport's own address; `None` if its socket is not the system's.
+    beside: Option<SocketAddr>,
+    endpoints: Mutex<Vec<Endpoint>>,
+}
+
+impl FreshPorts {
+    pub(crate) fn new(beside: Option<SocketAddr>) -> Self {
+        FreshPorts {
+            beside,
+            endpoints: Mutex::default(),
+        }
+    }
+
+    /// An endpoint on an unused port; `None` if none can be opened.
+    pub(crate) fn open(&self, config: &EndpointConfig, dials: &Arc<Dials>) -> Option<Endpoint> {
+        let open = |beside: SocketAddr| -> io::Result<Endpoint> {
+            let socket: UdpSocket = bind(SocketAddr::new(beside.ip(), 0))?;
+            let (socket, runtime) = system(socket, dials)?;
+            let runtime = ReceiveFirst::over(runtime);
+            Endpoint::new_with_abstract_socket(config.clone(), None, socket, runtime)
+        };
+        let endpoint = open(self.beside?)
+            .inspect_err(|error| tracing::debug!(%error, "there is no fresh port"))
+            .ok()?;
+        let mut endpoints = lock(&self.endpoints);
+        endpoints.retain(|endpoint| endpoint.open_connections() > 0);
+        endpoints.push(endpoint.clone());
+        Some(endpoint)
+    }
+
+    /// Closes every connection that was dialled from one of them.
+    pub(crate) fn close(&self, code: VarInt, reason: &[u8]) {
+        for endpoint in lock(&self.endpoints).iter() {
+            endpoint.close(code, reason);
+        }
+    }
+
+    /// Waits until the peers know of the close.
+    pub(crate) async fn wait_idle(&self) {
+        let endpoints = std::mem::take(&mut *lock(&self.endpoints));
+        for endpoint in endpoints {
+            endpoint.wait_idle().await;
+        }
+    }
+}
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn every_other_dial_comes_from_a_fresh_port_after_two_that_nobody_answered() {
+    async fn every_other_dial_comes_from_a_fresh_port_after_two_unanswered_ones() {
         let (dials, addr) = (Dials::default(), ([10, 0, 0, 1], 7400).into());
         let dial = |answered| {
-            let begun = dials.begin(addr).expect("none is under way");
+            let begun = dials.begin(addr).expect("none is in progress");
             assert!(dials.begin(addr).is_none());
             dials.end(addr, answered);
             begun.from_fresh_port
@@ -129,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_dials_hears_that_there_is_no_route() {
+    async fn a_dial_learns_that_there_is_no_route() {
         let (dials, error) = (Dials::default(), std::io::Error::other("no route"));
         let begun = dials
             .begin(([10, 0, 0, 1], 7400).into())

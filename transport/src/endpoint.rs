@@ -1,11 +1,12 @@
 //! One UDP socket, its QUIC endpoint, and the links over it.
 
-use std::fmt;
-use std::io;
-use std::net::{SocketAddr, UdpSocket};
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use std::{fmt, io};
 
 use quinn::{Connecting, Endpoint, Incoming, Runtime, TokioRuntime};
 use rolecast_membership::NodeId;
@@ -17,20 +18,15 @@ use tracing::Instrument as _;
 
 use crate::config::{BindError, Socket, TransportConfig};
 use crate::counters::Counters;
-use crate::dials::Dials;
+use crate::dials::{Dials, FreshPorts};
 use crate::event::{DialError, Events, TransportEvent};
-use crate::fresh_ports::FreshPorts;
-use crate::guests::Guests;
 use crate::problem::{Problem, code};
 use crate::quic::{Settings, enlarge_buffers};
 use crate::receive_first::ReceiveFirst;
-use crate::session::Session;
-use crate::setup::Setup;
-use crate::shared::Shared;
+use crate::setup::{Session, Setup};
+use crate::shared::{Place, Shared, Tasks, lock};
 #[cfg(any(target_os = "linux", target_os = "android"))]
 use crate::socket::SystemSocket;
-use crate::sync::lock;
-use crate::tasks::{Place, Tasks};
 use crate::timing::{ANSWER, DRAIN, DRAIN_IN_ORDER, LATE, LINGER, SETUP};
 use crate::tls;
 
@@ -100,7 +96,7 @@ impl Transport {
             ReceiveFirst::over(quic_runtime),
         )?;
         let accept = accept(endpoint.clone(), shared.clone(), settings.clone());
-        // Whatever is logged of a connection names the node that is starting here.
+        // The current span names the node in every log line about its connections.
         shared.tasks.spawn(accept.in_current_span());
         let events = Events::new(shared.clone());
         let transport = Transport {
@@ -128,7 +124,7 @@ impl Transport {
     /// Starts one attempt to open a link to the node at this address, which must be `expected` if that is given.
     ///
     /// The outcome is a `LinkUp` or a `DialFailed` event, at once if the system has no route, after five seconds at the latest if there is no answer, and after twenty if there is one.
-    /// There is neither if the attempt ended because there is, or is just coming up, another connection to the same node, or if a dial to this address was under way already.
+    /// There is neither if the attempt ended because there is, or is just coming up, another connection to the same node, or if a dial to this address was already in progress.
     /// After repeated dials without an answer, every other attempt comes from a fresh port.
     pub fn dial(&self, addr: SocketAddr, expected: Option<NodeId>) {
         let Some(begun) = self.shared.dials.begin(addr) else {
@@ -150,7 +146,7 @@ impl Transport {
         self.shared.tasks.spawn(dial.in_current_span());
     }
 
-    /// Where the transport's own tasks run, and its driver's may.
+    /// The executor of the transport's tasks, which the driver may use too.
     #[must_use]
     pub fn tasks(&self) -> Tasks {
         self.shared.tasks.clone()
@@ -158,12 +154,12 @@ impl Transport {
 
     /// Hands the frames that were queued by [`Link::queue_frame`](crate::Link::queue_frame) to QUIC.
     ///
-    /// Whatever QUIC does not take on at once goes out by itself later.
+    /// Whatever QUIC does not accept at once is sent later without another call.
     pub fn flush(&self) {
         self.shared.flush();
     }
 
-    /// What went wrong so far, and how often.
+    /// The counters since the start.
     #[must_use]
     pub fn counters(&self) -> Counters {
         self.shared.tally.read()
@@ -171,7 +167,7 @@ impl Transport {
 
     /// Closes every link as [`Link::close`](crate::Link::close) does, tells peers why, and waits until they know or three seconds have passed.
     ///
-    /// Afterwards [`Events`] ends once all has been taken.
+    /// [`Events`] then ends after its last event.
     pub async fn close(&self, reason: &str) {
         for link in self.shared.stop() {
             link.close_when_flushed(code::CLOSING, reason);
@@ -227,7 +223,7 @@ fn open(socket: Socket, dials: &Arc<Dials>) -> Result<Opened, BindError> {
     Ok(system(socket, dials)?)
 }
 
-/// One of the system's sockets, which tells of addresses that there is no route to.
+/// Wraps a system socket, which reports addresses without a route to `dials`.
 #[cfg_attr(
     not(any(target_os = "linux", target_os = "android")),
     expect(unused_variables, reason = "quinn's sockets do not tell")
@@ -241,21 +237,21 @@ pub(crate) fn system(socket: UdpSocket, dials: &Arc<Dials>) -> io::Result<Opened
     Ok((socket, Arc::new(TokioRuntime)))
 }
 
-/// A socket at this address; one for every IPv6 address takes IPv4 too, which not every system does by itself.
+/// Binds a socket; on the unspecified IPv6 address it accepts IPv4 too, which is not the default on every system.
 pub(crate) fn bind(addr: SocketAddr) -> io::Result<UdpSocket> {
     if addr.is_ipv4() {
         return UdpSocket::bind(addr);
     }
     let socket = socket2::Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))?;
     if addr.ip().is_unspecified() {
-        // Some systems keep the two apart whatever one asks for.
+        // Some systems do not support dual-stack sockets.
         let _ = socket.set_only_v6(false);
     }
     socket.bind(&addr.into())?;
     Ok(socket.into())
 }
 
-/// Answers whoever dials, until the endpoint is closed.
+/// Accepts incoming connections until the endpoint is closed.
 async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>) {
     let most = shared.limits.handshakes_max;
     let handshakes = Arc::new(Semaphore::new(most));
@@ -266,13 +262,13 @@ async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>
             incoming.refuse();
             continue;
         };
-        // When many shake hands at once, whoever has not proved that it is where it says goes through one more round trip.
+        // Under load, a dialler has to validate its address with one more round trip.
         let crowded = handshakes.available_permits() < most / 2;
         if crowded && !incoming.remote_address_validated() {
             let _ = incoming.retry();
             continue;
         }
-        // A crowd from one network is not to keep the others out.
+        // Many connections from one network must not lock the others out.
         let most_of_one = if crowded { (most / 8).max(1) } else { most };
         let addr = canonical(incoming.remote_address()).ip();
         let Some(guest) = guests.admit(addr, most_of_one) else {
@@ -282,7 +278,7 @@ async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>
         };
         let tasks = shared.tasks.clone();
         let (shared, settings) = (shared.clone(), settings.clone());
-        // Whoever needs long is not to keep others out.
+        // Slow handshakes must not lock other diallers out.
         let patience = if crowded { ANSWER } else { SETUP };
         let answer = async move {
             let session = answer(&shared, incoming, &settings, patience).await;
@@ -294,12 +290,12 @@ async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>
         tasks.spawn(answer.in_current_span());
     }
     if !shared.closing.load(Ordering::Relaxed) {
-        // The socket cannot be read any more: whoever uses the transport has to hear of it.
+        // The socket cannot be read any more, and the driver has to learn of it.
         shared.queue.close();
     }
 }
 
-/// Shakes hands with whoever dialled; says why not if it comes to nothing.
+/// Runs the handshake of an incoming connection, and reports a refusal.
 async fn answer(
     shared: &Arc<Shared>,
     incoming: Incoming,
@@ -352,7 +348,7 @@ async fn dial(shared: Arc<Shared>, connecting: Result<Connecting, Problem>, to: 
     }
 }
 
-/// What will not pass by itself is a warning, though not at every attempt; who is merely not there yet is not.
+/// Logs a permanent failure as a rate-limited warning, and a peer that is merely absent at debug level.
 fn log_failed_dial(shared: &Shared, addr: SocketAddr, why: &DialError) {
     let lasts = matches!(
         why,
@@ -370,7 +366,7 @@ fn log_failed_dial(shared: &Shared, addr: SocketAddr, why: &DialError) {
     }
 }
 
-/// Where the other end of a connection is, who is expected there, and, if this end dials, who says that there is no route.
+/// The peer's address, its expected id and, if this end dials, the channel that reports a missing route.
 type To = (
     SocketAddr,
     Option<NodeId>,
@@ -416,7 +412,69 @@ async fn shake_hands(
     setup.run(expected, deadline).await
 }
 
-/// On a socket for both IP versions, IPv4 peers have IPv6 addresses; they are shown as what they are.
+/// A dual-stack socket reports IPv4 peers with mapped IPv6 addresses; this converts them back.
 fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
+}
+
+/// The handshakes in progress, counted by source network, so that one network cannot lock the others out.
+#[derive(Default)]
+pub(crate) struct Guests(Mutex<BTreeMap<IpAddr, usize>>);
+
+/// One handshake, which is counted until this is dropped.
+pub(crate) struct Guest {
+    guests: Arc<Guests>,
+    from: IpAddr,
+}
+
+impl Guests {
+    /// Admits a handshake, unless `most` from the same network are in progress.
+    pub(crate) fn admit(self: &Arc<Self>, addr: IpAddr, most: usize) -> Option<Guest> {
+        let from = match addr {
+            IpAddr::V4(_) => addr,
+            // A host with one IPv6 address usually has the whole /64.
+            IpAddr::V6(addr) => Ipv6Addr::from_bits(addr.to_bits() >> 64 << 64).into(),
+        };
+        let mut guests = lock(&self.0);
+        let count = guests.entry(from).or_default();
+        if *count >= most {
+            return None;
+        }
+        *count += 1;
+        drop(guests);
+        let guests = Arc::clone(self);
+        Some(Guest { guests, from })
+    }
+}
+
+impl Drop for Guest {
+    fn drop(&mut self) {
+        let mut guests = lock(&self.guests.0);
+        if let Entry::Occupied(mut count) = guests.entry(self.from) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_network_has_no_more_than_its_share_until_a_handshake_ends() {
+        let guests = Arc::new(Guests::default());
+        let admit = |addr: &str| guests.admit(addr.parse().expect("an address"), 2);
+        let first = admit("2001:db8::1");
+        let second = admit("2001:db8::2");
+        assert!(first.is_some() && second.is_some());
+        assert!(admit("2001:db8::ffff:3").is_none());
+        assert!(admit("2001:db8:0:1::3").is_some() && admit("10.0.0.1").is_some());
+        drop(first);
+        assert!(admit("2001:db8::4").is_some());
+        drop(second);
+        assert!(lock(&guests.0).is_empty());
+    }
 }

@@ -11,9 +11,8 @@ use rolecast_membership::NodeId;
 
 use crate::link::Link;
 use crate::problem::code;
-use crate::readers::Readers;
-use crate::shared::Shared;
-use crate::sync::lock;
+use crate::reader::Readers;
+use crate::shared::{Shared, lock};
 
 /// Which of a link's reliable streams: control never waits behind data, nor data behind bulk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -31,7 +30,7 @@ impl StreamKind {
     pub const ALL: [StreamKind; 3] = [StreamKind::Control, StreamKind::Data, StreamKind::Bulk];
 }
 
-/// What happened.
+/// An event of the transport.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum TransportEvent {
@@ -41,9 +40,9 @@ pub enum TransportEvent {
     LinkUp {
         /// The handle.
         link: Link,
-        /// Who is at its other end, proved by its certificate.
+        /// The peer, authenticated by its certificate.
         peer: NodeId,
-        /// Where it is.
+        /// The peer's address.
         addr: SocketAddr,
         /// Whether this end dialled.
         dialled: bool,
@@ -52,12 +51,12 @@ pub enum TransportEvent {
     LinkDown {
         /// Which link.
         id: u64,
-        /// Who was at its other end.
+        /// The peer.
         peer: NodeId,
         /// Why.
         why: LinkEnd,
     },
-    /// A dial came to nothing.
+    /// A dial failed.
     DialFailed {
         /// The address that was dialled.
         addr: SocketAddr,
@@ -80,9 +79,9 @@ pub enum TransportEvent {
         /// What was sent.
         bytes: Bytes,
     },
-    /// QUIC has taken on so many more of the bytes of one stream, data or bulk, given to [`Link::send_frame`] (heads and bodies).
+    /// QUIC has accepted more of the bytes (heads and bodies) that were given to [`Link::send_frame`] for the data or bulk stream.
     ///
-    /// The driver is woken for it when [`Limits::written_bytes_quiet`](crate::Limits::written_bytes_quiet) have come together, over all links; less is told with whatever happens next.
+    /// The driver is woken for it once [`Limits::written_bytes_quiet`](crate::Limits::written_bytes_quiet) have accumulated over all links; fewer bytes are reported with the next event.
     Written {
         /// Which link.
         id: u64,
@@ -93,12 +92,12 @@ pub enum TransportEvent {
     },
     /// Another process with this node's key is at the other end of a connection, which does not become a link.
     Twin {
-        /// Which incarnation of the key it is, as its configuration says.
+        /// The `instance` in the other process's configuration.
         instance: u64,
     },
     /// An incoming connection was refused; it is logged and counted too.
     Refused {
-        /// Who tried.
+        /// The dialler's address.
         addr: SocketAddr,
         /// Why.
         why: RefusalReason,
@@ -114,7 +113,7 @@ pub enum LinkEnd {
     ClosedByPeer {
         /// The peer's code.
         code: u64,
-        /// The peer's words.
+        /// The peer's reason.
         reason: String,
     },
     /// This end closed it.
@@ -179,7 +178,7 @@ pub enum DialError {
     /// Another node was expected at this address.
     #[error("node {found} is at this address")]
     NotExpected {
-        /// Who is there.
+        /// The node that answered.
         found: NodeId,
     },
     /// The address is this node's own.
@@ -205,30 +204,32 @@ pub enum RefusalReason {
     /// The certificate is not one of this mesh, or has expired.
     #[error("its certificate is refused: {0}")]
     Certificate(String),
-    /// It does not accept this node's certificate.
+    /// The dialler does not accept this node's certificate.
     #[error("it refused this node's certificate: {0}")]
     RefusedByPeer(String),
-    /// It speaks another version of the protocol.
+    /// The dialler speaks another version of the protocol.
     #[error("it speaks another protocol version: {0}")]
     Version(String),
-    /// It did not finish its handshake in time.
+    /// The dialler did not finish its handshake in time.
     #[error("it did not finish its handshake in time")]
     TimedOut,
-    /// It has this node's own key.
+    /// The dialler has this node's own key.
     #[error("it has the same key as this node: give each process its own state directory")]
     DuplicateIdentity,
-    /// It broke the protocol.
+    /// The dialler broke the protocol.
     #[error("it broke the protocol: {0}")]
     Violation(String),
 }
 
-/// Where a driver hears what happened.
+/// The driver's source of events.
 ///
-/// One receiver for all links: what is urgent (everything but data and bulk frames) comes before data frames, these before bulk frames, of which only a few come at a time, and a link's `LinkUp` before anything else of it.
+/// One receiver serves all links.
+/// Urgent events (everything but data and bulk frames) come first, then data frames, then a few bulk frames at a time.
+/// A link's `LinkUp` precedes all its other events.
 /// Frames that are not taken hold their senders back through QUIC's flow control.
 ///
-/// Links are read whenever events are asked for, by the task that asks; so ask soon after each turn.
-/// Dropping it closes every link, since nobody would read any more.
+/// Links are read only by the task that polls for events, so the driver should poll soon after each turn.
+/// Dropping it closes every link, because nothing would read them any more.
 pub struct Events {
     shared: Arc<Shared>,
     readers: Readers,
@@ -271,9 +272,9 @@ impl Drop for Events {
             let words = "the node has stopped";
             link.close_now(code::CLOSING, words, LinkEnd::ClosedHere);
         }
-        // What waits to be flushed would keep its link, and the link the socket.
+        // The list of unflushed links would keep those links alive, and they would keep the socket open.
         lock(&self.shared.unflushed).clear();
-        // As would one whose reader has not begun.
+        // So would a reader that has not started.
         drop(self.shared.queue.awake());
     }
 }

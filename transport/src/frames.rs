@@ -7,7 +7,7 @@ pub(crate) const PREFIX: usize = 4;
 
 /// Cuts a stream's chunks into frames.
 ///
-/// Each is copied once, into a buffer of its own: chunks are slices of what many packets share, and a small frame that somebody keeps would keep all of that.
+/// Each frame is copied once, into a buffer of its own: chunks are slices of a buffer that many packets share, and a small retained frame would pin all of it.
 /// The length that a peer claims is checked before anything is allocated, and beyond [`ALLOCATED_AT_ONCE`] a buffer only grows as bytes arrive.
 #[derive(Debug)]
 pub(crate) struct Deframer {
@@ -25,7 +25,7 @@ pub(crate) struct TooLong {
 
 #[derive(Debug)]
 enum State {
-    /// So many bytes of a prefix have arrived.
+    /// Part of a prefix has arrived.
     Prefix { bytes: [u8; PREFIX], have: usize },
     /// Part of a frame of this length has arrived.
     Body { length: usize, part: BytesMut },

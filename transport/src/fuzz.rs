@@ -1,4 +1,4 @@
-//! A fuzz target: what cuts a stream into frames; the one of a connection's first bytes stands beside them.
+//! The fuzz target of the deframer; that of the preface is in its own module.
 //!
 //! Under `cargo test` it runs on random inputs, as often as `BOLERO_RANDOM_ITERATIONS` says; under `cargo bolero test` libFuzzer looks for inputs that reach more.
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::frames::{Deframer, PREFIX};
 
-/// The first byte of an input says how the rest is cut, and the second how often a length is one that may be.
+/// The first byte of an input sets the size of the chunks, and the second how often a length is valid.
 #[test]
 fn frames() {
     bolero::check!()
@@ -40,5 +40,5 @@ fn frames() {
 }
 
 const FRAME_BYTES_MAX: usize = 200;
-/// So many inputs are tried by a plain `cargo test`.
+/// The number of inputs that a plain `cargo test` tries.
 const ITERATIONS: usize = 2_000;

@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_survive_the_way_through_pem() {
+    fn keys_round_trip_through_pem() {
         let key = NodeKey::from_seed(&[7; 32]);
         let again = NodeKey::from_pem(&key.to_pkcs8_pem()).unwrap();
         assert_eq!(key.pkcs8, again.pkcs8);

@@ -2,14 +2,13 @@
 //!
 //! A [`Transport`] is one UDP socket with one QUIC endpoint on it.
 //! Between two nodes it keeps one connection, whichever of them dialled, and shows it to its driver as a [`Link`]: three ordered sequences of frames ([`StreamKind::Control`] before [`StreamKind::Data`] before [`StreamKind::Bulk`]) and unreliable datagrams.
-//! What happens comes out of one place, [`Events`], in bulk.
+//! All events come out of [`Events`], in batches.
 //!
 //! Nothing here knows what the frames mean.
-//! A peer's bytes never panic and never grow memory beyond the bounds in [`Limits`]: whatever is wrong closes that one connection, is logged in one line that names who and why, and is counted in [`Counters`].
+//! A peer's bytes never panic and never grow memory beyond the bounds in [`Limits`]: whatever is wrong closes that one connection, is logged in one line with the peer and the reason, and is counted in [`Counters`].
 //!
 //! Time comes from tokio's clock, entropy from one module, and nothing depends on hash order, so that the simulator can run whole nodes, QUIC and TLS included, on sockets in memory.
 
-mod authority;
 mod config;
 mod counters;
 mod dials;
@@ -17,10 +16,8 @@ mod endpoint;
 mod entropy;
 mod event;
 mod frames;
-mod fresh_ports;
 #[cfg(test)]
 mod fuzz;
-mod guests;
 mod key;
 mod link;
 mod log_lines;
@@ -33,16 +30,12 @@ mod qlog;
 mod queue;
 mod quic;
 mod reader;
-mod readers;
 mod receive_first;
 mod secret;
-mod session;
 mod setup;
 mod shared;
 #[cfg(any(target_os = "linux", target_os = "android"))]
 mod socket;
-mod sync;
-mod tasks;
 mod timing;
 mod tls;
 mod trust;
@@ -60,5 +53,5 @@ pub use link::{CloseCode, Link, LinkStats};
 #[cfg(feature = "qlog")]
 pub use qlog::Qlog;
 pub use secret::{MeshSecret, ParseSecretError};
-pub use tasks::Tasks;
+pub use shared::Tasks;
 pub use trust::{Trust, TrustError};

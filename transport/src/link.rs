@@ -16,8 +16,7 @@ use crate::counters::Tally;
 use crate::event::{LinkEnd, StreamKind};
 use crate::peers::Alive;
 use crate::problem::code;
-use crate::shared::Shared;
-use crate::sync::lock;
+use crate::shared::{Shared, lock};
 use crate::writer::Writer;
 
 /// One connection to one node; cheap to clone.
@@ -45,7 +44,7 @@ pub(crate) struct Outbox {
     pub(crate) waiting: [Waiting; 3],
     /// The writer's task, while it waits.
     pub(crate) writer: Option<Waker>,
-    /// The link is among those that are flushed next.
+    /// The link is in the list for the next flush.
     pub(crate) unflushed: bool,
     pub(crate) closing: Option<(VarInt, String)>,
     /// Why this end has closed the connection.
@@ -58,7 +57,7 @@ pub(crate) struct Outbox {
 #[derive(Default)]
 pub(crate) struct Waiting {
     pub(crate) frames: VecDeque<Frame>,
-    /// How many bytes these are.
+    /// The total length of `frames`.
     pub(crate) bytes: usize,
 }
 
@@ -79,14 +78,14 @@ impl Outbox {
         self.waiting.iter().map(|waiting| waiting.bytes).sum()
     }
 
-    /// Whether the peer leaves more urgent frames unread than anybody has to keep for it.
+    /// Whether the peer has left more than [`CONTROL_BYTES_MAX`] of control frames unread.
     fn overflows(&self) -> bool {
         self.waiting[StreamKind::Control as usize].bytes > CONTROL_BYTES_MAX
     }
 }
 
-/// Bytes of control frames that wait for one peer at most.
-/// Of other frames the driver hands over no more than the writer reports as taken on.
+/// The most bytes of control frames that wait for one peer.
+/// The driver itself limits the other streams, by what the writer reports as accepted.
 const CONTROL_BYTES_MAX: usize = 8 << 20;
 
 /// A frame to be sent: the second part follows the first.
@@ -96,7 +95,7 @@ pub(crate) struct Frame(pub(crate) Bytes, pub(crate) Bytes);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CloseCode(pub u16);
 
-/// How a connection fares.
+/// The statistics of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LinkStats {
@@ -106,7 +105,7 @@ pub struct LinkStats {
     pub bytes_sent: u64,
     /// Bytes of UDP payload received.
     pub bytes_received: u64,
-    /// Packets declared lost on the way to the peer.
+    /// Sent packets that were declared lost.
     pub packets_lost: u64,
     /// The largest packet that the path is known to carry, in bytes of UDP payload.
     pub mtu: u16,
@@ -133,19 +132,19 @@ impl Link {
         }))
     }
 
-    /// The name of this connection, used only once by its transport.
+    /// The id of this connection, unique within its transport.
     #[must_use]
     pub fn id(&self) -> u64 {
         self.0.id
     }
 
-    /// Who is at the other end.
+    /// The peer's id.
     #[must_use]
     pub fn peer(&self) -> NodeId {
         self.0.peer
     }
 
-    /// Where the other end is.
+    /// The peer's address.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.0.addr
@@ -166,7 +165,7 @@ impl Link {
         }
     }
 
-    /// As [`Link::send_frame`], for many frames: they go out with the next call of [`Transport::flush`](crate::Transport::flush), or when events are asked for next.
+    /// As [`Link::send_frame`], for many frames: they go out with the next call of [`Transport::flush`](crate::Transport::flush), or with the next poll for events.
     pub fn queue_frame(&self, stream_kind: StreamKind, head: Bytes, body: Bytes) {
         let mut outbox = self.outbox();
         let queued = outbox.push(stream_kind, Frame(head, body));
@@ -194,7 +193,7 @@ impl Link {
         self.close_when_flushed(VarInt::from(code.0), reason);
     }
 
-    /// How the connection fares at this moment.
+    /// The connection's current statistics.
     #[must_use]
     pub fn stats(&self) -> LinkStats {
         let stats = self.0.connection.stats();
@@ -261,7 +260,7 @@ impl Link {
         self.close_now(code::REPLACED, words, LinkEnd::Replaced);
     }
 
-    /// Drops what waits for a connection that is gone, sends the writer home, and says why this end closed it, if it did.
+    /// Drops the queued frames of a connection that is gone, and stops the writer; returns why this end closed the connection, if it did.
     pub(crate) fn bury(&self) -> Option<LinkEnd> {
         let mut outbox = self.outbox();
         outbox.ended = true;
@@ -279,7 +278,7 @@ impl Link {
 
 impl Alive for Link {
     fn is_alive(&self) -> bool {
-        // One that is being closed carries nothing new, and must not keep another one from taking its place.
+        // A closing link carries no more frames, and must not keep another connection from replacing it.
         self.0.connection.close_reason().is_none() && self.outbox().closing.is_none()
     }
 }
@@ -299,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urgent_frames_that_nobody_reads_do_not_pile_up() {
+    fn unread_control_frames_do_not_pile_up() {
         let mut outbox = Outbox::default();
         let frame = || Frame(Bytes::from_static(&[0; 1 << 10]), Bytes::new());
         for _ in 0..CONTROL_BYTES_MAX >> 10 {

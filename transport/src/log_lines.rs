@@ -1,6 +1,6 @@
-//! Log lines that anybody can cause, and which must fill neither a disk nor a terminal.
+//! A rate limit for log lines that any remote host can cause, so that they fill neither a disk nor a terminal.
 //!
-//! To be refused takes a single packet, with a sender's address that may be invented; and a node that does not get in tries again for ever.
+//! A single packet with a forged source address causes a refusal, and a refused node retries for ever.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::sync::lock;
+use crate::shared::lock;
 
-/// The latest of them.
+/// The latest lines.
 #[derive(Debug, Default)]
 pub(crate) struct LogLines(Mutex<VecDeque<Line>>);
 
@@ -23,7 +23,7 @@ struct Line {
 }
 
 impl LogLines {
-    /// Whether there may be another one, which says this of an address; the same is said again only after [`SAME_AFTER`].
+    /// Whether this line about an address may be logged; the same line is repeated only after [`SAME_AFTER`].
     pub(crate) fn one_more(&self, addr: SocketAddr, why: &str) -> bool {
         let mut latest = lock(&self.0);
         while latest.len() >= REMEMBERED
@@ -47,10 +47,10 @@ impl LogLines {
     }
 }
 
-/// So many are written within [`WHILE`].
+/// The most lines within [`WHILE`].
 const MOST: usize = 10;
 const WHILE: Duration = Duration::from_secs(10);
-/// So long nothing is said twice, as far as it is remembered.
+/// A line that is still remembered is not repeated within this time.
 const SAME_AFTER: Duration = Duration::from_secs(600);
 const REMEMBERED: usize = 256;
 

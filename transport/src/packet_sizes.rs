@@ -1,6 +1,6 @@
-//! How large packets to each address may be, so that a link that comes back need not search for it.
+//! A cache of path MTUs by address, so that a reopened link need not discover its MTU again.
 //!
-//! The search (RFC 8899) takes dozens of packets, up to the largest that any network carries: far more than a link costs that is opened for a few words.
+//! Discovery (RFC 8899) takes dozens of packets, up to the largest that any network carries: far more than a link that is opened for a few messages costs otherwise.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::quic::PACKET_BYTES_SAFE;
 
-/// What links found out before they ended.
+/// The MTUs that links had discovered when they ended.
 #[derive(Debug, Default)]
 pub(crate) struct PacketSizes(BTreeMap<SocketAddr, Found>);
 
@@ -21,34 +21,34 @@ struct Found {
 }
 
 impl PacketSizes {
-    /// A link to this address, which searched and was open for so long, has packets of so many bytes.
+    /// Records the MTU of a link that ran discovery and was open for `open`.
     pub(crate) fn learn(&mut self, addr: SocketAddr, bytes: u16, open: Duration) {
         let now = Instant::now();
         self.0.retain(|_, found| now < found.at + FOUND_FOR);
-        // The least is what a link goes back to after losses, too.
+        // The minimum is not recorded, because a link also falls back to it after losses.
         let found = open >= SEARCHED_AFTER && bytes > PACKET_BYTES_SAFE;
         if found && self.0.len() < FOUND_MAX {
             self.0.insert(addr, Found { bytes, at: now });
         }
     }
 
-    /// Packets of that size did not arrive, or a connection came up late or not at all, for which they may be the reason.
+    /// Forgets an MTU that may be too large: packets of that size were lost, or a connection came up late or not at all.
     pub(crate) fn forget(&mut self, addr: SocketAddr) {
         self.0.remove(&addr);
     }
 
-    /// How large packets to this address may be, if that was found out lately.
+    /// The MTU to this address, if it was discovered recently.
     pub(crate) fn of(&self, addr: SocketAddr) -> Option<u16> {
         let found = self.0.get(&addr)?;
         (found.at.elapsed() < FOUND_FOR).then_some(found.bytes)
     }
 }
 
-/// After so long most of the search is over.
+/// After this time most of the discovery is over.
 const SEARCHED_AFTER: Duration = Duration::from_secs(2);
-/// After so long it is searched for anew, as QUIC does on a link that stays.
+/// After this time the MTU is discovered again, as QUIC does on a link that stays open.
 const FOUND_FOR: Duration = Duration::from_secs(600);
-/// For so many addresses it is remembered.
+/// The most addresses in the cache.
 const FOUND_MAX: usize = 4_096;
 
 #[cfg(test)]

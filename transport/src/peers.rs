@@ -7,12 +7,12 @@
 //! The other end *follows*: on every connection it first sends a preface that *proposes* it, numbered in the order of proposing, with the number of the *oldest* connection that it holds or awaits an answer on, which may be this one.
 //! The end that decides answers a proposal with its own preface, which makes the connection the link at both ends, or closes it as a duplicate:
 //!
-//! * there is no other connection, or it belongs to another life of the peer: the new connection becomes the link;
+//! * there is no other connection, or it belongs to another incarnation of the peer: the new connection becomes the link;
 //! * the link was proposed before the oldest one: the follower has lost it, even if this end has not noticed, and the new connection takes its place;
 //! * otherwise the follower holds the link or is about to hear of it: the new connection is a duplicate.
 //!
 //! So a live link is never given up for another one, however many connections cross.
-//! A dead one stands in the way only while the follower awaits an answer on a connection that it proposed before that one, or holds such a one.
+//! A dead link blocks its replacement only while the follower holds, or awaits an answer on, a connection that it proposed before that link.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +41,7 @@ struct Current<L> {
     link: L,
 }
 
-/// What of a proposal goes into the preface.
+/// The fields of a proposal in the preface.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Proposal {
     /// The connection's number.
@@ -57,7 +57,7 @@ pub(crate) trait Alive {
 }
 
 impl<L: Alive + Clone> Peers<L> {
-    /// Nobody yet.
+    /// An empty table.
     pub(crate) fn new(me: NodeId) -> Self {
         Peers {
             me,
@@ -85,7 +85,7 @@ impl<L: Alive + Clone> Peers<L> {
         Proposal { attempt, oldest }
     }
 
-    /// The peer made this connection the link, at the end that follows; gives the link that it replaces.
+    /// The peer made this connection the link, at the end that follows; returns the link that it replaces.
     pub(crate) fn accepted(
         &mut self,
         peer: NodeId,
@@ -102,7 +102,7 @@ impl<L: Alive + Clone> Peers<L> {
         })
     }
 
-    /// A proposal came to nothing.
+    /// Withdraws a proposal that failed.
     pub(crate) fn withdraw(&mut self, peer: NodeId, attempt: u64) {
         if let Some(entry) = self.peers.get_mut(&peer) {
             entry.proposed.retain(|&proposed| proposed != attempt);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn another_life_replaces() {
+    fn another_incarnation_replaces() {
         let (mut small, mut large) = pair();
         let x = large.propose(SMALL);
         small.decide(LARGE, x, 7, 'X').unwrap();
@@ -305,7 +305,7 @@ mod tests {
         }
     }
 
-    /// What is on its way over a connection.
+    /// A message in flight on a connection.
     enum Word {
         Dialled,
         Proposal(Proposal),
@@ -313,9 +313,9 @@ mod tests {
         Closed,
     }
 
-    /// So many connections between two nodes come up at once; `choose` says which of so many words arrives next.
+    /// Brings up several connections between two nodes at once; `choose` picks which of the messages in flight arrives next.
     ///
-    /// One of them becomes the link, at both ends, and stays it.
+    /// One connection becomes the link at both ends, and is never replaced.
     fn cross(connections: usize, mut choose: impl FnMut(usize) -> usize) {
         let (decides, follows) = (0, 1);
         let mut nodes = [SMALL, LARGE].map(Peers::<Numbered>::new);
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn of_three_that_cross_one_stays_in_whichever_order_word_arrives() {
+    fn of_three_that_cross_one_stays_in_whichever_order_messages_arrive() {
         // What was chosen at each turn, and of how many.
         let mut chosen: Vec<(usize, usize)> = Vec::new();
         let mut orders = 0;
@@ -386,7 +386,7 @@ mod tests {
                 None => break,
             }
         }
-        // Three words on each connection: 9! / 3!³.
+        // Three messages on each connection: 9! / 3!³.
         assert_eq!(orders, 1_680);
     }
 

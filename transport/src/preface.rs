@@ -12,12 +12,12 @@ use quinn::{ReadExactError, RecvStream, SendStream};
 
 use crate::problem::Problem;
 
-/// What an end says first.
+/// The first message of each end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Preface {
     /// The version of the protocol below the one in the ALPN.
     pub(crate) minor: u16,
-    /// Which life of its key the sender is.
+    /// The sender's incarnation.
     pub(crate) instance: u64,
     /// From the end that follows (see [`crate::peers`]): the number of this connection among all that it has proposed; 0 from the end that decides.
     pub(crate) attempt: u64,
@@ -26,12 +26,12 @@ pub(crate) struct Preface {
 }
 
 impl Preface {
-    /// Sends it.
+    /// Sends the preface.
     pub(crate) async fn write(&self, stream: &mut SendStream) -> Result<(), Problem> {
         Ok(stream.write_all(&self.encode()).await?)
     }
 
-    /// Awaits the peer's.
+    /// Reads the peer's preface.
     pub(crate) async fn read(stream: &mut RecvStream) -> Result<Self, Problem> {
         let mut head = [0; HEAD];
         read_exact(stream, &mut head).await?;
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn prefaces_survive_the_way_through_bytes() {
+    fn prefaces_round_trip_through_bytes() {
         let preface = Preface {
             minor: 3,
             instance: u64::MAX - 1,

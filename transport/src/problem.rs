@@ -1,4 +1,4 @@
-//! What can go wrong with a connection, and how it is told: to the driver, to the log, to the peer.
+//! The failures of a connection, and how they are reported to the driver, the log and the peer.
 
 use quinn::{ConnectionError, ReadError, TransportErrorCode, VarInt, WriteError};
 use rolecast_membership::NodeId;
@@ -8,11 +8,11 @@ use crate::event::{DialError, LinkEnd, RefusalReason};
 /// Why a connection did not become, or is no longer, a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Problem {
-    /// QUIC or TLS ended it, here or there.
+    /// QUIC or TLS ended the connection, at either end.
     Connection(ConnectionError),
     /// The peer broke the protocol above QUIC.
     Violation(String),
-    /// It took too long.
+    /// The setup took too long.
     TimedOut,
     /// Another node than the expected one answered.
     NotExpected(NodeId),
@@ -26,7 +26,7 @@ pub(crate) enum Problem {
     Closing,
 }
 
-/// What this crate's own reasons for closing a connection are called on the wire; what drivers give is below them.
+/// This crate's own close codes; the codes of drivers are below them.
 pub(crate) mod code {
     use quinn::VarInt;
 
@@ -49,7 +49,7 @@ pub(crate) mod code {
 }
 
 impl Problem {
-    /// The code and the words that tell the peer.
+    /// The close code and reason for the peer.
     pub(crate) fn to_peer(&self) -> (VarInt, String) {
         match self {
             Problem::Violation(what) => (code::VIOLATION, what.clone()),
@@ -70,7 +70,7 @@ impl Problem {
         }
     }
 
-    /// What the peer found out and told in its close becomes this end's own finding.
+    /// Translates a close by the peer into the problem that the peer found, where it applies to both ends.
     pub(crate) fn seen_from_here(self) -> Self {
         match self.closed_with() {
             Some(code::SAME_KEY) => Problem::SameKey {
@@ -81,12 +81,12 @@ impl Problem {
         }
     }
 
-    /// Whether this is how a connection ends that loses to another one between the same nodes.
+    /// Whether the connection lost to another one between the same nodes.
     pub(crate) fn is_duplicate(&self) -> bool {
         matches!(self.closed_with(), Some(code::DUPLICATE | code::REPLACED))
     }
 
-    /// What the dialler's driver hears.
+    /// The error for the dialler's driver.
     pub(crate) fn as_dial_error(&self) -> DialError {
         match self {
             Problem::Violation(what) => DialError::Violation(what.clone()),
@@ -112,7 +112,7 @@ impl Problem {
         }
     }
 
-    /// What the driver at the accepting end hears; `None` if the dialler merely went away.
+    /// The reason for the driver at the accepting end; `None` if the dialler merely went away.
     pub(crate) fn as_refusal(&self) -> Option<RefusalReason> {
         match self {
             Problem::Violation(what) => Some(RefusalReason::Violation(what.clone())),
@@ -143,7 +143,7 @@ impl Problem {
         }
     }
 
-    /// What the driver hears when this ends a link.
+    /// The reason for the driver when this ends a link.
     pub(crate) fn as_link_end(&self) -> LinkEnd {
         let error = match self {
             Problem::Violation(what) => return LinkEnd::Violation(what.clone()),
@@ -203,11 +203,11 @@ impl From<WriteError> for Problem {
 enum Failure {
     /// One end refused the other's certificate.
     Certificate {
-        /// Whether it was this end.
+        /// Whether this end refused.
         here: bool,
-        /// Whether it was for the authority that signed it.
+        /// Whether the reason was the authority that signed the certificate.
         foreign: bool,
-        /// What it said.
+        /// The reason.
         why: String,
     },
     /// There is no protocol version that both speak.
@@ -231,7 +231,7 @@ fn handshake_failure(error: &ConnectionError) -> Option<Failure> {
     if alert == alert::NO_APPLICATION_PROTOCOL {
         return Some(Failure::Version("no protocol version in common".to_owned()));
     }
-    // An authority that was made anew under its old name has another key: what it signed looks forged.
+    // An authority that was recreated under its old name has another key, so its signatures look forged.
     let foreign = matches!(alert, alert::UNKNOWN_CA | alert::DECRYPT_ERROR);
     let why = match alert {
         _ if foreign => "it is of another mesh (signed by another authority)",
@@ -263,7 +263,7 @@ mod alert {
     pub(super) const NO_APPLICATION_PROTOCOL: u8 = 120;
 }
 
-/// A peer's words, made fit for one line of a log.
+/// Sanitises a peer's text for one line of a log.
 pub(crate) fn clean(words: &str) -> String {
     words
         .chars()
@@ -272,7 +272,7 @@ pub(crate) fn clean(words: &str) -> String {
         .collect()
 }
 
-/// Characters of a peer's words that are kept.
+/// The most characters of a peer's text that are kept.
 const WORDS_MAX: usize = 200;
 
 #[cfg(test)]

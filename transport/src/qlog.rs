@@ -1,4 +1,4 @@
-//! A file for each connection in which QUIC writes down what it does (qlog, draft-ietf-quic-qlog-main-schema).
+//! QUIC's event log, one file for each connection (qlog, draft-ietf-quic-qlog-main-schema).
 
 use std::fs::File;
 use std::io::BufWriter;
@@ -11,9 +11,9 @@ use std::time::Instant;
 use quinn::{QlogConfig, QlogStream};
 use rolecast_membership::NodeId;
 
-/// Where QUIC writes down what it does, one file for each connection; cheap to clone.
+/// The destination of QUIC's event logs, one file for each connection; cheap to clone.
 ///
-/// A file's name says which node wrote it, from which end, and who was at the other; its times are milliseconds since `since`.
+/// A file's name holds the writing node, its end of the connection and the peer's address; its times are milliseconds since `since`.
 #[derive(Clone, Debug)]
 pub struct Qlog(Arc<Inner>);
 

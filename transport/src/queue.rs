@@ -1,10 +1,11 @@
-//! What has happened and the driver has not taken yet.
+//! The events that the driver has not taken yet.
 //!
-//! One queue for all links with three lanes: urgent (everything but data and bulk frames), data (data frames, and the ends of links behind them) and bulk.
-//! The driver empties it in bulk under one lock, so that an event costs a move and no wake-up of its own while the driver is busy.
-//! Readers stop reading when their lane is full, which holds their peers back through QUIC's flow control.
+//! One queue serves all links, in three parts: urgent (everything but data and bulk frames), data (data frames, and the ends of links behind them) and bulk.
+//! The driver empties it in batches under one lock, so that an event costs a move and no wake-up of its own while the driver is busy.
+//! Readers stop reading when their part is full, which holds their peers back through QUIC's flow control.
 //!
-//! The reading halves of links are run by the driver's own task, whenever it asks for events, and not by tasks of their own: on the way of a message every task costs a wake-up, and after three in a row tokio moves the next one to another core.
+//! The driver's own task runs the reading halves of links whenever it polls for events.
+//! Every further task on a message's path would cost a wake-up, and after three in a row tokio moves the next one to another core.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -16,12 +17,12 @@ use bytes::Bytes;
 
 use crate::config::Limits;
 use crate::event::{StreamKind, TransportEvent};
-use crate::sync::lock;
+use crate::shared::lock;
 
 /// The reading half of a link, from its announcement to its end.
 pub(crate) type Reading = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// What has happened and the driver has not taken yet.
+/// The events that the driver has not taken yet.
 pub(crate) struct Queue {
     state: Mutex<State>,
     control_bytes_max: usize,
@@ -32,13 +33,13 @@ pub(crate) struct Queue {
 
 #[derive(Default)]
 struct State {
-    /// Readers that can go on.
+    /// Readers that were woken.
     ready: Vec<u64>,
-    /// New readers.
+    /// Readers that have not been polled yet.
     sessions: Vec<Reading>,
     urgent: Vec<TransportEvent>,
     control_bytes: usize,
-    /// What QUIC has taken on of each link's streams.
+    /// The unreported bytes that QUIC has accepted, by link and stream.
     written: BTreeMap<(u64, StreamKind), usize>,
     written_bytes: usize,
     data: Waiting,
@@ -75,12 +76,12 @@ impl Queue {
         self.add(|state| state.sessions.push(session));
     }
 
-    /// Notes that a reader can go on.
+    /// Notes that a reader was woken.
     pub(crate) fn note(&self, reader: u64) {
         self.add(|state| state.ready.push(reader));
     }
 
-    /// Says that the driver is awake, and takes the readers that can go on and the new ones.
+    /// Marks the driver as awake, and takes the readers that were woken and those that have not started.
     pub(crate) fn awake(&self) -> (Vec<u64>, Vec<Reading>) {
         let mut state = lock(&self.state);
         state.driver = None;
@@ -88,12 +89,12 @@ impl Queue {
         (ready, mem::take(&mut state.sessions))
     }
 
-    /// Adds something urgent.
+    /// Adds an urgent event.
     pub(crate) fn push(&self, event: TransportEvent) {
         self.add(|state| state.urgent.push(event));
     }
 
-    /// Adds something that is counted and logged as well, and forgets it if the driver has far too much to do.
+    /// Adds an event that is also counted and logged, and so may be dropped if the driver is far behind.
     pub(crate) fn push_minor(&self, event: TransportEvent) {
         self.add(|state| {
             if state.urgent.len() < URGENT_MAX {
@@ -107,7 +108,7 @@ impl Queue {
         self.add(|state| state.data.events.push_back(event));
     }
 
-    /// Adds to what QUIC has taken on of a stream of a link's frames; the driver is woken for it only when that is much.
+    /// Adds to the bytes that QUIC has accepted on one stream of a link; the driver is woken only above a threshold.
     ///
     /// A wake-up for every small frame that was sent would go to another core just when this one is about to send the packet, and doubled the time of a round trip.
     pub(crate) fn push_written(&self, link: u64, stream_kind: StreamKind, more: usize) {
@@ -125,7 +126,7 @@ impl Queue {
         }
     }
 
-    /// Adds frames of one stream, which take up so much room in all (see [`frame_cost`]), and empties `frames`.
+    /// Moves `frames` of one stream into the queue; `bytes` is their total [`frame_cost`].
     pub(crate) fn push_frames(
         &self,
         stream_kind: StreamKind,
@@ -172,7 +173,7 @@ impl Queue {
         Poll::Pending
     }
 
-    /// Takes everything urgent, then at most `data_max` of the data lane, and then a few of the bulk lane; `false` at the end.
+    /// Takes all urgent events, then at most `data_max` data events, then a few bulk frames; `false` at the end.
     pub(crate) fn poll_take(
         &self,
         cx: &mut Context<'_>,
@@ -184,11 +185,11 @@ impl Queue {
             state.urgent.is_empty() && state.written_bytes < self.written_bytes_quiet;
         let nothing_else = state.data.events.is_empty() && state.bulk.events.is_empty();
         if nothing_urgent && (nothing_else || data_max == 0) {
-            let nobody_reads = state.sessions.is_empty() && state.ready.is_empty();
-            if state.closed && nothing_else && nobody_reads {
+            let no_reader_ready = state.sessions.is_empty() && state.ready.is_empty();
+            if state.closed && nothing_else && no_reader_ready {
                 return Poll::Ready(false);
             }
-            if nobody_reads {
+            if no_reader_ready {
                 state.driver = Some(cx.waker().clone());
             } else {
                 cx.waker().wake_by_ref();
@@ -242,7 +243,7 @@ impl Queue {
 }
 
 impl State {
-    /// Moves at most `data_max` events of the data lane; the end of a link comes after its bulk frames too.
+    /// Moves at most `data_max` data events; the end of a link also comes after its bulk frames.
     fn take_data(&mut self, into: &mut Vec<TransportEvent>, data_max: usize) {
         for _ in 0..data_max {
             let Some(event) = self.data.events.pop_front() else {
@@ -263,7 +264,7 @@ impl Waiting {
         self.bytes += bytes;
     }
 
-    /// Moves at most so many.
+    /// Moves at most `max` frames.
     fn take(&mut self, into: &mut Vec<TransportEvent>, max: usize) {
         let count = self.events.len().min(max);
         let from = into.len();
@@ -271,7 +272,7 @@ impl Waiting {
         self.bytes -= into[from..].iter().map(frame_bytes).sum::<usize>();
     }
 
-    /// Moves those of one link.
+    /// Moves the frames of one link.
     fn take_of(&mut self, link: u64, into: &mut Vec<TransportEvent>) {
         for event in mem::take(&mut self.events) {
             if matches!(event, TransportEvent::Frame { id, .. } if id == link) {
@@ -283,7 +284,7 @@ impl Waiting {
         }
     }
 
-    /// Those who wait for room, if there is some: readers that were woken for every bit of room would hand over a frame at a time.
+    /// The waiting readers, once at least half the room is free: readers that were woken for every bit of room would hand over one frame at a time.
     fn readers_with_room(&mut self, bytes_max: usize) -> BTreeMap<u64, Waker> {
         if self.bytes <= bytes_max / 2 {
             mem::take(&mut self.readers)
@@ -312,9 +313,9 @@ pub(crate) fn frame_cost(frame: &Bytes) -> usize {
 /// About what the queue needs for a frame besides its bytes.
 const FRAME_COST_MIN: usize = 64;
 
-/// So many bulk frames are taken before everything else has its turn again: a large one costs as much time as hundreds of small ones.
+/// The most bulk frames per poll: a large frame costs as much time as hundreds of small ones.
 const BULK_FRAMES_AT_ONCE: usize = 2;
-/// So many urgent events may wait before minor ones are forgotten.
+/// The most urgent events that may wait before minor ones are dropped.
 const URGENT_MAX: usize = 16_384;
 
 #[cfg(test)]
@@ -406,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn readers_wait_while_their_lane_is_full() {
+    fn readers_wait_while_their_part_of_the_queue_is_full() {
         let queue = queue();
         let mut cx = Context::from_waker(Waker::noop());
         let mut out = Vec::new();
@@ -474,7 +475,7 @@ mod tests {
     }
 
     #[test]
-    fn minor_events_that_nobody_takes_are_bounded() {
+    fn minor_events_that_are_not_taken_are_bounded() {
         let queue = queue();
         for _ in 0..2 * URGENT_MAX {
             queue.push_minor(TransportEvent::Refused {

@@ -1,4 +1,4 @@
-//! QUIC's settings, and what they were chosen by.
+//! QUIC's settings, and the reasons for them.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -32,7 +32,7 @@ pub(crate) struct Sides<T> {
 }
 
 impl<T> Sides<T> {
-    /// What goes for a peer at this address.
+    /// The setting for a peer at this address.
     pub(crate) fn towards(&self, peer: IpAddr) -> &T {
         if peer.to_canonical().is_loopback() {
             &self.loopback
@@ -82,7 +82,7 @@ impl Settings {
         })
     }
 
-    /// How this node dials the peer at this address, if packets of so many bytes are known to reach it.
+    /// The settings to dial this address; `known` is its cached MTU.
     pub(crate) fn dialling(&self, peer: SocketAddr, known: Option<u16>) -> quinn::ClientConfig {
         let mut config = self.client.towards(peer.ip()).clone();
         if let Some(transport) = self.special("dials", peer, known) {
@@ -91,7 +91,7 @@ impl Settings {
         config
     }
 
-    /// How this node answers the peer at this address.
+    /// The settings to accept a connection from this address.
     pub(crate) fn answering(&self, peer: SocketAddr, known: Option<u16>) -> Arc<ServerConfig> {
         let mut config = self.server.towards(peer.ip()).clone();
         if let Some(transport) = self.special("answers", peer, known) {
@@ -100,7 +100,7 @@ impl Settings {
         config
     }
 
-    /// How a connection behaves that is not like all others.
+    /// The settings of a connection that departs from the defaults, by a cached MTU or a qlog file.
     #[cfg_attr(not(feature = "qlog"), expect(unused_variables, reason = "for qlog"))]
     fn special(
         &self,
@@ -129,7 +129,7 @@ fn packet_bytes_initial(peer: IpAddr) -> u16 {
     *sizes.towards(peer)
 }
 
-/// How a connection behaves whose first packets may have so many bytes, and whose later ones have as many as get through, up to `most`.
+/// The settings of a connection whose MTU starts at `initial` and is discovered up to `most`.
 fn transport_config(initial: u16, most: Option<u16>) -> quinn::TransportConfig {
     let mut mtu_discovery = MtuDiscoveryConfig::default();
     mtu_discovery.upper_bound(most.unwrap_or(PACKET_BYTES_MAX));
@@ -151,7 +151,8 @@ fn transport_config(initial: u16, most: Option<u16>) -> quinn::TransportConfig {
 
 /// Keys that outlive a process because they are derived from the node's own.
 ///
-/// A node that restarts with its key thereby answers packets of its former life with stateless resets that their senders recognise (RFC 9000, section 10.3): they notice the restart at once and not only when the connection has been idle for too long.
+/// A node that restarts with its key can therefore answer packets for its former incarnation with valid stateless resets (RFC 9000, section 10.3).
+/// Its peers notice the restart at once, without waiting for the idle timeout.
 struct Keys {
     reset: hmac::Key,
     token: Arc<hkdf::Prk>,
@@ -189,7 +190,7 @@ fn expand(key: &hkdf::Prk, purpose: &[u8]) -> [u8; 32] {
     out
 }
 
-/// Connection ids of eight bytes that nobody can guess: from the operating system, or from a seed so that a simulation can be repeated.
+/// Unpredictable connection ids of eight bytes: from the operating system, or from a seed so that a simulation can be repeated.
 enum ConnectionIds {
     Entropy,
     Seeded { key: hmac::Key, made: u64 },
@@ -242,11 +243,11 @@ pub(crate) fn enlarge_buffers(socket: &UdpSocket) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives the socket buffers of so many bytes, or as many as the system lets it have, unless those that it has are larger.
+/// Raises the socket's buffers to `bytes`, or to the system's limit; never shrinks them.
 fn enlarge_buffers_to(bytes: usize, socket: &UdpSocket) -> io::Result<()> {
     let domain = Domain::for_address(socket.local_addr()?);
     let socket = SockRef::from(socket);
-    // The system's bound may be below its default, which the operator has set: what can be had shows on a socket that nobody uses.
+    // The operator may have set a default above the system's limit, so a scratch socket shows what a request would yield.
     let trial = socket2::Socket::new(domain, Type::DGRAM, Some(Protocol::UDP))?;
     trial.set_recv_buffer_size(bytes)?;
     if trial.recv_buffer_size()? > socket.recv_buffer_size()? {
@@ -265,11 +266,11 @@ fn enlarge_buffers_to(bytes: usize, socket: &UdpSocket) -> io::Result<()> {
 const PACKET_BYTES_MAX: u16 = 6500;
 /// The largest packet that every network carries (RFC 9000, section 14).
 pub(crate) const PACKET_BYTES_SAFE: u16 = 1200;
-/// One stream a stream.
+/// One QUIC stream for each [`StreamKind`](crate::StreamKind).
 const STREAMS: u32 = 3;
 /// How far a peer may be ahead of the driver on one stream, in bytes.
 const STREAM_WINDOW: u32 = 8 << 20;
-/// Larger than all streams' but one, so that streams that are not read leave room for the others.
+/// Larger than the windows of all streams but one, so that unread streams leave room for the others.
 const CONNECTION_WINDOW: u32 = 3 * STREAM_WINDOW + (1 << 20);
 /// Bytes of datagrams kept in each direction; older ones are dropped for newer ones.
 const DATAGRAM_BUFFER: usize = 256 << 10;

@@ -1,8 +1,15 @@
-//! What comes in over a link: datagrams, control, data and bulk, read by one future.
+//! The reading half of a link: one future reads datagrams and the control, data and bulk streams.
+//!
+//! [`Readers`] runs these futures within the task that polls for events.
+//! This is a small executor: a wake-up by a connection is noted in the queue, and the reader runs with the next poll for events.
+//! `FuturesUnordered` wakes its own task whenever it has polled all its futures, which with few links is every time; on a runtime with several workers that moves the work to another core.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
-use std::task::{Context, Poll, ready};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker, ready};
 
 use bytes::Bytes;
 use quinn::{AcceptUni, Connection, ConnectionError, ReadDatagram, ReadError, RecvStream};
@@ -12,7 +19,7 @@ use crate::event::{LinkEnd, StreamKind, TransportEvent};
 use crate::frames::Deframer;
 use crate::link::Link;
 use crate::problem::{Problem, code};
-use crate::queue::{Queue, frame_cost};
+use crate::queue::{Queue, Reading, frame_cost};
 use crate::shared::Shared;
 use crate::timing::CLOSE_AFTER_FINISH;
 
@@ -24,17 +31,17 @@ pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared)
         link: link.id(),
         queue: &shared.queue,
     };
-    let mut control = Lane::new(
+    let mut control = StreamReader::new(
         StreamKind::Control,
         limits.control_frame_bytes_max,
         Source::Open(control),
     );
-    let mut data = Lane::new(
+    let mut data = StreamReader::new(
         StreamKind::Data,
         limits.data_frame_bytes_max,
         Source::Awaited,
     );
-    let mut bulk = Lane::new(
+    let mut bulk = StreamReader::new(
         StreamKind::Bulk,
         limits.data_frame_bytes_max,
         Source::Awaited,
@@ -50,7 +57,7 @@ pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared)
             Source::Awaited => Poll::Pending,
             _ => bulk.poll(cx, &sink, accept.as_mut())?,
         };
-        // What arrived before the connection was lost is in one lane or another: all are read to the end.
+        // Frames that arrived before the connection was lost may be in any stream, so all are read to the end.
         Poll::Ready(Ok(ready!(control)
             .or(ready!(data_end))
             .or(ready!(bulk_end))))
@@ -61,7 +68,7 @@ pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared)
         Ok(None) => {
             let closed = timeout(CLOSE_AFTER_FINISH, connection.closed()).await;
             if closed.is_err() {
-                // It may have, and word of it got lost: that is sent only once.
+                // The peer may have closed it: its close packet is sent only once, and may be lost.
                 link.close_now(code::TIMED_OUT, "not closed in time", LinkEnd::TimedOut);
             }
             connection.closed().await.into()
@@ -70,17 +77,17 @@ pub(crate) async fn read_link(link: &Link, control: RecvStream, shared: &Shared)
     }
 }
 
-/// One stream of frames.
-struct Lane {
+/// The receiving end of one stream of frames.
+struct StreamReader {
     stream_kind: StreamKind,
     source: Source,
     deframer: Deframer,
     chunks: Box<[Bytes; CHUNKS]>,
-    /// Frames on their way to the queue.
+    /// Frames that are not in the queue yet.
     frames: Vec<TransportEvent>,
 }
 
-/// Where a lane's bytes come from.
+/// The state of the underlying QUIC stream.
 enum Source {
     /// The peer has not opened the stream yet.
     Awaited,
@@ -90,9 +97,9 @@ enum Source {
     Ended(Option<ConnectionError>),
 }
 
-impl Lane {
+impl StreamReader {
     fn new(stream_kind: StreamKind, frame_bytes_max: usize, source: Source) -> Self {
-        Lane {
+        StreamReader {
             stream_kind,
             source,
             deframer: Deframer::new(frame_bytes_max),
@@ -125,7 +132,7 @@ impl Lane {
             ready!(sink.queue.poll_room(self.stream_kind, sink.link, cx));
             ready!(self.poll_chunks(cx, sink))?;
         }
-        // Other tasks have a right to run too.
+        // Yields to other tasks.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
@@ -146,7 +153,7 @@ impl Lane {
     }
 
     fn deframe(&mut self, count: usize, sink: &Sink<'_>) -> Result<(), Problem> {
-        let Lane {
+        let StreamReader {
             stream_kind,
             deframer,
             chunks,
@@ -174,7 +181,7 @@ impl Lane {
     }
 }
 
-/// Where what was read goes.
+/// The destination of a link's frames and datagrams.
 struct Sink<'a> {
     link: u64,
     queue: &'a Queue,
@@ -204,9 +211,94 @@ impl Sink<'_> {
 
 /// How many chunks (about one packet each) are read under one lock of the connection.
 const CHUNKS: usize = 32;
-/// How often a lane reads before it lets other tasks run.
+/// How often a stream is read before it yields to other tasks.
 const ROUNDS: usize = 8;
-/// As [`ROUNDS`], of a lane behind which nothing small shall wait.
+/// As [`ROUNDS`], for the bulk stream, which must not delay small frames.
 const BULK_ROUNDS: usize = 1;
 /// How many datagrams are read before other tasks may run.
 const DATAGRAMS: usize = 64;
+
+/// The reading halves of all links.
+pub(crate) struct Readers {
+    shared: Arc<Shared>,
+    /// In the order in which they came.
+    running: BTreeMap<u64, Running>,
+    last: u64,
+}
+
+struct Running {
+    reading: Reading,
+    note: Arc<Note>,
+    waker: Waker,
+}
+
+/// The waker of one reader.
+struct Note {
+    reader: u64,
+    /// The reader is already in the queue's list of woken readers.
+    noted: AtomicBool,
+    shared: Arc<Shared>,
+}
+
+impl Readers {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Readers {
+            shared,
+            running: BTreeMap::new(),
+            last: 0,
+        }
+    }
+
+    /// Polls the readers that were woken, and starts those that were added.
+    pub(crate) fn run(&mut self) {
+        let (ready, fresh) = self.shared.queue.awake();
+        for reader in ready {
+            self.poll(reader);
+        }
+        for reading in fresh {
+            self.last += 1;
+            let note = Arc::new(Note {
+                reader: self.last,
+                noted: AtomicBool::new(true),
+                shared: self.shared.clone(),
+            });
+            let waker = Waker::from(note.clone());
+            let running = Running {
+                reading,
+                note,
+                waker,
+            };
+            self.running.insert(self.last, running);
+            self.poll(self.last);
+        }
+    }
+
+    /// The number of readers.
+    pub(crate) fn len(&self) -> usize {
+        self.running.len()
+    }
+
+    fn poll(&mut self, reader: u64) {
+        let Some(running) = self.running.get_mut(&reader) else {
+            return;
+        };
+        // A wake-up from here on is noted again.
+        running.note.noted.store(false, Ordering::Release);
+        let mut cx = Context::from_waker(&running.waker);
+        if let Poll::Ready(()) = running.reading.as_mut().poll(&mut cx) {
+            self.running.remove(&reader);
+        }
+    }
+}
+
+impl Wake for Note {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
+    }
+
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !self.noted.swap(true, Ordering::AcqRel) {
+            self.shared.queue.note(self.reader);
+        }
+    }
+}

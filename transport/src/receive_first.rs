@@ -1,8 +1,9 @@
-//! A runtime for QUIC in which what arrives is not left waiting.
+//! A runtime for QUIC that gives receiving priority over sending.
 //!
-//! `quinn` reads some 32 packets, and then it is the turn of all other tasks, each of which may send a hundred kilobytes.
-//! Whoever sends to many peers in one thread so reads fewer packets than they answer: they pile up in the socket, for seconds and megabytes, and acknowledgements, requests and probes with them.
-//! Here the task that reads goes on as long as there is more, up to a bound.
+//! `quinn` reads some 32 packets and then yields to all other tasks, each of which may send a hundred kilobytes.
+//! A node that sends to many peers from one thread therefore reads fewer packets than the peers send back.
+//! Those pile up in the socket, for seconds and megabytes, with acknowledgements, requests and probes among them.
+//! Here the reading task goes on as long as there is more, up to a bound.
 
 use std::future::Future;
 use std::io;
@@ -24,7 +25,7 @@ type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 #[derive(Debug)]
 pub(crate) struct ReceiveFirst {
     runtime: Arc<dyn Runtime>,
-    /// Whether the endpoint's own task runs: it is the first, and those of its connections follow.
+    /// Whether the endpoint's own task has been spawned: it is the first, and those of its connections follow.
     reads: AtomicBool,
 }
 
@@ -137,9 +138,9 @@ mod tests {
     use quinn::TokioRuntime;
 
     use super::*;
-    use crate::sync::lock;
+    use crate::shared::lock;
 
-    /// Runs so often, and writes that down each time.
+    /// A task that runs `times` times, and logs each run.
     fn runs(times: usize, name: char, log: &Arc<std::sync::Mutex<String>>) -> Task {
         let (log, mut left) = (Arc::clone(log), times);
         Box::pin(poll_fn(move |cx| {

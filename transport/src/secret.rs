@@ -128,7 +128,7 @@ impl FromStr for MeshSecret {
     }
 }
 
-/// A secret without what editors and scripts have around it.
+/// Strips what editors and scripts put around a secret.
 fn bare(text: &str) -> &str {
     let text = trim(text);
     let assigned = text.strip_prefix("export ").unwrap_or(text);
@@ -142,14 +142,14 @@ fn bare(text: &str) -> &str {
     trim(quoted.unwrap_or(text))
 }
 
-/// Takes away what cannot be seen; a text may begin with U+FEFF as its byte order mark.
+/// Strips invisible characters; a text may begin with U+FEFF as its byte order mark.
 fn trim(text: &str) -> &str {
     text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
 }
 
 /// The environment variable that holds a secret, as a line of a script or of an environment file sets it.
 const VARIABLE: &str = "ROLECAST_SECRET";
-/// Marks around a value; chats and word processors make the last ones of the others.
+/// Quotation marks around a value; chats and word processors turn straight ones into curly ones.
 const QUOTES: [(char, char); 3] = [('"', '"'), ('\'', '\''), ('\u{201c}', '\u{201d}')];
 /// What every secret starts with; the digit is the version of the derivation.
 const PREFIX: &str = "rolecast1-";
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn secrets_survive_the_way_through_text() {
+    fn secrets_round_trip_through_text() {
         let secret = MeshSecret::from_bytes(std::array::from_fn(|index| index as u8));
         let text = secret.to_string();
         assert_eq!(

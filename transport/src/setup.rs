@@ -1,24 +1,29 @@
-//! From a QUIC connection to a link: who is there, and is this the connection to keep (see [`crate::peers`]).
+//! From a QUIC connection to a link, and on to its end.
+//!
+//! [`Setup`] identifies the peer, and settles whether to keep this connection (see [`crate::peers`]).
+//! [`Session`] announces the link, starts its reader and writer, and reports its end.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use quinn::{Connection, SendStream, WriteError};
+use bytes::Bytes;
+use quinn::{Connection, RecvStream, SendStream, WriteError};
 use rolecast_membership::NodeId;
 use rustls::pki_types::CertificateDer;
 use tokio::time::{Instant, timeout, timeout_at};
+use tracing::Instrument as _;
 
-use crate::event::TransportEvent;
+use crate::event::{LinkEnd, TransportEvent};
 use crate::link::Link;
 use crate::peers::{Peers, Proposal};
 use crate::preface::{MINOR, Preface};
 use crate::problem::{Problem, code};
-use crate::session::Session;
-use crate::shared::Shared;
-use crate::sync::lock;
+use crate::reader::read_link;
+use crate::shared::{Shared, lock};
 use crate::trust::node_id_of;
+use crate::writer::write_link;
 
 /// A connection whose QUIC handshake is done.
 pub(crate) struct Setup {
@@ -114,15 +119,15 @@ impl Setup {
         Ok(self.conclude(peers, Ok(replaced), announce))
     }
 
-    /// Announces the link that this connection is, in the place of another one if there was one, or closes the connection.
+    /// Announces this connection as the link and closes the one it replaces, or closes this connection as a duplicate.
     fn conclude(
         &self,
         peers: MutexGuard<'_, Peers<Link>>,
         decision: Result<Option<Link>, ()>,
         announce: impl FnOnce() -> Session,
     ) -> Option<Session> {
-        // Under the lock, so that the driver hears of links in the order in which they take each other's place.
-        // A closure that is not called keeps its streams until the connection is closed: were they dropped before, the peer might see them end first, and take that for a breach of the protocol.
+        // Under the lock, so that the driver sees links in the order in which they replace each other.
+        // An uncalled closure keeps its streams until the connection is closed; otherwise the peer might see the streams end first, and take that for a protocol violation.
         let session = if decision.is_ok() {
             Some(announce())
         } else {
@@ -140,7 +145,7 @@ impl Setup {
         session
     }
 
-    /// The peer has this node's own key: is it this very process?
+    /// The peer has this node's own key: finds out whether it is this process.
     async fn meet_oneself(&self, mut control: SendStream) -> Problem {
         let met = async {
             self.preface(Proposal::default())
@@ -158,7 +163,7 @@ impl Setup {
             self.shared.queue.push(twin);
         }
         if theirs < own {
-            // The one in the earlier life has to hear of this one before the connection ends.
+            // The earlier incarnation has to learn of this one before the connection ends.
             let _ = timeout(TWIN_PATIENCE, self.connection.closed()).await;
         }
         Problem::SameKey {
@@ -189,7 +194,7 @@ impl Setup {
     }
 }
 
-/// For so long a process that meets an earlier life of its key waits until that knows.
+/// How long a process waits for an earlier incarnation of its key to learn of it.
 const TWIN_PATIENCE: Duration = Duration::from_secs(1);
 
 /// A proposal that is withdrawn unless it was accepted.
@@ -223,7 +228,7 @@ fn close_replaced(replaced: Option<Link>) {
     }
 }
 
-/// Who is at the other end, by its certificate, which TLS has checked.
+/// The peer's id, from its certificate, which TLS has checked.
 fn peer_of(connection: &Connection) -> Result<NodeId, Problem> {
     let chain = connection
         .peer_identity()
@@ -238,3 +243,99 @@ fn peer_of(connection: &Connection) -> Result<NodeId, Problem> {
 const CONTROL_PRIORITY: i32 = 1;
 /// Bulk gets what room the others leave in a packet.
 const BULK_PRIORITY: i32 = -1;
+
+/// A link that has been announced and is to be started.
+#[must_use = "a link that has been announced must be started"]
+pub(crate) struct Session {
+    shared: Arc<Shared>,
+    link: Link,
+    sends: [SendStream; 3],
+    control: RecvStream,
+    /// The preface, if this end has not sent it yet.
+    preface: Option<Preface>,
+}
+
+impl Session {
+    /// Tells the driver of a link.
+    pub(crate) fn announce(
+        setup: &Setup,
+        link: Link,
+        sends: [SendStream; 3],
+        control: RecvStream,
+        preface: Option<Preface>,
+    ) -> Self {
+        let shared = setup.shared.clone();
+        shared.tally.links_up.up();
+        shared.writers.send_modify(|writers| *writers += 1);
+        shared.queue.push(TransportEvent::LinkUp {
+            link: link.clone(),
+            peer: link.peer(),
+            addr: link.addr(),
+            dialled: setup.dialled,
+        });
+        Session {
+            shared,
+            link,
+            sends,
+            control,
+            preface,
+        }
+    }
+
+    /// Starts to carry frames: a task writes, and the driver reads.
+    pub(crate) fn start(self) {
+        let Session {
+            shared,
+            link,
+            sends,
+            control,
+            preface,
+        } = self;
+        let preface = preface.map_or_else(Bytes::new, |preface| preface.encode());
+        link.open(sends, preface);
+        let writer = write_link(link.clone(), shared.clone());
+        shared.tasks.spawn(writer.in_current_span());
+        let queue = shared.clone();
+        let ended = Ended(link.clone());
+        queue
+            .queue
+            .adopt(Box::pin(read(shared, link, control, ended)));
+    }
+}
+
+/// Stops the link's writer when the reader ends, for whatever reason.
+struct Ended(Link);
+
+impl Drop for Ended {
+    fn drop(&mut self) {
+        self.0.bury();
+    }
+}
+
+/// Reads until the connection is gone, then tells the driver of the end.
+async fn read(shared: Arc<Shared>, link: Link, control: RecvStream, _ended: Ended) {
+    let opened = Instant::now();
+    let known = lock(&shared.packet_sizes).of(link.addr());
+    let problem = read_link(&link, control, &shared).await;
+    let bytes = link.stats().mtu;
+    match known {
+        None => lock(&shared.packet_sizes).learn(link.addr(), bytes, opened.elapsed()),
+        // The path MTU has shrunk.
+        Some(known) if bytes < known => lock(&shared.packet_sizes).forget(link.addr()),
+        Some(_) => {}
+    }
+    let mut why = problem.as_link_end();
+    if let LinkEnd::Violation(what) = &why {
+        link.close_for_violation(what);
+    }
+    if let Some(closed_here) = link.bury() {
+        why = closed_here;
+    }
+    lock(&shared.peers).ended(link.peer(), |other| other.id() == link.id());
+    shared.tally.links_down.up();
+    shared.queue.push_end(TransportEvent::LinkDown {
+        id: link.id(),
+        peer: link.peer(),
+        why,
+    });
+}

@@ -1,10 +1,13 @@
-//! What all tasks of one transport share.
+//! The state that all tasks of one transport share, and where those tasks run.
 
+use std::future::Future;
 use std::mem;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use quinn::Runtime;
 use rolecast_membership::NodeId;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::config::{Limits, TransportConfig};
@@ -15,8 +18,6 @@ use crate::log_lines::LogLines;
 use crate::packet_sizes::PacketSizes;
 use crate::peers::Peers;
 use crate::queue::Queue;
-use crate::sync::lock;
-use crate::tasks::Tasks;
 use crate::writer::flush_link;
 
 /// What all tasks of one transport share.
@@ -30,13 +31,13 @@ pub(crate) struct Shared {
     pub(crate) peers: Mutex<Peers<Link>>,
     pub(crate) dials: Arc<Dials>,
     pub(crate) packet_sizes: Mutex<PacketSizes>,
-    /// Of those who were refused.
+    /// Limits the log lines about refused connections.
     pub(crate) refusals: LogLines,
-    /// Of dials that will fail again.
+    /// Limits the log lines about dials that will fail again.
     pub(crate) obstacles: LogLines,
     /// How many links have been announced that may still have something to send.
     pub(crate) writers: watch::Sender<usize>,
-    /// Links with frames that nobody has woken the writer for.
+    /// Links with queued frames whose writer has not been woken.
     pub(crate) unflushed: Arc<Mutex<Vec<Link>>>,
     /// No connection becomes a link any more.
     pub(crate) closing: AtomicBool,
@@ -65,12 +66,12 @@ impl Shared {
         }
     }
 
-    /// A name for a link that no other has had.
+    /// A unique id for a link.
     pub(crate) fn next_link(&self) -> u64 {
         self.last_link.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Lets no connection become a link any more, and says which links there are.
+    /// Stops further connections from becoming links, and returns the existing links.
     pub(crate) fn stop(&self) -> Vec<Link> {
         // Under the lock, so that no link comes up unseen.
         let peers = lock(&self.peers);
@@ -78,11 +79,42 @@ impl Shared {
         peers.links()
     }
 
-    /// Hands the frames that were queued without waking anybody to QUIC.
+    /// Hands the frames of the unflushed links to QUIC.
     pub(crate) fn flush(&self) {
         let links = mem::take(&mut *lock(&self.unflushed));
         for link in links {
             flush_link(&link, self);
         }
     }
+}
+
+/// Where the tasks of one transport run; see [`Transport::tasks`](crate::Transport::tasks).
+#[derive(Clone, Debug)]
+pub struct Tasks(pub(crate) Place);
+
+#[derive(Clone, Debug)]
+pub(crate) enum Place {
+    /// In tokio's runtime.
+    Tokio(Handle),
+    /// In the runtime that came with an abstract socket, which may hold them up or end them.
+    Given(Arc<dyn Runtime>),
+}
+
+impl Tasks {
+    /// Starts a task.
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        match &self.0 {
+            Place::Tokio(runtime) => {
+                runtime.spawn(task);
+            }
+            Place::Given(runtime) => runtime.spawn(Box::pin(task)),
+        }
+    }
+}
+
+/// Takes a lock; all of them are held for a moment only, never across an await.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex
+        .lock()
+        .expect("no code panics while it holds one of these locks")
 }

@@ -1,17 +1,17 @@
 //! The system's UDP socket.
 //!
-//! It is read and written as `quinn` does it, but for three things.
-//! Two of them cost a call to the system for every packet where they come one by one.
-//! A read that fills not all of its buffers is the last one until more comes, where `quinn` reads once more to find nothing.
-//! And nobody is woken because a packet has left the machine: that there is room again interests only whoever found none.
+//! It is read and written as `quinn` does it, with three differences.
+//! The first two each save a system call per packet when packets come one by one.
+//! A read that does not fill all its buffers is the last one until more arrives, where `quinn` reads once more to find nothing.
+//! And no task is woken when a packet has left the machine: only a sender that found the socket full waits for room.
 //!
-//! The third is what a failure means.
-//! Several packets to one peer are handed over in one go, and the system cuts them apart (segmentation offload).
-//! After any packet that the system refuses, `quinn` never hands over several again, to anybody, and sending costs three times as much for as long as the process lives.
-//! But an IPv6 address that this machine has no longer is enough for that, or, with Linux before 6.14, a way to one peer that has become narrower.
-//! Here only what is refused in one go makes a difference, and only for a while.
-//! And whoever dials is told at once that there is no route, where `quinn` lets it wait for an answer.
-//! (After one packet that Linux refuses as invalid, `quinn-udp` marks no more IPv4 packets for congestion notification; that stays so.)
+//! The third is the handling of errors.
+//! Several packets to one peer are handed over in one call, and the system splits them (segmentation offload).
+//! After any packet that the system refuses, `quinn` turns offload off for all peers, and sending costs three times as much until the process ends.
+//! An IPv6 address that this machine has lost is enough for that, or, with Linux before 6.14, a reduced path MTU to one peer.
+//! Here only a refused batch turns offload off, and only for a while.
+//! A dial also fails at once if there is no route, where `quinn` lets it wait for an answer.
+//! (After one packet that Linux refuses as invalid, `quinn-udp` stops marking IPv4 packets for congestion notification; this module does not change that.)
 
 use std::fmt;
 use std::io::{self, IoSliceMut};
@@ -28,28 +28,28 @@ use tokio::io::unix::AsyncFd;
 
 use crate::dials::Dials;
 
-/// So many packets are read in one call at most while they come one by one.
+/// The most packets that one call reads while packets come one by one.
 const FEW: usize = 4;
 
-/// So many packets are handed over one by one after several were refused: some systems refuse them always.
+/// How many packets are sent singly after a batch was refused: some systems refuse every batch.
 const ALONE: u32 = 1_000;
 
-/// After so many errors in a row nothing can be read: a sandbox may forbid it.
+/// After this many errors in a row the socket counts as unreadable: a sandbox may forbid reading.
 const FAILURES_MAX: u32 = 1_000;
 
 /// A bound socket, for one endpoint.
 pub(crate) struct SystemSocket {
     readable: AsyncFd<UdpSocket>,
     state: UdpSocketState,
-    /// So many packets can be handed over in one go.
+    /// The most packets in one batch.
     segments: usize,
-    /// How many packets are to be handed over one by one first.
+    /// How many more packets are sent singly before the next batch.
     alone: AtomicU32,
     /// Whether the last packet found no room.
     full: AtomicBool,
-    /// Whether the last read gave so many that more may come at a time.
+    /// Whether the last read returned so many packets that the next one should use all buffers.
     busy: AtomicBool,
-    /// Who wants to know that there is no route.
+    /// The dials in progress, which are told of a missing route.
     dials: Arc<Dials>,
 }
 
@@ -92,7 +92,7 @@ impl SystemSocket {
             sent => return sent,
         }
         self.alone.store(ALONE, Ordering::Relaxed);
-        // If there is no room for all of them they come once more, which QUIC does not mind.
+        // If the socket fills up midway, the whole batch is sent again; QUIC tolerates duplicates.
         let mut packets = transmit.contents.chunks(size);
         packets.try_for_each(|contents| {
             let packet = Transmit {
@@ -116,7 +116,7 @@ impl SystemSocket {
             Err(error) if error.kind() != WouldBlock => {}
             sent => return sent,
         }
-        // It fails once more, and this logs it, though not every time.
+        // The send fails once more, and this call logs the error, with a rate limit.
         self.state.send(self.socket().into(), packet)
     }
 }
@@ -165,7 +165,7 @@ impl AsyncUdpSocket for SystemSocket {
                 let count = self.state.recv(socket, &mut buffers[..asked], metas)?;
                 filled = Some(count);
                 match count < asked {
-                    // What comes from here on wakes the reader, as it does after a read that found nothing.
+                    // This clears the readiness, as a read that found nothing would, so the next packet wakes the reader.
                     true => Err(io::ErrorKind::WouldBlock.into()),
                     false => Ok(()),
                 }
@@ -213,7 +213,7 @@ impl fmt::Debug for SystemSocket {
 /// Waits until a socket that was full takes packets again; asked before each packet.
 struct Room {
     socket: Arc<SystemSocket>,
-    /// The same socket, while somebody waits.
+    /// A duplicate of the socket, registered only while a sender waits.
     writable: Option<AsyncFd<UdpSocket>>,
 }
 
@@ -236,12 +236,12 @@ impl UdpPoller for Room {
             let waited = ready!(self.wait(cx));
             self.socket.full.store(false, Ordering::Relaxed);
             if waited.is_err() {
-                // Whoever cannot wait, for want of descriptors, tries again after the others.
+                // A sender that cannot wait, for lack of descriptors, yields and tries again.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
         }
-        // Each packet would be told to a descriptor that stays.
+        // A descriptor that stayed registered would get an event for every packet.
         self.writable = None;
         Poll::Ready(Ok(()))
     }
@@ -264,7 +264,7 @@ mod tests {
 
     use super::*;
 
-    /// Reads so many packets, each of which is one byte.
+    /// Reads `left` packets of one byte each.
     async fn read(socket: &Arc<dyn AsyncUdpSocket>, mut left: usize) {
         let mut memory = [[0; 2]; BATCH_SIZE];
         let mut metas = [RecvMeta::default(); BATCH_SIZE];
@@ -337,7 +337,7 @@ mod tests {
         assert_eq!(sender.max_transmit_segments(), segments);
     }
 
-    /// A socket that takes nothing, and its other end. UDP packets leave loopback at once, so that it takes sockets of another kind.
+    /// A full socket and its other end. They are Unix sockets, because UDP packets leave loopback at once.
     fn full() -> (Arc<SystemSocket>, UnixDatagram) {
         let (near, far) = UnixDatagram::pair().unwrap();
         near.set_nonblocking(true).unwrap();

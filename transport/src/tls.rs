@@ -1,6 +1,6 @@
 //! TLS as this mesh speaks it: 1.3 only, both ends with certificates, no resumption.
 //!
-//! Resumption would let a peer in without showing its certificate again, expired or not; links live long, so that it would save little.
+//! Resumption would let a peer in without showing its certificate again, expired or not; links are long-lived, so it would save little.
 //! Certificates are checked against the machine's wall clock, since that is the clock that they are written for.
 
 use std::sync::Arc;
@@ -71,15 +71,15 @@ pub(crate) fn check_key(
     }
 }
 
-/// Whether a certificate may vouch for others at this time; says why not.
+/// Checks that a certificate is a valid CA at this time; the error says why not.
 ///
-/// TLS believes whatever it is given as a root, whatever that says of itself.
+/// TLS trusts any certificate that it is given as a root, regardless of its dates and constraints.
 pub(crate) fn check_authority(ca: &CertificateDer<'_>, now: UnixTime) -> Result<(), &'static str> {
-    // One of X.509 version 1 cannot say whether it is that of a CA, and is taken at its place in the file.
+    // An X.509 version 1 certificate cannot say whether it is a CA, and is trusted because it is in the CA file.
     let Ok(certificate) = webpki::EndEntityCert::try_from(ca) else {
         return Ok(());
     };
-    // It is checked as if it were that of a node: first its dates, then whether it is that of a CA, and in the end who signed it, which nobody has.
+    // The certificate is verified as if it were a node's: webpki checks the dates first, then whether it is a CA, and last its issuer, for which there are no roots here.
     let checked = certificate.verify_for_usage(
         provider().signature_verification_algorithms.all,
         &[],
@@ -150,7 +150,7 @@ fn provider() -> Arc<CryptoProvider> {
             TLS13_AES_256_GCM_SHA384,
             TLS13_CHACHA20_POLY1305_SHA256,
         ],
-        // Every node has it, and no other costs so little; which one a library puts first changes.
+        // Every node has this group, and it is the cheapest; a library's default order may change.
         kx_groups: vec![ring::kx_group::X25519],
         ..ring::default_provider()
     })
@@ -158,7 +158,8 @@ fn provider() -> Arc<CryptoProvider> {
 
 /// Checks a dialled node's certificate: its chain, its dates and its purpose, but not its name.
 ///
-/// A name would say that this address is meant to be that host; a mesh believes keys that a CA vouches for, wherever they are, and whoever dials for a particular node compares the key's hash.
+/// A name would bind an address to a host.
+/// A mesh trusts the keys that a CA vouches for, at any address, and a dialler that expects a particular node compares the key's hash.
 #[derive(Debug)]
 struct NodeVerifier {
     roots: Arc<RootCertStore>,

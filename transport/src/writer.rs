@@ -1,4 +1,7 @@
-//! What goes out over a link: frames are handed to QUIC, control before data and data before bulk, by the driver's task as far as QUIC takes them on, and by a task of the link's own when QUIC was blocked or somebody else sends.
+//! The writing half of a link: hands frames to QUIC, control before data and data before bulk.
+//!
+//! The driver's task writes as long as QUIC accepts the frames.
+//! The link's own task writes when QUIC was blocked, or when another task sends.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -14,8 +17,7 @@ use tokio::time::timeout;
 use crate::event::{LinkEnd, StreamKind};
 use crate::frames::PREFIX;
 use crate::link::{Frame, Link, Waiting};
-use crate::shared::Shared;
-use crate::sync::lock;
+use crate::shared::{Shared, lock};
 use crate::timing::LINGER;
 
 /// Writes until the connection is gone, or until the link is to be closed; then sends what is queued and closes it.
@@ -29,7 +31,7 @@ pub(crate) async fn write_link(link: Link, shared: Arc<Shared>) {
         let (code, reason) = closing.unwrap_or_default();
         link.close_now(code, &reason, LinkEnd::ClosedHere);
     } else if timeout(LINGER, link.connection().closed()).await.is_err() {
-        // Whoever closes a connection may have stopped reading just before.
+        // A peer that closes the connection may have stopped reading just before.
         link.close_for_violation("it stopped reading a stream");
     }
     // If the connection is gone, the reader says why.
@@ -38,13 +40,13 @@ pub(crate) async fn write_link(link: Link, shared: Arc<Shared>) {
 
 /// Hands what is queued to QUIC at once, in the caller's task, if it is little and the writer's task is idle.
 ///
-/// It spares a wake-up, which is what counts for a request or a reply.
-/// In bulk it does not, and the caller would wait for the connection, which encrypts and sends under the same lock.
-/// Whatever QUIC does not take on wakes the writer's task when it does.
+/// That saves a wake-up, which matters for a request or a reply.
+/// For large amounts it does not pay: the caller would wait for the connection, which encrypts and sends under the same lock.
+/// If QUIC does not accept everything, it wakes the writer's task when it has room.
 pub(crate) fn flush_link(link: &Link, shared: &Shared) {
     let mut outbox = link.outbox();
     outbox.unflushed = false;
-    // If the task does not wait, it looks into the outbox before it does.
+    // A task that is not waiting checks the outbox before it waits.
     let Some(task) = outbox.writer.take() else {
         return;
     };
@@ -90,16 +92,16 @@ async fn finish(link: &Link, shared: &Shared) -> Result<(), WriteError> {
     let Some(mut writer) = taken else {
         return Ok(());
     };
-    for lane in &mut writer.lanes {
-        lane.stream.finish()?;
+    for stream in &mut writer.streams {
+        stream.send.finish()?;
     }
-    for lane in &mut writer.lanes {
-        lane.stream.stopped().await?;
+    for stream in &mut writer.streams {
+        stream.send.stopped().await?;
     }
     Ok(())
 }
 
-/// Says that a link's writer has ended, also if its task was cut off.
+/// Counts a link's writer as ended, even if its task was cancelled.
 struct End<'a>(&'a Shared);
 
 impl Drop for End<'_> {
@@ -111,7 +113,7 @@ impl Drop for End<'_> {
 /// Carries frames from a link's outbox to its streams.
 pub(crate) struct Writer {
     /// In the order of [`StreamKind::ALL`].
-    lanes: [Lane; 3],
+    streams: [StreamWriter; 3],
 }
 
 /// When a writer has done what it was asked to.
@@ -124,13 +126,13 @@ enum Until {
 }
 
 impl Writer {
-    /// A writer to the streams of the streams; `preface` precedes all frames on that for control.
+    /// A writer to a link's three streams; `preface` precedes all frames on the control stream.
     pub(crate) fn new([control, data, bulk]: [SendStream; 3], preface: Bytes) -> Self {
         Writer {
-            lanes: [
-                Lane::new(control, preface),
-                Lane::new(data, Bytes::new()),
-                Lane::new(bulk, Bytes::new()),
+            streams: [
+                StreamWriter::new(control, preface),
+                StreamWriter::new(data, Bytes::new()),
+                StreamWriter::new(bulk, Bytes::new()),
             ],
         }
     }
@@ -151,18 +153,18 @@ impl Writer {
                 if outbox.ended {
                     return Poll::Ready(Err(WriteError::ClosedStream));
                 }
-                for (lane, waiting) in self.lanes.iter_mut().zip(&mut outbox.waiting) {
-                    lane.take(waiting);
+                for (stream, waiting) in self.streams.iter_mut().zip(&mut outbox.waiting) {
+                    stream.take(waiting);
                 }
                 outbox.writer = Some(cx.waker().clone());
             }
-            if until == Until::Empty && self.lanes.iter().all(Lane::is_empty) {
+            if until == Until::Empty && self.streams.iter().all(StreamWriter::is_empty) {
                 return Poll::Ready(Ok(()));
             }
             let mut more = false;
-            for (lane, stream_kind) in self.lanes.iter_mut().zip(StreamKind::ALL) {
-                more |= lane.progress(cx)?;
-                let written = mem::take(&mut lane.taken_on);
+            for (stream, stream_kind) in self.streams.iter_mut().zip(StreamKind::ALL) {
+                more |= stream.progress(cx)?;
+                let written = mem::take(&mut stream.taken_on);
                 if written > 0 && stream_kind != StreamKind::Control {
                     shared.queue.push_written(link.id(), stream_kind, written);
                 }
@@ -171,15 +173,15 @@ impl Writer {
                 return Poll::Pending;
             }
         }
-        // Other tasks have a right to run too.
+        // Yields to other tasks.
         cx.waker().wake_by_ref();
         Poll::Pending
     }
 }
 
-/// One stream of frames on its way into its stream.
-struct Lane {
-    stream: SendStream,
+/// The sending end of one stream of frames.
+struct StreamWriter {
+    send: SendStream,
     /// Frames taken over from the outbox.
     frames: VecDeque<Frame>,
     /// What is being written, from `at` on.
@@ -189,14 +191,14 @@ struct Lane {
     unwritten: VecDeque<Unwritten>,
     /// Where prefixes and small parts are put together.
     arena: BytesMut,
-    /// Bytes of frames, without prefixes, that QUIC has taken on and that have not been reported.
+    /// Bytes of frames, without prefixes, that QUIC has accepted and that have not been reported.
     taken_on: usize,
 }
 
-impl Lane {
-    fn new(stream: SendStream, preface: Bytes) -> Self {
-        Lane {
-            stream,
+impl StreamWriter {
+    fn new(send: SendStream, preface: Bytes) -> Self {
+        StreamWriter {
+            send,
             frames: VecDeque::new(),
             at: 0,
             unwritten: VecDeque::from([Unwritten {
@@ -212,7 +214,7 @@ impl Lane {
         }
     }
 
-    /// Takes over what is queued, unless there is enough to do already.
+    /// Takes over the queued frames, unless earlier ones are still waiting.
     fn take(&mut self, waiting: &mut Waiting) {
         if self.frames.is_empty() {
             mem::swap(&mut self.frames, &mut waiting.frames);
@@ -224,7 +226,7 @@ impl Lane {
         self.frames.is_empty() && self.at == self.chunks.len()
     }
 
-    /// Writes all that has been taken over; says whether there may be more to take over, which there is not if there was nothing to write or QUIC does not take it on.
+    /// Writes the frames that were taken over; returns whether to check the outbox again, which is pointless if there was nothing to write or QUIC is blocked.
     fn progress(&mut self, cx: &mut Context<'_>) -> Result<bool, WriteError> {
         if self.is_empty() {
             return Ok(false);
@@ -236,7 +238,7 @@ impl Lane {
         }
     }
 
-    /// Writes all that has been taken over; pending if QUIC does not take it on.
+    /// Writes the frames that were taken over; pending if QUIC is blocked.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), WriteError>> {
         loop {
             if self.at == self.chunks.len() {
@@ -246,7 +248,7 @@ impl Lane {
                 self.gather();
             }
             let chunks = &mut self.chunks[self.at..];
-            let written = ready!(pin!(self.stream.write_chunks(chunks)).poll(cx))?;
+            let written = ready!(pin!(self.send.write_chunks(chunks)).poll(cx))?;
             self.at += written.chunks;
             self.count(written.bytes);
         }
@@ -292,7 +294,7 @@ impl Lane {
         }
     }
 
-    /// Counts the frames that QUIC has wholly taken on.
+    /// Counts the frames that QUIC has accepted completely.
     fn count(&mut self, mut written: usize) {
         while let Some(first) = self.unwritten.front_mut() {
             if first.stream_bytes > written {
@@ -318,7 +320,7 @@ struct Unwritten {
 const GATHERED_BYTES: usize = 512 << 10;
 /// Parts of at most this size are copied next to each other.
 const COPIED_BYTES_MAX: usize = 1024;
-/// So much is left to the writer's task.
+/// More queued bytes than this are left to the writer's task.
 const BULK_BYTES_MIN: usize = 16 << 10;
 /// How often the writer looks into the outbox before it lets other tasks run.
 const ROUNDS: usize = 16;

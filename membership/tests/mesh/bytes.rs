@@ -104,7 +104,7 @@ proptest! {
         let before = net.view(0).record().clone();
         for (from, frame, bytes) in messages {
             if net.running().len() < 3 {
-                // Some message said that a later life of this node runs elsewhere, which nobody can refute.
+                // A message claimed that a later incarnation of this node runs elsewhere, which cannot be refuted.
                 return Ok(());
             }
             let (from, bytes) = (id(from), Bytes::from(bytes));

@@ -11,7 +11,7 @@ use crate::net::{Net, Setup, id};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How long it takes until all others hold a crashed node for down: the median and the most.
+/// How long it takes until all other nodes have declared a crashed node down: the median and the maximum.
 fn crash_times(profile: Profile, places: usize, seeds: u64) -> (Duration, Duration) {
     let mut times = Vec::new();
     for seed in 0..seeds {
@@ -76,7 +76,7 @@ fn a_leave_is_known_at_once_and_told_from_a_crash() {
     }
 }
 
-/// The frames of the farewell are not what makes others tell it from a crash.
+/// Peers tell a leave from a crash without the farewell frames.
 #[test]
 fn a_leave_gets_around_by_packets_alone() {
     let mut net = Net::joined(Setup::new(2, Profile::Lan), 30);
@@ -88,7 +88,7 @@ fn a_leave_gets_around_by_packets_alone() {
     assert_eq!(net.seen(since, about).len(), 29);
 }
 
-/// Nor are the packets.
+/// Peers tell a leave from a crash without the farewell packets.
 #[test]
 fn a_leave_gets_around_by_frames_alone() {
     let mut net = Net::joined(Setup::new(2, Profile::Lan), 3);
@@ -101,7 +101,7 @@ fn a_leave_gets_around_by_frames_alone() {
 }
 
 #[test]
-fn who_answers_is_alive_again_at_once() {
+fn a_suspect_that_answers_is_alive_again_at_once() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 2);
         net.drop_datagrams = true;
@@ -120,7 +120,7 @@ fn who_answers_is_alive_again_at_once() {
 }
 
 #[test]
-fn who_has_left_says_nothing_more() {
+fn a_node_that_has_left_sends_nothing_more() {
     let mut net = Net::joined(Setup::new(2, Profile::Lan), 3);
     net.call(1, |node, now| node.leave(now));
     assert_eq!(net.view(1).poll_timeout(), None);
@@ -134,7 +134,7 @@ fn who_has_left_says_nothing_more() {
 }
 
 #[test]
-fn loss_alone_kills_nobody() {
+fn loss_alone_gets_no_node_declared_down() {
     for (places, loss, seeds) in [(20, 10, 10), (5, 25, 10)] {
         for seed in 0..seeds {
             let mut net = Net::joined(Setup::new(seed, Profile::Lan), places);
@@ -151,7 +151,7 @@ fn loss_alone_kills_nobody() {
     }
 }
 
-/// Whoever hears of a member before there was time for a link to it does not accuse it.
+/// A node does not accuse a member before there was time for a link to it.
 #[test]
 fn a_member_without_a_link_yet_is_given_time_for_one() {
     let record = |index: u8| {
@@ -195,7 +195,7 @@ fn a_member_without_a_link_yet_is_given_time_for_one() {
             }
         }
     }
-    let suspected = suspected.expect("nobody waits for ever");
+    let suspected = suspected.expect("the grace period ends");
     let range = Time::from_millis(2_500)..Time::from_millis(6_000);
     assert!(range.contains(&suspected), "{suspected}");
 }

@@ -8,7 +8,7 @@ use crate::net::{Net, Setup, addr};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// How long a split of `time` takes to heal, and how many lives it costs: the worst over `seeds`.
+/// How long a split of `time` takes to heal, and how many renewals it costs: the worst over `seeds`.
 fn heal(
     profile: Profile,
     places: usize,
@@ -44,7 +44,7 @@ fn heal(
         worst = (worst.0.max(took), worst.1.max(renewals));
     }
     println!(
-        "{profile:?}, {places} nodes split for {time:?}, loss {loss_percent} %: healed after at most {:?} with at most {} new lives",
+        "{profile:?}, {places} nodes split for {time:?}, loss {loss_percent} %: healed after at most {:?} with at most {} renewals",
         worst.0, worst.1
     );
     worst
@@ -66,14 +66,14 @@ fn two_halves_meet_again() {
     for (time, loss) in [(30, 0), (40, 10), (120, 0)] {
         let (took, renewals) = heal(Profile::Lan, 10, half, SECOND * time, loss);
         assert!(took < SECOND * 20, "{took:?}");
-        assert!(renewals <= 5, "one half keeps its lives: {renewals}");
+        assert!(renewals <= 5, "one half keeps its epochs: {renewals}");
     }
     let (took, _) = heal(Profile::Local, 10, half, SECOND * 10, 0);
     assert!(took < SECOND * 15);
 }
 
 #[test]
-fn the_smaller_side_comes_back_in_new_lives() {
+fn the_smaller_side_comes_back_in_other_incarnations() {
     let part = |index: usize| u32::from(index < 3);
     let (took, renewals) = heal(Profile::Lan, 20, part, SECOND * 90, 0);
     assert!(took < SECOND * 15 && renewals == 3, "{took:?}, {renewals}");
@@ -81,14 +81,14 @@ fn the_smaller_side_comes_back_in_new_lives() {
         Profile::Lan,
         20,
         |index| u32::from(index == 4),
-        // Who is alone is likely to be at fault itself, and gives the others time.
+        // A node that is alone is likely to be at fault itself, and gives the others time.
         SECOND * 240,
         0,
     );
     assert!(took < SECOND * 15 && renewals == 1, "{took:?}, {renewals}");
 }
 
-/// A split of most of a day heals without any seed, and a longer one with a seed; what changed meanwhile has changed for all, and who died stays dead.
+/// A split of most of a day heals without any seed, and a longer one with a seed; all nodes learn the changes made meanwhile, and dead nodes stay dead.
 #[test]
 fn a_split_may_last_for_days() {
     for (hours, seeds) in [(20, &[][..]), (30, &[0, 1][..])] {
@@ -123,14 +123,14 @@ fn a_split_may_last_for_days() {
                 .view(index)
                 .members()
                 .flat_map(|member| member.record.roles.keys());
-            assert_eq!(roles.next(), None, "nobody holds the role any more");
+            assert_eq!(roles.next(), None, "the role has no holder any more");
         }
         println!("a split of {hours} hours healed after {took:?}");
         assert!(took < SECOND * 20, "{took:?}");
     }
 }
 
-/// Whoever was dead before a split is not looked for after it, so that the next crash is found out as soon as ever.
+/// A node that was dead before a split is not probed after it, so that the next crash is detected as quickly as ever.
 #[test]
 fn a_split_that_heals_does_not_raise_the_dead() {
     for crashed in [0, 1] {

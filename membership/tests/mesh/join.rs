@@ -9,7 +9,7 @@ use crate::net::{Net, Setup, addr};
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn two_nodes_join_whoever_starts_first() {
+fn two_nodes_join_in_either_order_of_start() {
     for seed in 0..20 {
         for (first, second) in [(0, 1), (1, 0)] {
             for wait in [Duration::ZERO, SECOND, SECOND * 60] {
@@ -31,7 +31,7 @@ fn a_node_is_told_later_where_to_look() {
         net.start(0, 1, &[]);
         net.start(1, 1, &[]);
         net.run(SECOND * 60);
-        assert!(!net.all_know_all(), "nobody said where the others are");
+        assert!(!net.all_know_all(), "there are no seeds yet");
         net.call(1, |node, now| node.set_seeds(now, vec![addr(0)]));
         let took = net.run_until(SECOND, |net| net.all_know_all());
         assert!(took.is_some(), "seed {seed}");

@@ -10,20 +10,20 @@ use rolecast_membership::{Identity, Input, NodeId};
 use crate::net::{Arrival, Happening, Link, Net, addr};
 
 impl Net {
-    pub(crate) fn life(&self, place: usize) -> Option<u64> {
-        self.nodes[place].as_ref().map(|node| node.life)
+    pub(crate) fn process(&self, place: usize) -> Option<u64> {
+        self.nodes[place].as_ref().map(|node| node.process)
     }
 
     /// The link between two places, if both its ends still run.
     pub(crate) fn link(&self, a: usize, b: usize) -> Option<Link> {
         let link = self.links.get(&(a.min(b), a.max(b))).copied()?;
-        let lives = [self.life(a.min(b))?, self.life(a.max(b))?];
-        (link.lives == lives).then_some(link)
+        let processes = [self.process(a.min(b))?, self.process(a.max(b))?];
+        (link.processes == processes).then_some(link)
     }
 
     pub(crate) fn link_up(&mut self, a: usize, b: usize) {
         self.dialling.remove(&(a, b));
-        let (Some(life_a), Some(life_b)) = (self.life(a), self.life(b)) else {
+        let (Some(process_a), Some(process_b)) = (self.process(a), self.process(b)) else {
             return;
         };
         if self.part[a] != self.part[b] || self.link(a, b).is_some() {
@@ -32,12 +32,12 @@ impl Net {
         self.linked += 1;
         let link = Link {
             number: self.linked,
-            lives: [life_a, life_b],
+            processes: [process_a, process_b],
         };
         let former = self.links.insert((a, b), link);
-        for (one, other, life) in [(a, b, 0), (b, a, 1)] {
-            // Whoever was on the former link learns that it is gone.
-            if former.is_some_and(|former| former.lives[life] == link.lives[life]) {
+        for (one, other, end) in [(a, b, 0), (b, a, 1)] {
+            // A process that was on the former link learns that it is gone.
+            if former.is_some_and(|former| former.processes[end] == link.processes[end]) {
                 let peer = self.id_at(other);
                 self.input(one, Input::PeerDisconnected(peer));
             }
@@ -54,8 +54,8 @@ impl Net {
             return;
         }
         self.links.remove(&(a, b));
-        for (one, other, life) in [(a, b, link.lives[0]), (b, a, link.lives[1])] {
-            if self.life(one) == Some(life) {
+        for (one, other, process) in [(a, b, link.processes[0]), (b, a, link.processes[1])] {
+            if self.process(one) == Some(process) {
                 let peer = self.id_at(other);
                 self.input(one, Input::PeerDisconnected(peer));
             }
@@ -63,7 +63,7 @@ impl Net {
     }
 
     pub(crate) fn dial(&mut self, from: usize, addr_to: SocketAddr) {
-        let Some(to) = (0..self.ghost()).find(|index| addr(*index) == addr_to) else {
+        let Some(to) = (0..self.displaced()).find(|index| addr(*index) == addr_to) else {
             return;
         };
         let pair = (from.min(to), from.max(to));
@@ -128,8 +128,15 @@ impl Net {
     }
 
     pub(crate) fn arrive(&mut self, after: Duration, to: usize, arrival: Arrival) {
-        if let Some(life) = self.nodes[to].as_ref().map(|node| node.life) {
-            self.push(after, Happening::Arrival { to, life, arrival });
+        if let Some(process) = self.nodes[to].as_ref().map(|node| node.process) {
+            self.push(
+                after,
+                Happening::Arrival {
+                    to,
+                    process,
+                    arrival,
+                },
+            );
         }
     }
 

@@ -3,8 +3,8 @@
 mod bytes;
 mod failure;
 mod heal;
+mod incarnations;
 mod join;
 mod links;
-mod lives;
 mod net;
 mod spread;

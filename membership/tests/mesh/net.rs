@@ -52,7 +52,7 @@ pub(crate) enum Arrival {
 pub(crate) enum Happening {
     Arrival {
         to: usize,
-        life: u64,
+        process: u64,
         arrival: Arrival,
     },
     LinkUp {
@@ -69,7 +69,7 @@ pub(crate) enum Happening {
 pub(crate) struct Node {
     membership: Membership,
     /// Distinguishes the processes that ran at this place.
-    pub(crate) life: u64,
+    pub(crate) process: u64,
     timeout: Option<Time>,
     /// Until when the process is stopped.
     asleep: Option<Time>,
@@ -79,7 +79,7 @@ pub(crate) struct Node {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Link {
     pub(crate) number: u64,
-    pub(crate) lives: [u64; 2],
+    pub(crate) processes: [u64; 2],
 }
 
 /// A mesh under test.
@@ -88,7 +88,7 @@ pub(crate) struct Net {
     pub(crate) now: Time,
     pub(crate) rng: ChaCha8Rng,
     pub(crate) nodes: Vec<Option<Node>>,
-    pub(crate) lives: u64,
+    pub(crate) processes: u64,
     pub(crate) links: BTreeMap<(usize, usize), Link>,
     pub(crate) dialling: BTreeSet<(usize, usize)>,
     pub(crate) linked: u64,
@@ -112,8 +112,8 @@ pub(crate) struct Net {
     pub(crate) drop_frames: bool,
     sent: BTreeMap<usize, u64>,
     places: BTreeMap<NodeId, usize>,
-    /// Whose key the process at the last place has, which stands beside the mesh.
-    ghost_of: Option<usize>,
+    /// The place whose key the displaced process has, which runs at the last place.
+    displaced_from: Option<usize>,
 }
 
 pub(crate) fn id(index: usize) -> NodeId {
@@ -141,7 +141,7 @@ impl Net {
             setup,
             now: Time::from_millis(1_000),
             nodes: (0..=places).map(|_| None).collect(),
-            lives: 0,
+            processes: 0,
             links: BTreeMap::new(),
             dialling: BTreeSet::new(),
             linked: 0,
@@ -160,7 +160,7 @@ impl Net {
             drop_frames: false,
             sent: BTreeMap::new(),
             places: (0..places).map(|place| (id(place), place)).collect(),
-            ghost_of: None,
+            displaced_from: None,
         }
     }
 
@@ -191,18 +191,18 @@ impl Net {
     }
 
     pub(crate) fn start_with(&mut self, index: usize, record: Record, seeds: &[usize]) {
-        self.lives += 1;
+        self.processes += 1;
         let seeds = seeds.iter().map(|seed| addr(*seed)).collect();
         let config = Config {
             record,
             seeds,
             profile: self.setup.profile,
         };
-        let seed = self.setup.seed.wrapping_mul(1_000_003) ^ self.lives;
+        let seed = self.setup.seed.wrapping_mul(1_000_003) ^ self.processes;
         let membership = Membership::new(config, seed, self.now);
         self.nodes[index] = Some(Node {
             membership,
-            life: self.lives,
+            process: self.processes,
             timeout: None,
             asleep: None,
         });
@@ -231,7 +231,7 @@ impl Net {
         let now = self.now;
         self.node(index).leave(now);
         self.drain(index);
-        // The farewell is on its way; what does not come before the end of the process is lost.
+        // The farewell is in flight; what does not arrive before the end of the process is lost.
         self.crash(index);
     }
 
@@ -275,31 +275,31 @@ impl Net {
         &self.nodes[index].as_ref().expect("it runs").membership
     }
 
-    /// The place beside the mesh.
-    pub(crate) fn ghost(&self) -> usize {
+    /// The place beside the mesh, for a displaced process.
+    pub(crate) fn displaced(&self) -> usize {
         self.nodes.len() - 1
     }
 
-    /// Starts a second process with the key of this place; the first one goes on as the ghost.
+    /// Starts a second process with the key of this place; the first one goes on at the place beside the mesh.
     pub(crate) fn replace_behind(&mut self, index: usize, record: Record, seeds: &[usize]) {
-        let ghost = self.ghost();
+        let displaced = self.displaced();
         self.forget_timeout(index);
-        self.nodes[ghost] = self.nodes[index].take();
-        self.ghost_of = Some(index);
+        self.nodes[displaced] = self.nodes[index].take();
+        self.displaced_from = Some(index);
         let links = std::mem::take(&mut self.links);
-        let place = |place| if place == index { ghost } else { place };
+        let place = |place| if place == index { displaced } else { place };
         let moved = |((a, b), link): ((usize, usize), Link)| {
             let (a, b) = (place(a), place(b));
             ((a.min(b), a.max(b)), link)
         };
         self.links = links.into_iter().map(moved).collect();
-        self.drain(ghost);
+        self.drain(displaced);
         self.start_with(index, record, seeds);
     }
 
     pub(crate) fn id_at(&self, place: usize) -> NodeId {
-        id(if place == self.ghost() {
-            self.ghost_of.unwrap_or(place)
+        id(if place == self.displaced() {
+            self.displaced_from.unwrap_or(place)
         } else {
             place
         })
@@ -308,10 +308,11 @@ impl Net {
     /// The place of the process that `from` reaches under this id: the one it has a link to, or the later one.
     pub(crate) fn place_of(&self, from: usize, id: NodeId) -> Option<usize> {
         let place = *self.places.get(&id)?;
-        let ghost = self.ghost();
+        let displaced = self.displaced();
         let linked = |a: usize, b: usize| self.link(a, b).is_some();
-        let behind = self.ghost_of == Some(place) && linked(from, ghost) && !linked(from, place);
-        Some(if behind { ghost } else { place })
+        let behind =
+            self.displaced_from == Some(place) && linked(from, displaced) && !linked(from, place);
+        Some(if behind { displaced } else { place })
     }
 
     pub(crate) fn sent_by(&self, index: usize) -> u64 {
@@ -448,15 +449,26 @@ impl Net {
 
     pub(crate) fn happen(&mut self, happening: Happening) {
         match happening {
-            Happening::Arrival { to, life, arrival } => {
+            Happening::Arrival {
+                to,
+                process,
+                arrival,
+            } => {
                 let Some(node) = &self.nodes[to] else { return };
-                if node.life != life {
+                if node.process != process {
                     return;
                 }
                 if let Some(until) = node.asleep {
                     // What arrives meanwhile waits in the socket's buffer.
                     let wait = until.since(self.now) + Duration::from_micros(1);
-                    self.push(wait, Happening::Arrival { to, life, arrival });
+                    self.push(
+                        wait,
+                        Happening::Arrival {
+                            to,
+                            process,
+                            arrival,
+                        },
+                    );
                     return;
                 }
                 match arrival {
@@ -531,7 +543,7 @@ impl Net {
     pub(crate) fn carry_out(&mut self, from: usize, output: Output) {
         match output {
             Output::Event(event) => {
-                // Whoever drives a node stops it then.
+                // A driver stops a node that is superseded.
                 let superseded = matches!(*event, Event::Superseded(_));
                 self.events.push((self.now, from, *event));
                 if superseded {
@@ -541,7 +553,7 @@ impl Net {
             Output::DialSeed { addr } => self.dial(from, addr),
             Output::Datagram { to, bytes } => {
                 assert!(bytes.len() <= 1_100);
-                assert_ne!(to.id, self.id_at(from), "nobody writes to himself");
+                assert_ne!(to.id, self.id_at(from), "no node sends to itself");
                 self.datagrams += 1;
                 *self.sent.entry(from).or_default() += 1;
                 self.send_datagram(from, to, bytes);

@@ -79,7 +79,7 @@ fn a_hundred_role_changes_at_once_get_around() {
 }
 
 #[test]
-fn registrations_tell_holdings_apart() {
+fn a_role_that_is_taken_up_again_has_another_registration() {
     let mut net = Net::joined(Setup::new(1, Profile::Lan), 2);
     let a = role("a");
     let take_up = |net: &mut Net| {
@@ -127,7 +127,7 @@ fn a_node_that_moves_is_known_to_have_moved_and_keeps_its_roles() {
     moved.labels.insert("motto".into(), "x".repeat(300));
     let refused = describe(&mut net, moved.clone());
     assert!(refused.is_err() && net.view(3).record() == &seen);
-    // Whoever becomes another one of its kind is still of that kind.
+    // A node that changes its instance number stays in its service.
     moved.labels.clear();
     moved.service.instance = 3;
     assert_eq!(describe(&mut net, moved), Ok(true));
@@ -135,7 +135,7 @@ fn a_node_that_moves_is_known_to_have_moved_and_keeps_its_roles() {
     assert_eq!((placed.service, placed.instance), (3, 4));
 }
 
-/// A thousand changes at one node cost the others what a few do: only the newest record is ever on its way, and it goes out at the pace of the rounds.
+/// A thousand changes at one node cost the others what a few do: only the newest record is ever in flight, and it goes out once per round.
 #[test]
 fn a_storm_of_role_changes_costs_one_record_at_a_time() {
     let cost = |changes: u64| {
@@ -244,7 +244,7 @@ fn anti_entropy_brings_what_every_packet_lost() {
         net.drop_datagrams = true;
         net.call(3, |node, now| node.take_up(now, role("a")))
             .expect("few roles");
-        // By then every rumour has been told as often as it is, and nobody was declared down yet.
+        // By then every rumour has been told as often as it is, and no node was declared down yet.
         net.run(SECOND);
         net.drop_datagrams = false;
         let took = net

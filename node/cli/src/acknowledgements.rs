@@ -66,7 +66,7 @@ impl Acknowledgements {
         }
     }
 
-    /// Counts a message as sent whose key has a later one, and waits for it later if there is room: nobody is held up for its sake.
+    /// Counts as sent a message that a later one with its key replaces, and awaits its receipt later if there is room: it never holds up the sender.
     pub(crate) fn expect_replaced(&self, receipt: Receipt) {
         lock(&self.tally).add_sent(&receipt);
         // The last one of each key has to find room.

@@ -74,7 +74,7 @@ impl Address {
         !self.place.of_service && self.name.ends_with('*') && self.name != "*"
     }
 
-    /// Whether all holders of a single role are meant.
+    /// Whether the address names all holders of a single role.
     pub(crate) fn is_one_role(&self) -> bool {
         let place = &self.place;
         let anywhere = place.in_site.is_none() && place.on_host.is_none();
@@ -118,7 +118,7 @@ impl Address {
         }
     }
 
-    /// Whether a member is among those that are meant.
+    /// Whether the address matches a member.
     pub(crate) fn means(&self, member: &MemberInfo) -> bool {
         let place = &self.place;
         let is = |wanted: &Option<String>, is: &str| wanted.as_ref().is_none_or(|w| w == is);
@@ -150,8 +150,8 @@ impl Address {
         !self.place.of_service && self.name == "*"
     }
 
-    /// Says why nobody is found among these.
-    pub(crate) fn nobody(&self, members: &[MemberInfo]) -> Failure {
+    /// The failure that explains why none of these members matches.
+    pub(crate) fn no_match(&self, members: &[MemberInfo]) -> Failure {
         let name = &self.name;
         let what = match (self.place.of_service, self.is_pattern()) {
             (true, _) => format!("takes what is sent to the service {name}"),
@@ -184,7 +184,7 @@ impl Address {
         }
         let known = members.iter().flat_map(|member| &member.roles);
         match nearest(&self.name, known.map(|role| role.as_str())) {
-            Some(meant) => format!("did you mean {meant}?"),
+            Some(intended) => format!("did you mean {intended}?"),
             None => format!("`{listener}` would hold it"),
         }
     }

@@ -73,7 +73,7 @@ impl Answerer {
         match &self.answer {
             Answer::Refusal => {}
             Answer::Text(text) => {
-                // Whoever asked may be gone; that needs no answer.
+                // The caller may be gone, and then needs no answer.
                 let _ = request.responder.reply(text.clone()).await;
             }
             Answer::Command(command) => {
@@ -99,7 +99,7 @@ impl Answerer {
     }
 }
 
-/// Nobody is answered any more, and the process may end before the tasks that run commands do.
+/// No more requests are answered, and the process may end before the tasks that run commands do.
 impl Drop for Answerer {
     fn drop(&mut self) {
         if let Answer::Command(command) = &self.answer {
@@ -109,7 +109,7 @@ impl Drop for Answerer {
 }
 
 impl CommandLine {
-    /// Runs the command for one request; refuses the request if the command fails, and ends the command with all that it started if nobody waits any more.
+    /// Runs the command for one request; refuses the request if the command fails, and ends the command with all that it started if the caller stops waiting.
     async fn answer(&self, request: Request, output: &Output) {
         let Request {
             role,

@@ -182,7 +182,7 @@ impl ArrivalLines {
             ),
             Gap::DeclaredDown { .. } => writeln!(
                 self.text,
-                "this node was declared down while it was alive: what was on the way to it may be lost"
+                "this node was declared down while it was alive: what was in flight to it may be lost"
             ),
         };
         Ok(())

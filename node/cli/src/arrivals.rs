@@ -47,7 +47,7 @@ pub(crate) struct Arrivals<'a> {
     /// What is shown next.
     lines: ArrivalLines,
     larges: Larges,
-    /// Somebody was told what to do about payloads that are too long to be shown.
+    /// The user was told what to do about payloads that are too long to be shown.
     told_of_dir: bool,
     /// Only what is sent is wanted, which gathers in `payloads`; `lines` has remarks then, for the standard error.
     raw: bool,
@@ -259,7 +259,7 @@ impl<'a> Arrivals<'a> {
                 // The node goes on, and tells of its claim to the role.
                 InboxItem::Closed(ClosedReason::NotOwner) => {}
                 InboxItem::Closed(reason) => {
-                    // What was on its way is cut short, and what came behind it has been taken.
+                    // Payloads in flight are cut short, and the messages behind them have already been taken.
                     while let Some(placed) = self.in_order.next().await {
                         self.push(placed)?;
                     }
@@ -324,7 +324,7 @@ pub(crate) struct Request {
     pub(crate) fence: Option<u64>,
     /// Who asks.
     pub(crate) origin: NodeId,
-    /// The question.
+    /// The request's payload.
     pub(crate) payload: rolecast::Bytes,
     /// The right to answer.
     pub(crate) responder: Responder,

@@ -182,7 +182,7 @@ struct ReqrepArgs {
     /// Requests to send
     #[arg(long, value_name = "M", default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
     count: u64,
-    /// Requests on the way at once
+    /// Requests in flight at once
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     inflight: u32,
     #[command(flatten)]
@@ -265,20 +265,7 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
             let (plan, run) = pattern.settle();
             finish(plan, Some(run), output)
         }
-        ScenarioArgs::Ceiling { pattern } => {
-            let beside = matches!(&pattern, Pattern::Latency(args) if args.beside.is_some());
-            let (plan, run) = pattern.settle();
-            if run.against.is_some() {
-                let told = "bare QUIC is what others are measured against: leave out `ceiling` or `--against`";
-                return Err(Failure::usage(told));
-            }
-            if beside {
-                let told = "bare QUIC sends nothing beside the messages: leave out `ceiling` or `--beside`";
-                return Err(Failure::usage(told));
-            }
-            let system = System::Ceiling;
-            finish(Plan { system, ..plan }, None, output)
-        }
+        ScenarioArgs::Ceiling { pattern } => run_ceiling(pattern, output),
         ScenarioArgs::Part => part::run(),
         ScenarioArgs::Plot { chart } => plot::run(chart, output),
         ScenarioArgs::Stream {
@@ -287,14 +274,9 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
             threads,
         } => {
             let (subs, promise) = group.settle();
-            let plan = Plan {
-                system: System::Rolecast,
-                scenario: Scenario::Stream { subs, promise },
-                size: usize::try_from(size).map_err(|_| Failure::usage("it is too large"))?,
-                threads: threads.count(),
-                apart: None,
-            };
-            finish(plan, None, output)
+            let size = usize::try_from(size).map_err(|_| Failure::usage("it is too large"))?;
+            let scenario = Scenario::Stream { subs, promise };
+            run_alone(scenario, size, threads.count(), output)
         }
         ScenarioArgs::Mesh {
             nodes,
@@ -303,18 +285,12 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
             promise,
             threads,
         } => {
-            let plan = Plan {
-                system: System::Rolecast,
-                scenario: Scenario::Mesh {
-                    nodes: nodes as usize,
-                    secs,
-                    promise: promise.settle(),
-                },
-                size: size as usize,
-                threads: threads.count(),
-                apart: None,
+            let scenario = Scenario::Mesh {
+                nodes: nodes as usize,
+                secs,
+                promise: promise.settle(),
             };
-            finish(plan, None, output)
+            run_alone(scenario, size as usize, threads.count(), output)
         }
         ScenarioArgs::Order(args) => runtime(0)?.block_on(order::run(args, output)),
         ScenarioArgs::Queue(args) => runtime(0)?.block_on(queue::run(args, output)),
@@ -343,6 +319,40 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
             runtime(0)?.block_on(joining)
         }
     }
+}
+
+/// Runs a pattern over bare QUIC.
+fn run_ceiling(pattern: Pattern, output: &Output) -> Result<(), Failure> {
+    let beside = matches!(&pattern, Pattern::Latency(args) if args.beside.is_some());
+    let (plan, run) = pattern.settle();
+    if run.against.is_some() {
+        let told =
+            "bare QUIC is what others are measured against: leave out `ceiling` or `--against`";
+        return Err(Failure::usage(told));
+    }
+    if beside {
+        let told = "bare QUIC sends nothing beside the messages: leave out `ceiling` or `--beside`";
+        return Err(Failure::usage(told));
+    }
+    let system = System::Ceiling;
+    finish(Plan { system, ..plan }, None, output)
+}
+
+/// Runs a scenario that is compared with no other system.
+fn run_alone(
+    scenario: Scenario,
+    size: usize,
+    threads: usize,
+    output: &Output,
+) -> Result<(), Failure> {
+    let plan = Plan {
+        system: System::Rolecast,
+        scenario,
+        size,
+        threads,
+        apart: None,
+    };
+    finish(plan, None, output)
 }
 
 impl Pattern {

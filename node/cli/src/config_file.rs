@@ -180,7 +180,7 @@ fn labels(text: &str, table: Value<'_>) -> Result<BTreeMap<String, String>, Stri
 fn unknown_key(key: &str) -> String {
     let like_a_flag = key.replace('_', "-");
     match nearest(&like_a_flag, KEYS) {
-        Some(meant) => format!("the key `{key}` is unknown; did you mean `{meant}`?"),
+        Some(intended) => format!("the key `{key}` is unknown; did you mean `{intended}`?"),
         None => format!(
             "the key `{key}` is unknown; the keys are {}",
             KEYS.join(", ")

@@ -58,7 +58,7 @@ fn impostor(text: &str, from: usize) -> Option<(usize, &'static Impostor)> {
     Some((line.chars().count() + index + 1, impostor))
 }
 
-/// Characters, what they are, and what is meant by them.
+/// Look-alike characters, their name, and the text that the user intended.
 type Impostor = (&'static [char], &'static str, &'static str);
 
 /// What word processors, web pages and chats put in the place of plain characters.

@@ -80,7 +80,7 @@ pub(crate) fn run(args: DemoArgs, verbose: u8, output: &Output) -> Result<(), Fa
         conclude(&account, &evidence, requests, args.nodes)
     })
     .map_err(|failure| match failure {
-        // Elsewhere that is a way to end; here it means that nobody knows how it went.
+        // For other commands a closed output is a normal end; here it leaves the demo's result unknown.
         Failure::OutputClosed => Failure::failed("the output was closed before the demo was over"),
         failure => failure,
     })
@@ -102,7 +102,7 @@ fn conclude(
 
 const EXAMPLES: &str = "Five node processes find each other on loopback and take up roles.
 Two of them multicast to one role at once; one sends a request, to one holder and to all;
-a role moves while messages to it are on their way; one sender is killed while it sends.
+a role moves while messages to it are in flight; one sender is killed while it sends.
 Then what the survivors delivered is compared with what was sent, promise by promise.
 
 Exit code 0 means that every promise was kept; otherwise the output says which was broken, and where.";

@@ -32,7 +32,7 @@ pub(crate) fn show_duration(duration: Duration) -> String {
 
 /// What is said about a text that is no duration.
 const EXPECTED: &str = "a duration is a number above zero with a unit, such as 500ms, 2s or 1m";
-/// More than this is not meant.
+/// A longer duration is taken for a mistake.
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[cfg(test)]

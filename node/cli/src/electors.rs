@@ -94,7 +94,7 @@ async fn watch(
             electors.show(output)?;
             shown = Some(electors);
         }
-        // Who leads changes without an event, and so does whether anybody reads the output.
+        // No event reports a change of leader, or that the output was closed.
         loop {
             tokio::select! {
                 biased;

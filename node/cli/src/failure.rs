@@ -5,16 +5,16 @@ use rolecast::ClosedReason;
 /// Why a command ended without having done what it was asked for.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
-    /// What was asked for cannot be meant: flags, the configuration or the secret are wrong, and nothing was started.
+    /// The invocation is invalid: flags, the configuration or the secret are wrong, and nothing was started.
     #[error("{0}")]
     Usage(String),
-    /// Something went wrong on the way.
+    /// The command failed while it ran.
     #[error("{0}")]
     Failed(String),
-    /// There is a later life of this node's key: to start this process again may only stop another one.
+    /// There is a later incarnation with this node's key: restarting this process may only stop the other one.
     #[error("the node is closed: {0}")]
     Superseded(ClosedReason),
-    /// Nobody reads the output any more, as in `rolecast listen ROLE | head -1`; no reason to complain.
+    /// The output's reader is gone, as in `rolecast listen ROLE | head -1`; no error is printed.
     #[error("the output is closed")]
     OutputClosed,
 }
@@ -25,12 +25,12 @@ impl Failure {
         Failure::Usage(sentence.into())
     }
 
-    /// A failure on the way, from one sentence that says what to do.
+    /// A failure at run time, from one sentence that says what to do.
     pub(crate) fn failed(sentence: impl Into<String>) -> Self {
         Failure::Failed(sentence.into())
     }
 
-    /// The node is closed, though nobody asked for it.
+    /// The node closed unexpectedly.
     pub(crate) fn closed(reason: ClosedReason) -> Self {
         match reason {
             ClosedReason::Superseded { .. } => Failure::Superseded(reason),

@@ -68,7 +68,7 @@ impl Drop for Group<'_> {
     }
 }
 
-/// Ends a group whose leader nobody has awaited, so that its number is no other's.
+/// Ends a group whose leader has not been awaited, so that its id cannot have been reused.
 fn end(leader: Pid) {
     // A group that is gone needs no end.
     let _ = killpg(leader, Signal::SIGKILL);

@@ -27,7 +27,7 @@ pub(crate) async fn send_in_order(
     let send = |payload| channel.multicast(payload).timeout(patience);
     let role = messages.role().clone();
     let has_lines = messages.are_lines();
-    let result = pipeline::send_all(&mut messages, ON_THEIR_WAY_MAX, send, |receipt| {
+    let result = pipeline::send_all(&mut messages, IN_FLIGHT_MAX, send, |receipt| {
         sent += 1;
         last = Some(receipt.position());
         if output.is_json() && has_lines {
@@ -91,5 +91,5 @@ fn problem(role: &RoleName, error: &SendError) -> String {
     }
 }
 
-/// So many messages are on their way at once at most: those that wait for an answer travel together.
-const ON_THEIR_WAY_MAX: usize = 4_096;
+/// The most messages in flight: those that wait for an answer travel together.
+const IN_FLIGHT_MAX: usize = 4_096;

@@ -9,9 +9,9 @@ use rolecast::NodeId;
 
 /// Holds back what a sender sent after a large payload until that is there as a whole.
 ///
-/// Nobody waits for another sender, and nobody for ever: behind what takes too long, the rest goes first.
+/// A message never waits for another sender, and never for ever: if a payload takes too long, the messages behind it go first.
 pub(crate) struct InOrder<T> {
-    /// Large payloads on their way, each with its sender and its number.
+    /// Large payloads in flight, each with its sender and its number.
     coming: FuturesUnordered<BoxFuture<'static, (NodeId, u64, T)>>,
     numbered: u64,
     /// Of each sender, what it sent since a large payload that has not come.
@@ -71,7 +71,7 @@ impl<T: 'static> InOrder<T> {
         self.ready.push_back(item);
     }
 
-    /// Puts in a large payload that is on its way.
+    /// Adds a large payload that is in flight.
     pub(crate) fn put_coming(
         &mut self,
         from: NodeId,
@@ -88,7 +88,7 @@ impl<T: 'static> InOrder<T> {
         self.coming.push(coming.boxed());
     }
 
-    /// What comes next, or nothing if none is on its way. Cancel safe.
+    /// The next item, or `None` if nothing is in flight. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<T> {
         while self.ready.is_empty() {
             let (from, number, item) = self.coming.next().await?;

@@ -24,7 +24,7 @@ impl Interrupt {
                 Failure::failed(format!("signals cannot be handled on this system: {error}"))
             })
         };
-        // A script's Ctrl-C is not meant for what the script has started in the background.
+        // A script's Ctrl-C must not end what the script has started in the background.
         let interrupt = match is_ignored(SignalKind::interrupt()) {
             Some(true) => None,
             _ => Some(listen(SignalKind::interrupt())?),
@@ -45,7 +45,7 @@ impl Interrupt {
         *self.asked.borrow()
     }
 
-    /// Resolves when a command that was asked to end has waited long enough for what is on its way.
+    /// Resolves when a command that was asked to end has waited long enough for messages in flight.
     ///
     /// Cancel safe, if it begins anew only then.
     pub(crate) async fn grace(&mut self) {
@@ -64,7 +64,7 @@ impl Interrupt {
     }
 }
 
-/// So long after it was asked to end a command waits for what is on its way.
+/// How long a command that was asked to end waits for messages in flight.
 pub(crate) const GRACE: Duration = Duration::from_millis(500);
 
 /// Whether the process was started with a signal ignored, as Linux says of it.
@@ -77,16 +77,16 @@ fn is_ignored(signal: SignalKind) -> Option<bool> {
     Some(ignored & (1 << (signal.as_raw_value() - 1)) != 0)
 }
 
-/// Every command ends sooner, unless it waits for somebody to read its output.
+/// Every command ends sooner, unless it is blocked on an output that is not read.
 const STUCK_AFTER: Duration = Duration::from_secs(8);
 
 /// How long the reason of such an end may take to be written.
 const REASON_PATIENCE: Duration = Duration::from_millis(200);
 
-/// Ends the process, and says why if anybody reads the standard error at least.
+/// Ends the process, and says why if at least the standard error is read.
 fn end_unread() -> ! {
     let (written, is_written) = mpsc::channel::<()>();
-    // A full pipe would hold up whoever writes to it, and without a thread the reason is not said.
+    // A full pipe would block the writer, so a thread writes; if none can be started, the reason is not printed.
     let _ = std::thread::Builder::new().spawn(move || {
         let sentence = "rolecast: stopped without an end, because its output is not read";
         let _ = writeln!(std::io::stderr(), "{sentence}");

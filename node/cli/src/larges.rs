@@ -82,7 +82,7 @@ impl Larges {
             });
             return None;
         }
-        // Whoever does not say how long it is may send as much as is shown.
+        // A payload of unknown length may be as long as the most that is shown.
         let most = large.length().unwrap_or(SHOWN_BYTES_MAX);
         let room = Arc::clone(&self.room).try_acquire_many_owned(kilobytes(most));
         read.room = room.ok().filter(|_| most <= SHOWN_BYTES_MAX);
@@ -98,7 +98,7 @@ impl Larges {
         Some(gathering.in_place())
     }
 
-    /// Reads the rest of one that nobody waits for any more.
+    /// Reads the rest of a payload that later messages have stopped waiting for.
     pub(crate) fn go_on(&mut self, gathering: Gathering) {
         self.reading.spawn(gathering.gather_rest());
     }

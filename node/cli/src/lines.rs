@@ -21,7 +21,7 @@ type Block = (Vec<Bytes>, Option<io::Error>);
 impl Lines {
     /// Starts to read lines of at most `bytes_max` bytes.
     pub(crate) fn of_stdin(bytes_max: usize) -> Self {
-        // Few blocks wait: whoever writes the input is held back when the mesh is slower.
+        // Few blocks wait, so that the input's writer is held back when the mesh is slower.
         let (send, blocks) = mpsc::channel(BLOCKS_MAX);
         std::thread::spawn(move || {
             let input = BufReader::with_capacity(BUFFER_BYTES, io::stdin().lock());
@@ -59,7 +59,7 @@ pub(crate) fn unreadable_input(error: &io::Error) -> Failure {
     Failure::failed(format!("the standard input cannot be read: {error}"))
 }
 
-/// Hands blocks on until the input ends or nobody wants more.
+/// Hands blocks on until the input ends or the receiver is dropped.
 fn read_blocks(input: BufReader<impl Read>, bytes_max: usize, send: &mpsc::Sender<Block>) {
     let mut input = Input {
         reader: input,

@@ -63,19 +63,7 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
         true => vec![RoleName::service()],
         false => parse_roles(&args.roles)?,
     };
-    if args.raw && output.is_json() {
-        return Err(Failure::usage(
-            "--raw prints what is sent as it is, and --json as objects: leave out one of them",
-        ));
-    }
-    if args.unique && roles.contains(&RoleName::everyone()) {
-        return Err(Failure::usage(
-            "every node gets what is broadcast: leave out '*', or --unique",
-        ));
-    }
-    if let Some(dir) = &args.dir {
-        check_writable(dir)?;
-    }
+    check_args(&args, &roles, output)?;
     let mut settings = args.node.settings(Part::Companion("listen"), output)?;
     if args.raw {
         settings.keep_payloads();
@@ -112,7 +100,7 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
         loop {
             tokio::select! {
                 biased;
-                // What comes after that would be taken for nobody.
+                // Once the output is closed, further messages would be acknowledged without being shown.
                 _ = look.tick() => output.check_read()?,
                 Some((turn, inbox)) = claims.next() => {
                     arrivals.tell(&turn)?;
@@ -141,6 +129,24 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
     })
 }
 
+/// Refuses flags that contradict each other, and a directory that cannot be written.
+fn check_args(args: &ListenArgs, roles: &[RoleName], output: &Output) -> Result<(), Failure> {
+    if args.raw && output.is_json() {
+        return Err(Failure::usage(
+            "--raw prints what is sent as it is, and --json as objects: leave out one of them",
+        ));
+    }
+    if args.unique && roles.contains(&RoleName::everyone()) {
+        return Err(Failure::usage(
+            "every node gets what is broadcast: leave out '*', or --unique",
+        ));
+    }
+    if let Some(dir) = &args.dir {
+        check_writable(dir)?;
+    }
+    Ok(())
+}
+
 /// Notices before anything comes that files cannot be written into a directory.
 fn check_writable(dir: &Path) -> Result<(), Failure> {
     let part = dir.join(format!("rolecast-{}.part", std::process::id()));
@@ -153,7 +159,7 @@ fn check_writable(dir: &Path) -> Result<(), Failure> {
     })
 }
 
-/// How often it is looked whether anybody reads the output yet.
+/// How often the command checks whether its output is still read.
 pub(crate) const LOOK_PERIOD: Duration = Duration::from_millis(200);
 
 /// Takes up a role, with so many former messages of each sender; for the role of everyone, takes what is broadcast.

@@ -26,7 +26,7 @@ pub(crate) fn init(verbose: u8) {
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(verbose > 1)
-        // It would complain on the same standard error, and panic if nobody can be told there.
+        // The subscriber would report errors on the same standard error, and panic if that is closed.
         .log_internal_errors(false)
         .init();
 }

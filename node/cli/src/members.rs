@@ -93,7 +93,7 @@ async fn watch(node: &Node, mut view: View<'_>, output: &Output) -> Result<(), F
                 None => return Err(Failure::failed("the node is closed")),
                 Some(_) => {}
             },
-            // How members are reached changes without an event, and so does whether anybody reads the output.
+            // No event reports a change of route, or that the output was closed.
             _ = refresh.tick() => output.check_read()?,
         }
     }
@@ -173,7 +173,7 @@ fn row(member: &MemberInfo) -> Vec<Cell> {
 
 /// Members that are not reached after this long are shown as unreachable.
 const LINK_PATIENCE: Duration = Duration::from_millis(500);
-/// How often round trip times and ways are looked at again.
+/// How often round trip times and routes are refreshed.
 const REFRESH: Duration = Duration::from_secs(1);
 /// Moves to the upper left corner and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";

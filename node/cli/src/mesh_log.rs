@@ -20,7 +20,7 @@ pub(crate) struct MeshLog<'a> {
 }
 
 impl<'a> MeshLog<'a> {
-    /// Knows nobody yet.
+    /// A log that knows no members yet.
     pub(crate) fn new(output: &'a Output) -> Self {
         MeshLog {
             output,
@@ -84,7 +84,7 @@ impl<'a> MeshLog<'a> {
         }
     }
 
-    /// The roles with which this life of a member was shown last, if it was.
+    /// The roles with which this incarnation of a member was last shown, if it was.
     fn shown(&self, member: &MemberInfo) -> Option<&Vec<RoleName>> {
         let known = self.known.get(&member.id)?;
         (known.epoch == member.epoch).then_some(&known.roles)

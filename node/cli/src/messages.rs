@@ -96,7 +96,7 @@ impl Messages {
         self.failure_of(self.taken, error)
     }
 
-    /// Says why the first of these messages failed; the others were on their way with it, and so many of all were taken.
+    /// Explains why the first of these messages failed, and how many of those in flight with it were taken.
     pub(crate) fn failure_among(
         &self,
         numbers: RangeInclusive<u64>,
@@ -110,7 +110,7 @@ impl Messages {
             return failure;
         }
         Failure::failed(format!(
-            "{failure}; lines {} to {} were on their way too, and {} of them were taken",
+            "{failure}; lines {} to {} were in flight too, and {} of them were taken",
             human::count(first + 1),
             human::count(last),
             human::count(later)

@@ -1,6 +1,6 @@
-//! The name that was probably meant.
+//! The name that the user probably intended.
 
-/// The candidate that differs from `text` by the fewest insertions, removals, replacements and swaps, if it is near enough to be meant.
+/// The candidate that differs from `text` by the fewest insertions, removals, replacements and swaps, if it is near enough for a typo.
 pub(crate) fn nearest<'a>(
     text: &str,
     candidates: impl IntoIterator<Item = &'a str>,
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn only_what_is_near_is_suggested() {
         let roles = ["db:master", "db:replica", "chat", "seeds"];
-        for (text, meant) in [
+        for (text, intended) in [
             ("db:mastr", Some("db:master")),
             ("db-master", Some("db:master")),
             ("Chat", Some("chat")),
@@ -69,7 +69,7 @@ mod tests {
             ("users", None),
             ("", None),
         ] {
-            assert_eq!(nearest(text, roles), meant, "{text}");
+            assert_eq!(nearest(text, roles), intended, "{text}");
         }
     }
 }

@@ -100,7 +100,7 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         loop {
             tokio::select! {
                 biased;
-                // What comes after that would be taken for nobody.
+                // Once the output is closed, further messages would be acknowledged without being shown.
                 _ = look.tick() => output.check_read()?,
                 event = events.next() => match event {
                     Some(event) => log.take(event)?,

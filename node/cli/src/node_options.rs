@@ -125,16 +125,7 @@ impl NodeOptions {
         output: &Output,
     ) -> Result<Settings, Failure> {
         let seeds = self.choose_seeds(&file, part, &variable)?;
-        let flags = TrustFiles {
-            secret_file: self.secret_file.clone(),
-            certificates: self.certificates.clone(),
-        };
-        let trust = Trust::choose(flags.clone(), &variable, file.trust.clone())?;
-        if part != Part::Daemon && trust.is_of_another(&flags) {
-            return Err(Failure::usage(
-                "the certificate in the configuration file is that of the node that it describes, which this command would take the place of: give it one of its own with --ca, --cert and --key",
-            ));
-        }
+        let trust = self.choose_trust(&file, part, &variable)?;
         let (builder, warning) = trust.apply(Node::builder())?;
         if let Some(warning) = warning {
             output.warn(warning);
@@ -174,7 +165,7 @@ impl NodeOptions {
             Trust::Certificates { key, .. } => Some(key.clone()),
             Trust::Secret(_) => None,
         };
-        // Who may not read it cannot lock it either.
+        // A process that may not read the key cannot lock it either.
         let key = certificate.or_else(|| Some(own.state_dir.as_ref()?.join("node.key")));
         if let Some(state_dir) = own.state_dir {
             builder = builder.state_dir(state_dir);
@@ -193,6 +184,26 @@ impl NodeOptions {
             http,
             key,
         })
+    }
+
+    /// The secret or certificate, from the flags, the environment or the file.
+    fn choose_trust(
+        &self,
+        file: &ConfigFile,
+        part: Part,
+        variable: impl Fn(&str) -> Option<String>,
+    ) -> Result<Trust, Failure> {
+        let flags = TrustFiles {
+            secret_file: self.secret_file.clone(),
+            certificates: self.certificates.clone(),
+        };
+        let trust = Trust::choose(flags.clone(), &variable, file.trust.clone())?;
+        if part != Part::Daemon && trust.is_of_another(&flags) {
+            return Err(Failure::usage(
+                "the certificate in the configuration file is that of the node that it describes, which this command would take the place of: give it one of its own with --ca, --cert and --key",
+            ));
+        }
+        Ok(trust)
     }
 
     /// The seeds: the flags over the environment over the file.
@@ -361,7 +372,7 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Says why a node did not start: what was asked for cannot be, or something is in the way.
+/// Explains why a node did not start: the settings are invalid, or something prevents it.
 fn start_failure(error: &StartError) -> Failure {
     match error {
         StartError::Bind(_) | StartError::State { .. } | StartError::UnknownName { .. } => {

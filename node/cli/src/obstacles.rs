@@ -15,12 +15,12 @@ use crate::output::Output;
 #[derive(Debug, Default)]
 pub(crate) struct Obstacles {
     told: BTreeMap<SocketAddr, String>,
-    /// Somebody was met, or was said not to answer.
+    /// A peer was met, or a silent address was already reported.
     met: bool,
 }
 
 impl Obstacles {
-    /// Takes note of a dial that failed; gives a sentence that says what to do, if nobody has heard it yet.
+    /// Notes a failed dial; returns a sentence that says what to do, unless it was shown before.
     pub(crate) fn note(&mut self, addr: SocketAddr, why: &DialError) -> Option<&str> {
         let sentence = sentence(addr, why)?;
         let before = self.told.insert(addr, sentence.clone());
@@ -45,7 +45,7 @@ impl Obstacles {
         self.met = true;
     }
 
-    /// Takes note that nobody answers here; gives a sentence about it as long as nobody was met, once.
+    /// Notes that an address does not answer; returns a sentence about it once, and only if no peer was met yet.
     pub(crate) fn silence(&mut self, addr: SocketAddr, why: &DialError) -> Option<String> {
         let silent = *why == DialError::TimedOut && !std::mem::replace(&mut self.met, true);
         silent.then(|| {

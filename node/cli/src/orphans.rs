@@ -13,10 +13,10 @@ use nix::unistd::Pid;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The commands that somebody awaits.
+/// The commands that a task awaits.
 static AWAITED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
 
-/// A command that somebody awaits, until this is dropped.
+/// Marks a command as awaited, until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Awaited(Option<u32>);
 
@@ -38,7 +38,7 @@ impl Drop for Awaited {
     }
 }
 
-/// Collects orphans as they end, if this is process 1, which nobody else does it for.
+/// Reaps orphans as they end, if this is process 1, which inherits them.
 pub(crate) async fn collect() {
     if std::process::id() != 1 {
         return;

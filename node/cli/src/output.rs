@@ -67,7 +67,7 @@ impl Output {
         self.terminal
     }
 
-    /// Fails if the standard output is a pipe that nobody reads any more.
+    /// Fails if the standard output is a pipe whose reader is gone.
     pub(crate) fn check_read(&self) -> Result<(), Failure> {
         let stdout = io::stdout();
         let mut pipe = [PollFd::new(stdout.as_fd(), PollFlags::empty())];

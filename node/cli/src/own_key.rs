@@ -1,4 +1,4 @@
-//! One process for each key: the mesh would take the later of two for the next life of the earlier one, and stop that.
+//! One process for each key: the mesh would take the later of two for the next incarnation of the earlier one, and stop the earlier one.
 
 use std::fs::File;
 use std::io;
@@ -40,7 +40,7 @@ impl OwnKey {
 /// Opens a file to lock it; over NFS, that takes one that may be written.
 fn open(path: &Path) -> io::Result<File> {
     let writable = File::options().read(true).write(true).open(path);
-    // It may belong to somebody else, or be a directory.
+    // The file may belong to another user, or be a directory.
     writable.or_else(|_| File::open(path))
 }
 

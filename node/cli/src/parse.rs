@@ -51,7 +51,7 @@ fn asked<'a>(cli: &'a Command, words: &[String]) -> Vec<&'a Command> {
     path
 }
 
-/// Takes the subcommands that nobody is shown out of what an error lists.
+/// Removes the hidden subcommands from the list in an error.
 fn hide(error: &mut clap::Error, command: &Command) {
     let is_shown = |name: &String| {
         let subcommand = command.find_subcommand(name);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subcommand_that_is_missing_is_one_that_everybody_may_know() {
+    fn a_missing_subcommand_lists_no_hidden_ones() {
         let missing = said("rolecast --json");
         assert!(missing.contains("demo, node, listen"), "{missing}");
         assert!(!missing.contains("demo-node"), "{missing}");

@@ -1,4 +1,4 @@
-//! Messages of which each has an outcome of its own, many on their way at once.
+//! Sends messages that each have their own outcome, many in flight at once.
 
 use std::future::IntoFuture;
 use std::pin::pin;
@@ -14,7 +14,7 @@ use crate::session::interrupted;
 /// Sends every message with `send`, up to `most` at once and in order, and tells `each` what came of it, in the same order.
 ///
 /// # Errors
-/// Why the first one failed that did, or why there were no more; what was on its way by then has been awaited and told.
+/// The first failure of a message or of the input; the messages in flight by then have been awaited and reported.
 pub(crate) async fn send_all<T, F>(
     messages: &mut Messages,
     most: usize,
@@ -38,7 +38,7 @@ where
                     Ok(Some(payload)) => outstanding.push_back(unconstrained(send(payload).into_future())),
                     Ok(None) => more = false,
                     Err(error) => {
-                        // What was read before is on its way, and is reported all the same.
+                        // Messages that were read before are in flight, and are still reported.
                         more = false;
                         unread = Some(error);
                     }
@@ -52,7 +52,7 @@ where
                         each(outcome)?;
                     }
                     Err(error) => {
-                        // What is on its way already may be taken all the same.
+                        // Messages that are already in flight may still be taken.
                         more = false;
                         failed.get_or_insert((ended, error));
                     }

@@ -1,4 +1,4 @@
-//! `rolecast request`: a question to one holder of a role, or to all.
+//! `rolecast request`: a request to one holder of a role, or to all.
 
 use std::fmt;
 use std::future::IntoFuture as _;
@@ -62,7 +62,7 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
     let seeds = settings.seeds.clone();
     let payload = match args.message {
         Some(message) => message.into(),
-        None => read_question()?,
+        None => read_payload()?,
     };
     with_node(
         settings,
@@ -70,7 +70,7 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
         output,
         async |node, interrupt| {
             let channel = address.channel(node);
-            let mut question = Question {
+            let mut pending = PendingRequest {
                 address: &address,
                 role: channel.role().expect("the address was checked").clone(),
                 channel,
@@ -86,30 +86,30 @@ pub(crate) fn run(args: RequestArgs, output: &Output) -> Result<(), Failure> {
                 biased;
                 found = find_holders(&mut view, &address, &seeds, args.wait) => found,
                 refusal = refusal(node, seeds.len()) => Err(refusal),
-                () = question.interrupt.wait() => Err(interrupted()),
+                () = pending.interrupt.wait() => Err(interrupted()),
             };
-            if let Err(nobody) = found {
-                question.show_no_reply(None, &nobody, false)?;
-                return Err(nobody);
+            if let Err(no_match) = found {
+                pending.show_no_reply(None, &no_match, false)?;
+                return Err(no_match);
             }
-            question.start = Instant::now();
+            pending.start = Instant::now();
             if args.all {
-                question.ask_all().await
+                pending.ask_all().await
             } else {
-                question.ask_one().await
+                pending.ask_one().await
             }
         },
     )
 }
 
-/// The whole standard input, before anybody in the mesh waits for it.
-fn read_question() -> Result<Bytes, Failure> {
+/// Reads the whole standard input, before any node in the mesh waits for it.
+fn read_payload() -> Result<Bytes, Failure> {
     let bytes_max = Limits::default().payload_bytes_max;
-    let mut question = Vec::new();
+    let mut payload = Vec::new();
     let stdin = std::io::stdin().lock();
     let read = stdin
         .take(bytes_max as u64 + 1)
-        .read_to_end(&mut question)
+        .read_to_end(&mut payload)
         .map_err(|error| unreadable_input(&error))?;
     if read > bytes_max {
         return Err(Failure::usage(format!(
@@ -117,10 +117,10 @@ fn read_question() -> Result<Bytes, Failure> {
             human::count(bytes_max as u64)
         )));
     }
-    Ok(question.into())
+    Ok(payload.into())
 }
 
-struct Question<'a> {
+struct PendingRequest<'a> {
     address: &'a Address,
     channel: Channel,
     role: RoleName,
@@ -133,7 +133,7 @@ struct Question<'a> {
     interrupt: Interrupt,
 }
 
-impl Question<'_> {
+impl PendingRequest<'_> {
     async fn ask_one(mut self) -> Result<(), Failure> {
         let request = self.channel.request(self.payload.clone());
         let answer = tokio::select! {
@@ -147,7 +147,7 @@ impl Question<'_> {
         }
     }
 
-    /// Nobody waits for an answer any more, though the question may have been heard.
+    /// The command stops waiting for an answer, though the request may have been delivered.
     fn left(&self) -> Result<Failure, Failure> {
         let failure = Failure::failed(
             "interrupted before an answer came: the holder may have acted on the request or not",
@@ -167,7 +167,7 @@ impl Question<'_> {
         Ok(failure)
     }
 
-    /// Shows programs that nobody answered, or not this node; people see it as an error or as a line of the table.
+    /// Reports in JSON that no node answered, or not this node; people see it as an error or as a line of the table.
     fn show_no_reply(
         &self,
         node: Option<NodeId>,

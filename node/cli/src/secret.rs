@@ -61,7 +61,7 @@ fn write_new(path: &Path, secret: &MeshSecret) -> io::Result<()> {
         .mode(OWNER_ONLY)
         .open(path)?;
     writeln!(file, "{secret}").inspect_err(|_| {
-        // What is left of it is no secret, and in the way of the next one.
+        // A partly written file is no secret, and would block the next attempt.
         let _ = std::fs::remove_file(path);
     })
 }

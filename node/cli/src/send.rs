@@ -347,7 +347,7 @@ async fn multicast_all(
     Ok(())
 }
 
-/// Multicasts something, and again when the role is held again if nobody holds it: a holder may be restarting.
+/// Multicasts, and if the role has no holder, tries again once it has one: a holder may be restarting.
 async fn once_held<F>(
     channel: &Channel,
     wait: Duration,

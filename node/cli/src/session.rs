@@ -1,4 +1,4 @@
-//! A command's life as a member of the mesh: join, do the work, leave in good order.
+//! A command's membership of the mesh: join, do the work, leave in good order.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -20,13 +20,13 @@ use crate::output::Output;
 /// What Ctrl-C means to a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnInterrupt {
-    /// The way to end it: the node leaves, and what it was given before is still shown and answered.
+    /// An interrupt is the normal end: the node leaves, and what it received before is still shown and answered.
     Done,
     /// It did not do what it was asked for.
     Incomplete,
     /// The same, and it minds the interrupt itself, to say how far it came.
     Reported,
-    /// The way to end it: it minds the interrupt itself, and finishes what it has, however long that takes.
+    /// An interrupt is the normal end, which the command handles itself: it finishes its work, however long that takes.
     Finishes,
 }
 
@@ -34,7 +34,7 @@ pub(crate) enum OnInterrupt {
 pub(crate) fn in_runtime<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let cores = available_parallelism().map_or(1, usize::from);
     let runtime = Builder::new_multi_thread()
-        // Signals are minded while an output blocks that nobody reads.
+        // A second worker handles signals while the first blocks on an output that is not read.
         .worker_threads(cores.max(2))
         .enable_all()
         .build()

@@ -85,5 +85,5 @@ impl Taken {
     }
 }
 
-/// So many messages are on their way at once at most.
+/// The most messages in flight.
 const OUTSTANDING_MAX: usize = 256;

@@ -226,7 +226,7 @@ async fn await_result(
     }
 }
 
-/// The obstacle in the way of every queue, if there is one: without a majority of the electors no node may hand out jobs.
+/// The obstacle that blocks every queue, if there is one: without a majority of the electors no node may hand out jobs.
 async fn why_it_waits(node: &Node) -> Option<String> {
     let electors = node.electors().await;
     let decides =

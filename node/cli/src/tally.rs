@@ -17,9 +17,9 @@ use crate::style::{BAD, GOOD, NAME, WARNING};
 pub(crate) struct Tally {
     /// To whom they go.
     role: RoleName,
-    /// The node that sends, if what it sends goes to itself as well; nobody reads there, so that it does not count.
+    /// The sending node, if it is among the receivers; it has no reader, and does not count.
     itself: Option<NodeId>,
-    /// Messages on their way.
+    /// Messages that were sent.
     sent: u64,
     /// Messages of which it is known who has taken them.
     settled: u64,
@@ -34,7 +34,7 @@ pub(crate) struct Tally {
     forgotten: u64,
     /// How many messages each holder refused because it takes none so long.
     too_large: BTreeMap<NodeId, u64>,
-    /// How many messages went to nobody after all: the holders were gone when their turn came.
+    /// How many messages had no receiver after all: the holders were gone when their turn came.
     unsent: u64,
 }
 
@@ -57,7 +57,7 @@ impl Tally {
         }
     }
 
-    /// Adds a message that is on its way.
+    /// Adds a message that is in flight.
     pub(crate) fn add_sent(&mut self, receipt: &Receipt) {
         self.sent += 1;
         let holders = receipt.each().map(Receipt::holders).sum();
@@ -74,8 +74,8 @@ impl Tally {
     pub(crate) fn add(&mut self, outcome: &Outcome) {
         let missing = outcome.lost.len() + outcome.too_large.len();
         let reached = outcome.acknowledged + missing + outcome.superseded.len();
-        let to_nobody = outcome.refused || self.others(reached) == 0;
-        self.unsent += u64::from(to_nobody);
+        let no_receiver = outcome.refused || self.others(reached) == 0;
+        self.unsent += u64::from(no_receiver);
 
         let itself = self.itself;
         let without_itself = |nodes: &[NodeId]| -> Vec<NodeId> {
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn who_broadcasts_is_not_counted() {
+    fn the_sender_of_a_broadcast_is_not_counted() {
         let mut tally = Tally::of(node(1), &RoleName::everyone());
         tally.add(&outcome(3, &[]));
         assert_eq!((tally.acknowledged_min, tally.holders_max), (2, 2));

@@ -91,7 +91,7 @@ impl Trust {
         }
     }
 
-    /// Whether a certificate was chosen that the flags do not name: it is the identity of whoever it was written down for.
+    /// Whether a certificate was chosen that the flags do not name: it is the identity of the node that it was configured for.
     pub(crate) fn is_of_another(&self, flags: &TrustFiles) -> bool {
         matches!(self, Trust::Certificates { .. }) && !flags.certificates.is_any()
     }

@@ -73,7 +73,11 @@ impl<'a> View<'a> {
         if let Some(obstacle) = self.obstacles.first() {
             return Failure::failed(obstacle);
         }
-        Failure::failed(nobody_answered(seeds, &self.node.unknown_seeds(), patience))
+        Failure::failed(no_seed_answered(
+            seeds,
+            &self.node.unknown_seeds(),
+            patience,
+        ))
     }
 
     /// Waits for something that may complete the view; false once the node is closed.
@@ -98,7 +102,7 @@ impl<'a> View<'a> {
 }
 
 /// Says that no seed answered, and of which the names are not known.
-fn nobody_answered(seeds: &[String], unknown: &[String], patience: Duration) -> String {
+fn no_seed_answered(seeds: &[String], unknown: &[String], patience: Duration) -> String {
     let known = seeds.iter().filter(|seed| !unknown.contains(seed));
     let known: Vec<&str> = known.map(String::as_str).collect();
     let names: Vec<&str> = unknown.iter().map(|seed| host(seed)).collect();
@@ -141,7 +145,7 @@ pub(crate) async fn find_mesh(
     }
 }
 
-/// Waits until some node is meant by the address; says why nobody is found.
+/// Waits until some node matches the address; the failure explains why none does.
 pub(crate) async fn find_holders(
     view: &mut View<'_>,
     address: &Address,
@@ -155,7 +159,7 @@ pub(crate) async fn find_holders(
     }
     match holds(&members) {
         true => Ok(members),
-        false => Err(address.nobody(&members)),
+        false => Err(address.no_match(&members)),
     }
 }
 
@@ -210,7 +214,7 @@ mod tests {
                     .map(|seed| (*seed).to_owned())
                     .collect::<Vec<_>>()
             });
-            nobody_answered(&seeds, &unknown, Duration::from_secs(5))
+            no_seed_answered(&seeds, &unknown, Duration::from_secs(5))
         };
         let silent = said(&["a:1", "10.0.0.1:2"], &[]);
         assert!(

@@ -108,7 +108,7 @@ async fn work(
     }
 }
 
-/// Has the command do a job, and sends its result; ends it if nobody waits for the job any more.
+/// Runs the command for a job, and sends its result; ends the command if the job is cancelled.
 async fn run_command(command: String, job: Job) -> Worked {
     let began = Instant::now();
     let key = job.key().map(str::to_owned);

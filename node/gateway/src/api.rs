@@ -195,23 +195,7 @@ impl Api {
                 let missing = || Problem::not_found(format!("no node works for the queue {name}"));
                 object(&describe::queue(queue.ok_or_else(missing)?))
             }
-            ["v1", "payloads", number] => {
-                let large = self.payloads.take(self::number(number)?);
-                let gone = || {
-                    let detail = "somebody has fetched this payload, or it was given up after 30 s";
-                    Problem::new(StatusCode::NOT_FOUND, "gone", detail)
-                };
-                let large = large.ok_or_else(gone)?;
-                let length = large.length();
-                let mut response = Response::new(pieces(payloads::read(large)));
-                let headers = response.headers_mut();
-                let kind = HeaderValue::from_static("application/octet-stream");
-                headers.insert(CONTENT_TYPE, kind);
-                if let Some(length) = length {
-                    headers.insert(CONTENT_LENGTH, length.into());
-                }
-                response
-            }
+            ["v1", "payloads", number] => self.fetch_payload(self::number(number)?)?,
             ["v1", "electors"] => {
                 let (electors, members) = (self.node.electors().await, self.node.members().await);
                 let electors = electors.iter().map(|elector| {
@@ -224,6 +208,25 @@ impl Api {
             ["v1", "events"] => events(mesh_events(&self.node)),
             _ => return Err(Problem::not_found("there is nothing here")),
         })
+    }
+
+    /// Streams a large payload, which can be fetched only once.
+    fn fetch_payload(&self, number: u64) -> Result<Response<Body>, Problem> {
+        let large = self.payloads.take(number);
+        let gone = || {
+            let detail = "somebody has fetched this payload, or it was given up after 30 s";
+            Problem::new(StatusCode::NOT_FOUND, "gone", detail)
+        };
+        let large = large.ok_or_else(gone)?;
+        let length = large.length();
+        let mut response = Response::new(pieces(payloads::read(large)));
+        let headers = response.headers_mut();
+        let kind = HeaderValue::from_static("application/octet-stream");
+        headers.insert(CONTENT_TYPE, kind);
+        if let Some(length) = length {
+            headers.insert(CONTENT_LENGTH, length.into());
+        }
+        Ok(response)
     }
 
     async fn readiness(&self) -> Result<Response<Body>, Problem> {

@@ -402,7 +402,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_cut_off_goes_on_behind_the_last_event() {
+    fn a_reader_that_was_cut_off_resumes_after_the_last_event() {
         let mut backlog = Backlog::new(7);
         let now = Instant::now();
         let (a, _) = join(&mut backlog, None);
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_that_nobody_will_get_are_refused() {
+    fn requests_that_no_reader_will_get_are_refused() {
         let mut backlog = Backlog::new(7);
         let now = Instant::now();
         let (a, _) = join(&mut backlog, None);

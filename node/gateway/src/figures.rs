@@ -43,44 +43,11 @@ pub(crate) async fn text(node: &Node, counts: &Counts, [readers, waiting]: [usiz
     }
     let me = node.id();
     let queues = node.queues().await;
-    let each = |value: fn(&rolecast::QueueInfo) -> f64| {
-        let rows = queues.iter();
-        rows.map(move |queue| (vec![("queue", queue.name.clone())], value(queue)))
-    };
     let mut figures = Figures {
         text: &mut text,
         node: me,
     };
-    figures.add(
-        "rolecast_queue_waiting",
-        GAUGE,
-        each(|queue| queue.waiting as f64),
-    );
-    figures.add(
-        "rolecast_queue_running",
-        GAUGE,
-        each(|queue| queue.running as f64),
-    );
-    figures.add(
-        "rolecast_queue_workers",
-        GAUGE,
-        each(|queue| queue.workers.len() as f64),
-    );
-    figures.add(
-        "rolecast_queue_oldest_seconds",
-        GAUGE,
-        each(|queue| queue.oldest.as_secs_f64()),
-    );
-    figures.add(
-        "rolecast_queue_done_total",
-        COUNTER,
-        each(|queue| queue.done as f64),
-    );
-    figures.add(
-        "rolecast_queue_failed_total",
-        COUNTER,
-        each(|queue| queue.failed as f64),
-    );
+    add_queues(&mut figures, &queues);
     let electors = node.electors().await;
     let votes = |state| matches!(state, ElectorState::Leads | ElectorState::Votes);
     let states = electors.iter().map(|elector| {
@@ -112,6 +79,44 @@ pub(crate) async fn text(node: &Node, counts: &Counts, [readers, waiting]: [usiz
     let waiting = [(vec![], waiting as f64)];
     figures.add("rolecast_http_requests_waiting", GAUGE, waiting);
     text
+}
+
+/// Adds the figures of the queues.
+fn add_queues(figures: &mut Figures<'_, impl Display>, queues: &[rolecast::QueueInfo]) {
+    let each = |value: fn(&rolecast::QueueInfo) -> f64| {
+        let rows = queues.iter();
+        rows.map(move |queue| (vec![("queue", queue.name.clone())], value(queue)))
+    };
+    figures.add(
+        "rolecast_queue_waiting",
+        GAUGE,
+        each(|queue| queue.waiting as f64),
+    );
+    figures.add(
+        "rolecast_queue_running",
+        GAUGE,
+        each(|queue| queue.running as f64),
+    );
+    figures.add(
+        "rolecast_queue_workers",
+        GAUGE,
+        each(|queue| queue.workers.len() as f64),
+    );
+    figures.add(
+        "rolecast_queue_oldest_seconds",
+        GAUGE,
+        each(|queue| queue.oldest.as_secs_f64()),
+    );
+    figures.add(
+        "rolecast_queue_done_total",
+        COUNTER,
+        each(|queue| queue.done as f64),
+    );
+    figures.add(
+        "rolecast_queue_failed_total",
+        COUNTER,
+        each(|queue| queue.failed as f64),
+    );
 }
 
 const GAUGE: &str = "gauge";

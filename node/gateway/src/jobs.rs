@@ -52,7 +52,7 @@ pub(crate) enum End {
     Undone,
 }
 
-/// A job that is on its way to its worker. Dropped before that has it, it goes back to the queue.
+/// A job in flight to its worker. If this is dropped before the worker has it, the job goes back to the queue.
 pub(crate) struct Handed {
     words: mpsc::Sender<Word>,
     /// Whether it is the worker's from here on.

@@ -30,7 +30,7 @@ impl Room {
         Arc::clone(&self.0)
             .try_acquire_many_owned(pieces)
             .map_err(|_| {
-                let detail = "too many payloads are on their way over HTTP: try again later";
+                let detail = "too many payloads are in flight over HTTP: try again later";
                 Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", detail)
             })
     }

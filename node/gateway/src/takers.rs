@@ -17,7 +17,7 @@ const WORKS_FOR: Duration = Duration::from_secs(60);
 /// A worker's request for a job.
 pub(crate) type Taker = oneshot::Sender<Offer>;
 
-/// A job on its way to a worker. Dropped, it goes back to the queue.
+/// A job in flight to a worker. If this is dropped, the job goes back to the queue.
 pub(crate) struct Offer(Option<(Job, Busy)>);
 
 impl Offer {

@@ -11,9 +11,9 @@ use tokio::time::{interval, sleep};
 
 /// An owner looks so often whether it is one.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// The time between two questions, and between two lines.
+/// The time between two requests, and between two lines.
 const PAUSE: Duration = Duration::from_millis(5);
-/// The time between two questions to the electors.
+/// The time between two requests to the electors.
 const ELECTORS_PAUSE: Duration = Duration::from_millis(100);
 
 #[tokio::main(flavor = "current_thread")]
@@ -65,7 +65,7 @@ async fn own(node: &Node) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Answers each question with the fence, as long as the role is its own.
+/// Answers each request with the fence, as long as this process owns the role.
 async fn serve(owner: &Owner) {
     let fence = owner.fence();
     let mut inbox = owner.inbox();

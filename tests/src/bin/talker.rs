@@ -5,7 +5,7 @@ use std::io::{self, BufRead as _, Write as _};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use rolecast::{Channel, Gap, Inbox, InboxItem, MeshEvent, Node, Profile};
-use rolecast_tests::talk::{Life, ROLE, Report, Task, Way, Word};
+use rolecast_tests::talk::{Incarnation, Mode, ROLE, Report, Task, Word};
 use tokio::sync::mpsc;
 
 #[tokio::main(flavor = "current_thread")]
@@ -30,8 +30,8 @@ async fn main() {
                     .profile(Profile::Local);
                 talker = Some(Talker::new(node.start().await.expect("it can be started")).await);
             }
-            (Task::Expect { lives }, Some(talker)) => talker.expect(&lives).await,
-            (Task::Say { round, way, count }, Some(talker)) => talker.say(round, way, count),
+            (Task::Expect { incarnations }, Some(talker)) => talker.expect(&incarnations).await,
+            (Task::Say { round, mode, count }, Some(talker)) => talker.say(round, mode, count),
             (task, _) => panic!("not now: {task:?}"),
         }
     }
@@ -58,16 +58,16 @@ fn report(report: &Report) {
     let mut line = serde_json::to_vec(report).expect("reports are plain data");
     line.push(b'\n');
     if io::stdout().lock().write_all(&line).is_err() {
-        // Nobody listens.
+        // The test has stopped reading.
         std::process::exit(0);
     }
 }
 
-/// How far every life has been heard in the round.
+/// How far every incarnation has been heard in the round.
 #[derive(Default)]
 struct Heard {
     round: u64,
-    upto: BTreeMap<Life, u64>,
+    upto: BTreeMap<Incarnation, u64>,
 }
 
 struct Talker {
@@ -80,12 +80,12 @@ impl Talker {
         let inbox = node
             .register(ROLE)
             .await
-            .expect("it is held by nobody here");
+            .expect("this node does not hold it yet");
         let heard = Arc::default();
         tokio::spawn(hear(inbox, Arc::clone(&heard)));
         tokio::spawn(watch(node.clone()));
         report(&Report::Started {
-            life: Life {
+            incarnation: Incarnation {
                 node: node.id(),
                 epoch: node.epoch(),
             },
@@ -94,30 +94,30 @@ impl Talker {
         Talker { node, heard }
     }
 
-    async fn expect(&self, lives: &[Life]) {
+    async fn expect(&self, incarnations: &[Incarnation]) {
         let mut events = self.node.watch();
         loop {
             let members = self.node.members().await;
             let holders = members.iter().filter(|member| member.holds(ROLE));
-            let mut seen: Vec<Life> = holders
-                .map(|member| Life {
+            let mut seen: Vec<Incarnation> = holders
+                .map(|member| Incarnation {
                     node: member.id,
                     epoch: member.epoch,
                 })
                 .collect();
             seen.sort_unstable();
-            let reached = |life: &Life| {
-                let mut same = seen.iter().filter(|seen| seen.node == life.node);
-                same.any(|seen| seen.epoch >= life.epoch)
+            let reached = |incarnation: &Incarnation| {
+                let mut same = seen.iter().filter(|seen| seen.node == incarnation.node);
+                same.any(|seen| seen.epoch >= incarnation.epoch)
             };
-            if seen.len() == lives.len() && lives.iter().all(reached) {
-                return report(&Report::Sees { lives: seen });
+            if seen.len() == incarnations.len() && incarnations.iter().all(reached) {
+                return report(&Report::Sees { incarnations: seen });
             }
             events.next().await.expect("the node is not closed");
         }
     }
 
-    fn say(&self, round: u64, way: Way, count: Option<u64>) {
+    fn say(&self, round: u64, mode: Mode, count: Option<u64>) {
         *lock(&self.heard) = Heard {
             round,
             ..Heard::default()
@@ -125,10 +125,10 @@ impl Talker {
         let channel = self
             .node
             .channel(ROLE)
-            .dissemination(way.dissemination)
-            .order(way.order)
-            .k_safe(way.k_safe);
-        let causal = way.order == rolecast::Order::Causal;
+            .dissemination(mode.dissemination)
+            .order(mode.order)
+            .k_safe(mode.k_safe);
+        let causal = mode.order == rolecast::Order::Causal;
         tokio::spawn(say(channel, Arc::clone(&self.heard), round, causal, count));
     }
 }
@@ -168,7 +168,7 @@ async fn hear(mut inbox: Inbox, heard: Arc<Mutex<Heard>>) {
     while let Some(item) = inbox.next().await {
         match item {
             InboxItem::Message(message) => {
-                let from = Life {
+                let from = Incarnation {
                     node: message.origin(),
                     epoch: message.epoch(),
                 };
@@ -181,12 +181,12 @@ async fn hear(mut inbox: Inbox, heard: Arc<Mutex<Heard>>) {
             }
             InboxItem::Gap(Gap::DeclaredDown { .. }) => {
                 let mut heard = lock(&heard);
-                // Nobody waits for what was given to a former life.
+                // The words of a former incarnation are not waited for.
                 heard.upto.clear();
                 report(&Report::Interrupted { round: heard.round });
             }
             InboxItem::Gap(Gap::Range { origin, .. }) => report(&Report::Lost {
-                from: Life {
+                from: Incarnation {
                     node: origin.node,
                     epoch: origin.epoch,
                 },

@@ -27,7 +27,7 @@ impl Machines {
             Err(why) => {
                 // Not with `eprintln`, whose lines only a failing test shows.
                 let said = writeln!(stderr(), "SKIPPED: no network namespaces here: {why}");
-                said.expect("somebody reads it");
+                said.expect("the standard error is open");
                 None
             }
         }
@@ -123,7 +123,7 @@ impl Machines {
 impl Drop for Machines {
     fn drop(&mut self) {
         for name in &self.names {
-            // Whoever looks for what was left behind finds it by its prefix.
+            // A namespace that is left behind can be found by its prefix.
             let _ = run("ip", &["netns", "del", &self.space(name)]);
         }
     }

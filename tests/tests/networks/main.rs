@@ -36,7 +36,7 @@ fn a_first_request_goes_over_the_one_node_that_both_ends_reach() {
     let robot = Member::from(machines.process("robot", &mesh, &robot, ("0.0.0.0:7400", left)));
     station.wait_until_joined(&robot.id);
 
-    // A dial that nobody answers takes longer than this.
+    // An unanswered dial takes longer than this.
     let request = ["request", "arm", "up", "--timeout", "3s"];
     let ask = || {
         let asked = machines.process("pc", &mesh, &request, ("0.0.0.0:0", right));
@@ -85,7 +85,7 @@ fn a_member_whose_interface_comes_back_with_another_address_goes_on() {
     assert_eq!(asked.wait_for_event("reply", None)["payload"], "heard");
 }
 
-/// In the middle of a stream, a router has a way on for packets of 1,280 bytes at most, and drops what is larger.
+/// In the middle of a stream, a router's MTU falls to 1,280 bytes, and it drops larger packets.
 #[test]
 fn a_stream_goes_on_when_its_path_becomes_narrower() {
     let names = ["sender", "router", "taker", "left", "right"];

@@ -1,4 +1,4 @@
-//! All holders of a role multicast at once, while one is killed and another one stands still: who goes on agrees on what was said, and in which order.
+//! All holders of a role multicast at once, while one is killed and another one is stopped: the survivors agree on what was said, and in which order.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -8,21 +8,21 @@ use rolecast::{Dissemination, Order};
 use rolecast_tests::PATIENCE;
 use rolecast_tests::logs::{Log, Promised, violations};
 use rolecast_tests::mesh::Mesh;
-use rolecast_tests::talk::{Life, Task, Way};
+use rolecast_tests::talk::{Incarnation, Mode, Task};
 
-use crate::talkers::{Talker, agree_on_lives};
+use crate::talkers::{Talker, agree_on_incarnations};
 
 const TALKERS: usize = 5;
 const ROUNDS: u64 = 20;
-/// Of those who are not killed, each says so many words in a round: enough to be at it when things happen, and few enough that nobody waits for who stands still.
+/// The words that each survivor says in a round: enough to be sending when the faults happen, and few enough that no sender waits for the stopped process.
 const WORDS: u64 = 200;
-/// After so many words of one that is to be killed the next thing happens.
+/// The next fault happens after this many words of the victim.
 const WORDS_BETWEEN: u64 = 20;
-/// In these rounds, one of every so many, who stands still is taken for dead.
+/// In one of this many rounds, the stopped process is declared down.
 const LONG_STOP_EVERY: u64 = 10;
 
 #[test]
-fn who_goes_on_agrees_while_one_is_killed_and_one_stands_still() {
+fn survivors_agree_while_one_is_killed_and_one_is_stopped() {
     let mesh = Mesh::new();
     let mut talkers = vec![Talker::start(&mesh, "talker-0", [])];
     for number in 1..TALKERS {
@@ -33,11 +33,11 @@ fn who_goes_on_agrees_while_one_is_killed_and_one_stands_still() {
     let mut former: Option<Round> = None;
     let mut compared = 0;
     for number in 0..ROUNDS {
-        let lives = agree_on_lives(&mut talkers);
+        let incarnations = agree_on_incarnations(&mut talkers);
         if let Some(former) = former.take() {
             compared += u64::from(former.finish(&mut talkers));
         }
-        let mut round = Round::new(number, lives);
+        let mut round = Round::new(number, incarnations);
         round.play(&mut talkers);
         round.come_to_terms(&mut talkers);
         let victim = round.victim;
@@ -50,7 +50,7 @@ fn who_goes_on_agrees_while_one_is_killed_and_one_stands_still() {
         }
     }
     let last = former.expect("there are rounds");
-    let dead = talkers[last.victim].life().node;
+    let dead = talkers[last.victim].incarnation().node;
     for index in last.survivors() {
         talkers[index].wait_until(|reports| reports.down.contains(&dead));
     }
@@ -61,61 +61,61 @@ fn who_goes_on_agrees_while_one_is_killed_and_one_stands_still() {
     );
 }
 
-/// One round: who does what, and what the one that is killed has heard.
+/// One round: the part of each process, and what the victim has heard.
 struct Round {
     number: u64,
-    way: Way,
+    mode: Mode,
     victim: usize,
     stopped: usize,
-    /// Whether it stands still until it is taken for dead.
+    /// Whether the stopped process stays stopped until it is declared down.
     long_stop: bool,
-    lives: Vec<Life>,
-    victims: Option<(Life, Log)>,
+    incarnations: Vec<Incarnation>,
+    victims: Option<(Incarnation, Log)>,
 }
 
 impl Round {
-    fn new(number: u64, lives: Vec<Life>) -> Self {
+    fn new(number: u64, incarnations: Vec<Incarnation>) -> Self {
         let at = usize::try_from(number).expect("there are few");
         let victim = at % TALKERS;
         // Every pair has its turn.
         let apart = 1 + at / TALKERS % (TALKERS - 1);
         Round {
             number,
-            way: WAYS[at % WAYS.len()],
+            mode: MODES[at % MODES.len()],
             victim,
             stopped: (victim + apart) % TALKERS,
             long_stop: number % LONG_STOP_EVERY == LONG_STOP_EVERY - 1,
-            lives,
+            incarnations,
             victims: None,
         }
     }
 
-    /// Who is not killed.
+    /// The survivors.
     fn survivors(&self) -> impl Iterator<Item = usize> + use<> {
         let victim = self.victim;
         (0..TALKERS).filter(move |index| *index != victim)
     }
 
-    /// Has everybody talk, stops one, kills one, and lets the former go on when the others have done what they can.
+    /// Has all processes talk, stops one, kills one, and resumes the stopped one when the others have done what they can.
     fn play(&mut self, talkers: &mut [Talker]) {
         let Round {
             number,
-            way,
+            mode,
             victim,
             stopped,
             ..
         } = *self;
         for (index, talker) in talkers.iter_mut().enumerate() {
-            // What counts is who goes down from here on.
+            // Only declarations of failure from here on count.
             talker.reports().down.clear();
             talker.order(&Task::Say {
                 round: number,
-                way,
+                mode,
                 count: (index != victim).then_some(WORDS),
             });
         }
         let others: Vec<usize> = self.survivors().filter(|index| *index != stopped).collect();
-        let dying = talkers[victim].life();
+        let dying = talkers[victim].incarnation();
         let witness = others[usize::try_from(number).expect("there are few") % others.len()];
         let hear_of_victim = |talkers: &mut [Talker]| {
             let upto = talkers[witness].reports().upto(number, dying) + WORDS_BETWEEN;
@@ -133,16 +133,19 @@ impl Round {
             ..heard.unwrap_or_default()
         };
         self.victims = Some((dying, log));
-        // Who stands still holds nobody up.
-        let speakers: Vec<Life> = others.iter().map(|index| talkers[*index].life()).collect();
+        // The stopped process holds up no sender.
+        let speakers: Vec<Incarnation> = others
+            .iter()
+            .map(|index| talkers[*index].incarnation())
+            .collect();
         for index in &others {
             talkers[*index].wait_until(|reports| {
-                let done = |life: &Life| reports.upto(number, *life) == WORDS;
+                let done = |incarnation: &Incarnation| reports.upto(number, *incarnation) == WORDS;
                 speakers.iter().all(done) || reports.is_interrupted(number)
             });
         }
         if self.long_stop {
-            let still = talkers[stopped].life().node;
+            let still = talkers[stopped].incarnation().node;
             for index in &others {
                 talkers[*index].wait_until(|reports| reports.down.contains(&still));
             }
@@ -153,51 +156,51 @@ impl Round {
         }
     }
 
-    /// Waits until who goes on has said everything, and has heard all that the others of them have.
+    /// Waits until each survivor has said everything, and has heard all that the other survivors have.
     fn come_to_terms(&self, talkers: &mut [Talker]) {
         let number = self.number;
         for index in self.survivors() {
             talkers[index].wait_until(|reports| reports.said == Some(number));
         }
         let deadline = Instant::now() + PATIENCE;
-        while let Some((index, life, upto)) = self.find_lack(talkers) {
-            let way = self.way;
+        while let Some((index, incarnation, upto)) = self.find_lack(talkers) {
+            let mode = self.mode;
             assert!(
                 Instant::now() < deadline,
-                "round {number}, {way:?}: {} does not hear {} up to {upto}",
-                talkers[index].life().node,
-                life.node
+                "round {number}, {mode:?}: {} does not hear {} up to {upto}",
+                talkers[index].incarnation().node,
+                incarnation.node
             );
             talkers[index].wait_a_moment();
         }
     }
 
-    /// Somebody who went on and has not heard a life as far as another one who did, and was not told that something is lost either.
-    fn find_lack(&self, talkers: &mut [Talker]) -> Option<(usize, Life, u64)> {
+    /// Finds a survivor that has heard less of an incarnation than another survivor, and was not told of a loss.
+    fn find_lack(&self, talkers: &mut [Talker]) -> Option<(usize, Incarnation, u64)> {
         let due = self.due(talkers);
         self.survivors().find_map(|index| {
             let reports = talkers[index].reports();
-            let lacks = |(life, upto): &(Life, u64)| {
-                let done = reports.is_done_with(self.number, *life, *upto);
+            let lacks = |(incarnation, upto): &(Incarnation, u64)| {
+                let done = reports.is_done_with(self.number, *incarnation, *upto);
                 !done && !reports.is_interrupted(self.number)
             };
-            let (life, upto) = due.clone().into_iter().find(lacks)?;
-            Some((index, life, upto))
+            let (incarnation, upto) = due.clone().into_iter().find(lacks)?;
+            Some((index, incarnation, upto))
         })
     }
 
-    /// How far every life was heard by anybody who went on, and how much those said who did.
-    fn due(&self, talkers: &mut [Talker]) -> BTreeMap<Life, u64> {
+    /// How far any survivor heard each incarnation, and how much the survivors said.
+    fn due(&self, talkers: &mut [Talker]) -> BTreeMap<Incarnation, u64> {
         let mut due = BTreeMap::new();
         for index in self.survivors() {
-            let life = talkers[index].life();
+            let incarnation = talkers[index].incarnation();
             let reports = talkers[index].reports();
             if reports.is_interrupted(self.number) {
                 continue;
             }
             let log = reports.logs.get(&self.number);
             let heard = log.into_iter().flat_map(|log| log.upto());
-            for (from, upto) in heard.chain([(life, WORDS)]) {
+            for (from, upto) in heard.chain([(incarnation, WORDS)]) {
                 let due = due.entry(from).or_default();
                 *due = upto.max(*due);
             }
@@ -205,7 +208,7 @@ impl Round {
         due
     }
 
-    /// Compares what everybody heard, after nobody hears anything more of the one that was killed; says whether there were two to whom all promises are made.
+    /// Compares the logs once no more words of the victim arrive; returns whether all guarantees applied to at least two processes.
     fn finish(mut self, talkers: &mut [Talker]) -> bool {
         let number = self.number;
         for index in self.survivors() {
@@ -219,26 +222,32 @@ impl Round {
         let dying = dead.node;
         let mut logs = BTreeMap::from([(dead, log)]);
         for index in self.survivors() {
-            let node = talkers[index].life().node;
+            let node = talkers[index].incarnation().node;
             let reports = talkers[index].reports();
-            let life = self.lives.iter().find(|life| life.node == node);
+            let incarnation = self
+                .incarnations
+                .iter()
+                .find(|incarnation| incarnation.node == node);
             let log = reports.logs.remove(&number).unwrap_or_default();
-            logs.insert(*life.expect("it was there when the round began"), log);
+            logs.insert(
+                *incarnation.expect("it was there when the round began"),
+                log,
+            );
         }
-        let said = self.lives.iter().map(|life| {
-            let count = (life.node != dying).then_some(WORDS);
-            (*life, count)
+        let said = self.incarnations.iter().map(|incarnation| {
+            let count = (incarnation.node != dying).then_some(WORDS);
+            (*incarnation, count)
         });
         let promised = Promised {
             said: said.collect(),
-            causal: self.way.order == Order::Causal,
-            uniform: self.way.k_safe > 1,
+            causal: self.mode.order == Order::Causal,
+            uniform: self.mode.k_safe > 1,
         };
         let found = violations(&promised, &logs);
-        let way = self.way;
-        assert!(found.is_empty(), "round {number}, {way:?}: {found:#?}");
+        let mode = self.mode;
+        assert!(found.is_empty(), "round {number}, {mode:?}: {found:#?}");
         let words: Vec<String> = logs.values().map(show).collect();
-        println!("round {number}, {way:?}: {} words", words.join(", "));
+        println!("round {number}, {mode:?}: {} words", words.join(", "));
         logs.values().filter(|log| log.counts()).count() >= 2
     }
 }
@@ -252,18 +261,18 @@ fn show(log: &Log) -> String {
     }
 }
 
-/// The ways that take turns.
-const WAYS: [Way; 6] = [
-    way(Dissemination::Digest, Order::Fifo, 1),
-    way(Dissemination::Digest, Order::Causal, 1),
-    way(Dissemination::Eager, Order::Fifo, 1),
-    way(Dissemination::Gossip { fanout: 2 }, Order::Fifo, 1),
-    way(Dissemination::Digest, Order::Fifo, 2),
-    way(Dissemination::Eager, Order::Causal, 1),
+/// The modes that the rounds cycle through.
+const MODES: [Mode; 6] = [
+    mode(Dissemination::Digest, Order::Fifo, 1),
+    mode(Dissemination::Digest, Order::Causal, 1),
+    mode(Dissemination::Eager, Order::Fifo, 1),
+    mode(Dissemination::Gossip { fanout: 2 }, Order::Fifo, 1),
+    mode(Dissemination::Digest, Order::Fifo, 2),
+    mode(Dissemination::Eager, Order::Causal, 1),
 ];
 
-const fn way(dissemination: Dissemination, order: Order, k_safe: u8) -> Way {
-    Way {
+const fn mode(dissemination: Dissemination, order: Order, k_safe: u8) -> Mode {
+    Mode {
         dissemination,
         order,
         k_safe,

@@ -59,7 +59,7 @@ fn what_reached_one_survivor_reaches_all() {
     assert_no_gaps(&survivors);
 }
 
-/// A link is given up after ten seconds without a word; in the profile for slow networks it takes longer until a node is held for down.
+/// A link is given up after ten seconds of silence; in the profile for slow networks it takes longer until a node is declared down.
 #[test]
 fn a_member_that_does_not_answer_is_shown_as_unreachable() {
     let mut mesh = Mesh::new();
@@ -151,7 +151,7 @@ fn assert_no_gaps(survivors: &[Member]) {
     }
 }
 
-/// Digits of a message's number: with the others in the window of a flow (4 MiB), and far more in total than QUIC sends to somebody who does not answer.
+/// Digits of a message's number: all messages fit into the window of a flow (4 MiB), and are far more than QUIC sends to a peer that does not answer.
 const LINE_BYTES: usize = 4_000;
 /// The messages that all have before all but one are held up.
 const FOR_ALL: u64 = 10;

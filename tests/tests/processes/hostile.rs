@@ -153,7 +153,7 @@ async fn a_member_that_breaks_the_protocol_is_cut_off_and_the_mesh_goes_on() {
         let reply = channel.request("are you well?").await.expect("it answers");
         assert_eq!(reply.payload, "fine");
     }
-    // Datagrams may be lost or damaged, so that nonsense in them is dropped and nobody is cut off.
+    // Datagrams may be lost or damaged, so malformed ones are dropped and the link stays open.
     let mut liar = Liar::new(&mesh);
     let link = liar.dial(&member.addr).await;
     for length in 0..200 {

@@ -8,7 +8,7 @@ use rolecast_tests::mesh::Mesh;
 
 const REQUESTS: usize = 200;
 
-/// One of two holders is stopped, so that its half of the requests is on the way for sure, and then killed.
+/// One of two holders is stopped, so that its half of the requests is certainly in flight, and then killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_of_many_requests_is_answered_or_says_whether_it_may_have_arrived() {
     let mut mesh = Mesh::new();

@@ -30,7 +30,7 @@ async fn a_process_killed_and_restarted_with_its_key_is_usable_at_once() {
     assert_eq!(again.id, former.id);
     let start = Instant::now();
     loop {
-        assert!(start.elapsed() < PATIENCE, "nobody answers: {again:?}");
+        assert!(start.elapsed() < PATIENCE, "no answer: {again:?}");
         match channel.request("who?").await {
             Ok(reply) => {
                 assert_eq!(reply.node.to_hex(), again.id);
@@ -55,7 +55,7 @@ async fn epoch_of(node: &rolecast::Node, member: &Member) -> rolecast::Epoch {
 }
 
 #[test]
-fn of_two_processes_with_one_key_the_earlier_life_stops_and_says_why() {
+fn of_two_processes_with_one_key_the_earlier_incarnation_stops_and_says_why() {
     let mut mesh = Mesh::new();
     let witness = mesh.member(&["node"]);
     let (one, two) = (mesh.path("one"), mesh.path("two"));
@@ -76,7 +76,7 @@ fn of_two_processes_with_one_key_the_earlier_life_stops_and_says_why() {
     first
         .process
         .wait_for_complaint("another process runs with this node's key");
-    // The later life goes on.
+    // The later incarnation goes on.
     second.wait_until_joined(&witness.id);
     let third = mesh.member(&["node"]);
     third.wait_until_joined(&second.id);

@@ -1,4 +1,4 @@
-//! A holder whose process is stopped: it holds up those who send to its role, and nobody else.
+//! A holder whose process is stopped holds up only the senders to its role.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const SOON: Duration = Duration::from_secs(20);
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
     let mut mesh = Mesh::new();
-    // The first one is the seed of the others, and has to be there when somebody joins.
+    // The first node is the seed of the others, and has to be running when another joins.
     let sender = mesh.node().await;
     let stopped = mesh.member(&["node", "--role", "stuck"]);
     let other = mesh.node().await;
@@ -26,7 +26,7 @@ async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
     let stuck = sender.channel("stuck");
     stopped.process.signal(Signal::SIGSTOP);
     let slowest = fill(&stuck).await;
-    assert_eq!(slowest, stopped.id, "whoever is stopped is to blame");
+    assert_eq!(slowest, stopped.id, "the stopped holder is the slowest");
 
     let everything_else = async {
         // Another role, and requests.
@@ -46,7 +46,7 @@ async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
         // Another channel to the same role has a window of its own.
         let beside = stuck.clone().dissemination(Dissemination::BestEffort);
         let sent = beside.multicast("beside").await;
-        // On a slow machine it may have been taken for dead by now.
+        // On a slow machine it may have been declared down by this time.
         assert!(
             matches!(
                 sent,
@@ -54,7 +54,7 @@ async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
             ),
             "{sent:?}"
         );
-        // Somebody joins.
+        // Another node joins.
         let third = mesh.node().await;
         third.wait_for("*", 3).await.expect("it is not closed");
         third
@@ -62,7 +62,7 @@ async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
     let third = tokio::time::timeout(SOON, everything_else).await;
     let third = third.expect("nothing else is held up");
 
-    // It goes on: nothing is lost, unless it was taken for dead meanwhile, which it would be told.
+    // The holder resumes: nothing is lost, unless it was declared down meanwhile, which it would be told.
     stopped.process.signal(Signal::SIGCONT);
     let last = async {
         sender.wait_for("stuck", 1).await.expect("it is not closed");
@@ -85,14 +85,14 @@ async fn answer_on(node: &Node) {
     tokio::spawn(async move {
         while let Some(item) = inbox.next().await {
             if let Some(message) = item.into_message() {
-                // Whoever asked may have gone.
+                // The caller may be gone.
                 let _ = message.reply("!").await;
             }
         }
     });
 }
 
-/// Sends until somebody keeps the window shut; says who.
+/// Sends until a holder keeps the window shut; returns that holder.
 async fn fill(channel: &Channel) -> String {
     let filling = async {
         loop {

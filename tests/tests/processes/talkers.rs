@@ -11,7 +11,7 @@ use rolecast::NodeId;
 use rolecast_tests::logs::{Heard, Log};
 use rolecast_tests::mesh::Mesh;
 use rolecast_tests::process::Process;
-use rolecast_tests::talk::{Life, Report, Task};
+use rolecast_tests::talk::{Incarnation, Report, Task};
 
 /// How long one talker is looked at before another one has its turn.
 const MOMENT: Duration = Duration::from_millis(50);
@@ -21,7 +21,7 @@ pub(crate) struct Talker {
     process: Process,
     tasks: ChildStdin,
     name: String,
-    life: Life,
+    incarnation: Incarnation,
     addr: String,
     lines: usize,
     reports: Reports,
@@ -32,32 +32,32 @@ pub(crate) struct Talker {
 pub(crate) struct Reports {
     /// What it heard, by round.
     pub(crate) logs: BTreeMap<u64, Log>,
-    /// How far it heard each life, by round.
-    upto: BTreeMap<(u64, Life), u64>,
-    /// Who was declared down.
+    /// How far it heard each incarnation, by round.
+    upto: BTreeMap<(u64, Incarnation), u64>,
+    /// The nodes that it declared down.
     pub(crate) down: Vec<NodeId>,
     /// The last round of which all words were sent.
     pub(crate) said: Option<u64>,
-    /// The last round of which everyone has taken all words, and who was lost.
+    /// The last round of which every holder has taken all words, and the holders that were lost.
     pub(crate) settled: Option<(u64, Vec<NodeId>)>,
-    /// Of whom something is lost for good.
-    lost: BTreeSet<Life>,
-    started: Option<(Life, String)>,
-    sees: Option<Vec<Life>>,
+    /// The senders of which words are lost for good.
+    lost: BTreeSet<Incarnation>,
+    started: Option<(Incarnation, String)>,
+    sees: Option<Vec<Incarnation>>,
 }
 
 impl Reports {
-    /// How far it heard a life in a round.
-    pub(crate) fn upto(&self, round: u64, life: Life) -> u64 {
-        self.upto.get(&(round, life)).copied().unwrap_or(0)
+    /// How far it heard an incarnation in a round.
+    pub(crate) fn upto(&self, round: u64, incarnation: Incarnation) -> u64 {
+        self.upto.get(&(round, incarnation)).copied().unwrap_or(0)
     }
 
-    /// Whether it has heard a life so far in a round, or knows that it never will.
-    pub(crate) fn is_done_with(&self, round: u64, life: Life, upto: u64) -> bool {
-        self.upto(round, life) >= upto || self.lost.contains(&life)
+    /// Whether it has heard an incarnation up to `upto` in a round, or knows that it never will.
+    pub(crate) fn is_done_with(&self, round: u64, incarnation: Incarnation, upto: u64) -> bool {
+        self.upto(round, incarnation) >= upto || self.lost.contains(&incarnation)
     }
 
-    /// Whether it was declared down in a round while it lived.
+    /// Whether it was declared down in a round while it was alive.
     pub(crate) fn is_interrupted(&self, round: u64) -> bool {
         let log = self.logs.get(&round);
         log.is_some_and(|log| log.interrupted.is_some())
@@ -65,8 +65,10 @@ impl Reports {
 
     fn on_report(&mut self, report: Report) {
         match report {
-            Report::Started { life, addr } => self.started = Some((life, addr.to_string())),
-            Report::Sees { lives } => self.sees = Some(lives),
+            Report::Started { incarnation, addr } => {
+                self.started = Some((incarnation, addr.to_string()));
+            }
+            Report::Sees { incarnations } => self.sees = Some(incarnations),
             Report::Heard { from, word } => {
                 self.upto.insert((word.round, from), word.number);
                 let log = self.logs.entry(word.round).or_default();
@@ -98,7 +100,7 @@ impl Talker {
             process,
             name: name.to_owned(),
             // Until it says so itself.
-            life: Life {
+            incarnation: Incarnation {
                 node: NodeId::from_bytes([0; 32]),
                 epoch: rolecast::Epoch(0),
             },
@@ -111,7 +113,7 @@ impl Talker {
             seeds: seeds.into_iter().map(|seed| seed.addr.clone()).collect(),
             state_dir: mesh.path(name),
         });
-        (talker.life, talker.addr) = talker.wait_for(|reports| reports.started.take());
+        (talker.incarnation, talker.addr) = talker.wait_for(|reports| reports.started.take());
         talker
     }
 
@@ -121,9 +123,9 @@ impl Talker {
         *self = Talker::start(mesh, &name, seeds.iter().copied());
     }
 
-    /// In which life it was when it was last looked at.
-    pub(crate) fn life(&self) -> Life {
-        self.life
+    /// Its last known incarnation.
+    pub(crate) fn incarnation(&self) -> Incarnation {
+        self.incarnation
     }
 
     /// Everything that it has reported so far.
@@ -180,23 +182,25 @@ impl Talker {
     }
 }
 
-/// Waits until all of them see the same holders, which are all of them; says in which lives they are.
-pub(crate) fn agree_on_lives(talkers: &mut [Talker]) -> Vec<Life> {
+/// Waits until every talker sees all talkers as holders; returns their incarnations.
+pub(crate) fn agree_on_incarnations(talkers: &mut [Talker]) -> Vec<Incarnation> {
     loop {
-        let lives: Vec<Life> = talkers.iter().map(Talker::life).collect();
+        let incarnations: Vec<Incarnation> = talkers.iter().map(Talker::incarnation).collect();
         for talker in &mut *talkers {
             talker.order(&Task::Expect {
-                lives: lives.clone(),
+                incarnations: incarnations.clone(),
             });
         }
         let seen = talkers
             .iter_mut()
             .map(|talker| talker.wait_for(|reports| reports.sees.take()));
-        let seen: Vec<Vec<Life>> = seen.collect();
+        let seen: Vec<Vec<Incarnation>> = seen.collect();
         if seen.iter().all(|other| *other == seen[0]) {
             for talker in &mut *talkers {
-                let found = seen[0].iter().find(|life| life.node == talker.life.node);
-                talker.life = *found.expect("all of them are among the holders");
+                let found = seen[0]
+                    .iter()
+                    .find(|incarnation| incarnation.node == talker.incarnation.node);
+                talker.incarnation = *found.expect("all of them are among the holders");
             }
             return seen.into_iter().next().unwrap_or_default();
         }

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 use crate::event::{Events, LinkEnd, StreamKind, TransportEvent};
 use crate::{Link, MeshSecret, NodeKey, Transport, TransportConfig, Trust};
 
-/// A transport with what it has told so far.
+/// A transport with the events that it has reported so far.
 pub(crate) struct Node {
     pub(crate) transport: Transport,
     events: Events,
@@ -109,7 +109,7 @@ impl Node {
         .await
     }
 
-    /// The transport without anybody who asks for its events.
+    /// The transport alone, with its events dropped.
     pub(crate) fn deaf(self) -> Transport {
         self.transport
     }

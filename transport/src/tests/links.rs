@@ -18,7 +18,7 @@ fn pattern(length: usize, salt: usize) -> Bytes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn frames_of_all_sizes_arrive_in_order_in_both_classes() {
+async fn frames_of_all_sizes_arrive_in_order_on_every_stream() {
     let (_a, to_b, mut b, _to_a) = linked().await;
     let sizes = [
         0,
@@ -87,7 +87,7 @@ async fn queued_frames_go_out_when_flushed_or_when_events_are_asked_for() {
     for number in 0..200u32 {
         assert_eq!(b.frame(StreamKind::Data).await[..4], number.to_le_bytes());
     }
-    // The answer makes `a` ask for events, which sends the question.
+    // The answer makes `a` poll for events, which sends the queued frame.
     to_b.queue_frame(
         StreamKind::Control,
         Bytes::new(),
@@ -106,7 +106,7 @@ async fn queued_frames_go_out_when_flushed_or_when_events_are_asked_for() {
 }
 
 #[tokio::test]
-async fn a_transport_whose_events_nobody_asks_for_any_more_ends() {
+async fn a_transport_ends_when_its_events_are_dropped() {
     let (a, _to_b, mut b, _to_a) = linked().await;
     let _transport = a.deaf();
     let reason = "the node has stopped".to_owned();
@@ -303,7 +303,7 @@ async fn dials_that_come_to_nothing_say_why() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dial_to_nobody_times_out() {
+async fn an_unanswered_dial_times_out() {
     let mute = UdpSocket::bind("127.0.0.1:0").unwrap();
     let mut a = Node::start();
     a.transport.dial(mute.local_addr().unwrap(), None);
@@ -400,7 +400,7 @@ async fn a_closing_link_delivers_what_was_sent_before() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn control_does_not_wait_behind_data_that_nobody_takes() {
+async fn control_does_not_wait_behind_data_that_is_not_taken() {
     let (_a, to_b, mut b, _to_a) = linked().await;
     let megabyte = pattern(1 << 20, 0);
     for _ in 0..64 {
@@ -468,7 +468,7 @@ async fn data_does_not_wait_behind_bulk() {
     })
     .await;
     let before = before.expect("the small frame came");
-    // What QUIC had taken on before it is at most a window.
+    // What QUIC had accepted before it is at most a window.
     assert!(before <= 16, "{before} of 64 bulk frames came first");
 }
 
@@ -507,17 +507,17 @@ async fn written_accounts_for_every_byte() {
             _ => None,
         })
         .await;
-        // What is little is told with whatever happens next.
+        // A few bytes are reported with the next event.
         to_a.send_frame(StreamKind::Control, Bytes::new(), Bytes::new());
     };
     let (written, ()) = tokio::join!(count, take);
     assert_eq!(written, handed);
 }
 
-/// Runs a node that links up with `stays`, and ends it as a killed process ends: nobody is told.
+/// Runs a node that links up with `stays`, and ends it as a killed process ends: its peer is not told.
 async fn live_and_die(config: TransportConfig, stays: &mut Node) -> Link {
     let addr = stays.addr();
-    let life = tokio::task::spawn_blocking(move || {
+    let process = tokio::task::spawn_blocking(move || {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -538,12 +538,12 @@ async fn live_and_die(config: TransportConfig, stays: &mut Node) -> Link {
         Bytes::new(),
         Bytes::from_static(b"die"),
     );
-    life.await.unwrap();
+    process.await.unwrap();
     link
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_restarts_with_its_key_replaces_its_former_life() {
+async fn a_node_that_restarts_with_its_key_replaces_its_former_incarnation() {
     let (small, large) = ordered_keys();
     // Once the node that stays is the one that decides, once it is not.
     for (stays, restarts) in [(&small, &large), (&large, &small)] {
@@ -575,10 +575,10 @@ async fn a_node_that_restarts_with_its_key_replaces_its_former_life() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn packets_to_a_former_life_are_answered_with_a_reset() {
+async fn packets_to_a_former_incarnation_are_answered_with_a_reset() {
     let mut stays = Node::start();
     let key = NodeKey::generate();
-    // Both lives have the same socket, so that nobody else gets the port in between.
+    // Both incarnations have the same socket, so that no other process gets the port in between.
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let with = |socket, instance| {
         let mut config = config(mesh(&key), instance);

@@ -142,7 +142,7 @@ async fn a_peer_that_stops_reading_a_stream_has_no_link() {
     tokio::select! {
         () = talks_on => {}
         closed = timeout(PATIENCE, rude.connection.closed()) => {
-            closed.expect("nobody talks to whoever does not listen");
+            closed.expect("the link to a peer that does not read is closed");
         }
     }
     assert_violation(&mut node, &rude, "it stopped reading").await;

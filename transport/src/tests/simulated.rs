@@ -82,7 +82,7 @@ async fn an_idle_link_stays_up_and_a_silent_peer_is_noticed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_leaves_breaks_no_protocol_whichever_packet_is_the_last_to_arrive() {
+async fn a_close_is_no_violation_whichever_packet_is_the_last_to_arrive() {
     for packets in 0..12 {
         let wire = Wire::new(LAN);
         let (a, _link, mut b) = linked(&wire).await;
@@ -96,7 +96,7 @@ async fn who_leaves_breaks_no_protocol_whichever_packet_is_the_last_to_arrive() 
 }
 
 #[tokio::test(start_paused = true)]
-async fn of_a_way_that_became_narrower_the_next_link_knows() {
+async fn the_next_link_knows_of_a_reduced_path_mtu() {
     let wire = Wire::new(LAN);
     let (mut a, mut b) = (node(&wire, 1), node(&wire, 2));
     let mut began_with = Vec::new();
@@ -115,7 +115,7 @@ async fn of_a_way_that_became_narrower_the_next_link_knows() {
     assert_eq!(began_with, [false, true, false]);
 }
 
-/// A day in the life of three nodes.
+/// A scenario with three nodes; returns the packets that they sent.
 async fn story() -> Vec<Packet> {
     let wire = Wire::new(Weather {
         lost_one_in: 29,

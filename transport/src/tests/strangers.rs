@@ -91,7 +91,7 @@ async fn too_many_handshakes_are_turned_away() {
     assert_eq!(busy.transport.counters().overloaded, 1);
 }
 
-/// A certificate authority of somebody's own.
+/// An operator's own certificate authority.
 struct OwnCa {
     pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -140,7 +140,7 @@ impl OwnCa {
         Trust::from_pem(&self.pem, &signed.certificate.pem(), &key)
     }
 
-    /// Trust that nobody has checked, as of a node whose certificate expired after it started.
+    /// Unchecked trust, as of a node whose certificate expired after it started.
     fn unchecked(&self, signed: &Signed) -> Trust {
         let mut roots = RootCertStore::empty();
         let ca = CertificateDer::from_pem_slice(self.pem.as_bytes());
@@ -166,7 +166,7 @@ async fn certificates_of_an_own_ca_work() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_by_whoever_is_dialled() {
+async fn an_expired_certificate_is_refused_by_the_acceptor() {
     let ca = OwnCa::new("own");
     let mut old = Node::with_trust(ca.unchecked(&ca.sign(expired)));
     let mut member = Node::with_trust(ca.trust(&ca.sign(|_| {})).unwrap());
@@ -184,7 +184,7 @@ async fn an_expired_certificate_is_refused_by_whoever_is_dialled() {
 }
 
 #[tokio::test]
-async fn an_expired_certificate_is_refused_by_whoever_dials() {
+async fn an_expired_certificate_is_refused_by_the_dialler() {
     let ca = OwnCa::new("own");
     let mut old = Node::with_trust(ca.unchecked(&ca.sign(expired)));
     let mut member = Node::with_trust(ca.trust(&ca.sign(|_| {})).unwrap());
@@ -202,7 +202,7 @@ async fn an_expired_certificate_is_refused_by_whoever_dials() {
 }
 
 #[test]
-fn what_is_no_valid_authority_vouches_for_nobody() {
+fn an_invalid_authority_vouches_for_no_node() {
     let good = OwnCa::new("good");
     type Change = fn(&mut CertificateParams);
     let bad: [(Change, &str); 4] = [

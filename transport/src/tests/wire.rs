@@ -15,7 +15,7 @@ use quinn::{AsyncUdpSocket, TokioRuntime, UdpPoller};
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::Socket;
-use crate::sync::lock;
+use crate::shared::lock;
 
 /// How a network treats packets.
 #[derive(Clone, Copy)]
@@ -46,7 +46,7 @@ pub(crate) struct Packet(Duration, SocketAddr, SocketAddr, usize);
 
 #[derive(Default)]
 struct Port {
-    /// What is on its way here, by when it arrives and in which order it was sent.
+    /// The packets in flight to this socket, by arrival time and order of sending.
     coming: BTreeMap<(Instant, u64), (SocketAddr, Vec<u8>)>,
     reader: Option<Waker>,
 }

@@ -1,10 +1,10 @@
-//! How long things took: counts per class of duration, to be merged over processes.
+//! Durations as counts per bucket, to be merged over processes.
 
 use serde::{Deserialize, Serialize};
 
 /// Durations in nanoseconds, each within 0.8 % of what was recorded; the longest is exact.
 ///
-/// The classes are those of HdrHistogram: 128 equal ones for each power of two.
+/// The buckets are those of HdrHistogram: 128 equal ones for each power of two.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Sparse", into = "Sparse")]
 pub(crate) struct Histogram {
@@ -13,10 +13,10 @@ pub(crate) struct Histogram {
     longest_ns: u64,
 }
 
-/// What travels between processes: only classes in which there is something.
+/// What travels between processes: only buckets in which there is something.
 #[derive(Serialize, Deserialize)]
 struct Sparse {
-    classes: Vec<(usize, u64)>,
+    buckets: Vec<(usize, u64)>,
     longest_ns: u64,
 }
 
@@ -24,15 +24,15 @@ impl Histogram {
     /// Counts one duration.
     #[inline]
     pub(crate) fn record(&mut self, ns: u64) {
-        self.add(class_of(ns), 1);
+        self.add(bucket_of(ns), 1);
         self.longest_ns = self.longest_ns.max(ns);
     }
 
     /// Adds what another process has recorded.
     pub(crate) fn merge(&mut self, other: &Histogram) {
-        for (class, &count) in other.counts.iter().enumerate() {
+        for (bucket, &count) in other.counts.iter().enumerate() {
             if count > 0 {
-                self.add(class, count);
+                self.add(bucket, count);
             }
         }
         self.longest_ns = self.longest_ns.max(other.longest_ns);
@@ -42,10 +42,10 @@ impl Histogram {
     pub(crate) fn quantile_ns(&self, part: f64) -> f64 {
         let rank = ((part * self.total as f64).ceil() as u64).clamp(1, self.total.max(1));
         let mut seen = 0;
-        for (class, &count) in self.counts.iter().enumerate() {
+        for (bucket, &count) in self.counts.iter().enumerate() {
             seen += count;
             if seen >= rank {
-                return middle_of(class).min(self.longest_ns as f64);
+                return middle_of(bucket).min(self.longest_ns as f64);
             }
         }
         0.0
@@ -62,11 +62,11 @@ impl Histogram {
     }
 
     #[inline]
-    fn add(&mut self, class: usize, count: u64) {
-        if class >= self.counts.len() {
-            self.counts.resize(class + 1, 0);
+    fn add(&mut self, bucket: usize, count: u64) {
+        if bucket >= self.counts.len() {
+            self.counts.resize(bucket + 1, 0);
         }
-        self.counts[class] += count;
+        self.counts[bucket] += count;
         self.total += count;
     }
 }
@@ -77,8 +77,8 @@ impl From<Sparse> for Histogram {
             longest_ns: sparse.longest_ns,
             ..Histogram::default()
         };
-        for (class, count) in sparse.classes {
-            histogram.add(class.min(CLASSES_MAX), count);
+        for (bucket, count) in sparse.buckets {
+            histogram.add(bucket.min(BUCKETS_MAX), count);
         }
         histogram
     }
@@ -86,60 +86,60 @@ impl From<Sparse> for Histogram {
 
 impl From<Histogram> for Sparse {
     fn from(histogram: Histogram) -> Self {
-        let classes = histogram.counts.into_iter().enumerate();
+        let buckets = histogram.counts.into_iter().enumerate();
         Sparse {
-            classes: classes.filter(|&(_, count)| count > 0).collect(),
+            buckets: buckets.filter(|&(_, count)| count > 0).collect(),
             longest_ns: histogram.longest_ns,
         }
     }
 }
 
-/// Below `PARTS` each number has a class of its own, above it each power of two has `PARTS` of them.
+/// Below `PARTS` each number has a bucket of its own, above it each power of two has `PARTS` of them.
 #[inline]
-fn class_of(ns: u64) -> usize {
+fn bucket_of(ns: u64) -> usize {
     let shift = (u64::BITS - ns.leading_zeros()).saturating_sub(PARTS_BITS + 1);
     (shift as usize) * PARTS + (ns >> shift) as usize
 }
 
-fn middle_of(class: usize) -> f64 {
-    let shift = (class / PARTS).saturating_sub(1);
-    let first = (class - shift * PARTS) as f64;
+fn middle_of(bucket: usize) -> f64 {
+    let shift = (bucket / PARTS).saturating_sub(1);
+    let first = (bucket - shift * PARTS) as f64;
     let width = (1u64 << shift) as f64;
     first * width + (width - 1.0) / 2.0
 }
 
 const PARTS_BITS: u32 = 7;
 const PARTS: usize = 1 << PARTS_BITS;
-/// The class of the longest duration that there is.
-const CLASSES_MAX: usize = (u64::BITS as usize - PARTS_BITS as usize + 1) * PARTS - 1;
+/// The bucket of the longest duration that there is.
+const BUCKETS_MAX: usize = (u64::BITS as usize - PARTS_BITS as usize + 1) * PARTS - 1;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn every_duration_is_within_one_percent_of_its_class() {
+    fn every_duration_is_within_one_percent_of_its_bucket() {
         let numbers = (0..4096u64).chain((12..63).flat_map(|bits| {
             let power = 1u64 << bits;
             [power - 1, power, power + power / 3]
         }));
         let mut before = 0;
         for ns in numbers {
-            let class = class_of(ns);
-            assert!(class >= before && class <= CLASSES_MAX, "{ns}");
-            before = class;
-            let off = (middle_of(class) - ns as f64).abs();
+            let bucket = bucket_of(ns);
+            assert!(bucket >= before && bucket <= BUCKETS_MAX, "{ns}");
+            before = bucket;
+            let off = (middle_of(bucket) - ns as f64).abs();
             assert!(
                 off <= ns as f64 * 0.008,
                 "{ns} is taken for {}",
-                middle_of(class)
+                middle_of(bucket)
             );
         }
-        assert_eq!(class_of(u64::MAX), CLASSES_MAX);
+        assert_eq!(bucket_of(u64::MAX), BUCKETS_MAX);
     }
 
     #[test]
-    fn quantiles_survive_the_way_through_json() {
+    fn quantiles_round_trip_through_json() {
         let mut odd = Histogram::default();
         let mut even = Histogram::default();
         for ns in 1..=100_000u64 {

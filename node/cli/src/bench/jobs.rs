@@ -75,7 +75,7 @@ impl Replier for Worker {
 async fn give_back(job: Job) {
     if job.key().is_none() {
         let payload = job.payload().clone();
-        // Nobody waits for the program to end.
+        // The result is sent without waiting for the program to end.
         let _ = job.done(payload).await;
         return;
     }

@@ -60,7 +60,7 @@ pub(crate) async fn measure(plan: Plan, progress: &Progress) -> Result<Measured,
     Ok(Measured::new(plan, &sent, &received).over(traffic))
 }
 
-/// The same where everybody sends to everybody.
+/// The same where every node sends to all nodes.
 async fn all_to_all(plan: Plan, secs: u64, progress: &Progress) -> Result<Measured, Failure> {
     let access = Access::Secret(MeshSecret::generate().to_string());
     progress.note("starting the processes");
@@ -80,7 +80,7 @@ async fn all_to_all(plan: Plan, secs: u64, progress: &Progress) -> Result<Measur
         Word::Sent(sent) => Some(sent),
         _ => None,
     };
-    // All are heard at once: one whose words nobody reads would stop in the end, and the others with it.
+    // All peers are read at once: a peer whose output is not read would block in the end, and the others with it.
     let counts = peers.iter_mut().map(|peer| peer.await_word(sent));
     let count: u64 = try_join_all(counts).await?.into_iter().sum();
     let mut tallies = Vec::new();

@@ -190,7 +190,7 @@ async fn measure(plan: Plan, crowd: Crowd, progress: &Progress) -> Result<Measur
         Word::Sent(sent) => Some(sent),
         _ => None,
     };
-    // All are heard at once: one whose words nobody reads would stop in the end, and the others with it.
+    // All senders are read at once: a sender whose output is not read would block in the end, and the others with it.
     let counts = senders.iter_mut().map(|sender| sender.await_word(sent));
     let count: u64 = try_join_all(counts).await?.into_iter().sum();
     let mut received = Vec::new();

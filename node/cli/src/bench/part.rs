@@ -60,7 +60,7 @@ fn listen_to_orders() -> UnboundedReceiver<Order> {
             };
             any |= sender.send(order).is_ok();
         }
-        // Without any order there is no work to be ended, and somebody to be told how to do it better.
+        // Without any order there is no work to end, and the user is told how to run a benchmark.
         if any {
             process::exit(0);
         }

@@ -90,7 +90,7 @@ pub(crate) enum Scenario {
     },
     /// Several nodes send to all subscribers.
     Order(Crowd),
-    /// One process sends `count` requests to another, with `inflight` of them on the way at once.
+    /// One process sends `count` requests to another, with `inflight` of them in flight at once.
     Reqrep { count: u64, inflight: usize },
     /// One process submits jobs to workers.
     Queue(Jobs),
@@ -225,7 +225,7 @@ impl Plan {
         }
     }
 
-    /// How many messages or requests are sent and measured; of those of a mesh, nobody knows before.
+    /// How many messages or requests are sent and measured; for a mesh, the number is not known in advance.
     pub(crate) fn count(&self) -> u64 {
         match self.scenario {
             Scenario::Fanout { count, .. }

@@ -50,7 +50,7 @@ pub(crate) enum Pace {
     Secs { secs: u64 },
 }
 
-/// What went over the loopback device for each delivery, whoever sent it.
+/// The traffic on the loopback device for each delivery, from all processes.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(crate) struct PerDelivery {
     pub(crate) loopback_bytes_per_delivery: f64,

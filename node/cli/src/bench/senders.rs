@@ -157,12 +157,12 @@ pub(crate) async fn receive(
     })))
 }
 
-type OnItsWay<'a> = Unconstrained<<OrderedMulticast<'a> as IntoFuture>::IntoFuture>;
+type InFlight<'a> = Unconstrained<<OrderedMulticast<'a> as IntoFuture>::IntoFuture>;
 
 /// Puts messages in order, many at once, as a program does that wants to be fast.
 struct OrderedSink<'a> {
     channel: &'a TotalOrder,
-    on_their_way: FuturesUnordered<OnItsWay<'a>>,
+    in_flight: FuturesUnordered<InFlight<'a>>,
     most: usize,
 }
 
@@ -170,22 +170,22 @@ impl<'a> OrderedSink<'a> {
     fn new(channel: &'a TotalOrder, size: usize) -> Self {
         OrderedSink {
             channel,
-            on_their_way: FuturesUnordered::new(),
-            most: (ON_THEIR_WAY_BYTES / (size + 1)).clamp(16, ON_THEIR_WAY_MAX),
+            in_flight: FuturesUnordered::new(),
+            most: (IN_FLIGHT_BYTES / (size + 1)).clamp(16, IN_FLIGHT_MAX),
         }
     }
 }
 
 impl Sink for OrderedSink<'_> {
     async fn send(&mut self, payload: Bytes) -> Result<(), Failure> {
-        while self.on_their_way.len() >= self.most {
-            ended(self.on_their_way.next().await)?;
+        while self.in_flight.len() >= self.most {
+            ended(self.in_flight.next().await)?;
         }
         // A turn that tokio cuts short would start later messages before earlier ones.
         let sending = unconstrained(self.channel.multicast(payload).into_future());
-        self.on_their_way.push(sending);
+        self.in_flight.push(sending);
         // Nothing is sent before it is looked at.
-        while let Some(Some(sent)) = self.on_their_way.next().now_or_never() {
+        while let Some(Some(sent)) = self.in_flight.next().now_or_never() {
             ended(Some(sent))?;
         }
         Ok(())
@@ -196,7 +196,7 @@ impl Sink for OrderedSink<'_> {
     }
 
     async fn settle(&mut self) -> Result<(), Failure> {
-        while let Some(sent) = self.on_their_way.next().await {
+        while let Some(sent) = self.in_flight.next().await {
             ended(Some(sent))?;
         }
         Ok(())
@@ -212,9 +212,9 @@ fn ended(sent: Option<Result<OrderedReceipt, SendError>>) -> Result<(), Failure>
 
 /// How many messages are sent before the clock is looked at.
 const SENT_BETWEEN_LOOKS: u64 = 64;
-/// So many messages are on their way at once at most, and so many bytes: two batches, as the library makes them.
-const ON_THEIR_WAY_MAX: usize = 8_192;
-const ON_THEIR_WAY_BYTES: usize = 512 << 10;
+/// The most messages and bytes in flight: two batches, as the library makes them.
+const IN_FLIGHT_MAX: usize = 8_192;
+const IN_FLIGHT_BYTES: usize = 512 << 10;
 /// How long the electors may take to agree on a leader.
 const LED_WITHIN: Duration = Duration::from_secs(30);
 const LOOK_EVERY: Duration = Duration::from_millis(20);

@@ -40,7 +40,7 @@ impl Usage {
     }
 }
 
-/// What the loopback device has carried since the machine started, whoever sent it.
+/// What the loopback device has carried since the machine started, from all processes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Traffic {
     pub(crate) bytes: u64,

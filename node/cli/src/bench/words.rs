@@ -48,7 +48,7 @@ pub(crate) enum Part {
     Sender,
 }
 
-/// What lets the processes talk to each other and nobody else to them.
+/// The credentials that admit the benchmark's processes and no others.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) enum Access {
     /// A mesh secret.

@@ -86,13 +86,13 @@ struct Actor {
     name: String,
     node: Node,
     journal: Arc<Mutex<Journal>>,
-    held: BTreeMap<String, Holding>,
+    held: BTreeMap<String, Registration>,
     sent: BTreeMap<String, Arc<AtomicU64>>,
     stop: watch::Sender<bool>,
 }
 
 /// A role that it holds.
-struct Holding {
+struct Registration {
     give_up: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
@@ -166,16 +166,17 @@ impl Actor {
         let (give_up, given_up) = oneshot::channel();
         let (name, journal) = (self.name.clone(), Arc::clone(&self.journal));
         let task = tokio::spawn(hold(inbox, given_up, name, journal));
-        self.held.insert(role.clone(), Holding { give_up, task });
+        self.held
+            .insert(role.clone(), Registration { give_up, task });
         report(&Report::TakenUp { role });
         Ok(())
     }
 
     async fn drop_role(&mut self, role: String) -> Result<(), String> {
-        let holding = self.held.remove(&role).ok_or("the role is not held")?;
+        let registration = self.held.remove(&role).ok_or("the role is not held")?;
         // The task ends by itself when the node is closed.
-        let _ = holding.give_up.send(());
-        holding.task.await.map_err(|error| error.to_string())?;
+        let _ = registration.give_up.send(());
+        registration.task.await.map_err(|error| error.to_string())?;
         report(&Report::Dropped { role });
         Ok(())
     }
@@ -244,7 +245,7 @@ impl Actor {
     }
 }
 
-/// Writes down what comes to a role, and answers questions, until the role is to be given up.
+/// Records the messages to a role, and answers requests, until the role is to be given up.
 async fn hold(
     mut inbox: Inbox,
     given_up: oneshot::Receiver<()>,
@@ -270,7 +271,7 @@ async fn hold(
                 InboxItem::Message(message) if message.is_request() => {
                     let question = String::from_utf8_lossy(message.payload());
                     let answer = format!("{name} heard {question:?}");
-                    // Whoever asked may be gone; that needs no answer.
+                    // The caller may be gone, and then needs no answer.
                     let _ = message.reply(answer).await;
                 }
                 InboxItem::Message(message) => lock(&journal).deliver(&message),

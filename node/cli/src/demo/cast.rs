@@ -56,7 +56,7 @@ enum Heard {
 }
 
 impl Cast {
-    /// Nobody so far; every process will log what this filter lets through.
+    /// An empty cast; every process will log what this filter lets through.
     pub(crate) fn new(secret: &MeshSecret, log: &'static str) -> Self {
         let (heard_from, heard) = mpsc::channel(1_024);
         Cast {
@@ -324,7 +324,7 @@ async fn hear(index: usize, stdout: ChildStdout, heard: mpsc::Sender<(usize, Hea
             return;
         }
     }
-    // Nobody listens any more when the demo is over.
+    // The receiver is gone when the demo is over.
     let _ = heard.send((index, Heard::Ended)).await;
 }
 

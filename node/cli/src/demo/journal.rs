@@ -153,7 +153,7 @@ fn check(role: &str, origin: &str, number: u64) -> u64 {
     hasher.finish()
 }
 
-/// So many payloads that nobody sent are kept for show.
+/// The most payloads that no node sent that are kept for display.
 const STRANGE_MAX: usize = 3;
 
 #[cfg(test)]

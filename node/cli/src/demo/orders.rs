@@ -114,7 +114,7 @@ pub(crate) enum Report {
         /// How many holders the last message was lost to.
         lost: usize,
     },
-    /// A question has been answered, or not.
+    /// A request has been answered, or not.
     Answers {
         /// The answers.
         answers: Vec<Answer>,

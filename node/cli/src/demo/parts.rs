@@ -43,7 +43,7 @@ pub(crate) fn names(indices: &[usize]) -> String {
 
 /// The role that two nodes send to at once.
 pub(crate) const FEED: &str = "feed";
-/// The role that answers questions.
+/// The role that answers requests.
 pub(crate) const ORACLE: &str = "oracle";
 /// The role that moves.
 pub(crate) const LEDGER: &str = "ledger";

@@ -31,7 +31,7 @@ pub(crate) struct Story<'a> {
 }
 
 impl Story<'_> {
-    /// Plays all acts; gives what is to be judged, and the promises that were judged on the way.
+    /// Plays all acts; returns the evidence to be judged, and the promises that were already judged during the acts.
     pub(crate) async fn play(mut self) -> Result<(Evidence, Vec<Promise>), Failure> {
         self.start().await?;
         self.spread_roles().await?;

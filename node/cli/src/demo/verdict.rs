@@ -10,7 +10,7 @@ use crate::human;
 pub(crate) struct Evidence {
     /// What was sent.
     pub(crate) flows: Vec<Flow>,
-    /// What each node that lives to the end delivered.
+    /// What each surviving node delivered.
     pub(crate) journals: Vec<NodeJournal>,
 }
 
@@ -152,7 +152,7 @@ fn order(evidence: &Evidence) -> Promise {
     }
 }
 
-/// What a sender that lives sent came to every holder.
+/// Every message of a surviving sender reached every holder.
 fn validity(evidence: &Evidence) -> Promise {
     let mut broken = Vec::new();
     let mut senders = BTreeSet::new();
@@ -358,11 +358,13 @@ mod tests {
         );
     }
 
+    /// A change that replaces the delivered runs of an entry.
+    fn runs(runs: &'static [(u64, u64)]) -> impl Fn(&mut JournalEntry) {
+        move |entry| entry.runs = runs.to_vec()
+    }
+
     #[test]
     fn every_broken_promise_is_named_with_its_place() {
-        let runs = |runs: &'static [(u64, u64)]| {
-            move |entry: &mut JournalEntry| entry.runs = runs.to_vec()
-        };
         check(
             0,
             runs(&[(1, 3), (5, 9)]),

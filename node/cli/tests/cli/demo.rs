@@ -112,7 +112,7 @@ fn a_broken_promise_is_found_and_named() {
 }
 
 #[test]
-fn nobody_is_left_when_it_is_interrupted() {
+fn no_process_is_left_when_it_is_interrupted() {
     let place = Place::new();
     let (mut demo, pids) = start_demo(&place);
     assert!(pids.iter().all(|&pid| is_running(pid)));
@@ -122,7 +122,7 @@ fn nobody_is_left_when_it_is_interrupted() {
 }
 
 #[test]
-fn nobody_is_left_when_it_is_killed() {
+fn no_process_is_left_when_it_is_killed() {
     let place = Place::new();
     let (mut demo, pids) = start_demo(&place);
     demo.signal(Signal::SIGKILL);

@@ -133,7 +133,7 @@ fn two_listeners_print_the_lines_of_two_senders_in_the_same_order() {
         "{positions:?}"
     );
 
-    // Nobody has to hold the role.
+    // The role needs no holder.
     let human = place.visit(&seed, &["send", "nobody's", "add 5", "--total-order"]);
     let expected = "1 message to nobody's, in order, at @";
     assert!(human.stdout.starts_with(expected), "{human:?}");

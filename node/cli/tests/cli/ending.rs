@@ -1,4 +1,4 @@
-//! How commands end: by a signal, with their reader, and when nobody can read them.
+//! How commands end: by a signal, with their reader, and when their output is not read.
 
 use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
@@ -60,7 +60,7 @@ fn a_second_signal_stops_at_once() {
     let (_node, seed) = place.start_mesh();
     let mut command = place.command(&["listen", "chat", "--seed", &seed, "--profile", "local"]);
     command.args(["--listen", "127.0.0.1:0", "--secret-file", "mesh.secret"]);
-    // Nobody reads its output: once the pipe is full, it cannot leave in good order.
+    // Its output is not read: once the pipe is full, it cannot leave in good order.
     let mut stuck = command.stdout(Stdio::piped()).spawn().unwrap();
     let input = "a line that fills the pipe\n".repeat(10_000);
     let sent = place.visit_with_input(&seed, &["send", "chat", "--timeout", "1s"], &input);
@@ -93,7 +93,7 @@ fn a_closed_output_ends_quietly() {
     stdout.read_line(&mut line).unwrap();
     assert!(line.starts_with("chat is held by"), "{line}");
     drop(stdout);
-    // Before anybody sends what would be taken for nobody.
+    // It ends before any message arrives that it would acknowledge without showing.
     wait_within(&mut child, PATIENCE);
     let ended = child.wait_with_output().unwrap();
     assert_eq!(ended.status.code(), Some(0), "{ended:?}");

@@ -166,7 +166,7 @@ fn programs_hold_roles_and_send_to_them() {
     ));
     assert_eq!(stranger.next("skipped").1["events"], Value::Null);
 
-    // What came for one while nobody was there is for the next one, who may be new.
+    // An anycast that arrives while there is no reader goes to the next reader, which may be a different one.
     drop((other, back, stranger));
     eventually("all readers are gone", || {
         served.figure("rolecast_http_readers") == 0.0

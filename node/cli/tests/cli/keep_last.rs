@@ -63,7 +63,7 @@ fn lines_that_later_ones_replaced_are_counted() {
     let mut command = place.command(&["listen", "readings", "--json", "--seed", &seed]);
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
     command.args(["--secret-file", "mesh.secret"]);
-    // Once the pipe is full, it takes nothing more until somebody reads.
+    // Once the pipe is full, the listener takes nothing more until the test reads.
     let mut slow = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut shown = BufReader::new(slow.stdout.take().unwrap()).lines();
     assert!(shown.next().unwrap().unwrap().contains("started"));

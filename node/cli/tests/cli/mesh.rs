@@ -200,7 +200,7 @@ fn broadcasts_reach_nodes_and_who_listens_to_everything() {
     for receiver in [&node, &listener] {
         assert_eq!(receiver.event("message")["payload"], "hear this");
     }
-    // The node that sends is a member for a moment too, and nobody reads there.
+    // The sending node is a member for a moment too, but has no reader.
     let receipt = &sent.objects()[0];
     assert_eq!(
         (&receipt["holders"], &receipt["acknowledged"]),
@@ -244,7 +244,7 @@ fn requests_are_answered_by_text_and_by_command() {
 }
 
 #[test]
-fn a_question_without_an_answer_says_so_in_one_object() {
+fn a_request_without_an_answer_says_so_in_one_object() {
     let place = Place::new();
     let (_node, seed) = place.start_mesh();
     let failing = place.start(&[
@@ -285,13 +285,13 @@ fn a_question_without_an_answer_says_so_in_one_object() {
 }
 
 #[test]
-fn a_command_ends_with_all_that_it_started_when_nobody_waits_for_it() {
+fn a_command_ends_with_all_that_it_started_when_the_caller_stops_waiting() {
     let place = Place::new();
     let (_node, seed) = place.start_mesh();
     let pipe = place.path("pipe");
     let made = Command::new("mkfifo").arg(&pipe).status().unwrap();
     assert!(made.success());
-    // The shell's child, and nobody else, holds the writing end.
+    // Only the shell's child holds the writing end.
     let command = "sleep 1000 > pipe & wait";
     let mut slow = place.start_listener(&seed, &["slow", "--reply-with", command]);
     let ask = |timeout: &str| {
@@ -360,7 +360,7 @@ fn an_interrupted_sender_says_what_it_has_sent() {
 }
 
 #[test]
-fn nobody_takes_the_key_of_a_node_that_runs() {
+fn no_process_takes_the_key_of_a_running_node() {
     let place = Place::new();
     let (_node, seed) = place.start_mesh();
     let mut node = place.start(&["node", "--listen", "127.0.0.1:0", "--state-dir", "state"]);
@@ -375,7 +375,7 @@ fn nobody_takes_the_key_of_a_node_that_runs() {
 }
 
 #[test]
-fn a_question_to_all_says_who_did_not_answer() {
+fn a_request_to_all_names_the_holders_that_did_not_answer() {
     let place = Place::new();
     let (_node, seed) = place.start_mesh();
     let _one = place.start_listener(&seed, &["work", "--reply", "one"]);
@@ -486,7 +486,7 @@ fn another_mesh_is_not_joined() {
 }
 
 #[test]
-fn a_visitor_whom_nobody_answers_is_told_so() {
+fn a_visitor_reports_that_no_seed_answers() {
     let place = Place::new();
     let free = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let addr = free.local_addr().unwrap().to_string();

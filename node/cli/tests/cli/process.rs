@@ -264,7 +264,7 @@ impl Drop for Running {
 
 /// Lets commands be interrupted though the tests themselves run in the background of a script.
 ///
-/// There SIGINT is ignored, and so in whatever is started; a signal that somebody minds is what it always is in another program.
+/// There SIGINT is ignored, and child processes inherit that; a signal with a handler is reset to its default in a child.
 fn mind_interrupts() {
     static MINDED: OnceLock<()> = OnceLock::new();
     MINDED.get_or_init(|| {

@@ -61,7 +61,7 @@ fn who_began_last_may_end_first() {
     }
 }
 
-/// More than is on its way before a listener takes some of it.
+/// More than can be in flight before a listener takes some of it.
 const LONG: usize = 12 << 20;
 
 /// A sender whose input goes on.
@@ -98,7 +98,7 @@ impl Feed {
 }
 
 #[test]
-fn nobody_waits_for_a_sender_that_says_nothing_more() {
+fn a_listener_does_not_wait_for_a_sender_that_has_stalled() {
     let place = Place::new();
     let (_node, seed) = place.start_mesh();
     let listener = start_raw_listener(&place, &seed, &["jobs"]);

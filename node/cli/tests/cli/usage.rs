@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use crate::process::Place;
 
-/// An address where nobody answers.
+/// An address at which no node listens.
 const NOWHERE: &str = "127.0.0.1:1";
 
 #[test]
@@ -178,7 +178,7 @@ fn unknown_keys_of_a_configuration_are_named() {
 }
 
 #[test]
-fn nobody_takes_the_place_of_the_node_of_a_configuration_file() {
+fn no_command_takes_the_place_of_the_node_of_a_configuration_file() {
     let place = Place::new();
     let certificate = "ca = \"ca.pem\"\ncert = \"node.pem\"\nkey = \"node.key\"\n";
     place.write("node.toml", certificate);
@@ -250,7 +250,7 @@ fn a_secret_may_have_been_saved_by_an_editor_or_a_script() {
 }
 
 #[test]
-fn a_secret_that_everybody_can_read_is_warned_of() {
+fn a_world_readable_secret_is_warned_of() {
     let place = Place::new();
     let members = || {
         place.run(&[
@@ -332,7 +332,7 @@ fn flags_go_over_the_environment_over_the_file() {
     let place = Place::new();
     place.write(
         "node.toml",
-        // Nobody can know the port of this node, so that nobody looks for it there.
+        // The port of this node is not known in advance, so it is not used as a seed.
         "listen = \"127.0.0.1:0\"\nseeds = [\"127.0.0.1:3\"]\nsecret-file = \"mesh.secret\"\n",
     );
     let members = |flags: &[&str], variable: Option<&str>| {

@@ -75,7 +75,7 @@ fn compare() -> ExitCode {
     match strayed {
         false => ExitCode::SUCCESS,
         true => fail(
-            "if that is meant, keep it: cargo run --release -p rolecast-tests --bin instructions -- --update",
+            "if that is intended, keep it: cargo run --release -p rolecast-tests --bin instructions -- --update",
         ),
     }
 }

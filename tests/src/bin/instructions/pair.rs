@@ -17,7 +17,7 @@ pub(crate) struct Pair {
     holder: Engine,
     flow: FlowId,
     builder: BatchBuilder,
-    /// What is on its way to each.
+    /// The inputs in flight to each engine.
     to_sender: VecDeque<Input>,
     to_holder: VecDeque<Input>,
     taken: u64,
@@ -68,7 +68,7 @@ impl Pair {
         assert_eq!(self.taken, before + u64::from(messages));
     }
 
-    /// Carries everything to where it is meant, until nothing is on its way.
+    /// Delivers inputs to both engines until nothing is in flight.
     fn settle(&mut self) {
         self.to_sender.push_back(Input::Timeout);
         self.to_holder.push_back(Input::Timeout);
@@ -117,7 +117,7 @@ fn take_in(engine: &mut Engine, now: Time, inputs: VecDeque<Input>) -> Drained {
     drained
 }
 
-/// Does what a driver and a program do: what is to be sent is on its way at once, and what is delivered is taken at once.
+/// Acts as driver and program: frames are sent at once, and deliveries are taken at once.
 fn drain(engine: &mut Engine, now: Time) -> Drained {
     let mut drained = Drained::default();
     while let Some(output) = engine.poll_output() {
@@ -160,7 +160,7 @@ fn drain(engine: &mut Engine, now: Time) -> Drained {
                 engine.handle(now, Input::Consumed { ticket });
             }
             Output::Close { reason, .. } => panic!("the link is closed: {reason:?}"),
-            // There is one link, and nobody who listens.
+            // There is one link, and no consumer of events.
             Output::Dial { .. } | Output::Deliver { .. } | Output::Event(_) => {}
         }
     }

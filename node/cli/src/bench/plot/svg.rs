@@ -65,7 +65,7 @@ impl Canvas {
         ));
     }
 
-    /// A point, and what is said of it to whoever points at it.
+    /// A point with a tooltip.
     pub(super) fn point(&mut self, (x, y): (f64, f64), radius: f64, class: &str, said: &str) {
         self.element(format_args!(
             r#"<circle cx="{x:.1}" cy="{y:.1}" r="{radius}" class="{class}"><title>{said}</title></circle>"#

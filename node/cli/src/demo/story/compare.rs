@@ -42,7 +42,7 @@ impl Story<'_> {
                 )?;
                 return Ok(evidence);
             }
-            // What is still on its way between survivors takes a moment.
+            // Messages in flight between survivors take a moment.
             sleep(COMPARE_AGAIN).await;
         }
     }

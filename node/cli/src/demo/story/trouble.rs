@@ -1,4 +1,4 @@
-//! A role moves and a sender dies, both while messages are on their way.
+//! A role moves and a sender dies, both while messages are in flight.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -15,7 +15,7 @@ use crate::failure::Failure;
 use crate::human;
 
 impl Story<'_> {
-    /// A role moves from one node to another while messages to it are on their way.
+    /// A role moves from one node to another while messages to it are in flight.
     pub(super) async fn move_role(&mut self) -> Result<Flow, Failure> {
         let (sender, from, to) = (self.parts.sender, FIRST_LEDGER, SECOND_LEDGER);
         self.send(sender, LEDGER, None, Some(PACE_PER_S)).await?;

@@ -1,4 +1,4 @@
-//! A node has several lives, one after the other.
+//! A node has several incarnations, one after the other.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use crate::net::{Net, Setup, addr, id};
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn a_quick_restart_replaces_the_former_life() {
+fn a_quick_restart_replaces_the_former_incarnation() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 5);
         let since = net.now;
@@ -45,9 +45,9 @@ fn a_late_restart_joins_anew() {
     assert_eq!(net.seen(since, joined).len(), 4);
 }
 
-/// A clock that went back gives a lower epoch: the node goes on behind the life that the mesh remembers.
+/// A clock that went back gives a lower epoch: the node continues after the incarnation that the mesh remembers.
 #[test]
-fn a_restart_with_a_lower_epoch_overtakes_a_dead_later_life() {
+fn a_restart_with_a_lower_epoch_overtakes_a_dead_later_incarnation() {
     let mut net = Net::joined(Setup::new(1, Profile::Local), 5);
     net.crash(3);
     net.start(3, 9, &[0]);
@@ -71,7 +71,7 @@ fn a_restart_with_a_lower_epoch_overtakes_a_dead_later_life() {
 }
 
 #[test]
-fn a_node_that_slept_too_long_comes_back_in_a_new_life_with_its_roles() {
+fn a_node_that_slept_too_long_comes_back_in_another_incarnation_with_its_roles() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Local), 5);
         let role = RoleName::new("db:master").expect("a good name");
@@ -90,12 +90,12 @@ fn a_node_that_slept_too_long_comes_back_in_a_new_life_with_its_roles() {
         println!("back after a long sleep: {took:?}");
         let renewed = |event: &Event| matches!(event, Event::Renewed(_));
         let renewals: Vec<usize> = net.seen(since, renewed).iter().map(|seen| seen.1).collect();
-        assert_eq!(renewals, [2], "seed {seed}: only who slept renews");
+        assert_eq!(renewals, [2], "seed {seed}: only the sleeper renews");
         let others = |event: &Event| matches!(event, Event::Down(_));
         assert_eq!(
             net.seen(since, others),
             [],
-            "seed {seed}: who slept blames nobody"
+            "seed {seed}: the sleeper declares no peer down"
         );
         assert_eq!(net.view(2).record().identity.epoch, Epoch(2));
         let seen = net.view(0).member(id(2)).expect("it is a member again");
@@ -106,7 +106,7 @@ fn a_node_that_slept_too_long_comes_back_in_a_new_life_with_its_roles() {
 }
 
 #[test]
-fn a_short_stop_harms_nobody() {
+fn a_short_stop_harms_no_node() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 5);
         let since = net.now;
@@ -131,9 +131,9 @@ fn a_short_stop_harms_nobody() {
     }
 }
 
-/// Who suspects others when it is stopped has to hear them out when it goes on.
+/// A node that is stopped while it suspects others has to wait for their answers when it resumes.
 #[test]
-fn a_node_that_sleeps_on_its_suspicions_kills_nobody() {
+fn a_node_that_sleeps_on_its_suspicions_declares_no_peer_down() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 5);
         let since = net.now;
@@ -172,7 +172,7 @@ fn of_two_processes_with_one_key_the_earlier_stops() {
             matches!(event, Event::Superseded(by) if by.id == id(3) && by.epoch == Epoch(7))
         });
         assert_eq!(superseded.len(), 1, "seed {seed}");
-        assert_eq!(superseded[0].1, net.ghost());
+        assert_eq!(superseded[0].1, net.displaced());
         assert!(net.all_know_all(), "seed {seed}");
         assert_eq!(
             net.view(0).member(id(3)).map(|m| m.record.identity.epoch),
@@ -185,7 +185,7 @@ fn of_two_processes_with_one_key_the_earlier_stops() {
 
 /// Two copies of one state directory that were started at once: nothing but the address tells the two apart.
 #[test]
-fn of_two_processes_in_one_life_one_goes_on_in_another() {
+fn of_two_processes_with_one_epoch_one_goes_on_with_another() {
     for seed in 0..10 {
         let mut net = Net::joined(Setup::new(seed, Profile::Local), 5);
         let since = net.now;
