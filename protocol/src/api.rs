@@ -252,7 +252,7 @@ pub(crate) enum TicketKind {
 /// let node = NodeId::from_bytes([7; 32]);
 /// let (former, present) = (Origin { node, epoch: Epoch(1) }, Origin { node, epoch: Epoch(2) });
 /// assert_eq!(former.node, present.node);
-/// assert_ne!(former, present, "another life owes nothing to the former one");
+/// assert_ne!(former, present, "each incarnation is a separate origin");
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {

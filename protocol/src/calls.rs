@@ -274,13 +274,6 @@ impl Calls {
     }
 }
 
-/// How many nodes' counters are kept before they are pruned. A counter at 0 is kept until then, because it is likely to be used again.
-const NODE_COUNTERS_MAX: usize = 1_024;
-/// How long a node counts as hanging after a call to it timed out.
-const TIMEOUT_PENALTY: Duration = Duration::from_secs(10);
-/// The most roles whose round-robin position is remembered.
-const ROUND_ROBIN_MAX: usize = 4_096;
-
 /// The weight of a node for a key: rendezvous hashing takes the node with the greatest (Thaler, Ravishankar: "Using Name-Based Mappings to Increase Hit Rates", 1998).
 fn weight(key: &[u8], node: &NodeId) -> u64 {
     let mut hasher = SipHasher13::new();
@@ -312,12 +305,6 @@ pub(crate) enum RequestLocation {
     /// The application has taken the request, or may have.
     Application,
 }
-
-/// The most requests that are remembered as cancelled before delivery.
-const WITHDRAWN_MAX: usize = 4_096;
-
-/// The most pending requests of one caller while its session has no room for answers.
-const OPEN_WITHOUT_ROOM_MAX: usize = 256;
 
 impl PendingRequests {
     /// Records a delivered request.
@@ -454,6 +441,17 @@ impl PendingRequests {
         self.full.remove(&node)
     }
 }
+
+/// How many nodes' counters are kept before they are pruned. A counter at 0 is kept until then, because it is likely to be used again.
+const NODE_COUNTERS_MAX: usize = 1_024;
+/// How long a node counts as hanging after a call to it timed out.
+const TIMEOUT_PENALTY: Duration = Duration::from_secs(10);
+/// The most roles whose round-robin position is remembered.
+const ROUND_ROBIN_MAX: usize = 4_096;
+/// The most requests that are remembered as cancelled before delivery.
+const WITHDRAWN_MAX: usize = 4_096;
+/// The most pending requests of one caller while its session has no room for answers.
+const OPEN_WITHOUT_ROOM_MAX: usize = 256;
 
 #[cfg(test)]
 mod calls_tests {

@@ -1,30 +1,21 @@
-//! What every part of the engine stands on: this node, its view of the mesh, its links, and the queues of what it has to say.
+//! The state that all parts of the engine share: this node's identity, its view of the mesh, its links, and the queues of outputs and notices.
 
-use crate::api::Delivery;
-use crate::api::Event;
-use crate::api::FlowId;
-use crate::api::InboxId;
-use crate::api::LagReason;
-use crate::api::Lagged;
-use crate::api::LargeEnd;
-use crate::api::Origin;
-use crate::api::Output;
-use crate::api::ReplyTo;
-use crate::api::Seq;
-use crate::api::Started;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use rand::rngs::ChaCha8Rng;
+use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
+
 use crate::api::config::Limits;
+use crate::api::{
+    Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Output, ReplyTo, Seq,
+    Started,
+};
 use crate::canary::planted;
-use crate::group::Group;
-use crate::group::is_over;
+use crate::group::{Group, is_over};
 use crate::link::stream::{Cargo, OutFrame};
 use crate::link::{LinkLayer, Links};
 use crate::wire::FlowKey;
-use rand::rngs::ChaCha8Rng;
-use rolecast_membership::Epoch;
-use rolecast_membership::NodeId;
-use rolecast_membership::{Identity, Membership, Time};
-use std::collections::VecDeque;
-use std::time::Duration;
 
 /// The state that all parts of the engine share.
 ///
@@ -33,7 +24,7 @@ pub(crate) struct Context {
     pub(crate) me: Identity,
     pub(crate) limits: Limits,
     pub(crate) rng: ChaCha8Rng,
-    pub(crate) lifecycle: FinishedRanges,
+    pub(crate) lifecycle: Lifecycle,
     pub(crate) group: Group,
     pub(crate) links: Links,
     /// What the driver has to carry out.
@@ -70,7 +61,7 @@ pub(crate) enum Notice {
 
 /// The time of the next tick, and the progress of a shutdown.
 #[derive(Debug)]
-pub(crate) struct FinishedRanges {
+pub(crate) struct Lifecycle {
     /// When the next tick runs the periodic work that has no deadline of its own.
     pub(crate) tick_at: Time,
     pub(crate) draining: bool,
@@ -78,9 +69,6 @@ pub(crate) struct FinishedRanges {
     pub(crate) stopping: bool,
     pub(crate) drained: bool,
 }
-
-/// The interval of the periodic work that has no deadline of its own.
-pub(crate) const TICK: Duration = Duration::from_millis(500);
 
 impl Context {
     pub(crate) fn new(
@@ -95,7 +83,7 @@ impl Context {
             links: Links::new(limits.link_bytes_max),
             limits,
             rng,
-            lifecycle: FinishedRanges {
+            lifecycle: Lifecycle {
                 tick_at: now + TICK,
                 draining: false,
                 stopping: false,
@@ -236,3 +224,6 @@ impl Context {
         self.deliver(inbox, Delivery::Lagged(lagged));
     }
 }
+
+/// The interval of the periodic work that has no deadline of its own.
+pub(crate) const TICK: Duration = Duration::from_millis(500);

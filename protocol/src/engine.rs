@@ -34,11 +34,7 @@ use crate::calls::{Calls, RequestLocation};
 use crate::context::{Context, Notice, TICK};
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
-use crate::repair::Repair;
-use crate::repair::missing::cut_short_orphans;
-use crate::repair::missing::forget_dead_flows;
-use crate::repair::missing::give_up_missing;
-use crate::repair::missing::notify_lagging;
+use crate::repair::{self, Repair};
 use crate::sender::Sender;
 
 /// What one node does with messages.
@@ -55,9 +51,6 @@ pub struct Engine {
     ordering: Ordering,
     repair: Repair,
 }
-
-/// The largest capacity that the output queue keeps while it is empty.
-const OUTPUT_CAPACITY_MAX: usize = 256;
 
 impl fmt::Debug for Engine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -193,30 +186,28 @@ impl Engine {
     }
 
     fn on_timeout(&mut self, now: Time) {
-        if self
-            .cx
-            .group
-            .membership
-            .poll_timeout()
-            .is_some_and(|at| at <= now)
-        {
-            self.cx
-                .group
-                .membership
-                .handle(now, rolecast_membership::Input::Timeout);
+        let membership = &mut self.cx.group.membership;
+        if membership.poll_timeout().is_some_and(|at| at <= now) {
+            membership.handle(now, rolecast_membership::Input::Timeout);
             self.finish_step(now);
         }
         self.calls.expire_calls(&mut self.cx, now);
         self.route_notices(now);
-        self.receiver.send_due_acks(&mut self.cx, now);
-        if self.repair.digests.at().is_some_and(|at| at <= now) {
-            self.repair
-                .send_due_digests(&mut self.cx, &mut self.sender, &mut self.receiver, now);
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            repair,
+            ..
+        } = self;
+        receiver.send_due_acks(cx, now);
+        if repair.digests.at().is_some_and(|at| at <= now) {
+            repair.send_due_digests(cx, sender, receiver, now);
         }
-        self.ordering
-            .send_due_reports(&mut self.cx, &mut self.sender, &mut self.receiver, now);
-        self.sender.send_due_watermarks(&mut self.cx, now);
-        self.sender.evict_slow(&mut self.cx, now);
+        ordering.send_due_reports(cx, sender, receiver, now);
+        sender.send_due_watermarks(cx, now);
+        sender.evict_slow(cx, now);
         self.route_notices(now);
         if self.cx.lifecycle.tick_at <= now && self.needs_tick() {
             self.cx.lifecycle.tick_at = now + TICK;
@@ -241,36 +232,23 @@ impl Engine {
     /// Runs the periodic work that has no deadline of its own.
     fn tick(&mut self, now: Time) {
         self.cx.link_layer().maintain_routes(now);
-        self.cx.link_layer().release_stuck_relays();
+        self.cx.link_layer().release_stuck_forwarded();
         self.route_notices(now);
         self.release_known(now);
         self.receiver.tick_quarantine(&mut self.cx, now);
         self.route_notices(now);
-        self.ordering
-            .tick_safety(&mut self.cx, &mut self.sender, &mut self.receiver, now);
-        self.ordering
-            .tick_causality(&mut self.cx, &self.sender, &mut self.receiver, now);
-        give_up_missing(
-            &mut self.cx,
-            &mut self.sender,
-            &mut self.receiver,
-            &mut self.ordering,
-            now,
-        );
-        cut_short_orphans(&mut self.cx, &mut self.receiver, now);
-        forget_dead_flows(
-            &mut self.cx,
-            &mut self.sender,
-            &mut self.receiver,
-            &mut self.ordering,
-            now,
-        );
-        self.sender.end_leaving(&mut self.cx, now);
-        notify_lagging(&mut self.cx, &mut self.receiver);
-        self.receiver.report_unreported(&mut self.cx);
-        self.receiver.forget_finished(&mut self.cx, now);
-        self.receiver.bound_flows();
-        self.receiver.count_announced();
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            ..
+        } = self;
+        ordering.tick(cx, sender, receiver, now);
+        repair::missing::tick(cx, sender, receiver, ordering, now);
+        sender.end_leaving(cx, now);
+        repair::missing::notify_lagging(cx, receiver);
+        receiver.tick(cx, now);
         self.expire_unconfirmed_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
         self.finish_step(now);
@@ -282,25 +260,23 @@ impl Engine {
     /// Passes the notices that parts have left to the parts that they concern.
     fn route_notices(&mut self, now: Time) {
         while let Some(notice) = self.cx.notices.pop_front() {
+            let Engine {
+                cx,
+                sender,
+                receiver,
+                calls,
+                ordering,
+                repair,
+                ..
+            } = self;
             match notice {
-                Notice::Queued(node) => self.receiver.piggyback_acks(&mut self.cx, node),
+                Notice::Queued(node) => receiver.piggyback_acks(cx, node),
                 Notice::Acked(peer, cargo) => self.on_frames_acked(now, peer, cargo),
-                Notice::Released { key, upto } => {
-                    self.receiver.on_relayed(&mut self.cx, now, key, upto);
-                }
-                Notice::Dropped(frame) => {
-                    self.repair
-                        .on_dropped(&self.cx, &mut self.sender, &mut self.receiver, frame)
-                }
+                Notice::Released { key, upto } => receiver.on_forward_acked(cx, now, key, upto),
+                Notice::Dropped(frame) => repair.on_dropped(cx, receiver, frame),
                 Notice::Resumed(node, epoch) => {
-                    self.receiver.repeat_acks(&mut self.cx, node, epoch);
-                    self.repair.digest_to(
-                        &self.cx,
-                        &mut self.sender,
-                        &mut self.receiver,
-                        now,
-                        node,
-                    );
+                    receiver.repeat_acks(cx, node, epoch);
+                    repair.digest_to(cx, sender, receiver, now, node);
                 }
                 Notice::IncarnationsEnded {
                     node,
@@ -309,26 +285,15 @@ impl Engine {
                 } => self.on_incarnation_ended(now, node, before, unacked),
                 // The engine is not told when the application takes part of a batch, so these requests count as taken.
                 Notice::Requested(to) => {
-                    self.calls
-                        .on_request_delivered(&mut self.cx, to, RequestLocation::Application);
+                    calls.on_request_delivered(cx, to, RequestLocation::Application);
                 }
                 Notice::Readmitted(key) => {
-                    self.ordering.follow_safety(
-                        &mut self.cx,
-                        &mut self.sender,
-                        &mut self.receiver,
-                        now,
-                        key,
-                    );
-                    self.ordering.follow_causality(
-                        &mut self.cx,
-                        &self.sender,
-                        &mut self.receiver,
-                        now,
-                        key,
-                    );
+                    ordering.on_readmitted(cx, sender, receiver, now, key);
                 }
             }
         }
     }
 }
+
+/// The largest capacity that the output queue keeps while it is empty.
+const OUTPUT_CAPACITY_MAX: usize = 256;

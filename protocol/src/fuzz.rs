@@ -19,7 +19,7 @@ use crate::fuzz::watch::Watch;
 use crate::wire::batch::Batch;
 use crate::wire::{Control, DataHead, decode_control, decode_data, encode_control, encode_head};
 
-/// Reads bytes, and checks that no more is allocated for them than they can stand for.
+/// Decodes bytes, and checks that the allocations stay in proportion to their length.
 fn measured(bytes: &[u8], read: impl FnOnce()) {
     let used = allocation_counter::measure(read);
     let most = BYTES_FOR_EACH * bytes.len() + BYTES_IN_ANY_CASE;
@@ -83,7 +83,7 @@ fn batches() {
         });
 }
 
-/// An engine with flows, inboxes and calls of its own, honest peers, and one that says whatever the input says, in its own name and in that of another member.
+/// An engine with flows, inboxes and calls of its own, honest peers, and one peer that sends frames drawn from the input, in its own name and in that of another member.
 #[test]
 fn engine() {
     let scripts = bolero::produce::<Vec<u8>>()
@@ -112,23 +112,23 @@ fn engine() {
     );
 }
 
-/// A frame relayed within a frame relayed, and so on, would be read on a stack that ends somewhere.
+/// Nested relayed frames would be decoded recursively, and could overflow the stack.
 #[test]
 fn a_relayed_frame_within_another_is_refused_however_its_tag_is_written() {
     assert!(!Mesh::new().hears_on_after_nesting());
 }
 
-/// A way of a life that nobody knows would be later than every one of those that the member opens.
+/// A route of an unknown incarnation would otherwise supersede every route that the real member opens.
 #[test]
-fn a_route_in_a_incarnation_that_is_not_known_shuts_nobody_out() {
+fn a_route_of_an_unknown_incarnation_does_not_shut_the_member_out() {
     assert!(Mesh::new().hears_far_after_another_incarnation());
 }
 
-/// So many inputs are tried by a plain `cargo test`.
+/// How many inputs a plain `cargo test` tries.
 const ITERATIONS: usize = 2_000;
 /// Some hundred frames.
 const SCRIPT_BYTES_MAX: usize = 4_096;
 /// The most that is allocated for each byte: a destination's entry in memory over the shortest one on the wire, and a list that has just doubled.
 const BYTES_FOR_EACH: usize = 256;
-/// What is allocated whatever there is to read.
+/// The allocation that is allowed regardless of the input's length.
 const BYTES_IN_ANY_CASE: usize = 1_024;

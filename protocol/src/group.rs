@@ -6,8 +6,11 @@ use std::collections::BTreeMap;
 
 use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName};
 
-use crate::api::InboxId;
+use crate::api::{InboxId, Origin};
+use crate::canary::planted;
 use crate::sender::progress::Holder;
+use crate::wire::FlowKey;
+use crate::wire::dest_set::DestMember;
 
 /// The mesh as this node sees it: the live members and the holders of each role.
 pub(crate) struct Group {
@@ -68,9 +71,34 @@ impl Group {
         }
         held
     }
-}
 
-impl Group {
+    /// Whether the incarnation that `member` names is alive.
+    pub(crate) fn is_alive(&self, member: &DestMember) -> bool {
+        self.live_epoch(member.node) == Some(member.epoch)
+    }
+
+    /// The epoch in which another node is a member.
+    pub(crate) fn live_epoch(&self, node: NodeId) -> Option<Epoch> {
+        let known = self.membership.member(node)?;
+        Some(known.record.identity.epoch)
+    }
+
+    /// Whether the origin's incarnation of a flow is alive, as far as this node knows.
+    pub(crate) fn is_present(&self, key: FlowKey) -> bool {
+        let member = self.membership.member(key.origin);
+        member.is_some_and(|member| member.record.identity.epoch == key.epoch)
+    }
+
+    /// Whether this node knows the origin's incarnation of a flow that `from` announces.
+    pub(crate) fn is_origin_known(&self, from: NodeId, key: FlowKey) -> bool {
+        from == key.origin || self.knows_incarnation(key.origin()) || planted!(StrangersHeard)
+    }
+
+    pub(crate) fn knows_incarnation(&self, incarnation: Origin) -> bool {
+        self.membership
+            .knows_incarnation(incarnation.node, incarnation.epoch)
+    }
+
     /// The holders of a role as a destination set names them.
     pub(crate) fn holders_of(&self, role: &RoleName) -> Vec<Holder> {
         if role.is_pattern() {

@@ -66,7 +66,7 @@ pub(crate) fn role() -> RoleName {
     "r".parse().expect("a role")
 }
 
-/// An engine that holds a role, and node 2, which is linked to it and says what a test likes.
+/// An engine that holds a role, and node 2, which is linked to it and sends the frames that a test chooses.
 pub(crate) struct Linked {
     engine: Engine,
     link: LinkId,
@@ -103,7 +103,7 @@ impl Linked {
         linked
     }
 
-    /// Node 2 says something; gives what comes of it.
+    /// Node 2 sends a frame; returns the engine's outputs.
     fn hear(&mut self, stream_kind: StreamKind, bytes: Bytes) -> Vec<Output> {
         let link = self.link;
         self.handle(
@@ -122,7 +122,7 @@ impl Linked {
         std::iter::from_fn(|| self.engine.poll_output()).collect()
     }
 
-    /// Node 2 says something; gives why the link is closed, if it is: then nothing of it reached an inbox, and it is counted once.
+    /// Node 2 sends a frame; returns the reason if the link is closed. In that case nothing reached an inbox, and the violation is counted once.
     fn say(&mut self, stream_kind: StreamKind, bytes: Bytes) -> Option<&'static str> {
         let outputs = self.hear(stream_kind, bytes);
         let why = reason(&outputs);
@@ -170,7 +170,7 @@ pub(crate) fn key(flow: FlowId) -> FlowKey {
     }
 }
 
-/// The start of a session between the first lives of both.
+/// The start of a session between the first incarnations of both nodes.
 pub(crate) fn resume(first: u64) -> Bytes {
     encode_head(&DataHead::Resume {
         from: Epoch(1),
@@ -211,7 +211,7 @@ pub(crate) fn deliveries(outputs: &[Output]) -> usize {
     outputs.iter().filter(reaches).count()
 }
 
-/// What is counted against a node.
+/// The violations that are counted against a node.
 pub(crate) fn violations(outputs: &[Output], node: NodeId) -> Vec<&'static str> {
     let what = outputs.iter().filter_map(|output| match output {
         Output::Event(Event::Violation { peer, what }) if *peer == node => Some(*what),

@@ -17,13 +17,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, Time};
+use rand::rngs::ChaCha8Rng;
+use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
 
-use crate::api::Event;
 use crate::api::config::Limits;
-use crate::api::{LinkId, Output, StreamKind};
+use crate::api::{Event, LinkId, Output, StreamKind};
 use crate::canary::planted;
-use crate::context::{FinishedRanges, Notice};
+use crate::context::{Lifecycle, Notice};
 use crate::link::bulk::SmallTraffic;
 use crate::link::connection::{Contact, Link, Path, Tombstone};
 use crate::link::dialling::Dial;
@@ -33,8 +33,6 @@ use crate::link::routing::Avoided;
 use crate::link::session::Session;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::{DataHead, FlowKey, Heads, encode_head};
-use rand::rngs::ChaCha8Rng;
-use rolecast_membership::{Identity, Membership};
 
 /// The table of peers: every node with which this node has a link or a session, or which it wants to dial.
 #[derive(Debug)]
@@ -59,11 +57,11 @@ pub(crate) struct Links {
     /// Peers whose links are idle-closed and are being reopened.
     reopening: BTreeSet<NodeId>,
     /// Links that recently failed as part of a route.
-    pub(crate) avoided: Avoided,
+    avoided: Avoided,
     /// The source of a relayed datagram and the route back to it, if the source is not a member.
     /// Set only while that datagram is handled.
     pub(crate) non_member_source: Option<(NodeId, Vec<NodeId>)>,
-    pub(crate) heads: Heads,
+    heads: Heads,
     /// How many messages of other nodes were forwarded, counted for each peer.
     pub(crate) forwarded: u64,
 }
@@ -80,7 +78,7 @@ pub(crate) struct Peer {
     /// The current inbound generation of each stream and its carrier, in the order of [`StreamName::ALL`].
     incoming: [Option<Box<Incoming>>; 2],
     /// The peer's route to this node, if it has one.
-    pub(crate) inbound_route: Option<Box<InboundRoute>>,
+    inbound_route: Option<Box<InboundRoute>>,
     /// How many routes to the peer failed in a row. This determines `next_route_at`, the earliest time to open another one.
     failed_routes: u32,
     /// How many links to the peer in a row were lost soon after they came up.
@@ -153,23 +151,12 @@ pub(crate) enum LostLink {
     Idle,
 }
 
-/// A peer that reconnects within this time has missed nothing that is not repeated, and does not count as having been unreachable.
-const RECONNECT_GRACE: Duration = Duration::from_millis(500);
-/// The most datagrams that are queued for a peer without a link.
-const WAITING_DATAGRAMS_MAX: usize = 4;
-/// How long a datagram stays queued. What it says about the mesh goes stale.
-const WAITING_DATAGRAM_TTL: Duration = Duration::from_secs(2);
-/// The most peers with which this node has sessions.
-const PEERS_MAX: usize = 16_384;
-/// The first link to a member that has just joined comes up within this time, unless something blocks it.
-const FIRST_LINK_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// The links with what managing them needs of the `Context`: hellos, sessions, routes and idle links are its methods.
 pub(crate) struct LinkLayer<'a> {
     pub(crate) links: &'a mut Links,
     pub(crate) me: Identity,
     pub(crate) limits: &'a Limits,
-    pub(crate) lifecycle: &'a FinishedRanges,
+    pub(crate) lifecycle: &'a Lifecycle,
     pub(crate) rng: &'a mut ChaCha8Rng,
     pub(crate) membership: &'a mut Membership,
     pub(crate) out: &'a mut VecDeque<Output>,
@@ -351,7 +338,7 @@ impl Links {
     }
 
     /// Takes the datagrams that were queued for this peer and have not expired.
-    pub(crate) fn take_queued_datagrams(&mut self, now: Time, node: NodeId) -> Vec<Bytes> {
+    fn take_queued_datagrams(&mut self, now: Time, node: NodeId) -> Vec<Bytes> {
         let peer = self.get_mut(node);
         let waiting = peer.map(|peer| std::mem::take(&mut peer.waiting));
         let fresh =
@@ -569,3 +556,14 @@ impl Links {
         }
     }
 }
+
+/// A peer that reconnects within this time has missed nothing that is not repeated, and does not count as having been unreachable.
+const RECONNECT_GRACE: Duration = Duration::from_millis(500);
+/// The most datagrams that are queued for a peer without a link.
+const WAITING_DATAGRAMS_MAX: usize = 4;
+/// How long a datagram stays queued. What it says about the mesh goes stale.
+const WAITING_DATAGRAM_TTL: Duration = Duration::from_secs(2);
+/// The most peers with which this node has sessions.
+const PEERS_MAX: usize = 16_384;
+/// The first link to a member that has just joined comes up within this time, unless something blocks it.
+const FIRST_LINK_TIMEOUT: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! k-safety: holds messages back until enough members hold them.
+//! Holding messages back: for causal order (`causal`), and for k-safety, whose state per flow is here and whose reports are in `safe`.
 //!
 //! A k-safe flow delivers a message only when k members of the message's destination set are known to hold it; the origin counts if it is a member.
 //! Every member reports how far it holds the flow, and how far it knows the flow to be *safe*, that is, held by k members.
@@ -17,7 +17,6 @@
 pub(crate) mod causal;
 pub(crate) mod safe;
 
-use crate::due::Due;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,18 +24,49 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::canary::planted;
+use crate::context::Context;
+use crate::due::Due;
 use crate::ordering::causal::Causality;
+use crate::receiver::Receiver;
 use crate::repair::spread::ROUND_MAX;
+use crate::sender::Sender;
 use crate::wire::FlowKey;
 use crate::wire::dest_set::{DestMember, DestSet};
-use crate::wire::digest::{Claim, FORWARDED_MAX, FlowDigest, Forwarded, Span};
+use crate::wire::digest::{Claim, FORWARDED_MAX, FlowDigest, ForwardedClaim, Span};
 
 /// The causal-order and k-safety state that is shared by all flows.
 #[derive(Debug, Default)]
 pub(crate) struct Ordering {
-    pub(crate) causality: Causality,
+    causality: Causality,
     /// The flows for which a safety report is scheduled.
     pub(crate) due_reports: Due<FlowKey>,
+}
+
+impl Ordering {
+    /// Runs the periodic work of k-safety and of causal order.
+    pub(crate) fn tick(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+    ) {
+        self.tick_safety(cx, sender, receiver, now);
+        self.tick_causality(cx, sender, receiver, now);
+    }
+
+    /// Delivers what has become deliverable because a flow skips messages after this node's readmission.
+    pub(crate) fn on_readmitted(
+        &mut self,
+        cx: &mut Context,
+        sender: &mut Sender,
+        receiver: &mut Receiver,
+        now: Time,
+        key: FlowKey,
+    ) {
+        self.follow_safety(cx, sender, receiver, now, key);
+        self.follow_causality(cx, sender, receiver, now, key);
+    }
 }
 
 /// Tracks which members hold the messages of one flow, at a member or at the origin.
@@ -114,9 +144,6 @@ struct Report {
     claim: Claim,
     at: Time,
 }
-
-/// The minimum interval between two safety reports for a flow, which lets several changes share one report.
-pub(crate) const REPORT_PERIOD: Duration = Duration::from_millis(1);
 
 impl Report {
     fn holds(&self, pending: &Pending) -> bool {
@@ -261,15 +288,15 @@ impl Safety {
         held: u64,
         claim: Claim,
     ) {
-        let said = Report {
+        let report = Report {
             epoch,
             held,
             claim,
             at: now,
         };
-        let known = self.reports.entry(node).or_insert(said);
+        let known = self.reports.entry(node).or_insert(report);
         if known.epoch < epoch {
-            *known = said;
+            *known = report;
         } else if known.epoch == epoch {
             known.held = known.held.max(held);
             known.claim.learn(claim);
@@ -278,17 +305,20 @@ impl Safety {
     }
 
     /// Records the claims of other members that a peer has forwarded.
-    pub(crate) fn on_forwarded_claims(&mut self, heard: &[Forwarded]) {
-        for &Forwarded {
+    pub(crate) fn on_forwarded_claims(&mut self, claims: &[ForwardedClaim]) {
+        for &ForwardedClaim {
             node,
             epoch,
             held,
             claim,
-        } in heard
+        } in claims
         {
-            let meant = |p: &Pending| p.set.member(node).is_some_and(|m| m.epoch == epoch);
-            if node != self.me && self.ends().any(meant) {
-                let at = self.reports.get(&node).map_or(Time::ZERO, |said| said.at);
+            let addressed = |p: &Pending| p.set.member(node).is_some_and(|m| m.epoch == epoch);
+            if node != self.me && self.ends().any(addressed) {
+                let at = self
+                    .reports
+                    .get(&node)
+                    .map_or(Time::ZERO, |report| report.at);
                 self.on_report(at, (node, epoch), held, claim);
             }
         }
@@ -297,19 +327,22 @@ impl Safety {
     /// The claims of other nodes, to be forwarded to members that cannot hear them directly.
     ///
     /// Where knowing that a message is safe suffices for delivery, this node omits the claims that its own claim implies, provided that its own claim `counts`.
-    pub(crate) fn forwarded_claims(&self, counts: bool) -> Vec<Forwarded> {
-        let is_implied = |said: &Report| {
-            let same_start = said.claim.from == self.from;
-            counts && !self.has_small_set && same_start && said.held <= self.safe
+    pub(crate) fn forwarded_claims(&self, counts: bool) -> Vec<ForwardedClaim> {
+        let is_implied = |report: &Report| {
+            let same_start = report.claim.from == self.from;
+            counts && !self.has_small_set && same_start && report.held <= self.safe
         };
-        let said = self.reports.iter().filter(|(_, said)| !is_implied(said));
-        let said = said.map(|(&node, said)| Forwarded {
+        let reports = self
+            .reports
+            .iter()
+            .filter(|(_, report)| !is_implied(report));
+        let claims = reports.map(|(&node, report)| ForwardedClaim {
             node,
-            epoch: said.epoch,
-            held: said.held,
-            claim: said.claim,
+            epoch: report.epoch,
+            held: report.held,
+            claim: report.claim,
         });
-        said.take(FORWARDED_MAX).collect()
+        claims.take(FORWARDED_MAX).collect()
     }
 
     /// The first and the last pending batch.
@@ -321,18 +354,21 @@ impl Safety {
 
     /// The message up to which this incarnation of a node has reported the flow to be safe.
     pub(crate) fn safe_by(&self, node: NodeId, epoch: Epoch) -> u64 {
-        let said = self.reports.get(&node).filter(|said| said.epoch == epoch);
-        said.map_or(0, |said| said.claim.safe)
+        let report = self
+            .reports
+            .get(&node)
+            .filter(|report| report.epoch == epoch);
+        report.map_or(0, |report| report.claim.safe)
     }
 
     /// Drops all reports except those of the origin, of current members, and of the addressees of pending batches.
     pub(crate) fn retain_reports(&mut self, is_member: impl Fn(NodeId) -> bool) {
-        let mut said = std::mem::take(&mut self.reports);
-        said.retain(|&node, _| {
-            let meant = self.ends().any(|p| p.set.member(node).is_some());
-            node == self.origin || meant || is_member(node)
+        let mut reports = std::mem::take(&mut self.reports);
+        reports.retain(|&node, _| {
+            let addressed = self.ends().any(|p| p.set.member(node).is_some());
+            node == self.origin || addressed || is_member(node)
         });
-        self.reports = said;
+        self.reports = reports;
     }
 
     /// Recomputes `safe` and `deliverable`; returns whether more messages may be delivered than before.
@@ -359,11 +395,11 @@ impl Safety {
 
     fn is_safe(&self, pending: &Pending) -> bool {
         self.holders_of(pending) + usize::from(planted!(SafeOneShort)) >= self.k
-            || self.reports.iter().any(|(&node, said)| {
+            || self.reports.iter().any(|(&node, report)| {
                 // A node's claim does not cover messages that were sent while it was evicted.
                 let member = pending.set.member(node);
-                let meant = member.is_some_and(|member| member.epoch == said.epoch);
-                (meant || node == self.origin) && said.knows(pending)
+                let addressed = member.is_some_and(|member| member.epoch == report.epoch);
+                (addressed || node == self.origin) && report.knows(pending)
             })
     }
 
@@ -371,9 +407,9 @@ impl Safety {
     fn holders_of(&self, pending: &Pending) -> usize {
         // Iterate over the reports, since a set may name many members that never report.
         let certain = [self.me, self.origin];
-        let said = self.reports.keys().filter(|node| !certain.contains(node));
+        let reporters = self.reports.keys().filter(|node| !certain.contains(node));
         let certain = &certain[..if self.me == self.origin { 1 } else { 2 }];
-        let members = certain.iter().chain(said);
+        let members = certain.iter().chain(reporters);
         let members = members.filter_map(|&node| pending.set.member(node));
         let holders = members.filter(|member| self.holds(member, pending));
         holders.take(self.k).count()
@@ -390,8 +426,8 @@ impl Safety {
             return true;
         }
         let knows = |member: &&DestMember| {
-            let said = self.report_of(member);
-            member.node == self.me || said.is_some_and(|said| said.knows(pending))
+            let report = self.report_of(member);
+            member.node == self.me || report.is_some_and(|report| report.knows(pending))
         };
         let since = pending.safe_since.unwrap_or_default();
         let waited_for = |member: &DestMember| {
@@ -404,8 +440,8 @@ impl Safety {
 
     /// A member's report, if it comes from the incarnation that `member` names.
     fn report_of(&self, member: &DestMember) -> Option<&Report> {
-        let said = self.reports.get(&member.node);
-        said.filter(|said| said.epoch == member.epoch || planted!(HolderOfAnotherIncarnation))
+        let report = self.reports.get(&member.node);
+        report.filter(|report| report.epoch == member.epoch || planted!(HolderOfAnotherIncarnation))
     }
 
     fn holds(&self, member: &DestMember, pending: &Pending) -> bool {
@@ -413,7 +449,7 @@ impl Safety {
         [self.me, self.origin].contains(&member.node)
             || self
                 .report_of(member)
-                .is_some_and(|said| said.holds(pending))
+                .is_some_and(|report| report.holds(pending))
     }
 
     /// When the next safety report is due, if there is anything to report.
@@ -465,9 +501,7 @@ impl Safety {
     fn first_set(&self) -> Option<&Arc<DestSet>> {
         self.pending.front().map(|pending| &pending.set)
     }
-}
 
-impl Safety {
     /// Checks which pending batches can still become safe; returns the last message of the first batch if it is time to give that one up.
     ///
     /// The batch must have been hopeless for `gap_after`.
@@ -503,10 +537,10 @@ impl Safety {
         let pending = self.pending.front()?;
         let (since, last) = (pending.hopeless_since?, pending.last);
         let silent = |member: &DestMember| {
-            let said = self.report_of(member);
+            let report = self.report_of(member);
             member.node != self.me
                 && others.may_be_alive(member.node, member.epoch)
-                && said.is_none_or(|said| said.at < since + gap_after / 2)
+                && report.is_none_or(|report| report.at < since + gap_after / 2)
         };
         // A batch in flight to a member that has dropped the role may still arrive, and counts if it does.
         let may_get_it = |member: &DestMember| {
@@ -560,10 +594,13 @@ impl Safety {
     }
 
     fn gave_up(&self, member: &DestMember, pending: &Pending) -> bool {
-        let said = self.report_of(member);
-        said.is_some_and(|said| said.claim.has_skipped(pending.span()))
+        let report = self.report_of(member);
+        report.is_some_and(|report| report.claim.has_skipped(pending.span()))
     }
 }
+
+/// The minimum interval between two safety reports for a flow, which lets several changes share one report.
+pub(crate) const REPORT_PERIOD: Duration = Duration::from_millis(1);
 
 #[cfg(test)]
 mod tests {
@@ -632,7 +669,7 @@ mod tests {
 
     /// Node 2's state for a flow from node 1 to `members` members.
     /// Node 2 holds message 1, and so do the nodes in `reports`, each given with the `from` of its claim.
-    fn safety(k_safe: u8, members: u8, said: &[(u8, u64)]) -> Safety {
+    fn safety(k_safe: u8, members: u8, reports: &[(u8, u64)]) -> Safety {
         let mut safety = Safety::new(k_safe, node(2), node(1), 1);
         let members = (1..=members).map(|number| DestMember {
             node: node(number),
@@ -658,7 +695,7 @@ mod tests {
             sources: Vec::new(),
         };
         safety.hold(1, 1, Arc::new(set));
-        for &(number, from) in said {
+        for &(number, from) in reports {
             let claim = Claim {
                 from,
                 ..Claim::default()
@@ -672,15 +709,15 @@ mod tests {
     #[track_caller]
     fn check(safety: &Safety, safe: u64, forwarded_version: &[u8]) {
         assert_eq!(safety.safe, safe);
-        let heard = safety
+        let claims = safety
             .forwarded_claims(true)
             .into_iter()
-            .map(|heard| heard.node);
+            .map(|claims| claims.node);
         let expected: Vec<NodeId> = forwarded_version
             .iter()
             .map(|&number| node(number))
             .collect();
-        assert_eq!(heard.collect::<Vec<_>>(), expected);
+        assert_eq!(claims.collect::<Vec<_>>(), expected);
     }
 
     #[test]
@@ -694,13 +731,13 @@ mod tests {
         other.on_report(Time::ZERO, (node(3), Epoch(1)), 2, back.claim());
         other.advance(&Dropped(&[]));
         assert_eq!(other.safe, 1, "it is taken at its word");
-        let mut meant = DestSet::clone(other.first_set().expect("one is pending"));
-        meant.members.retain(|member| member.node != node(3));
-        other.hold(2, 2, Arc::new(meant));
+        let mut addressed = DestSet::clone(other.first_set().expect("one is pending"));
+        addressed.members.retain(|member| member.node != node(3));
+        other.hold(2, 2, Arc::new(addressed));
         other.advance(&Dropped(&[]));
         assert_eq!(
             other.safe, 1,
-            "it knows nothing of what was not meant for it"
+            "it knows nothing of what was not addressed to it"
         );
     }
 
@@ -739,12 +776,12 @@ mod tests {
             safe: 4,
             known: None,
         };
-        let mut heard = now;
-        heard.learn(before);
-        assert_eq!(heard, now);
-        let mut heard = before;
-        heard.learn(now);
-        assert_eq!(heard, now);
+        let mut claims = now;
+        claims.learn(before);
+        assert_eq!(claims, now);
+        let mut claims = before;
+        claims.learn(now);
+        assert_eq!(claims, now);
     }
 
     #[test]
@@ -752,8 +789,8 @@ mod tests {
         check(&safety(4, 7, &[(3, 1)]), 0, &[3]);
         check(&safety(4, 7, &[(3, 1), (4, 1)]), 1, &[]);
         // A node whose own claim does not count forwards the claims that do.
-        let heard = safety(4, 7, &[(3, 1), (4, 1)]).forwarded_claims(false);
-        assert!(heard.iter().map(|heard| heard.node).eq([3, 4].map(node)));
+        let claims = safety(4, 7, &[(3, 1), (4, 1)]).forwarded_claims(false);
+        assert!(claims.iter().map(|claims| claims.node).eq([3, 4].map(node)));
         // The claim of a member that started later is not implied by this node's.
         check(&safety(4, 7, &[(3, 1), (4, 1), (5, 2)]), 1, &[5]);
         // In a small set, each member has to learn which others know that the message is safe.

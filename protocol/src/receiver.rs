@@ -15,7 +15,6 @@ pub(crate) mod missing;
 pub(crate) mod quarantine;
 pub(crate) mod receive;
 
-use crate::receiver::quarantine::Admission;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -23,15 +22,15 @@ use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 
 use crate::api::InboxId;
 use crate::api::mode::{Mode, Order};
+use crate::context::Context;
 use crate::ordering::Safety;
 use crate::receiver::acknowledge::DueAcks;
 use crate::receiver::arrived::{Early, Untaken};
 use crate::receiver::dest_sets::{Addressee, DestSets, KnownDestSet};
 use crate::receiver::evicted::EvictedIn;
 use crate::receiver::forgotten::Forgotten;
-use crate::receiver::large::Finished;
-use crate::receiver::large::Incoming;
-use crate::receiver::large::Stage;
+use crate::receiver::large::{Finished, Incoming, Stage};
+use crate::receiver::quarantine::Admission;
 use crate::repair::Retained;
 use crate::repair::progress::{Progress, RoundRobin};
 use crate::repair::spread::{self, Audience};
@@ -39,7 +38,7 @@ use crate::repair::timer::Pace;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestMember, DestSet};
-use crate::wire::digest::{Claim, FlowDigest, Forwarded, Span};
+use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Span};
 
 /// The state of all flows that this node receives.
 #[derive(Debug, Default)]
@@ -52,16 +51,13 @@ pub(crate) struct Receiver {
     pub(crate) admission: Admission,
 }
 
-/// The maximum number of flows that a node receives.
-pub(crate) const FLOWS_IN_MAX: usize = 65_536;
-
 /// A flow of another node, as a member of its destination set sees it.
 #[derive(Debug)]
 pub(crate) struct FlowIn {
     pub(crate) key: FlowKey,
     pub(crate) mode: Mode,
     /// The peer that announced the flow: the origin, or the first peer to announce it until the origin does.
-    pub(crate) announcer: NodeId,
+    announcer: NodeId,
     /// This node's registration of the role, according to the newest destination set that names this node.
     registration: Registration,
     /// The incarnation of this node that the flow's state belongs to.
@@ -86,7 +82,7 @@ pub(crate) struct FlowIn {
     given_up_by_others: Option<Span>,
     untaken: Untaken,
     /// Forwarded batches that some peer has not acknowledged, keyed by their last message.
-    relays: BTreeMap<u64, RelayedBatch>,
+    forwarded: BTreeMap<u64, ForwardedBatch>,
     /// The progress that the other members have reported.
     pub(crate) others: Progress,
     /// Selects the members that get this node's next digest.
@@ -100,7 +96,7 @@ pub(crate) struct FlowIn {
     /// Whether the final acknowledgement for this registration was sent.
     final_ack_sent: bool,
     /// Bytes taken since the last acknowledgement.
-    pub(crate) unacked_bytes: usize,
+    unacked_bytes: usize,
     /// Since when the origin's incarnation counts as ended.
     pub(crate) dead_since: Option<Time>,
     /// The values of `newest_version` and `known_upto` when the addressees were last computed.
@@ -135,6 +131,16 @@ struct Marks {
     ack_limit: u64,
     /// The last message reported to lagging members since the origin died.
     reported_to_lagging: u64,
+}
+
+impl Receiver {
+    /// Reports what is still unreported, forgets finished flows, and enforces the limits on received flows.
+    pub(crate) fn tick(&mut self, cx: &mut Context, now: Time) {
+        self.report_unreported(cx);
+        self.forget_finished(cx, now);
+        self.bound_flows();
+        self.count_announced();
+    }
 }
 
 impl Marks {
@@ -175,7 +181,7 @@ impl Marks {
 }
 
 #[derive(Debug)]
-pub(crate) struct RelayedBatch {
+pub(crate) struct ForwardedBatch {
     first: u64,
     /// How many peers have not acknowledged it.
     waiting: u32,
@@ -229,13 +235,13 @@ impl FlowIn {
             missing_since: None,
             given_up_by_others: None,
             untaken: Untaken::default(),
-            relays: BTreeMap::new(),
+            forwarded: BTreeMap::new(),
             others: Progress::default(),
             digest_targets: RoundRobin::default(),
             retained: Retained::new(match spread::of(mode).on_origination() {
                 _ if key.flow.is_large() => Pace::Slow,
                 Audience::All => Pace::Calm,
-                Audience::Some(_) | Audience::Nobody => Pace::Fast,
+                Audience::Some(_) | Audience::None => Pace::Fast,
             }),
             fell_back: false,
             safety: waits.then(|| Safety::new(mode.k_safe, node, key.origin, start).into()),
@@ -324,7 +330,7 @@ impl FlowIn {
         self.missing_since = None;
         self.evicted = None;
         self.untaken.clear();
-        self.relays.clear();
+        self.forwarded.clear();
         self.final_ack_sent = false;
         self.unacked_bytes = 0;
         self.inbox = None;
@@ -351,7 +357,7 @@ impl FlowIn {
 
     /// Whether this version of the destination set has to accompany a batch that is about to be forwarded.
     /// True for the first batch that refers to the version.
-    pub(crate) fn should_forward_set(&mut self, version: u32) -> bool {
+    fn should_forward_set(&mut self, version: u32) -> bool {
         self.dest_sets.should_forward(version)
     }
 
@@ -424,7 +430,7 @@ impl FlowIn {
 
     /// Whether no batch is waiting to be taken, waiting for a peer's acknowledgement, or retained.
     fn is_idle(&self) -> bool {
-        self.untaken.is_empty() && self.relays.is_empty() && self.retained.is_empty()
+        self.untaken.is_empty() && self.forwarded.is_empty() && self.retained.is_empty()
     }
 
     /// This member's claim, if messages wait until k members hold them.
@@ -447,7 +453,7 @@ impl FlowIn {
     }
 
     /// The claims of other members that this node forwards.
-    pub(crate) fn forwarded_claims(&self) -> Vec<Forwarded> {
+    pub(crate) fn forwarded_claims(&self) -> Vec<ForwardedClaim> {
         let safety = self.safety.as_ref();
         // Without an inbox, as in a later incarnation, this node's own claim does not count for other members.
         let counts = self.inbox.is_some();
@@ -522,21 +528,21 @@ impl FlowIn {
     }
 }
 
+/// The maximum number of flows that a node receives.
+pub(crate) const FLOWS_IN_MAX: usize = 65_536;
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
     use crate::api::FlowId;
-    use crate::wire::digest::{SACK_RANGES_MAX, Span};
 
-    const NOW: Time = Time::ZERO;
+    pub(super) const NOW: Time = Time::ZERO;
 
-    fn flow() -> FlowIn {
+    pub(super) fn flow() -> FlowIn {
         flow_of(Mode::default())
     }
 
-    fn unordered_flow() -> FlowIn {
+    pub(super) fn unordered_flow() -> FlowIn {
         flow_of(Mode {
             order: Order::Unordered,
             ..Mode::default()
@@ -618,13 +624,13 @@ mod tests {
         assert_eq!(take(1, 1), Some(12));
     }
 
-    fn batch(count: u32) -> Batch {
+    pub(super) fn batch(count: u32) -> Batch {
         let mut builder = crate::wire::batch::BatchBuilder::new();
         (0..count).for_each(|_| builder.push(b"x", None));
         builder.take().expect("not empty")
     }
 
-    fn arrive(flow: &mut FlowIn, first: u64, last: u64) -> Arrival {
+    pub(super) fn arrive(flow: &mut FlowIn, first: u64, last: u64) -> Arrival {
         flow.arrive(
             NOW,
             first,
@@ -635,128 +641,8 @@ mod tests {
         )
     }
 
-    fn ready(flow: &mut FlowIn) -> Vec<(u64, u64, u32)> {
+    pub(super) fn ready(flow: &mut FlowIn) -> Vec<(u64, u64, u32)> {
         std::iter::from_fn(|| flow.pop_ready(NOW).map(|r| (r.first, r.last, r.skip))).collect()
-    }
-
-    #[test]
-    fn early_batches_wait_for_what_is_missing() {
-        let mut flow = flow();
-        assert_eq!(arrive(&mut flow, 4, 6), Arrival::First);
-        assert!(ready(&mut flow).is_empty());
-        assert_eq!(arrive(&mut flow, 4, 6), Arrival::Duplicate);
-        assert_eq!(flow.gives_up_at(Duration::ZERO), None);
-        flow.dead_since = Some(NOW);
-        assert_eq!(flow.gives_up_at(Duration::ZERO), Some(NOW));
-        assert_eq!(arrive(&mut flow, 1, 3), Arrival::First);
-        assert_eq!(ready(&mut flow), [(1, 3, 0), (4, 6, 0)]);
-        assert_eq!(flow.gives_up_at(Duration::ZERO), None);
-        assert_eq!(arrive(&mut flow, 1, 3), Arrival::Duplicate);
-        assert_eq!(flow.early_bytes(), 0);
-    }
-
-    #[test]
-    fn batches_beyond_holes_form_sack_ranges() {
-        let mut flow = flow();
-        arrive(&mut flow, 1, 1);
-        ready(&mut flow);
-        for (first, last) in [(3, 3), (4, 6), (8, 8)] {
-            arrive(&mut flow, first, last);
-        }
-        let run = |first, last| Span { first, last };
-        assert_eq!(flow.sack_ranges(), [run(3, 6), run(8, 8)]);
-        for first in (10..30).step_by(2) {
-            arrive(&mut flow, first, first);
-        }
-        assert_eq!(flow.sack_ranges().len(), SACK_RANGES_MAX);
-        assert_eq!(flow.sack_ranges().last(), Some(&run(20, 20)));
-        arrive(&mut flow, 2, 2);
-        ready(&mut flow);
-        assert_eq!(flow.sack_ranges()[0], run(8, 8));
-    }
-
-    #[test]
-    fn a_member_without_an_inbox_waits_for_no_hole() {
-        let mut flow = unordered_flow();
-        let last = 4 * SACK_RANGES_MAX as u64;
-        for first in (2..=last).step_by(2) {
-            arrive(&mut flow, first, first);
-            ready(&mut flow);
-        }
-        assert_eq!(flow.awaits_nothing_upto(), 0);
-        flow.close_inbox();
-        assert_eq!(flow.awaits_nothing_upto(), last);
-        let behind = flow.ranges_beyond_holes().expect("it has holes");
-        assert_eq!(behind.len(), SACK_RANGES_MAX);
-    }
-
-    #[test]
-    fn only_missing_messages_are_given_up() {
-        let mut flow = flow();
-        arrive(&mut flow, 3, 3);
-        arrive(&mut flow, 6, 7);
-        assert_eq!(flow.give_up(NOW, u64::MAX), Some((1, 2)));
-        assert_eq!(ready(&mut flow), [(3, 3, 0)]);
-        assert_eq!(flow.give_up(NOW, u64::MAX), Some((4, 5)));
-        assert_eq!(ready(&mut flow), [(6, 7, 0)]);
-        assert_eq!(flow.give_up(NOW, u64::MAX), None);
-        flow.know_upto(NOW, 9);
-        assert_eq!(flow.give_up(NOW, u64::MAX), Some((8, 9)));
-        assert_eq!(flow.acknowledgeable(), 9);
-    }
-
-    #[test]
-    fn a_batch_that_overlaps_is_delivered_from_where_it_is_new() {
-        let mut flow = flow();
-        arrive(&mut flow, 1, 3);
-        ready(&mut flow);
-        assert_eq!(arrive(&mut flow, 2, 5), Arrival::First);
-        assert_eq!(ready(&mut flow), [(4, 5, 2)]);
-    }
-
-    #[test]
-    fn early_bytes_are_bounded() {
-        let mut flow = flow();
-        assert_eq!(
-            flow.arrive(NOW, 2, 2, (1, Vec::new()), batch(1), 1),
-            Arrival::First
-        );
-        assert_eq!(
-            flow.arrive(NOW, 3, 3, (1, Vec::new()), batch(1), 1),
-            Arrival::NoRoom
-        );
-        assert_eq!(
-            flow.arrive(NOW, 1, 1, (1, Vec::new()), batch(1), 0),
-            Arrival::First
-        );
-        assert_eq!(ready(&mut flow), [(1, 1, 0), (2, 2, 0)]);
-        // The batch that found no room counts as missing, and is given up unless a peer sends it again.
-        assert_eq!(flow.give_up(NOW, u64::MAX), Some((3, 3)));
-    }
-
-    #[test]
-    fn dependencies_count_as_buffered_bytes() {
-        let mut flow = flow();
-        let deps = vec![(flow.key, 1); 1_000];
-        flow.arrive(NOW, 2, 2, (1, deps), batch(1), 100_000);
-        assert!(flow.early_bytes() > 1_000 * size_of::<FlowKey>());
-        arrive(&mut flow, 1, 1);
-        assert_eq!(ready(&mut flow).len(), 2);
-        assert_eq!(flow.early_bytes(), 0);
-    }
-
-    #[test]
-    fn a_dropped_batch_counts_as_missing() {
-        let mut flow = flow();
-        for number in [2, 3, 4] {
-            arrive(&mut flow, number, number);
-        }
-        let each = flow.early_bytes() / 3;
-        flow.shrink_early_to(2 * each);
-        assert_eq!(flow.early_bytes(), 2 * each);
-        arrive(&mut flow, 1, 1);
-        assert_eq!(ready(&mut flow), [(1, 1, 0), (2, 2, 0), (3, 3, 0)]);
-        assert_eq!(flow.give_up(NOW, u64::MAX), Some((4, 4)));
     }
 
     #[test]
@@ -768,14 +654,14 @@ mod tests {
         ready(&mut flow);
         flow.await_taking(1, 2, 8);
         flow.await_taking(3, 4, 8);
-        flow.await_relays(1, 2, 2);
-        flow.await_relays(3, 4, 1);
+        flow.await_forward_acks(1, 2, 2);
+        flow.await_forward_acks(3, 4, 1);
         flow.on_taken(2, 8);
         assert_eq!(acknowledge(&mut flow), None);
-        flow.on_relayed(2);
-        flow.on_relayed(4);
+        flow.on_forward_acked(2);
+        flow.on_forward_acked(4);
         assert_eq!(acknowledge(&mut flow), None);
-        flow.on_relayed(2);
+        flow.on_forward_acked(2);
         assert_eq!(acknowledge(&mut flow), Some(2));
         flow.on_taken(4, 8);
         assert_eq!(acknowledge(&mut flow), Some(4));

@@ -9,7 +9,7 @@
 //! An origin that respects its window never reaches it, because it sends no batch that far above the stability watermark.
 //! At the limit the oldest batch is dropped, and a member that still misses it gets a gap.
 //!
-//! [`Rounds`] decides when digests are sent.
+//! [`AntiEntropyTimer`] decides when digests are sent.
 
 pub(crate) mod digest;
 pub(crate) mod fetch;
@@ -99,13 +99,6 @@ fn shares_set(set: &Arc<DestSet>, batch: &RetainedBatch) -> bool {
     Arc::ptr_eq(set, &batch.known.set)
 }
 
-/// After this time, messages sent in answer to a pull are sent again if the member pulls them again.
-const RESEND_AFTER: Duration = Duration::from_secs(5);
-/// The answer to one pull ends after this many bytes; the member pulls the rest again.
-const PULL_BYTES: usize = 1 << 20;
-/// The maximum number of batches examined for one pull; the member pulls the rest again.
-const PULL_BATCHES: usize = 4_096;
-
 impl Retained {
     /// Creates an empty store whose digests are sent at this pace.
     pub(crate) fn new(pace: Pace) -> Self {
@@ -194,10 +187,10 @@ impl Retained {
         }
     }
 
-    /// Whether `agree(stability)` would change nothing.
+    /// Whether `raise_agreed(stability)` would change nothing.
     fn has_agreed(&self, stability: u64) -> bool {
-        let idle_closed = !self.batches.is_empty() || self.timer.is_stopped();
-        stability <= self.agreed && idle_closed
+        let timer_is_right = !self.batches.is_empty() || self.timer.is_stopped();
+        stability <= self.agreed && timer_is_right
     }
 
     /// Whether a digest would be useless at this point, because all members have every message that it would offer.
@@ -262,8 +255,8 @@ impl Retained {
     fn first_to_send(&self, now: Time, (node, epoch): (NodeId, Epoch), first: u64) -> u64 {
         match self.sent.get(&node) {
             Some(&(incarnation, upto, at)) if incarnation == epoch => {
-                let on_its_way = now < at + RESEND_AFTER || planted!(PullAnsweredOnce);
-                if on_its_way {
+                let in_flight = now < at + RESEND_AFTER || planted!(PullAnsweredOnce);
+                if in_flight {
                     first.max(upto + 1)
                 } else {
                     first
@@ -322,6 +315,13 @@ impl Retained {
         self.bytes
     }
 }
+
+/// After this time, messages sent in answer to a pull are sent again if the member pulls them again.
+const RESEND_AFTER: Duration = Duration::from_secs(5);
+/// The answer to one pull ends after this many bytes; the member pulls the rest again.
+const PULL_BYTES: usize = 1 << 20;
+/// The maximum number of batches examined for one pull; the member pulls the rest again.
+const PULL_BATCHES: usize = 4_096;
 
 #[cfg(test)]
 mod tests {
@@ -501,7 +501,7 @@ mod tests {
         assert_eq!(sent(&mut retained, 0), [2]);
         retained.keep(Time::ZERO, known(batch(1, 1, 10)), 1_000);
         assert_eq!(sent(&mut retained, 2), [1, 2]);
-        assert_eq!(sent(&mut retained, 2), [] as [u64; 0], "it is on its way");
+        assert_eq!(sent(&mut retained, 2), [] as [u64; 0], "it is in flight");
     }
 
     #[test]

@@ -11,7 +11,6 @@ pub(crate) mod send;
 pub(crate) mod slow;
 pub(crate) mod stability;
 
-use crate::due::Due;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
@@ -21,12 +20,12 @@ use rolecast_membership::{Epoch, NodeId, Registration, RoleName};
 use crate::api::FlowId;
 use crate::api::mode::{Mode, SlowMembers};
 use crate::canary::planted;
+use crate::due::Due;
 use crate::ordering::Safety;
 use crate::repair::Retained;
 use crate::repair::progress::RoundRobin;
 use crate::sender::history::History;
-use crate::sender::large::EvictionNotices;
-use crate::sender::large::Outgoing;
+use crate::sender::large::{EvictionNotices, Outgoing};
 use crate::sender::progress::{Holder, LostMember, Members, Progress, State};
 use crate::sender::slow::Eviction;
 use crate::sender::stability::Advertised;
@@ -38,18 +37,15 @@ use crate::wire::dest_set::DestSet;
 #[derive(Debug, Default)]
 pub(crate) struct Sender {
     pub(crate) flows: BTreeMap<FlowId, FlowOut>,
-    pub(crate) by_role: BTreeMap<(RoleName, Mode, SlowMembers), FlowId>,
+    by_role: BTreeMap<(RoleName, Mode, SlowMembers), FlowId>,
     /// Deadlines at which a flow may have to send its final stability watermark to its members.
     pub(crate) watermark_timers: Due<FlowId>,
     /// Deadlines at which a flow may have to evict slow members.
     pub(crate) eviction_timers: Due<FlowId>,
     /// The number of the most recent large payload.
-    pub(crate) last_large: u32,
+    last_large: u32,
     pub(crate) eviction_notices: EvictionNotices,
 }
-
-/// The maximum number of flows that a node sends.
-pub(crate) const FLOWS_OUT_MAX: usize = 4_096;
 
 /// A flow of which this node is the origin.
 #[derive(Debug)]
@@ -257,12 +253,7 @@ impl FlowOut {
     }
 
     /// Whether the destination set contains this registration.
-    pub(crate) fn has_member(
-        &self,
-        node: NodeId,
-        epoch: Epoch,
-        registration: Registration,
-    ) -> bool {
+    fn has_member(&self, node: NodeId, epoch: Epoch, registration: Registration) -> bool {
         let member = self.members.get(&Holder {
             node,
             epoch,
@@ -498,6 +489,9 @@ impl Sender {
         FlowId::large(self.last_large).map_or(u32::MAX, |flow| flow.0)
     }
 }
+
+/// The maximum number of flows that a node sends.
+pub(crate) const FLOWS_OUT_MAX: usize = 4_096;
 
 #[cfg(test)]
 mod tests {

@@ -45,13 +45,13 @@ fn redials() {
 }
 
 #[test]
-fn relay() {
-    check("relay");
+fn eager() {
+    check("eager");
 }
 
 #[test]
 fn idle_closed() {
-    check("resting");
+    check("idle-closed");
 }
 
 #[test]
@@ -120,8 +120,8 @@ fn late() {
 }
 
 #[test]
-fn last_words() {
-    check("last-words");
+fn final_acks() {
+    check("final-acks");
 }
 
 #[test]
@@ -129,9 +129,9 @@ fn past_incarnations() {
     check("past-incarnations");
 }
 
-/// Who fetches what is on its way makes a busy machine busier, until nothing comes in time.
+/// Pulling messages that are in flight makes a busy machine busier, until nothing arrives in time.
 #[test]
-fn nothing_is_fetched_by_whoever_is_behind_and_gets_one_batch_after_the_other() {
+fn a_lagging_member_pulls_nothing_while_batches_keep_arriving() {
     let mut net = Net::new();
     for line in ["start 1", "start 2", "start 3", "hold 2 r", "hold 3 r"] {
         net.command(line);
@@ -177,7 +177,7 @@ fn a_stream_is_acknowledged_now_and_then_and_a_lone_message_soon() {
     assert_eq!(acks(&mut net), 1);
 }
 
-/// All pass on to it, and wait for it before they acknowledge what they have taken.
+/// All holders forward to it, and wait for it before they acknowledge what they have taken.
 #[test]
 fn of_eager_holders_only_the_one_out_of_reach_is_evicted() {
     let mut net = Net::new();
@@ -204,7 +204,7 @@ fn of_eager_holders_only_the_one_out_of_reach_is_evicted() {
 }
 
 #[test]
-fn whoever_leaves_says_what_it_has_taken() {
+fn a_leaving_node_acknowledges_what_it_has_taken() {
     let mut net = Net::new();
     for line in [
         "start 1",
@@ -287,8 +287,8 @@ fn stable() {
 }
 
 #[test]
-fn narrowed() {
-    check("narrowed");
+fn scoped() {
+    check("scoped");
 }
 
 #[test]
@@ -301,7 +301,7 @@ fn routes() {
     check("routes");
 }
 
-/// What lies between them fails both at the same time, again and again, so that both wait longer and equally long before they try once more.
+/// The network between them fails for both at the same time, repeatedly, so both back off by the same growing delay.
 #[test]
 fn two_nodes_that_open_routes_to_each_other_at_the_same_moment_keep_them() {
     let mut net = Net::new();

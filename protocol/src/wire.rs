@@ -226,7 +226,7 @@ pub(crate) struct Dep {
 }
 
 /// Deserializes a list of at most `MAX` elements, without allocating for more.
-pub(crate) fn bounded_vec<'de, const MAX: usize, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
+fn bounded_vec<'de, const MAX: usize, D, T>(deserializer: D) -> Result<Vec<T>, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de>,
@@ -254,9 +254,6 @@ where
 
     deserializer.deserialize_seq(BoundedVec::<MAX, T>(PhantomData))
 }
-
-/// The highest valid sequence number.
-pub(crate) const SEQ_MAX: u64 = 1 << 62;
 
 /// Serializes a byte slice in one step; the encoding is the same as byte by byte.
 fn serialize_bytes<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
@@ -319,21 +316,6 @@ pub(crate) fn decode_control(frame: &[u8]) -> Option<Control<'_>> {
     Some(control)
 }
 
-/// The highest known tag of [`Control`].
-const CONTROL_TAG_MAX: u32 = 7;
-
-/// The tag of a [`Control::Pull`].
-pub(crate) const PULL_TAG: u32 = 4;
-
-/// The tag of a [`Control::Gone`].
-pub(crate) const GONE_TAG: u32 = 5;
-
-/// The tag of a [`DataHead::Batch`].
-pub(crate) const BATCH_TAG: u32 = 2;
-
-/// The tag of a [`DataHead::Relay`], which is the highest known tag.
-pub(crate) const RELAY_TAG: u32 = 11;
-
 /// The variant index of a [`Control`] frame; the rest of the frame is not validated.
 fn control_tag(frame: &[u8]) -> Option<u32> {
     let (tag, _) = postcard::take_from_bytes(frame).ok()?;
@@ -372,6 +354,18 @@ fn encode<T: Serialize>(value: &T) -> Bytes {
     }
 }
 
+/// The highest valid sequence number.
+pub(crate) const SEQ_MAX: u64 = 1 << 62;
+/// The highest known tag of [`Control`].
+const CONTROL_TAG_MAX: u32 = 7;
+/// The tag of a [`Control::Pull`].
+pub(crate) const PULL_TAG: u32 = 4;
+/// The tag of a [`Control::Gone`].
+pub(crate) const GONE_TAG: u32 = 5;
+/// The tag of a [`DataHead::Batch`].
+pub(crate) const BATCH_TAG: u32 = 2;
+/// The tag of a [`DataHead::Relay`], which is the highest known tag.
+pub(crate) const RELAY_TAG: u32 = 11;
 /// The maximum size of the varint that precedes a head.
 const LENGTH_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
@@ -394,10 +388,10 @@ mod tests {
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for _ in 0..400 {
             let head = data_head().new_tree(&mut runner).expect("a head");
-            let said = control().new_tree(&mut runner).expect("a frame");
+            let control_frame = control().new_tree(&mut runner).expect("a frame");
             let frames = [
                 encode_head(&head.current()),
-                encode_control(&said.current()),
+                encode_control(&control_frame.current()),
             ];
             for &byte in frames.iter().flatten() {
                 hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
@@ -405,7 +399,7 @@ mod tests {
         }
         assert_eq!(
             hash, 5_712_614_099_984_322_946,
-            "frames are written in another way, or others are drawn here: in the first case, raise the number in `ALPN` (transport/src/tls.rs)"
+            "frames are encoded differently, or others are drawn here: in the first case, raise the number in `ALPN` (transport/src/tls.rs)"
         );
     }
 

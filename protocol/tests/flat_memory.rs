@@ -16,7 +16,7 @@ use rolecast_protocol::{
 struct Pair {
     now: Time,
     engines: [Engine; 2],
-    /// What is on its way to each.
+    /// The inputs in flight to each engine.
     inputs: VecDeque<(usize, Input)>,
     delivered: u64,
 }
@@ -94,7 +94,7 @@ impl Pair {
                 self.delivered += batch.into_messages().count() as u64;
                 self.inputs.push_back((place, Input::Consumed { ticket }));
             }
-            Output::Close { reason, .. } => panic!("everybody keeps the protocol: {reason:?}"),
+            Output::Close { reason, .. } => panic!("both keep to the protocol: {reason:?}"),
             Output::Dial { .. } | Output::Event(_) => {}
         }
     }

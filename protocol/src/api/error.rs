@@ -22,18 +22,18 @@ pub enum TakeUpError {
 #[non_exhaustive]
 pub enum OpenFlowError {
     /// Too many flows are open.
-    #[error("a node sends at most {max} flows at once: one for each role and way of spreading")]
+    #[error("a node sends at most {max} flows at once: one for each role and mode")]
     TooMany {
         /// The limit.
         max: usize,
     },
     /// No member retains best-effort messages, so they can be neither k-safe nor causally ordered.
     #[error(
-        "what is sent with best effort is kept by nobody, and so can be neither k-safe nor in causal order"
+        "best-effort messages are not retained, so they can be neither k-safe nor in causal order"
     )]
     NotKept,
     /// Gossip with a fanout of zero would reach no member.
-    #[error("gossip with a fanout of zero reaches nobody")]
+    #[error("gossip with a fanout of zero reaches no holder")]
     NoFanout,
     /// Gossip cannot be combined with causal order.
     #[error("what spreads by gossip cannot be in causal order")]
@@ -102,7 +102,7 @@ pub enum ChunkError {
     #[error("the slowest holder has not yet taken what was sent before")]
     Full,
     /// The payload has ended, or no member is receiving it any more.
-    #[error("nobody takes anything more of this payload")]
+    #[error("this payload has ended, or no holder receives it any more")]
     Over,
     /// The chunk is larger than the limit.
     #[error("a chunk has at most {max} bytes, and this one has {bytes}")]
@@ -160,11 +160,11 @@ pub enum CallError {
 #[non_exhaustive]
 pub enum ReplyError {
     /// The caller is gone or has stopped waiting, or the request was already answered.
-    #[error("whoever asked no longer waits")]
+    #[error("the caller no longer waits")]
     Gone,
     /// Too many bytes are queued for the caller.
     /// The request may still be answered, and `Event::Answerable` says when to try again.
-    #[error("too much already waits for whoever asked")]
+    #[error("too much already waits for the caller")]
     Full,
     /// The reply is larger than the limit.
     #[error("a reply has at most {max} bytes, and this one has {bytes}")]

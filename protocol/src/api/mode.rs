@@ -55,7 +55,7 @@ impl Dissemination {
     ///
     /// ```
     /// # use rolecast_protocol::Dissemination;
-    /// let words: Vec<String> = Dissemination::ALL.iter().map(|way| format!("{way:?}")).collect();
+    /// let words: Vec<String> = Dissemination::ALL.iter().map(|kind| format!("{kind:?}")).collect();
     /// assert_eq!(words, ["Digest", "Eager", "BestEffort", "Gossip { fanout: 4 }"]);
     /// ```
     pub const ALL: [Dissemination; 4] = [
@@ -136,7 +136,7 @@ impl Order {
 /// # use rolecast_protocol::{Dissemination, Mode};
 /// let mode = Mode { k_safe: 2, ..Mode::default() };
 /// assert_eq!(mode.dissemination, Dissemination::Digest);
-/// assert_ne!(mode, Mode::from(Dissemination::Digest), "whoever asks for nothing waits for nobody");
+/// assert_ne!(mode, Mode::from(Dissemination::Digest), "the default mode uses digests, without k-safety");
 /// ```
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use rand::RngExt;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::{CallError, ReplyError};
@@ -11,33 +12,11 @@ use crate::api::{
     Answer, CallId, CallKind, Delivery, Event, Origin, Pick, Refusal, ReplyTo, Target, Ticket,
     TicketKind,
 };
-use crate::calls::Calls;
-use crate::calls::{Kind, RequestLocation, SingleCall};
+use crate::calls::{Calls, Kind, RequestLocation, SingleCall};
 use crate::canary::planted;
 use crate::context::Context;
-use crate::link::Links;
 use crate::link::stream::{Cargo, StreamName};
 use crate::wire::{DataHead, WireAnswer};
-use rand::RngExt;
-
-/// The bytes that a call counts against its inbox's limit, in addition to its payload.
-const CALL_OVERHEAD: usize = 64;
-
-// The caller's side.
-impl Links {
-    /// Withdraws a call if it was never handed to a link. Returns whether it did.
-    fn withdraw(&mut self, one: &SingleCall) -> bool {
-        let (node, epoch) = one.at;
-        let session = self.get_mut(node).and_then(|peer| peer.session.as_mut());
-        match (
-            session.filter(|session| session.peer_epoch == epoch),
-            one.frame,
-        ) {
-            (Some(session), Some(frame)) => session.stream_mut(StreamName::Data).withdraw(frame),
-            _ => false,
-        }
-    }
-}
 
 impl Calls {
     pub(crate) fn call_one(
@@ -205,7 +184,9 @@ impl Calls {
         }
         match self.remove(call).map(|call| call.kind) {
             Some(Kind::SingleCall(one)) => {
-                let withdrawn = cx.links.withdraw(&one);
+                let withdrawn = one
+                    .frame
+                    .is_some_and(|frame| cx.links.withdraw(one.at, frame));
                 if !withdrawn {
                     self.send_cancel(cx, call, one.at);
                 }
@@ -238,7 +219,10 @@ impl Calls {
             }
             match expired.kind {
                 Kind::SingleCall(one) => {
-                    if cx.links.withdraw(&one) {
+                    if one
+                        .frame
+                        .is_some_and(|frame| cx.links.withdraw(one.at, frame))
+                    {
                         report_answer(cx, call, one.at.0, Answer::NotSent, true);
                     } else {
                         self.on_timed_out(now, one.at);
@@ -510,13 +494,7 @@ fn is_caller_alive(cx: &Context, Origin { node, epoch }: Origin) -> bool {
 }
 
 /// Reports one answer to a call.
-pub(crate) fn report_answer(
-    cx: &mut Context,
-    call: CallId,
-    node: NodeId,
-    answer: Answer,
-    last: bool,
-) {
+fn report_answer(cx: &mut Context, call: CallId, node: NodeId, answer: Answer, last: bool) {
     let node = Some(node);
     let answered = Event::Answered {
         call,
@@ -545,3 +523,6 @@ fn role_at(cx: &mut Context, node: NodeId, role: &RoleName) -> RoleName {
 }
 
 // The holder's side.
+
+/// The bytes that a call counts against its inbox's limit, in addition to its payload.
+const CALL_OVERHEAD: usize = 64;

@@ -1,24 +1,21 @@
 //! The commands that a driver can give to the engine.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use rolecast_membership::{NodeId, RoleName, Time};
+use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
-use crate::api::Accepted;
 use crate::api::error::{
     CallError, ChunkError, MulticastError, OpenFlowError, ReplyError, TakeUpError,
 };
 use crate::api::mode::{Mode, SlowMembers};
-use crate::api::{CallId, CallKind, FlowId, InboxId, Refusal, ReplyTo, Target};
+use crate::api::{Accepted, CallId, CallKind, FlowId, InboxId, Refusal, ReplyTo, Target};
 use crate::engine::Engine;
 use crate::group::{Inbox, OwnRole};
-use crate::ordering::causal::next_dependencies;
+use crate::ordering::causal;
 use crate::sender::FlowOut;
-use crate::wire::batch::Batch;
-use crate::wire::batch::Note;
-use rolecast_membership::Epoch;
-use std::collections::BTreeMap;
+use crate::wire::batch::{Batch, Note};
 
 impl Engine {
     /// Registers a role: messages sent to it from here on are delivered to the returned inbox.
@@ -183,7 +180,8 @@ impl Engine {
     pub fn send_chunk(&mut self, now: Time, large: FlowId, chunk: Bytes) -> Result<(), ChunkError> {
         self.cx.links.now = now;
         let sent = self.sender.push_chunk(&mut self.cx, now, large, chunk);
-        self.schedule_digest(large);
+        self.repair
+            .schedule_own_digest(&self.cx, &mut self.sender, large);
         self.finish_step(now);
         sent
     }
@@ -201,7 +199,8 @@ impl Engine {
     ) -> Result<(), ChunkError> {
         self.sender
             .finish_large(&mut self.cx, now, large, complete)?;
-        self.schedule_digest(large);
+        self.repair
+            .schedule_own_digest(&self.cx, &mut self.sender, large);
         self.finish_step(now);
         self.check_drained();
         Ok(())
@@ -314,22 +313,23 @@ impl Engine {
         id: FlowId,
         batch: Batch,
     ) -> Result<Accepted, MulticastError> {
-        self.sender
-            .check_room(&mut self.cx, now, id, batch.len_bytes())?;
-        self.sender.check_holders(id)?;
-        let deps = next_dependencies(&self.cx, &mut self.sender, &self.receiver, id);
-        let sent = self.sender.spread(&mut self.cx, now, id, batch, deps);
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            repair,
+            ..
+        } = self;
+        sender.check_room(cx, now, id, batch.len_bytes())?;
+        sender.check_holders(id)?;
+        let deps = causal::next_dependencies(cx, sender, receiver, id);
+        let sent = sender.spread(cx, now, id, batch, deps);
         if sent.is_retained {
-            self.schedule_digest(id);
+            repair.schedule_own_digest(cx, sender, id);
         }
         if sent.awaits_safety {
-            self.ordering.follow_own_safety(
-                &mut self.cx,
-                &mut self.sender,
-                &mut self.receiver,
-                now,
-                id,
-            );
+            ordering.follow_own_safety(cx, sender, receiver, now, id);
         }
         Ok(sent.accepted)
     }
@@ -350,7 +350,7 @@ impl Engine {
     }
 
     /// Sends a request to all members.
-    pub(crate) fn request_all(
+    fn request_all(
         &mut self,
         now: Time,
         id: FlowId,
@@ -381,12 +381,5 @@ impl Engine {
         let accepted = self.send_batch(now, id, Batch::single(payload, Some(call)))?;
         self.calls.insert_all(call, waiting, deadline);
         Ok((call, accepted))
-    }
-
-    /// Schedules the next digest of a flow of this node, if it retains batches for some members.
-    fn schedule_digest(&mut self, flow: FlowId) {
-        let key = self.cx.own_key(flow);
-        self.repair
-            .digest_later(&self.cx, &mut self.sender, &mut self.receiver, key);
     }
 }

@@ -2,45 +2,23 @@
 //!
 //! A multicast goes through `on_frame`, `on_data`, `on_numbered`, `on_head` and `on_batch`; its acknowledgement through `on_control` and `on_acks`.
 
-use crate::api::CallId;
-use crate::api::FlowId;
-use crate::api::LinkId;
-use crate::api::Origin;
-use crate::api::ReplyTo;
-use crate::api::StreamKind;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use rolecast_membership::{Epoch, Input as MembershipInput, NodeId, Time};
+
+use crate::api::{CallId, FlowId, LinkId, Origin, ReplyTo, StreamKind};
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::route::Carrier;
 use crate::link::routing::Routed;
-use crate::link::stream::Cargo;
-use crate::link::stream::StreamName;
-use crate::receiver::receive::Acceptance;
-use crate::receiver::receive::BatchNumbers;
-use crate::receiver::receive::WINDOW_EXCEEDED;
+use crate::link::stream::{Cargo, StreamName};
+use crate::receiver::receive::{Acceptance, BatchNumbers, WINDOW_EXCEEDED};
+use crate::repair;
 use crate::repair::digest::DEDUP_THRESHOLD;
-use crate::repair::fetch::on_gone;
-use crate::repair::missing::on_given_up;
-use crate::repair::origin::answer_as_origin;
-use crate::repair::origin::is_beyond_what_was_sent;
-use crate::repair::origin::send_current_set;
 use crate::sender::progress::Holder;
-use crate::wire::Acks;
-use crate::wire::Control;
-use crate::wire::DataHead;
-use crate::wire::Dep;
-use crate::wire::FlowAck;
-use crate::wire::SEQ_MAX;
-use crate::wire::decode_control;
-use crate::wire::decode_data;
-use crate::wire::digest::FlowDigest;
-use crate::wire::digest::Span;
-use crate::wire::digest::WEIGHT_MAX;
-use bytes::Bytes;
-use rolecast_membership::Epoch;
-use rolecast_membership::Input as MembershipInput;
-use rolecast_membership::NodeId;
-use rolecast_membership::Time;
-use std::collections::BTreeSet;
+use crate::wire::digest::{FlowDigest, Span, WEIGHT_MAX};
+use crate::wire::{Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_control, decode_data};
 
 impl Engine {
     pub(super) fn on_frame(
@@ -91,22 +69,25 @@ impl Engine {
         (node, carrier): (NodeId, Carrier),
         frame: &Bytes,
     ) -> Result<(), &'static str> {
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            repair,
+            ..
+        } = self;
         let control = decode_control(frame).ok_or("a malformed control frame")?;
         if let Control::Idle { from, to } = control {
-            let owes_acks = self.receiver.acks.is_pending(node);
-            self.cx
-                .link_layer()
-                .on_asked_to_close(now, (node, carrier), (from, to), owes_acks);
+            let has_pending_acks = receiver.acks.is_pending(node);
+            cx.link_layer()
+                .on_close_request(now, (node, carrier), (from, to), has_pending_acks);
             return Ok(());
         }
-        self.cx.links.on_heard(node);
+        cx.links.on_heard(node);
         match control {
             Control::Hello(hello) => {
-                if self
-                    .cx
-                    .link_layer()
-                    .on_hello(now, (node, carrier), &hello)?
-                {
+                if cx.link_layer().on_hello(now, (node, carrier), &hello)? {
                     self.route_notices(now);
                     self.calls.wake_refused_answers(&mut self.cx, node);
                     self.sender.wake_refused_flows(&mut self.cx);
@@ -115,31 +96,17 @@ impl Engine {
             Control::Acks(acks) => self.on_acks(now, node, &acks)?,
             Control::Membership(bytes) => {
                 let bytes = frame.slice_ref(bytes);
-                self.cx
-                    .group
+                cx.group
                     .membership
                     .handle(now, MembershipInput::Frame { from: node, bytes });
             }
             Control::Digest(digests) => self.on_digest(now, node, &digests)?,
-            Control::Pull(pull) => self.repair.on_pull(
-                &mut self.cx,
-                &mut self.sender,
-                &mut self.receiver,
-                now,
-                node,
-                &pull,
-            )?,
-            Control::Gone(pull) => on_gone(
-                &mut self.cx,
-                &self.sender,
-                &mut self.receiver,
-                &mut self.ordering,
-                now,
-                node,
-                &pull,
-            ),
+            Control::Pull(pull) => repair.on_pull(cx, sender, receiver, now, node, &pull)?,
+            Control::Gone(gone) => {
+                repair::fetch::on_gone(cx, sender, receiver, ordering, now, node, &gone);
+            }
             Control::Stopping { epoch } => {
-                let peer = self.cx.links.get_mut(node).expect("a frame came from it");
+                let peer = cx.links.get_mut(node).expect("a frame came from it");
                 peer.stopping = Some(epoch);
             }
             Control::Idle { .. } | Control::Later => {}
@@ -273,7 +240,25 @@ impl Engine {
                 self.receiver.quarantines_skipped(from, &flows);
                 self.receiver.on_skipped(&mut self.cx, now, &flows);
             }
-            DataHead::Call { .. } if self.cx.has_too_many_unacked_answers(from.node) => {
+            DataHead::Call { .. } | DataHead::Answer { .. } | DataHead::Cancel { .. } => {
+                self.on_call_frame(now, from, head, body)?;
+            }
+            head => self.on_flow_control(now, from, head)?,
+        }
+        Ok(())
+    }
+
+    /// Handles a call, its answer or its cancellation.
+    fn on_call_frame(
+        &mut self,
+        now: Time,
+        from: Origin,
+        head: DataHead,
+        body: Bytes,
+    ) -> Result<(), &'static str> {
+        let Engine { cx, calls, .. } = self;
+        match head {
+            DataHead::Call { .. } if cx.has_too_many_unacked_answers(from.node) => {
                 return Err("it calls and does not acknowledge the answers");
             }
             DataHead::Call {
@@ -281,23 +266,22 @@ impl Engine {
                 role,
                 wants_reply,
             } => {
-                self.cx.links.on_small_traffic(now);
-                self.calls
-                    .on_call(&mut self.cx, from, CallId(call), &role, wants_reply, body);
+                cx.links.on_small_traffic(now);
+                calls.on_call(cx, from, CallId(call), &role, wants_reply, body);
             }
             DataHead::Answer { call, answer } => {
-                self.cx.links.on_small_traffic(now);
-                self.calls
-                    .on_answer(&mut self.cx, from, CallId(call), answer, body);
+                cx.links.on_small_traffic(now);
+                calls.on_answer(cx, from, CallId(call), answer, body);
             }
-            DataHead::Cancel { call } => self.calls.on_cancel(
-                &mut self.cx,
+            DataHead::Cancel { call } => calls.on_cancel(
+                cx,
                 ReplyTo {
                     origin: from,
                     call: CallId(call),
                 },
             ),
-            head => self.on_flow_control(now, from, head)?,
+            // `on_head` handles all other frames.
+            _ => {}
         }
         Ok(())
     }
@@ -309,42 +293,44 @@ impl Engine {
         from: Origin,
         head: DataHead,
     ) -> Result<(), &'static str> {
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            ..
+        } = self;
         match head {
             DataHead::Finished {
                 flow,
                 registration,
                 refused,
-            } => self
-                .sender
-                .on_finished(&mut self.cx, from, flow, registration, refused),
+            } => sender.on_finished(cx, from, flow, registration, refused),
             DataHead::Rejoin {
                 flow,
                 registration,
                 upto,
             } => {
-                self.sender
-                    .on_rejoin(&mut self.cx, from, (flow, registration), upto);
+                sender.on_rejoin(cx, from, (flow, registration), upto);
             }
             DataHead::LeftOut {
                 flow,
                 registration,
                 upto,
             } => {
-                self.receiver
-                    .on_left_out(&mut self.cx, now, from, (flow, registration), upto)?;
+                receiver.on_left_out(cx, now, from, (flow, registration), upto)?;
             }
             DataHead::GivenUp { key, first, upto } => {
                 let last = upto.min(SEQ_MAX);
                 let first = first.min(last);
-                on_given_up(
-                    &mut self.cx,
-                    &mut self.sender,
-                    &mut self.receiver,
-                    &mut self.ordering,
+                repair::missing::on_given_up(
+                    cx,
+                    sender,
+                    receiver,
+                    ordering,
                     now,
                     from.node,
-                    key,
-                    Span { first, last },
+                    (key, Span { first, last }),
                 );
             }
             // `on_head` handles all other frames.
@@ -353,7 +339,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The way of a received batch: it is checked, retained or forwarded for other members, and delivered when its turn has come.
+    /// Checks a received batch, retains or forwards it for other members, and delivers it once it is next in order.
     pub(crate) fn on_batch(
         &mut self,
         now: Time,
@@ -362,47 +348,36 @@ impl Engine {
         head: &Bytes,
         body: &Bytes,
     ) -> Result<(), &'static str> {
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            repair,
+            ..
+        } = self;
         let (key, last) = (numbers.key, numbers.check()?);
-        self.repair.on_stability(
-            &self.cx,
-            &mut self.sender,
-            &mut self.receiver,
-            key,
-            numbers.version,
-            numbers.stability,
-        );
-        match self
-            .receiver
-            .accept_batch(&mut self.cx, now, from, (&numbers, last), deps, body)?
-        {
+        repair.on_stability(cx, receiver, key, numbers.version, numbers.stability);
+        match receiver.accept_batch(cx, now, from, (&numbers, last), deps, body)? {
             Acceptance::Ignored => {}
             Acceptance::LacksSet => {
-                self.repair
-                    .ask_for_set(&mut self.cx, &self.receiver, now, from, key, last);
+                repair.ask_for_set(cx, receiver, now, from, key, last);
             }
             Acceptance::First => {
-                self.repair.disseminate(
-                    &mut self.cx,
-                    &mut self.sender,
-                    &mut self.receiver,
-                    now,
-                    from,
-                    &numbers,
-                    (head, body),
-                );
+                repair.disseminate(cx, sender, receiver, now, (from, &numbers), (head, body));
                 self.route_notices(now);
+                let Engine {
+                    cx,
+                    sender,
+                    receiver,
+                    ordering,
+                    ..
+                } = self;
                 if planted!(OrderIgnored) {
-                    let flow = self.receiver.flows.get_mut(&key);
+                    let flow = receiver.flows.get_mut(&key);
                     flow.and_then(|flow| flow.give_up(now, u64::MAX));
                 }
-                self.receiver.deliver_ready(&mut self.cx, now, key);
-                self.ordering.follow_safety(
-                    &mut self.cx,
-                    &mut self.sender,
-                    &mut self.receiver,
-                    now,
-                    key,
-                );
+                receiver.deliver_ready(cx, now, key);
+                ordering.follow_safety(cx, sender, receiver, now, key);
             }
         }
         Ok(())
@@ -420,26 +395,27 @@ impl Engine {
 
     /// Handles a member's acknowledgements of this node's flows.
     fn on_flow_acks(&mut self, now: Time, node: NodeId, epoch: Epoch, acks: &[FlowAck]) {
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            ..
+        } = self;
         let mut seen = BTreeSet::new();
         for ack in acks {
             // A correct peer names each flow and registration only once.
             if acks.len() > DEDUP_THRESHOLD && !seen.insert((ack.flow, ack.registration)) {
                 continue;
             }
-            let Some(flow) = self.sender.flows.get_mut(&ack.flow) else {
+            let Some(flow) = sender.flows.get_mut(&ack.flow) else {
                 continue;
             };
             let has_all = flow.hold((node, epoch, ack.registration), ack.held());
             if flow.acknowledge(node, epoch, ack.registration, ack.upto) {
                 flow.on_held_by_other(node, ack.upto);
-                self.sender.settle_flow(&mut self.cx, ack.flow);
-                self.ordering.follow_own_safety(
-                    &mut self.cx,
-                    &mut self.sender,
-                    &mut self.receiver,
-                    now,
-                    ack.flow,
-                );
+                sender.settle_flow(cx, ack.flow);
+                ordering.follow_own_safety(cx, sender, receiver, now, ack.flow);
             }
             if ack.is_final() {
                 let registration = ack.registration;
@@ -448,16 +424,23 @@ impl Engine {
                     epoch,
                     registration,
                 };
-                self.sender.on_final_ack(&mut self.cx, ack.flow, holder);
+                sender.on_final_ack(cx, ack.flow, holder);
             }
             if has_all {
-                self.sender.send_final_watermark(&mut self.cx, ack.flow);
+                sender.send_final_watermark(cx, ack.flow);
             }
         }
     }
 
     /// Handles the cargo of frames that a peer has acknowledged.
     pub(super) fn on_frames_acked(&mut self, now: Time, to: (NodeId, Epoch), arrived: Vec<Cargo>) {
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            ..
+        } = self;
         let mut own: Vec<(FlowId, u64)> = Vec::new();
         for cargo in arrived {
             match cargo {
@@ -465,7 +448,7 @@ impl Engine {
                     key,
                     upto,
                     awaited: true,
-                } => self.receiver.on_relayed(&mut self.cx, now, key, upto),
+                } => receiver.on_forward_acked(cx, now, key, upto),
                 // Frames are acknowledged in order, so the last of consecutive batches of a flow covers the others.
                 Cargo::Own { flow, upto, .. } => match own.last_mut() {
                     Some(last) if last.0 == flow => last.1 = upto,
@@ -474,14 +457,7 @@ impl Engine {
                 _ => {}
             }
         }
-        self.ordering.on_own_arrived(
-            &mut self.cx,
-            &mut self.sender,
-            &mut self.receiver,
-            now,
-            to,
-            &own,
-        );
+        ordering.on_own_arrived(cx, sender, receiver, now, to, &own);
     }
 
     /// Handles a peer's digests.
@@ -508,39 +484,7 @@ impl Engine {
             if digests.len() > DEDUP_THRESHOLD && !seen.insert(digest.key) {
                 continue;
             }
-            let answer;
-            if digest.key.origin == self.cx.me.id {
-                if is_beyond_what_was_sent(&self.cx, &self.sender, digest) {
-                    return Err("a digest of more than was sent");
-                }
-                self.ordering.on_own_claim(
-                    &mut self.cx,
-                    &mut self.sender,
-                    &mut self.receiver,
-                    now,
-                    (node, epoch),
-                    digest,
-                );
-                send_current_set(&mut self.cx, &mut self.sender, (node, epoch), digest);
-                answer = answer_as_origin(&self.cx, &self.sender, digest);
-            } else {
-                answer = self.repair.compare_digest(
-                    &mut self.cx,
-                    &mut self.sender,
-                    &mut self.receiver,
-                    &mut self.ordering,
-                    now,
-                    (node, epoch),
-                    digest,
-                );
-                self.ordering.follow_safety(
-                    &mut self.cx,
-                    &mut self.sender,
-                    &mut self.receiver,
-                    now,
-                    digest.key,
-                );
-            }
+            let answer = self.on_flow_digest(now, (node, epoch), digest)?;
             weight += answer.as_ref().map_or(0, FlowDigest::weight);
             // The peer repeats a digest that gets no answer here.
             answers.extend(answer.filter(|_| weight <= WEIGHT_MAX));
@@ -551,13 +495,41 @@ impl Engine {
         Ok(())
     }
 
+    /// Handles a peer's digest of one flow; returns the answer, if one is needed.
+    fn on_flow_digest(
+        &mut self,
+        now: Time,
+        from: (NodeId, Epoch),
+        digest: &FlowDigest,
+    ) -> Result<Option<FlowDigest>, &'static str> {
+        let Engine {
+            cx,
+            sender,
+            receiver,
+            ordering,
+            repair,
+            ..
+        } = self;
+        if digest.key.origin != cx.me.id {
+            let answer = repair.compare_digest(cx, receiver, ordering, now, from, digest);
+            ordering.follow_safety(cx, sender, receiver, now, digest.key);
+            return Ok(answer);
+        }
+        if repair::origin::is_beyond_what_was_sent(cx, sender, digest) {
+            return Err("a digest of more than was sent");
+        }
+        ordering.on_own_claim(cx, sender, receiver, now, from, digest);
+        repair::origin::send_current_set(cx, sender, from, digest);
+        Ok(repair::origin::answer_as_origin(cx, sender, digest))
+    }
+
     /// Handles the quarantined frames of incarnations that have become known.
     pub(super) fn release_known(&mut self, now: Time) {
         let membership = &self.cx.group.membership;
         let knows =
             |incarnation: Origin| membership.knows_incarnation(incarnation.node, incarnation.epoch);
-        for (from, said) in self.receiver.admission.quarantined.take_known(knows) {
-            let (frames, missed) = said.into_parts();
+        for (from, quarantined) in self.receiver.admission.quarantined.take_known(knows) {
+            let (frames, missed) = quarantined.into_parts();
             for (stream, frame) in frames {
                 let (head, body) = decode_data(&frame).expect("it was read before");
                 if let Err(what) = self.on_head(now, (from, stream), head, body, &frame) {

@@ -1,38 +1,22 @@
 //! What the parts do when the membership changes: a member joins, moves, changes its roles or fails, or this node is declared down.
 
-use crate::api::Answer;
-use crate::api::CallId;
-use crate::api::Delivery;
-use crate::api::Event;
-use crate::api::Gap;
-use crate::api::Output;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rolecast_membership::{
+    Description, Epoch, Event as MembershipEvent, Identity, NodeId, Output as MembershipOutput,
+    Record, RecordError, Registration, RoleName, Time,
+};
+
+use crate::api::{Answer, CallId, Delivery, Event, Gap, Output};
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::stream::Cargo;
 use crate::receiver::FlowIn;
 use crate::receiver::acknowledge::DueAcks;
-use crate::repair::missing::notify_unaware;
+use crate::repair;
+use crate::sender::large::EvictionNotices;
 use crate::wire::Control;
-use rolecast_membership::Description;
-use rolecast_membership::Epoch;
-use rolecast_membership::Event as MembershipEvent;
-use rolecast_membership::Identity;
-use rolecast_membership::NodeId;
-use rolecast_membership::Output as MembershipOutput;
-use rolecast_membership::Record;
-use rolecast_membership::RecordError;
-use rolecast_membership::Registration;
-use rolecast_membership::RoleName;
-use rolecast_membership::Time;
-use std::collections::BTreeMap;
-use std::collections::BTreeSet;
-use std::time::Duration;
-
-/// How long the node with the greater id leaves the dialling to the other.
-const DIAL_DELAY: Duration = Duration::from_millis(300);
-
-/// How long batches are kept, and requests stay pending, for a node that is neither a member nor linked.
-const UNCONFIRMED_PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Engine {
     /// Ends every step: passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
@@ -125,7 +109,7 @@ impl Engine {
         self.cx
             .links
             .pump(self.cx.me.epoch, identity.id, &mut self.cx.out);
-        notify_unaware(&mut self.cx, &mut self.receiver, now);
+        repair::missing::notify_unaware(&mut self.cx, &mut self.receiver, now);
     }
 
     /// Ends this incarnation of a peer and all earlier ones.
@@ -150,7 +134,7 @@ impl Engine {
                     key,
                     upto,
                     awaited: true,
-                } => self.receiver.on_relayed(&mut self.cx, now, key, upto),
+                } => self.receiver.on_forward_acked(&mut self.cx, now, key, upto),
                 Cargo::Call(call) if !handed => {
                     unsent.insert(call);
                 }
@@ -192,7 +176,7 @@ impl Engine {
             self.cx.links.note_member_incarnation(id, epoch);
         }
         self.receiver.acks = DueAcks::default();
-        self.sender.eviction_notices = crate::sender::large::EvictionNotices::default();
+        self.sender.eviction_notices = EvictionNotices::default();
         self.receiver.clear_quarantine(&mut self.cx);
         self.receiver.forgotten.unaware.reset_notified();
         self.receiver.cut_all_short(&mut self.cx);
@@ -226,7 +210,7 @@ impl Engine {
         for (call, node) in unsent {
             self.calls.retry(&mut self.cx, call, node, Answer::NotSent);
         }
-        notify_unaware(&mut self.cx, &mut self.receiver, now);
+        repair::missing::notify_unaware(&mut self.cx, &mut self.receiver, now);
         self.sender.wake_refused_flows(&mut self.cx);
     }
 
@@ -294,7 +278,7 @@ impl Engine {
     }
 
     /// Records that a node holds a role.
-    pub(crate) fn add_holder(
+    pub(super) fn add_holder(
         &mut self,
         node: NodeId,
         registration: (Epoch, Registration),
@@ -343,3 +327,8 @@ impl Engine {
         self.cx.links.forget(self.cx.limits.gap_after);
     }
 }
+
+/// How long the node with the greater id leaves the dialling to the other.
+const DIAL_DELAY: Duration = Duration::from_millis(300);
+/// How long batches are kept, and requests stay pending, for a node that is neither a member nor linked.
+const UNCONFIRMED_PEER_TIMEOUT: Duration = Duration::from_secs(30);

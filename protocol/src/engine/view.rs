@@ -2,10 +2,9 @@
 
 use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName};
 
-use crate::api::Reach;
 #[cfg(doc)]
 use crate::api::config::Limits;
-use crate::api::{FlowId, LinkId, Seq};
+use crate::api::{FlowId, LinkId, Reach, Seq};
 use crate::engine::Engine;
 use crate::link::connection::Path;
 use crate::sender::FlowOut;
@@ -66,9 +65,9 @@ impl Engine {
     /// The current destination set of a flow, lagging members included, sorted by node id.
     #[must_use]
     pub fn destinations(&self, flow: FlowId) -> Vec<NodeId> {
-        let meant = self.sender.flows.get(&flow).map(FlowOut::addressees);
-        let meant = meant.into_iter().flatten();
-        meant.map(|(node, _)| node).collect()
+        let members = self.sender.flows.get(&flow).map(FlowOut::addressees);
+        let members = members.into_iter().flatten();
+        members.map(|(node, _)| node).collect()
     }
 
     /// The last message of a flow that each destination acknowledged. Nodes that gave the role up a moment ago are included.
@@ -208,9 +207,7 @@ impl Engine {
     pub fn is_holder(&self, role: &RoleName) -> bool {
         self.cx.group.own_role(role).is_some()
     }
-}
 
-impl Engine {
     /// The current memory usage.
     #[must_use]
     pub fn usage(&self) -> Usage {

@@ -1,4 +1,4 @@
-//! A member that the hostile peer says to speak for: what it relays comes in the right order on the way, so that it is heard, whatever it is.
+//! A member for which the hostile peer claims to relay. Its frames are numbered correctly on the route, so the victim processes them whatever they hold.
 
 use bytes::Bytes;
 use rolecast_membership::Epoch;
@@ -11,14 +11,14 @@ use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, Hello, encode_control, encode_head};
 
-/// Node 4, which the victim knows as a member and reaches over others only.
+/// Node 4, which the victim knows as a member and reaches only over a route.
 pub(crate) struct Far {
-    /// The number of its way, and how many frames of each stream went over it.
+    /// The number of its route, and how many frames of each stream went over it.
     route: u64,
     incarnation: Epoch,
     sent: [u64; 3],
     open: bool,
-    /// How many frames of its sessions the victim has, as that says.
+    /// How many frames of its sessions the victim has acknowledged.
     pub(crate) received: [u64; 2],
     peer: Peer,
 }
@@ -39,7 +39,7 @@ impl Far {
         }
     }
 
-    /// Its way is heard no more.
+    /// The victim has closed its route.
     pub(crate) fn close(&mut self) {
         self.open = false;
     }
@@ -59,12 +59,12 @@ impl Far {
         frames
     }
 
-    /// Whether its way is heard, as far as anybody said.
+    /// Whether its route is open, as far as the victim has reported.
     pub(crate) fn is_open(&self) -> bool {
         self.open
     }
 
-    /// Frames that begin a way in a life of which nobody knows.
+    /// Frames that open a route for an unknown incarnation.
     pub(crate) fn unborn(&mut self) -> Vec<(StreamKind, Bytes)> {
         self.incarnation = Epoch(u64::MAX);
         let frames = self.begin(&mut Script::new(&[]));
@@ -73,7 +73,7 @@ impl Far {
         frames
     }
 
-    /// Frames that begin a way, and one with a relayed frame in it, whose tag is written in a longer way than it need be.
+    /// Frames that open a route, and one with a nested relayed frame whose tag has an overlong encoding.
     pub(crate) fn nested(&mut self) -> Vec<(StreamKind, Bytes)> {
         let mut nothing = Script::new(&[]);
         let mut frames = self.begin(&mut nothing);
@@ -92,7 +92,7 @@ impl Far {
         frames
     }
 
-    /// Begins a way, and the sessions over it.
+    /// Opens a route, and the sessions over it.
     fn begin(&mut self, script: &mut Script<'_>) -> Vec<(StreamKind, Bytes)> {
         self.open = true;
         self.route += 1;
@@ -128,7 +128,7 @@ impl Far {
     }
 }
 
-/// What a node says first: hello, and where its sessions begin.
+/// A node's first frames: its hello, and where its sessions begin.
 pub(crate) fn greeting(
     received: [u64; 2],
     generation: u64,

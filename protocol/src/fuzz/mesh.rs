@@ -1,4 +1,4 @@
-//! The engine under attack, an honest peer, and what may be said of both.
+//! The engine under test, an honest peer, and the invariants of both.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub(crate) struct Mesh {
     /// The link over which node 2 speaks, while there is one.
     link: Option<LinkId>,
     last_link: u64,
-    /// How many frames of node 2 the victim has, as it says.
+    /// How many frames of node 2 the victim has acknowledged.
     received: [u64; 2],
     peer: Peer,
     far: Far,
@@ -42,11 +42,6 @@ pub(crate) struct Mesh {
     untaken: Vec<Ticket>,
     own: u64,
 }
-
-/// The link between the two honest ones, as both call it.
-const FRIENDLY: LinkId = LinkId(1_000_000);
-/// The link between the honest peer and node 4, as both call it.
-const BEYOND: LinkId = LinkId(1_000_001);
 
 impl Mesh {
     pub(crate) fn new() -> Self {
@@ -99,7 +94,7 @@ impl Mesh {
         mesh
     }
 
-    /// The honest peer has a link to node 4, and makes it known; then nothing more is heard of that over this link.
+    /// The honest peer has a link to node 4 and reports it; node 4 then stays silent on that link.
     fn introduce(&mut self) {
         let mut far = engine(4);
         for (engine, peer) in [(&mut self.friend, 4), (&mut far, 3)] {
@@ -172,7 +167,7 @@ impl Mesh {
         check(&self.victim.usage(), &limits(), self.flows.len());
     }
 
-    /// Hears a relayed frame within a relayed frame; says whether the way on which it came is heard any longer.
+    /// Feeds the victim a relayed frame within a relayed frame; returns whether the route that carried it stays open.
     pub(crate) fn hears_on_after_nesting(&mut self) -> bool {
         for (stream_kind, bytes) in self.far.nested() {
             assert!(self.far.is_open());
@@ -181,7 +176,7 @@ impl Mesh {
         self.far.is_open() && self.link.is_some()
     }
 
-    /// Whether messages of node 4 are delivered after somebody began a way in its name, in a life that it does not have.
+    /// Whether messages of node 4 are delivered after a peer opened a route in its name, for an incarnation that does not exist.
     pub(crate) fn hears_far_after_another_incarnation(&mut self) -> bool {
         for (stream_kind, bytes) in self.far.unborn() {
             self.hear(stream_kind, bytes);
@@ -201,14 +196,14 @@ impl Mesh {
         self.delivered_of_far() > 0
     }
 
-    /// How many messages were delivered that node 4 sent over others.
+    /// How many messages were delivered that node 4 sent over a route.
     pub(crate) fn delivered_of_far(&self) -> usize {
         let keys = self.delivered.iter().map(|(_, key, _)| key);
         keys.filter(|key| key.origin == id(4) && key.flow.0 >= Far::FIRST_FLOW)
             .count()
     }
 
-    /// Takes everything, and gives it time.
+    /// Consumes all deliveries, and lets time pass.
     pub(crate) fn rest(&mut self) {
         for _ in 0..5 {
             for ticket in std::mem::take(&mut self.untaken) {
@@ -233,7 +228,7 @@ impl Mesh {
             addr: addr(),
         };
         self.victim.handle(self.now, up);
-        // It says what it has.
+        // The victim's hello says which frames it has.
         self.settle();
         for (stream_kind, bytes) in greeting(self.received, link.0, 0) {
             let frame = Input::Frame {
@@ -246,7 +241,7 @@ impl Mesh {
         link
     }
 
-    /// Node 2 says something: if nobody can understand it, its link is closed.
+    /// Node 2 sends a frame: if it is malformed, the link must be closed.
     fn hear(&mut self, stream_kind: StreamKind, bytes: Bytes) {
         let link = self.greet();
         self.settle();
@@ -273,7 +268,7 @@ impl Mesh {
         assert!(understood || self.link.is_none(), "the link is still open");
     }
 
-    /// What node 2 has said may be delivered.
+    /// Messages that node 2 has sent may be delivered.
     fn note(&mut self, head: &DataHead, body: &Bytes) {
         match head {
             DataHead::Batch {
@@ -337,9 +332,9 @@ impl Mesh {
         self.settle();
     }
 
-    /// Passes on what the two honest ones say to each other, until they have said all.
+    /// Carries frames between the two honest engines until neither has any more.
     ///
-    /// Gives what the honest peer says over its other link.
+    /// Returns what the honest peer sends over its other link.
     fn settle(&mut self) -> Vec<Output> {
         let mut beyond = Vec::new();
         loop {
@@ -373,7 +368,7 @@ impl Mesh {
             Output::Close { link, reason } => {
                 assert_ne!(link, FRIENDLY, "an honest peer is cut off: {reason:?}");
                 let CloseReason::Violation(what) = reason else {
-                    panic!("nobody leaves: {reason:?}");
+                    panic!("no node leaves: {reason:?}");
                 };
                 assert!(!what.is_empty());
                 self.link.take_if(|open| *open == link);
@@ -401,7 +396,7 @@ impl Mesh {
         }
     }
 
-    /// Nothing is delivered that nobody sent, into an inbox that is none, or twice.
+    /// Checks that every delivery was sent, goes to an existing inbox, and happens once.
     fn on_delivery(&mut self, inbox: InboxId, delivery: Delivery) {
         assert!(self.inboxes.contains(&inbox));
         self.untaken.extend(ticket_of(&delivery));
@@ -420,7 +415,7 @@ impl Mesh {
                 };
                 for (number, message) in (first..).zip(batch.into_messages()) {
                     let sent = (key, number, message.payload);
-                    assert!(self.sent.contains(&sent), "nobody sent {sent:?}");
+                    assert!(self.sent.contains(&sent), "no node sent {sent:?}");
                     let news = self.delivered.insert((inbox, key, number));
                     assert!(news, "delivered twice: {sent:?}");
                 }
@@ -436,15 +431,15 @@ impl Mesh {
                     (key.origin, key.epoch, key.flow) == (origin.node, origin.epoch, flow)
                         && *payload == chunk
                 };
-                assert!(self.sent.iter().any(is_it), "nobody sent {chunk:?}");
+                assert!(self.sent.iter().any(is_it), "no node sent {chunk:?}");
             }
-            // Words about messages, which have no payload.
+            // Notices about messages, which have no payload.
             _ => {}
         }
     }
 }
 
-/// What a hello says to have of the sessions of whoever hears it.
+/// How many frames of the recipient's sessions a hello acknowledges.
 fn received(control: &[u8]) -> Option<[u64; 2]> {
     match decode_control(control)? {
         Control::Hello(hello) => Some(hello.known.map(|known| known.1).unwrap_or_default()),
@@ -470,7 +465,7 @@ fn received_of_far(output: &Output) -> Option<[u64; 2]> {
     }
 }
 
-/// Hands what one honest engine says to the other; what is for anybody else is lost.
+/// Hands one honest engine's frames to the other; frames for any other node are lost.
 fn pass_on(now: Time, output: Output, other: &mut Engine) {
     let input = match output {
         Output::Frame {
@@ -549,5 +544,9 @@ fn engine(number: u8) -> Engine {
     Engine::new(config, u64::from(number), Time::ZERO)
 }
 
+/// The link between the two honest ones, as both call it.
+const FRIENDLY: LinkId = LinkId(1_000_000);
+/// The link between the honest peer and node 4, as both call it.
+const BEYOND: LinkId = LinkId(1_000_001);
 /// The most that one batch adds to what is kept, with its overhead.
 const BATCH_BYTES_MAX: usize = 2 * crate::wire::batch::BATCH_BYTES_FULL + 1_024;

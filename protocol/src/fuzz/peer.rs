@@ -1,4 +1,4 @@
-//! What the hostile peer says when it keeps to the protocol, so that what it says else meets flows that are under way.
+//! The hostile peer's valid traffic, so that its invalid frames meet active flows.
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Registration};
@@ -12,7 +12,7 @@ use crate::wire::dest_set::{DestMember, DestSet, LargeHead};
 use crate::wire::strategies::id;
 use crate::wire::{DataHead, FlowKey, encode_head};
 
-/// The flows of the peer, and one that it passes on.
+/// The flows of the peer, and one that it forwards.
 pub(crate) struct Peer {
     talks: Vec<Talk>,
     /// How many large payloads it has begun.
@@ -28,7 +28,7 @@ struct Talk {
 }
 
 impl Peer {
-    /// One with flows of its own, which are numbered from here on, and with one that it passes on.
+    /// A peer with flows of its own, which are numbered from here on, and with one that it forwards.
     pub(crate) fn new((own, first): (u8, u32), (other, flow, mode): (u8, FlowId, Mode)) -> Self {
         let unordered = Mode {
             order: Order::Unordered,
@@ -61,7 +61,7 @@ impl Peer {
     pub(crate) fn next(&mut self, script: &mut Script<'_>) -> (StreamKind, Bytes) {
         let place = usize::from(script.below(5));
         if place == LARGE && !self.talks[LARGE].begun {
-            // What is small announces what is large, in its place among the messages.
+            // A large payload is announced in the ordinary flow, at its position among the messages.
             return match self.talks[0].begun && script.byte() < 128 {
                 true => {
                     let (flow, length) = (self.talks[LARGE].key.flow, None);

@@ -1,4 +1,4 @@
-//! Frames drawn from bytes: the first bytes say which, and what is in them, so that an input that changes a little means something that differs a little.
+//! Frames drawn from bytes: the first bytes select the kind and the fields, so that a small change of the input is a small change of the frame.
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Registration};
@@ -8,7 +8,7 @@ use crate::api::{FlowId, Refusal, StreamKind};
 use crate::link::stream::StreamName;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet, LargeHead, Undelivered};
-use crate::wire::digest::{Claim, FlowDigest, Forwarded, Gone, GoneReason, Pull, Span};
+use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
 use crate::wire::{
@@ -38,12 +38,12 @@ impl<'a> Script<'a> {
         }
     }
 
-    /// One of so many.
+    /// A number below the given one.
     pub(crate) fn below(&mut self, count: u8) -> u8 {
         self.byte() % count
     }
 
-    /// Mostly a number that may mean something, and else one that cannot be.
+    /// Usually a plausible number, otherwise an impossible one.
     pub(crate) fn number(&mut self) -> u64 {
         match self.byte() {
             byte @ 0..=219 => u64::from(byte % 6),
@@ -136,7 +136,7 @@ impl<'a> Script<'a> {
     fn flow(&mut self) -> FlowId {
         match self.byte() {
             byte @ 0..=159 => FlowId(u32::from(byte % 4)),
-            // One of those that are under way.
+            // One of the active flows.
             byte @ 160..=199 => FlowId(10 + u32::from(byte % 3)),
             byte => FlowId(FlowId::LARGE_FIRST.0 + u32::from(byte % 4)),
         }
@@ -162,7 +162,7 @@ impl<'a> Script<'a> {
                 addr: addr(),
                 window_bytes: self.number(),
                 payload_bytes: self.number(),
-                // A later life of the engine's own key would make it stop.
+                // A later incarnation of the engine's own key would make it stop.
                 known: self.maybe(|s| (Epoch(s.number() % 2), [s.number(), s.number()])),
                 routes_over: self.number(),
             }),
@@ -233,7 +233,7 @@ impl<'a> Script<'a> {
             }),
             stability: self.number(),
             claim: self.maybe(Self::claim),
-            forwarded_claims: self.many(|s| Forwarded {
+            forwarded_claims: self.many(|s| ForwardedClaim {
                 node: s.node(),
                 epoch: s.epoch(),
                 held: s.number(),
@@ -272,17 +272,7 @@ impl<'a> Script<'a> {
                 };
                 (head, self.payload())
             }
-            13 => {
-                let answers = [
-                    WireAnswer::Taken,
-                    WireAnswer::Reply,
-                    WireAnswer::Refused(Refusal::NotHolder),
-                    WireAnswer::Refused(Refusal::Busy),
-                ];
-                let answer = answers[usize::from(self.below(4))];
-                let call = self.number();
-                (DataHead::Answer { call, answer }, self.payload())
-            }
+            13 => self.answer(),
             14 => {
                 let call = self.number();
                 (DataHead::Cancel { call }, Bytes::new())
@@ -320,7 +310,19 @@ impl<'a> Script<'a> {
         )
     }
 
-    /// Something that goes over others: to the node that hears it, over it, or nowhere.
+    fn answer(&mut self) -> (DataHead, Bytes) {
+        let answers = [
+            WireAnswer::Taken,
+            WireAnswer::Reply,
+            WireAnswer::Refused(Refusal::NotHolder),
+            WireAnswer::Refused(Refusal::Busy),
+        ];
+        let answer = answers[usize::from(self.below(4))];
+        let call = self.number();
+        (DataHead::Answer { call, answer }, self.payload())
+    }
+
+    /// A relayed frame: addressed to the node that receives it, routed over that node, or neither.
     fn relayed(&mut self) -> (StreamKind, Bytes) {
         let all_hops: [&[u8]; 6] = [
             &[4, 2, 1],

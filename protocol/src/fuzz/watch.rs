@@ -1,4 +1,4 @@
-//! Says which input keeps an engine busy for ever: no panic would.
+//! A watchdog that reports the input on which an engine loops for ever, which no panic would show.
 
 use std::io::Write;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
@@ -6,9 +6,6 @@ use std::time::Duration;
 
 /// Ends the process if an input takes too long.
 pub(crate) struct Watch(Sender<Vec<u8>>);
-
-/// An input takes a few milliseconds, on a slow machine too.
-const TOO_LONG: Duration = Duration::from_secs(60);
 
 impl Watch {
     #[expect(
@@ -26,7 +23,7 @@ impl Watch {
                     Err(RecvTimeoutError::Timeout) => break,
                 }
             }
-            // Not by a macro, whose output a test keeps until its end.
+            // The printing macros are not used, because a test captures their output until it ends.
             let what = format!("an engine does not come to an end: {input:?}\n");
             let _ = std::io::stderr().write_all(what.as_bytes());
             std::process::abort();
@@ -34,8 +31,11 @@ impl Watch {
         Watch(begun)
     }
 
-    /// Another input is tried from now on.
+    /// Restarts the watchdog for another input.
     pub(crate) fn begin(&self, input: &[u8]) {
         let _ = self.0.send(input.to_vec());
     }
 }
+
+/// An input takes a few milliseconds, on a slow machine too.
+const TOO_LONG: Duration = Duration::from_secs(60);

@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 
 use rolecast_membership::{NodeId, Record, RoleName};
 
-use crate::group::Group;
-use crate::group::OwnRole;
+use crate::group::{Group, OwnRole};
 use crate::sender::progress::Holder;
 
 impl Group {

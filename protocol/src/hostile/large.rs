@@ -1,4 +1,4 @@
-//! What nobody says of a large payload.
+//! Protocol violations in large payloads.
 
 use bytes::Bytes;
 use rolecast_membership::Time;
@@ -12,7 +12,7 @@ use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead};
 use crate::wire::{DataHead, FlowKey, encode_head};
 
-/// What node 2 says of a large payload, of four bytes as it was announced, to an engine that takes up to eight.
+/// Frames of node 2 for a large payload announced with four bytes, sent to an engine that takes up to eight.
 struct Liar {
     linked: Linked,
     set: DestSet,
@@ -65,7 +65,7 @@ impl Liar {
 }
 
 #[test]
-fn what_nobody_says_of_a_large_payload_closes_the_link() {
+fn an_invalid_large_payload_closes_the_link() {
     type Lie = fn(&mut Liar) -> Option<&'static str>;
     let lies: [(&str, Lie); 10] = [
         ("an impossible length", |liar| {
@@ -130,7 +130,7 @@ fn what_nobody_says_of_a_large_payload_closes_the_link() {
 }
 
 #[test]
-fn chunks_of_nothing_and_of_what_is_too_large_are_dropped() {
+fn chunks_of_unknown_and_oversized_payloads_are_dropped() {
     let mut liar = Liar::new();
     assert_eq!(liar.chunk(1, b"abc"), None);
     assert_eq!(liar.announce_as(Some(1 << 60), liar.set.key.flow.0), None);
@@ -146,9 +146,9 @@ fn chunks_of_nothing_and_of_what_is_too_large_are_dropped() {
     assert_eq!(usage.retained_bytes_max, 0);
 }
 
-/// What is remembered of those that are over is bounded, and may take in one that is not.
+/// The record of finished payloads is bounded, so its ranges may cover a payload that is still open.
 #[test]
-fn one_that_is_open_is_open_however_many_others_are_over() {
+fn an_open_payload_stays_open_however_many_others_finish() {
     let mut linked = Linked::new(Limits::default());
     let oldest = FlowId::large(0).expect("the first one");
     let set = |linked: &Linked, number| {

@@ -1,4 +1,4 @@
-//! Numbers, origins and lives that cannot be, and members by the million.
+//! Impossible numbers, origins and incarnations, and members by the million.
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId};
@@ -15,9 +15,6 @@ use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, FlowKey, SEQ_MAX, decode_control, encode_control,
     encode_head,
 };
-
-/// A flow of node 2 that the engine was told of.
-const FLOW: FlowId = FlowId(1);
 
 impl Linked {
     /// As [`Linked::new`], with a flow that node 2 has begun.
@@ -86,14 +83,14 @@ impl Linked {
 }
 
 #[test]
-fn what_cannot_be_closes_the_link() {
+fn impossible_values_close_the_link() {
     type Lie = fn(&mut Linked) -> Option<&'static str>;
     let lies: [(&str, Lie); 18] = [
         ("an impossible number", |peer| peer.batch(0, 1, 0)),
         ("an impossible number", |peer| peer.batch(SEQ_MAX + 1, 1, 0)),
         ("an impossible number", |peer| peer.batch(SEQ_MAX, 2, 0)),
         ("an impossible number", |peer| peer.batch(1, 0, 0)),
-        // Nobody has acknowledged what is being sent.
+        // No member can have acknowledged the batch that is being sent.
         ("an impossible number", |peer| peer.batch(1, 1, 1)),
         ("a malformed batch", |peer| peer.batch(1, u32::MAX, 0)),
         ("a malformed destination set", |peer| {
@@ -112,7 +109,7 @@ fn what_cannot_be_closes_the_link() {
             let set = peer.set(FLOW, Dissemination::Eager);
             peer.announce(&set)
         }),
-        // A life of its own in which it does not speak.
+        // An incarnation of the peer other than that of its session.
         ("an incarnation that has not begun", |peer| {
             let set = peer.set(FLOW, Dissemination::Digest);
             let epoch = Epoch(2);
@@ -150,7 +147,7 @@ fn what_cannot_be_closes_the_link() {
 }
 
 impl Linked {
-    /// Node 2 acknowledges, in the session between the present lives.
+    /// Node 2 acknowledges, in the session between the current incarnations.
     fn acknowledge(&mut self, received: [u64; 2], upto: u64, waiting: u64) -> Option<&'static str> {
         let ack = FlowAck {
             flow: FlowId(1),
@@ -168,7 +165,7 @@ impl Linked {
 }
 
 #[test]
-fn whoever_acknowledges_what_was_not_sent_loses_its_link() {
+fn acknowledging_unsent_frames_closes_the_link() {
     const WORDS: Option<&str> = Some("an acknowledgement of more than was sent");
     // The engine has sent one message, to itself, and nothing to node 2.
     assert_eq!(Linked::with_flow().acknowledge([0, 0], 1, 0), None);
@@ -178,7 +175,7 @@ fn whoever_acknowledges_what_was_not_sent_loses_its_link() {
 }
 
 #[test]
-fn whoever_acknowledges_more_of_a_flow_than_was_sent_is_taken_at_what_was() {
+fn a_flow_acknowledgement_is_capped_at_what_was_sent() {
     // Another member may have told it of messages in this node's name.
     for upto in [2, SEQ_MAX, u64::MAX] {
         for waiting in [0, u64::MAX - 1, FlowAck::FINAL] {
@@ -201,7 +198,7 @@ fn a_digest_of_a_flow_of_this_node_that_was_never_opened_costs_the_link() {
 }
 
 #[test]
-fn a_digest_or_a_pull_of_another_incarnation_of_this_node_is_nobodys_business() {
+fn a_digest_or_a_pull_of_another_incarnation_of_this_node_is_harmless() {
     let mut peer = Linked::with_flow();
     let before = peer.engine.usage();
     for epoch in [Epoch(0), Epoch(2), Epoch(u64::MAX)] {
@@ -215,7 +212,7 @@ fn a_digest_or_a_pull_of_another_incarnation_of_this_node_is_nobodys_business() 
             let (key, first, last) = (forged, 1, SEQ_MAX);
             let pull = Control::Pull(pull_of(key, first, last));
             let outputs = peer.hear(StreamKind::Control, encode_control(&pull));
-            // Of a former life there is nothing any more; of a later one nothing is known.
+            // Nothing is left of an earlier incarnation, and nothing is known of a later one.
             let answers = usize::from(epoch == Epoch(0));
             assert_eq!(outputs.len(), answers, "{outputs:?}");
         }
@@ -223,7 +220,7 @@ fn a_digest_or_a_pull_of_another_incarnation_of_this_node_is_nobodys_business() 
     assert_eq!(peer.engine.usage(), before);
 }
 
-/// It may be true, so that it costs nobody a link; it is asked for, and that is all.
+/// The claim may be true, so no link is closed; the messages are only pulled.
 #[test]
 fn a_digest_that_claims_too_much_of_a_third_nodes_flow_is_asked_for_and_reaches_no_inbox() {
     let mut peer = Linked::with_flow();
@@ -258,7 +255,7 @@ fn a_digest_that_claims_too_much_of_a_third_nodes_flow_is_asked_for_and_reaches_
     }
 }
 
-/// Of what was never sent nothing comes, and of what is gone the answer says so; whoever asks may have been told wrongly, and keeps its link.
+/// A pull for messages that were never sent brings nothing, and one for dropped messages is answered with `Gone`. The peer may have been misinformed, so it keeps its link.
 #[test]
 fn a_pull_for_what_was_never_sent_brings_nothing() {
     let mut peer = Linked::with_flow();
@@ -280,7 +277,7 @@ fn a_pull_for_what_was_never_sent_brings_nothing() {
 }
 
 #[test]
-fn a_batch_of_an_origin_that_nobody_announced_leaves_nothing_behind() {
+fn a_batch_of_an_unannounced_origin_leaves_nothing_behind() {
     let mut peer = Linked::with_flow();
     let before = peer.engine.usage();
     for origin in 3..200 {
@@ -371,7 +368,7 @@ fn a_claim_of_a_million_members_in_a_few_bytes_is_refused() {
 }
 
 #[test]
-fn a_pull_for_what_is_gone_harms_nobody() {
+fn a_pull_for_what_is_gone_is_harmless() {
     let mut peer = Linked::with_flow();
     let before = peer.engine.usage();
     let unknown = FlowKey {
@@ -385,7 +382,7 @@ fn a_pull_for_what_is_gone_harms_nobody() {
         (peer.own(), 1, SEQ_MAX),
     ] {
         let pull = pull_of(key, first, last);
-        // It is told so, or left without an answer; and nobody had asked it for what it says is gone.
+        // The peer gets `Gone` or no answer; and the engine never pulled what the peer reports as gone.
         let gone = [
             GoneReason::NotKept,
             GoneReason::NotAddressed,
@@ -406,7 +403,7 @@ fn a_pull_for_what_is_gone_harms_nobody() {
 }
 
 #[test]
-fn flows_that_wait_for_each_other_keep_nobody_busy() {
+fn flows_that_wait_for_each_other_cause_no_busy_loop() {
     let mut peer = Linked::new(Limits::default());
     let flows = [FlowId(1), FlowId(2)];
     let mode = Mode {
@@ -436,7 +433,7 @@ fn flows_that_wait_for_each_other_keep_nobody_busy() {
 }
 
 #[test]
-fn what_is_said_twice_in_a_frame_is_answered_once() {
+fn a_digest_repeated_in_a_frame_is_answered_once() {
     let mut peer = Linked::with_flow();
     // The origin of a flow that asks waits for what this member knows.
     let digest = FlowDigest {
@@ -469,3 +466,6 @@ fn pull_of(key: FlowKey, first: u64, last: u64) -> Pull {
         lacks_set: false,
     }
 }
+
+/// A flow of node 2 that the engine was told of.
+const FLOW: FlowId = FlowId(1);

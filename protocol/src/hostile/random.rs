@@ -60,7 +60,7 @@ proptest! {
                     _ => {}
                 }
             }
-            // What waits to be safe counts as what waits to be taken.
+            // Messages that wait to be safe count as untaken.
             prop_assert!(engine.usage().early_bytes_max <= 4 * (limits.flow_window_bytes + (16 << 20) + 32));
         }
     }

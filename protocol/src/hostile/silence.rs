@@ -1,4 +1,4 @@
-//! A peer that says nothing, over a link that may be broken in one direction.
+//! A silent peer, on a link that may be broken in one direction.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::wire::{Control, FlowKey, encode_control};
 
 /// Of many peers, some have always been silent for a while: if that counted, nothing would be given up in a large mesh.
 #[test]
-fn whoever_has_spoken_while_something_was_missing_is_heard_for_good() {
+fn a_peer_heard_while_a_message_was_missing_does_not_count_as_silent() {
     let mut peer = Linked::new(Limits::default());
     let origin = FlowKey {
         origin: id(3),

@@ -1,4 +1,4 @@
-//! Words in the name of nodes that nobody knows, and of lives that have not been.
+//! Frames in the name of unknown nodes, and of incarnations that never existed.
 
 use std::time::Duration;
 
@@ -17,9 +17,6 @@ use crate::wire::batch::Batch;
 use crate::wire::dest_set::DestSet;
 use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, FlowKey, Hello, decode_control, encode_control, encode_head};
-
-const FLOW: FlowId = FlowId(1);
-const LATE: &str = "frames of an incarnation that no member knows";
 
 fn identity(node: u8, epoch: u64) -> Identity {
     Identity {
@@ -51,7 +48,7 @@ fn membership(node: u8, epoch: u64, others: &[Identity]) -> Membership {
     membership
 }
 
-/// What it says to node 1 over the control stream.
+/// What it sends to node 1 over the control stream.
 fn said(membership: &mut Membership) -> Vec<Bytes> {
     let outputs = std::iter::from_fn(|| membership.poll_output());
     let frames = outputs.filter_map(|output| match output {
@@ -68,7 +65,7 @@ fn count(outputs: &[Output], is_one: impl Fn(&Output) -> bool) -> usize {
 }
 
 impl Linked {
-    /// Node 2 says who is meant by this flow, and sends messages of it.
+    /// Node 2 announces the destination set of this flow, and sends messages of it.
     fn pass_on(&mut self, key: FlowKey, messages: u64) -> Vec<Output> {
         let set = DestSet {
             key,
@@ -95,10 +92,10 @@ impl Linked {
         outputs
     }
 
-    /// Node 2 introduces another one, in this life.
+    /// Node 2 introduces another node, in this incarnation.
     pub(crate) fn introduce(&mut self, node: u8, epoch: u64) -> Vec<Output> {
         let mut introduced = membership(node, epoch, &[]);
-        // Whoever is linked to a node that it does not know asks for its record.
+        // A node that is linked to an unknown node asks for its record.
         let mut asking = membership(1, 1, &[identity(node, epoch)]);
         while let Some(output) = asking.poll_output() {
             if let MembershipOutput::Frame { bytes, .. } = output {
@@ -114,7 +111,7 @@ impl Linked {
         heard.collect::<Vec<_>>().concat()
     }
 
-    /// Node 2, who knows these, answers what it was asked.
+    /// Node 2, which knows these nodes, answers the engine's queries.
     fn vouch(&mut self, asked: &[Output], others: &[Identity]) -> Vec<Output> {
         let mut membership = membership(2, 1, others);
         while membership.poll_output().is_some() {}
@@ -140,7 +137,7 @@ impl Linked {
 }
 
 #[test]
-fn what_is_said_of_an_origin_that_nobody_knows_is_delivered_to_nobody_and_costs_the_link() {
+fn messages_of_an_unknown_origin_are_not_delivered_and_close_the_link() {
     let mut peer = Linked::new(Limits::default());
     let flows = peer.engine.usage().flows;
     let outputs = peer.pass_on(of(9, 1), 3);
@@ -156,7 +153,7 @@ fn what_is_said_of_an_origin_that_nobody_knows_is_delivered_to_nobody_and_costs_
 }
 
 #[test]
-fn what_is_said_of_a_incarnation_that_a_member_has_not_begun_is_not_delivered() {
+fn messages_of_a_future_incarnation_are_not_delivered() {
     let mut peer = Linked::new(Limits::default());
     peer.introduce(3, 5);
     assert!(peer.engine.other(id(3)).is_some(), "it is a member");
@@ -165,7 +162,7 @@ fn what_is_said_of_a_incarnation_that_a_member_has_not_begun_is_not_delivered() 
     }
     assert_eq!(deliveries(&peer.pass_on(of(3, 5), 1)), 1);
     assert!(peer.engine.usage().quarantined_bytes_max > 0);
-    // Once that life has begun, what was said in it counts, and nothing of a later one.
+    // Once that incarnation has begun, its frames count, and those of a later one do not.
     assert_eq!(deliveries(&peer.introduce(3, 6)), 1);
     assert_eq!(
         violations(&peer.wait(Duration::from_secs(31)), id(2)),
@@ -174,7 +171,7 @@ fn what_is_said_of_a_incarnation_that_a_member_has_not_begun_is_not_delivered() 
 }
 
 #[test]
-fn what_is_said_of_a_incarnation_long_over_is_not_delivered() {
+fn messages_of_an_incarnation_long_over_are_not_delivered() {
     let limits = Limits {
         forget_after: Duration::from_millis(500),
         ..Limits::default()
@@ -182,7 +179,7 @@ fn what_is_said_of_a_incarnation_long_over_is_not_delivered() {
     let mut peer = Linked::new(limits);
     peer.introduce(3, 5);
     peer.wait(Duration::from_millis(900));
-    // It may just have ended, and what it said be on its way yet.
+    // The incarnation may just have ended, with its frames still in flight.
     assert_eq!(deliveries(&peer.pass_on(of(3, 4), 1)), 1);
     peer.wait(Duration::from_millis(200));
     for epoch in 0..4 {
@@ -192,7 +189,7 @@ fn what_is_said_of_a_incarnation_long_over_is_not_delivered() {
 }
 
 #[test]
-fn whoever_was_spoken_to_before_the_hello_vouches_for_that_incarnation() {
+fn a_peer_addressed_before_its_hello_vouches_for_that_incarnation() {
     let mut peer = Linked::new(Limits::default());
     let (link, node) = (LinkId(4), id(4));
     let up = Input::LinkUp {
@@ -232,10 +229,10 @@ fn whoever_was_spoken_to_before_the_hello_vouches_for_that_incarnation() {
 }
 
 #[test]
-fn whoever_is_asked_and_knows_the_origin_makes_it_heard_from_the_first_message_on() {
+fn a_confirmed_origin_is_delivered_from_the_first_message_on() {
     let mut peer = Linked::new(Limits::default());
     let asked = peer.pass_on(of(9, 1), 3);
-    // Of a later life nothing is said by that, and of another node neither.
+    // That confirms neither a later incarnation nor another node.
     assert_eq!(deliveries(&peer.vouch(&asked, &[identity(8, 1)])), 0);
     assert_eq!(deliveries(&peer.vouch(&asked, &[identity(9, 1)])), 3);
     assert_eq!(peer.engine.usage().quarantined_bytes_max, 0);
@@ -245,7 +242,7 @@ fn whoever_is_asked_and_knows_the_origin_makes_it_heard_from_the_first_message_o
 }
 
 #[test]
-fn who_was_not_heard_is_asked_about_again() {
+fn the_query_for_an_unconfirmed_origin_is_repeated() {
     let mut peer = Linked::new(Limits::default());
     peer.pass_on(of(9, 1), 1);
     let again = peer.wait(Duration::from_secs(1));
@@ -253,7 +250,7 @@ fn who_was_not_heard_is_asked_about_again() {
 }
 
 #[test]
-fn what_finds_no_room_before_its_origin_is_known_is_a_gap_and_no_silence() {
+fn messages_that_overflow_the_quarantine_are_reported_as_a_gap() {
     let limits = Limits {
         session_bytes_max: 8_000,
         ..Limits::default()
@@ -278,7 +275,7 @@ fn what_finds_no_room_before_its_origin_is_known_is_a_gap_and_no_silence() {
 }
 
 #[test]
-fn nobody_brings_so_many_flows_that_others_find_no_room() {
+fn one_peer_cannot_use_up_the_room_for_flows() {
     let mut peer = Linked::new(Limits::default());
     peer.introduce(3, 1);
     let flow = |origin, number| FlowKey {
@@ -292,12 +289,12 @@ fn nobody_brings_so_many_flows_that_others_find_no_room() {
         };
         peer.announce(&set)
     };
-    // In the name of another one it may go on for ever, and that is all.
+    // It may announce any number of flows in another node's name, to no effect.
     for number in (1..=70_000).rev() {
         assert_eq!(announce(&mut peer, flow(3, number)), None);
     }
     assert_eq!(peer.engine.usage().flows, 16_384);
-    // Whoever else comes has room, and is not shut out in the other one's stead.
+    // Other peers still have room, and are not disconnected in its place.
     let mut other = Other::join(&mut peer.engine);
     let set = DestSet {
         key: flow(4, 1),
@@ -306,7 +303,7 @@ fn nobody_brings_so_many_flows_that_others_find_no_room() {
     let outputs = other.say(&mut peer.engine, &DataHead::DestSet(set));
     assert_eq!(reason(&outputs), None);
     assert_eq!(peer.engine.usage().flows, 16_385);
-    // Of its own it may have as many, and no more.
+    // The same limit applies to its own flows.
     let mut own = Linked::new(Limits::default());
     for number in (2..=16_385).rev() {
         assert_eq!(announce(&mut own, flow(2, number)), None);
@@ -362,3 +359,6 @@ impl Other {
         std::iter::from_fn(|| engine.poll_output()).collect()
     }
 }
+
+const FLOW: FlowId = FlowId(1);
+const LATE: &str = "frames of an incarnation that no member knows";

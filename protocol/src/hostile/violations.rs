@@ -1,4 +1,4 @@
-//! Words that no honest peer says, one by one.
+//! Frames that no honest peer sends, one by one.
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Registration};
@@ -12,8 +12,6 @@ use crate::wire::dest_set::{DestSet, LargeHead};
 use crate::wire::relay::{Failed, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, Dep, Hello, SEQ_MAX, encode_control, encode_head};
-
-const FLOW: FlowId = FlowId(1);
 
 impl Linked {
     /// As [`Linked::new`], with a flow of node 2 in this order.
@@ -46,12 +44,12 @@ impl Linked {
     }
 
     fn leave_out(&mut self, upto: u64) -> Option<&'static str> {
-        let word = DataHead::LeftOut {
+        let head = DataHead::LeftOut {
             flow: FLOW,
             registration: Registration(0),
             upto,
         };
-        self.say(StreamKind::Data, encode_head(&word))
+        self.say(StreamKind::Data, encode_head(&head))
     }
 
     fn greet(&mut self, window_bytes: u64) -> Option<&'static str> {
@@ -93,10 +91,18 @@ fn failed() -> Relayed {
     })
 }
 
+/// The reason for which a link is closed, and a function that provokes it.
+type Case = (&'static str, fn() -> Option<&'static str>);
+
 #[test]
 fn each_of_them_closes_the_link_for_its_own_reason() {
-    type Word = fn() -> Option<&'static str>;
-    let words: [(&str, Word); 15] = [
+    for (expected, provoke) in flow_and_hello_cases().into_iter().chain(other_cases()) {
+        assert_eq!(provoke(), Some(expected));
+    }
+}
+
+fn flow_and_hello_cases() -> [Case; 8] {
+    [
         ("a destination set with something behind it", || {
             let mut peer = Linked::new(Limits::default());
             let set = encode_head(&DataHead::DestSet(peer.set(FLOW, Dissemination::Eager)));
@@ -123,21 +129,26 @@ fn each_of_them_closes_the_link_for_its_own_reason() {
             (0..1_000).find_map(|_| peer.greet(1 << 20))
         }),
         ("a malformed batch", || {
-            // Each question is answered, so that there are no more than anybody asks at once.
+            // Each request needs an answer, so a batch may hold only as many as a node can have pending.
             let mut peer = Linked::ordered(Order::Fifo);
             let mut batch = crate::wire::batch::BatchBuilder::new();
             (0..100_000).for_each(|call| batch.push(b"", Some(CallId(call + 1))));
             let batch = batch.take().expect("it has messages");
             peer.say(StreamKind::Data, batch_frame(key(FLOW), 1, &batch))
         }),
+    ]
+}
+
+fn other_cases() -> [Case; 7] {
+    [
         ("a session that resumes at an impossible frame", || {
             Linked::new(Limits::default()).say(StreamKind::Data, resume((1 << 62) + 1))
         }),
         ("an impossible number of skipped frames", || {
             let count = (1 << 62) + 1;
             let flows = Vec::new();
-            let word = encode_head(&DataHead::Skipped { count, flows });
-            Linked::new(Limits::default()).say(StreamKind::Data, word)
+            let head = encode_head(&DataHead::Skipped { count, flows });
+            Linked::new(Limits::default()).say(StreamKind::Data, head)
         }),
         ("a failure with something behind it", || {
             Linked::new(Limits::default()).relay(StreamKind::Data, failed(), b"x")
@@ -173,7 +184,7 @@ fn each_of_them_closes_the_link_for_its_own_reason() {
             };
             let mut peer = Linked::new(limits);
             (1..1_000).find_map(|call| {
-                let role = "nobody:holds:this".parse().expect("a role");
+                let role = "no:such:role".parse().expect("a role");
                 let wants_reply = true;
                 let head = DataHead::Call {
                     call,
@@ -183,13 +194,10 @@ fn each_of_them_closes_the_link_for_its_own_reason() {
                 peer.say(StreamKind::Data, encode_head(&head))
             })
         }),
-    ];
-    for (expected, word) in words {
-        assert_eq!(word(), Some(expected));
-    }
+    ]
 }
 
-/// What comes over others is said by its source: that is cut off, and whoever passed it on is not.
+/// A violation on a route counts against the source: the source is cut off, and the relaying node is not.
 #[test]
 fn a_hello_of_another_incarnation_than_its_route_is_counted_against_its_source() {
     let mut peer = Linked::new(Limits::default());
@@ -207,7 +215,7 @@ fn a_hello_of_another_incarnation_than_its_route_is_counted_against_its_source()
     assert_eq!((reason(&outputs), deliveries(&outputs)), (None, 0));
 }
 
-/// It would take the place of the session with the life that there is, over which nothing would be heard any more.
+/// Such a session would replace that of the real incarnation, whose frames would then be ignored.
 #[test]
 fn a_session_of_another_incarnation_than_its_route_is_refused() {
     let mut peer = Linked::new(Limits::default());
@@ -255,7 +263,7 @@ fn a_link_to_a_node_with_the_same_key_is_closed() {
 }
 
 #[test]
-fn who_takes_shorter_payloads_than_this_node_is_named() {
+fn a_peer_with_a_lower_payload_limit_is_reported() {
     for (payload_bytes_max, named) in [(32 << 20, true), (16 << 20, false)] {
         let limits = Limits {
             payload_bytes_max,
@@ -271,3 +279,5 @@ fn who_takes_shorter_payloads_than_this_node_is_named() {
         assert_eq!(outputs.iter().any(is_named), named, "{outputs:?}");
     }
 }
+
+const FLOW: FlowId = FlowId(1);

@@ -12,7 +12,7 @@ use crate::wire::strategies::{addr, id};
 use crate::wire::{Control, DataHead, decode_control, encode_head};
 
 #[test]
-fn an_origin_that_minds_no_window_loses_its_link_and_fills_no_inbox() {
+fn an_origin_that_ignores_the_window_loses_its_link_and_fills_no_inbox() {
     let limits = Limits {
         flow_window_bytes: 1_000,
         payload_bytes_max: 1_000,
@@ -63,7 +63,7 @@ fn a_session_of_more_frames_than_there_can_be_costs_the_link() {
     };
     let why = linked.say(StreamKind::Data, encode_head(&skipped));
     assert_eq!(why, Some("more frames than there can be"));
-    // Whatever it says after that is nobody's word.
+    // Its later frames are ignored.
     assert_eq!(linked.say(StreamKind::Data, resume(1)), None);
     assert_eq!(
         linked.announce(&linked.set(FlowId(1), Dissemination::Eager)),

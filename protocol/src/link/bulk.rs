@@ -29,32 +29,6 @@ pub(crate) struct BulkWindow {
     late: Option<Duration>,
 }
 
-/// One chunk of the usual size, so that a small message waits behind at most one chunk at each end of a link.
-const WINDOW_BYTES_MIN: usize = 64 << 10;
-/// How much may queue in the sockets of a short path while no link carries small traffic. The first small message after a pause waits behind it.
-/// Twice this window gives no more throughput.
-const WINDOW_BYTES_ALONE: usize = 512 << 10;
-/// The minimum window on a short path while no link carries small traffic.
-/// On a busy machine each end processes several chunks whenever it is scheduled, and the queueing delay is short.
-const WINDOW_BYTES_MIN_ALONE: usize = 256 << 10;
-/// The peer's QUIC receive window.
-const WINDOW_BYTES_MAX: usize = 8 << 20;
-/// The window grows by 1/`GROWTH_DIVISOR` of its size for each timely acknowledgement.
-const GROWTH_DIVISOR: usize = 16;
-/// As [`GROWTH_DIVISOR`], on a long path, where acknowledgements are few.
-const GROWTH_DIVISOR_LONG: usize = 4;
-/// On a long path, an acknowledgement may exceed the minimum round-trip time by 1/`DELAY_DIVISOR` of it.
-const DELAY_DIVISOR: u32 = 4;
-/// The target queueing delay: by how much a round trip may exceed the minimum, and so how long a small message may have to wait.
-/// On a short path the target is the minimum round-trip time, so that nothing takes more than twice as long as on an empty path.
-const DELAY_MAX: Duration = Duration::from_millis(3);
-/// As [`DELAY_MAX`], without small traffic. Scheduling delays on a busy machine say nothing about the path.
-const DELAY_MAX_ALONE: Duration = Duration::from_millis(10);
-/// Bulk traffic counts as alone after this time without small traffic. A program that sends small messages now and then thus finds the path free.
-const ALONE_AFTER: Duration = Duration::from_secs(1);
-/// The minimum round-trip time expires after this time, because paths change.
-const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
-
 impl Default for BulkWindow {
     fn default() -> Self {
         BulkWindow {
@@ -73,7 +47,7 @@ pub(crate) struct SmallTraffic(Option<Time>);
 
 impl SmallTraffic {
     /// Records that small traffic was sent or received.
-    pub(crate) fn on_small(&mut self, now: Time) {
+    pub(super) fn on_small(&mut self, now: Time) {
         self.0 = Some(now);
     }
 
@@ -154,6 +128,32 @@ impl BulkWindow {
         self.bytes = fits.max(WINDOW_BYTES_MIN);
     }
 }
+
+/// One chunk of the usual size, so that a small message waits behind at most one chunk at each end of a link.
+const WINDOW_BYTES_MIN: usize = 64 << 10;
+/// How much may queue in the sockets of a short path while no link carries small traffic. The first small message after a pause waits behind it.
+/// Twice this window gives no more throughput.
+const WINDOW_BYTES_ALONE: usize = 512 << 10;
+/// The minimum window on a short path while no link carries small traffic.
+/// On a busy machine each end processes several chunks whenever it is scheduled, and the queueing delay is short.
+const WINDOW_BYTES_MIN_ALONE: usize = 256 << 10;
+/// The peer's QUIC receive window.
+const WINDOW_BYTES_MAX: usize = 8 << 20;
+/// The window grows by 1/`GROWTH_DIVISOR` of its size for each timely acknowledgement.
+const GROWTH_DIVISOR: usize = 16;
+/// As [`GROWTH_DIVISOR`], on a long path, where acknowledgements are few.
+const GROWTH_DIVISOR_LONG: usize = 4;
+/// On a long path, an acknowledgement may exceed the minimum round-trip time by 1/`DELAY_DIVISOR` of it.
+const DELAY_DIVISOR: u32 = 4;
+/// The target queueing delay: by how much a round trip may exceed the minimum, and so how long a small message may have to wait.
+/// On a short path the target is the minimum round-trip time, so that nothing takes more than twice as long as on an empty path.
+const DELAY_MAX: Duration = Duration::from_millis(3);
+/// As [`DELAY_MAX`], without small traffic. Scheduling delays on a busy machine say nothing about the path.
+const DELAY_MAX_ALONE: Duration = Duration::from_millis(10);
+/// Bulk traffic counts as alone after this time without small traffic. A program that sends small messages now and then thus finds the path free.
+const ALONE_AFTER: Duration = Duration::from_secs(1);
+/// The minimum round-trip time expires after this time, because paths change.
+const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {

@@ -27,7 +27,7 @@ pub(crate) struct Link {
     /// The peer's incarnation, once its hello has arrived.
     pub(crate) hello: Option<Epoch>,
     /// The link's send state for the session, allocated on first use.
-    pub(crate) send_state: Option<Box<SendState>>,
+    pub(super) send_state: Option<Box<SendState>>,
 }
 
 /// A link's send state for a session.
@@ -53,13 +53,10 @@ pub(crate) enum Path {
 #[derive(Debug, Default)]
 pub(crate) struct LinkStream {
     /// The session that was last resumed on this link, as (own epoch, peer's epoch).
-    pub(crate) sending: Option<(Epoch, Epoch)>,
+    pub(super) sending: Option<(Epoch, Epoch)>,
     /// Bytes that were handed to the transport and that it has not accepted yet.
     pub(crate) waiting: Waiting,
 }
-
-/// Bytes of a stream that may be in flight over a route: enough for moderate throughput, and little for the relaying nodes to buffer.
-const ROUTE_WINDOW_BYTES: usize = 256 << 10;
 
 impl Link {
     pub(crate) fn new(path: Path) -> Self {
@@ -70,7 +67,7 @@ impl Link {
         }
     }
 
-    pub(crate) fn send_state(&mut self) -> &mut SendState {
+    pub(super) fn send_state(&mut self) -> &mut SendState {
         self.send_state.get_or_insert_default()
     }
 
@@ -148,12 +145,6 @@ pub(crate) struct Contact {
     probed_at: Option<Time>,
 }
 
-/// The most hellos that a peer may send in a second.
-/// A peer sends one on each link and route, and another when it starts an incarnation. Each makes this node resend its state for that peer.
-const HELLOS_MAX: u32 = 100;
-/// A silent peer is probed at most once in this time, however many flows miss messages: any answer will do.
-const PROBE_INTERVAL: Duration = Duration::from_secs(1);
-
 impl Peer {
     /// When anything last arrived from the peer, outside the session or in its data stream.
     pub(crate) fn heard_at(&self) -> Time {
@@ -207,12 +198,6 @@ pub(crate) struct Tombstone {
     /// When the tombstone was created.
     since: Time,
 }
-
-/// How many tombstones are kept. They are pruned when there are an eighth more.
-const TOMBSTONES_MAX: usize = 65_536;
-/// How many tombstones become peers again when this node starts another incarnation, since those peers may be alive.
-/// Any other departed peer is accepted again once it is known as a member.
-const RESTORED_TOMBSTONES_MAX: usize = 4_096;
 
 impl From<Tombstone> for Box<Peer> {
     fn from(gone: Tombstone) -> Self {
@@ -299,14 +284,25 @@ impl Links {
             gone.retain(|&node, gone| (gone.since, node) >= oldest_kept);
         }
     }
-}
 
-impl Links {
     /// The epoch that a peer named in the hello on its current link.
     pub(crate) fn incarnation_of_link(&self, node: NodeId) -> Option<Epoch> {
         self.get(node)?.link.as_ref()?.hello
     }
 }
+
+/// Bytes of a stream that may be in flight over a route: enough for moderate throughput, and little for the relaying nodes to buffer.
+const ROUTE_WINDOW_BYTES: usize = 256 << 10;
+/// The most hellos that a peer may send in a second.
+/// A peer sends one on each link and route, and another when it starts an incarnation. Each makes this node resend its state for that peer.
+const HELLOS_MAX: u32 = 100;
+/// A silent peer is probed at most once in this time, however many flows miss messages: any answer will do.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// How many tombstones are kept. They are pruned when there are an eighth more.
+const TOMBSTONES_MAX: usize = 65_536;
+/// How many tombstones become peers again when this node starts another incarnation, since those peers may be alive.
+/// Any other departed peer is accepted again once it is known as a member.
+const RESTORED_TOMBSTONES_MAX: usize = 4_096;
 
 #[cfg(test)]
 mod tests {

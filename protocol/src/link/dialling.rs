@@ -23,22 +23,10 @@ pub(crate) struct Dial {
     /// When to dial.
     pub(crate) at: Option<Time>,
     /// How many dials in a row failed.
-    pub(crate) failures: u32,
+    pub(super) failures: u32,
     /// When `dial_once` last dialled the peer.
-    pub(crate) once_at: Option<Time>,
+    pub(super) once_at: Option<Time>,
 }
-
-/// The wait after the first failed dial; it doubles with every further one.
-const DIAL_BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The longest wait between dials.
-const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// The minimum time between one-off dials of a peer.
-const DIAL_ONCE_PERIOD: Duration = Duration::from_secs(1);
-/// Losing a link that stayed up this long resets the backoff.
-const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(5);
-/// How long a dial may take before it counts as failed.
-/// The transport gives up earlier unless the peer answers very slowly, and it never dials a peer twice at once.
-const DIAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Links {
     /// Keeps a link to this peer at `addr` from here on, and dials no later than `at` if there is none.
@@ -227,6 +215,18 @@ impl Waiting {
         }
     }
 }
+
+/// The wait after the first failed dial; it doubles with every further one.
+const DIAL_BACKOFF_MIN: Duration = Duration::from_millis(100);
+/// The longest wait between dials.
+const DIAL_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// The minimum time between one-off dials of a peer.
+const DIAL_ONCE_PERIOD: Duration = Duration::from_secs(1);
+/// Losing a link that stayed up this long resets the backoff.
+const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(5);
+/// How long a dial may take before it counts as failed.
+/// The transport gives up earlier unless the peer answers very slowly, and it never dials a peer twice at once.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[cfg(test)]
 mod tests {

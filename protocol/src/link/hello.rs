@@ -10,11 +10,9 @@ use rolecast_membership::{
 use crate::api::{CloseReason, Event, LinkId, Output, StreamKind};
 use crate::canary::planted;
 use crate::context::Notice;
-use crate::link::LinkLayer;
-use crate::link::Peer;
 use crate::link::connection::Path;
 use crate::link::route::{Carrier, InboundRoute};
-use crate::link::{LostLink, NewLink};
+use crate::link::{LinkLayer, LostLink, NewLink, Peer};
 use crate::wire::{Control, Hello, encode_control};
 
 impl LinkLayer<'_> {
@@ -55,7 +53,7 @@ impl LinkLayer<'_> {
 
     /// Releases the acknowledgements that waited for a lost link or route, and tells the membership layer.
     pub(super) fn on_link_lost(&mut self, now: Time, node: NodeId) {
-        self.release_relays(node);
+        self.release_forwarded(node);
         self.membership
             .handle(now, MembershipInput::PeerDisconnected(node));
     }

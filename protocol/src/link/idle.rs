@@ -13,22 +13,12 @@ use rolecast_membership::{Epoch, Input as MembershipInput, Liveness, NodeId, Tim
 
 use crate::api::{CloseReason, LinkId, Output};
 use crate::canary::planted;
-use crate::link::LinkLayer;
 use crate::link::connection::{Link, Path};
 use crate::link::dialling::Dial;
 use crate::link::route::Carrier;
 use crate::link::session::Session;
-use crate::link::{Links, Peer};
+use crate::link::{LinkLayer, Links, Peer};
 use crate::wire::Control;
-
-/// How often the required idle time may double when messages keep reopening a link.
-const IDLE_DOUBLINGS_MAX: u32 = 4;
-/// If messages reopen a link within this time after it was closed, it was closed too early.
-const EARLY_REOPEN: Duration = Duration::from_secs(30);
-/// How long this node waits for the peer to close a link on request, before it asks again.
-const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A link that is being reopened counts as dead if it does not come up within this time.
-const REOPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The state of an idle-closed link.
 #[derive(Clone, Copy, Debug)]
@@ -48,9 +38,9 @@ pub(crate) struct Activity {
     /// How often the required idle time has doubled.
     doubled: u32,
     /// Whether the latest link replaced an idle-closed one.
-    pub(crate) reopened: bool,
+    pub(super) reopened: bool,
     /// When this node asked the peer to close the link as idle.
-    pub(crate) asked_at: Option<Time>,
+    pub(super) asked_at: Option<Time>,
 }
 
 impl Activity {
@@ -68,9 +58,9 @@ impl Peer {
     fn idle_closed(&self) -> Option<IdleClosed> {
         match &self.link {
             Some(Link {
-                path: Path::IdleClosed(rest),
+                path: Path::IdleClosed(closed),
                 ..
-            }) => Some(*rest),
+            }) => Some(*closed),
             _ => None,
         }
     }
@@ -90,7 +80,7 @@ impl Peer {
     /// Whether the peer's link is idle-closed and is not being reopened.
     pub(super) fn is_dormant(&self) -> bool {
         self.idle_closed()
-            .is_some_and(|rest| rest.reopening.is_none())
+            .is_some_and(|closed| closed.reopening.is_none())
     }
 
     /// Whether this node recently asked the peer to close the link as idle, and so expects the link to go down.
@@ -186,7 +176,7 @@ impl Links {
     }
 
     /// Records that this node has asked the peer to close their link as idle.
-    pub(crate) fn on_asked_to_close(&mut self, now: Time, node: NodeId) {
+    fn note_close_request(&mut self, now: Time, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
             peer.activity.asked_at = Some(now);
         }
@@ -200,7 +190,7 @@ impl Links {
     }
 
     /// Marks the link to a peer as idle-closed, and returns its id.
-    pub(crate) fn mark_idle_closed(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
+    pub(super) fn mark_idle_closed(&mut self, now: Time, node: NodeId) -> Option<LinkId> {
         let peer = self.by_node.get_mut(&node)?;
         let link = peer.link.as_mut()?;
         let Path::Direct(id) = link.path else {
@@ -230,7 +220,7 @@ impl Links {
         let Some(Link {
             path:
                 Path::IdleClosed(
-                    rest @ IdleClosed {
+                    closed @ IdleClosed {
                         reopening: None, ..
                     },
                 ),
@@ -242,9 +232,9 @@ impl Links {
         if planted!(IdleLinkNotWoken) {
             return;
         }
-        rest.reopening = Some(now);
+        closed.reopening = Some(now);
         if for_messages {
-            let soon = now.since(rest.since) < EARLY_REOPEN;
+            let soon = now.since(closed.since) < EARLY_REOPEN;
             let doubled = if soon { peer.activity.doubled + 1 } else { 0 };
             peer.activity.doubled = doubled.min(IDLE_DOUBLINGS_MAX);
         }
@@ -280,8 +270,8 @@ impl Links {
     pub(super) fn reopen_timed_out(&self, now: Time) -> Vec<NodeId> {
         let waking = self.reopening.iter().copied();
         let late = |&node: &NodeId| {
-            let rest = self.get(node).and_then(Peer::idle_closed);
-            let since = rest.and_then(|rest| rest.reopening);
+            let closed = self.get(node).and_then(Peer::idle_closed);
+            let since = closed.and_then(|closed| closed.reopening);
             since.is_some_and(|since| since + REOPEN_TIMEOUT <= now)
         };
         waking.filter(late).collect()
@@ -290,7 +280,11 @@ impl Links {
 
 impl LinkLayer<'_> {
     /// Asks peers to close idle links while this node has too many links.
-    pub(crate) fn close_idle_links(&mut self, now: Time, owes_acks: impl Fn(NodeId) -> bool) {
+    pub(crate) fn close_idle_links(
+        &mut self,
+        now: Time,
+        has_pending_acks: impl Fn(NodeId) -> bool,
+    ) {
         let surplus = self.links.surplus(self.limits.links_max);
         if surplus == 0 {
             return;
@@ -299,32 +293,32 @@ impl LinkLayer<'_> {
         let asked = idle.into_iter().filter_map(|node| {
             let incarnation = self
                 .incarnation_if_unused(node)
-                .filter(|_| !owes_acks(node))?;
+                .filter(|_| !has_pending_acks(node))?;
             Some((node, incarnation))
         });
         for (node, to) in asked.take(surplus).collect::<Vec<_>>() {
             let from = self.me.epoch;
             if let Some(link) = self.links.direct(node) {
                 self.send_control_over(link, &Control::Idle { from, to });
-                self.links.on_asked_to_close(now, node);
+                self.links.note_close_request(now, node);
             }
         }
     }
 
     /// Handles a peer's request to close an idle link. This node closes the link if it has no use for it either.
-    pub(crate) fn on_asked_to_close(
+    pub(crate) fn on_close_request(
         &mut self,
         now: Time,
         (node, carrier): (NodeId, Carrier),
         (from, to): (Epoch, Epoch),
-        owes_acks: bool,
+        has_pending_acks: bool,
     ) {
         let Carrier::Link(link) = carrier else {
             return;
         };
         let agreed = self.links.direct(node) == Some(link)
             && to == self.me.epoch
-            && !owes_acks
+            && !has_pending_acks
             && self.incarnation_if_unused(node) == Some(from)
             && self.links.is_quiet(now, node, self.limits.link_idle / 2);
         if agreed && self.links.mark_idle_closed(now, node).is_some() {
@@ -369,11 +363,21 @@ impl LinkLayer<'_> {
         let member = self.membership.member(node)?;
         let well =
             member.liveness == Liveness::Alive && member.record.identity.epoch == incarnation;
-        let told = self.membership.record().unreachable.contains(&node);
+        let reported_unreachable = self.membership.record().unreachable.contains(&node);
         let passes_on = self.links.routes().any(|(_, route)| route.relay() == node);
-        (well && !told && !passes_on && !self.lifecycle.draining).then_some(incarnation)
+        (well && !reported_unreachable && !passes_on && !self.lifecycle.draining)
+            .then_some(incarnation)
     }
 }
+
+/// How often the required idle time may double when messages keep reopening a link.
+const IDLE_DOUBLINGS_MAX: u32 = 4;
+/// If messages reopen a link within this time after it was closed, it was closed too early.
+const EARLY_REOPEN: Duration = Duration::from_secs(30);
+/// How long this node waits for the peer to close a link on request, before it asks again.
+const IDLE_CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A link that is being reopened counts as dead if it does not come up within this time.
+const REOPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
@@ -388,7 +392,7 @@ mod tests {
             let addr = ([10, 0, 0, 7], 7400).into();
             peers.want(node, addr, Time::ZERO);
             peers.link_up(Time::ZERO, (LinkId(1), addr), node);
-            peers.on_asked_to_close(Time::ZERO, node);
+            peers.note_close_request(Time::ZERO, node);
             if misused {
                 peers.cancel_idle_close(node);
             }

@@ -21,15 +21,6 @@ use crate::link::stream::StreamName;
 use crate::link::{Incoming, Links, Peer, Trial};
 use crate::wire::relay::{RelayHead, Relayed, RouteFrame, RouteStream};
 
-/// A route counts as dead when the peer has been silent for this long.
-pub(crate) const ROUTE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A frame of more bytes is announced by a keep-alive.
-///
-/// Nodes relay whole frames, so keep-alives wait behind a long frame for as long as it takes.
-const LONG_BYTES: usize = 64 << 10;
-/// A route has to carry at least this many bytes of a long frame per second, or it counts as dead.
-const BYTES_PER_SECOND_MIN: u32 = 64 << 10;
-
 /// An outbound route: the source's state of a route to a peer.
 #[derive(Debug)]
 pub(crate) struct Route {
@@ -38,9 +29,9 @@ pub(crate) struct Route {
     pub(crate) number: u64,
     /// The number of the peer's route over which this node heard the peer when it opened this route, or 0.
     pub(crate) answers: u64,
-    pub(crate) opened_at: Time,
+    pub(super) opened_at: Time,
     /// When the next keep-alive is due.
-    pub(crate) keep_alive_at: Time,
+    keep_alive_at: Time,
     /// How many frames of each stream were sent over the route.
     sent: [u64; 3],
 }
@@ -208,7 +199,7 @@ pub(crate) struct InboundRoute {
 
 /// The classification of a frame that arrived over a peer's route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Heard {
+pub(crate) enum RouteOrder {
     /// The next frame in order.
     Next,
     /// The first frame of a route.
@@ -226,7 +217,7 @@ impl InboundRoute {
         now: Time,
         head: &RelayHead,
         frame: &RouteFrame,
-    ) -> Heard {
+    ) -> RouteOrder {
         let which = (head.incarnation, frame.route);
         let is_old = |route: &InboundRoute| {
             route.which() >= which || planted!(RouteTakenForOld) && route.number >= frame.route
@@ -234,7 +225,7 @@ impl InboundRoute {
         if let Some(route) = heard.as_mut().filter(|route| is_old(route)) {
             return match route.which() == which {
                 true => route.count(now, frame),
-                false => Heard::Stale,
+                false => RouteOrder::Stale,
             };
         }
         let first = frame.number == 0 && frame.stream_kind == RouteStream::Control;
@@ -247,8 +238,8 @@ impl InboundRoute {
             next: first.then_some([1, 0, 0]),
         }));
         match first {
-            true => Heard::First,
-            false => Heard::Missing,
+            true => RouteOrder::First,
+            false => RouteOrder::Missing,
         }
     }
 
@@ -279,14 +270,14 @@ impl InboundRoute {
         (self.incarnation, self.number)
     }
 
-    fn count(&mut self, now: Time, frame: &RouteFrame) -> Heard {
+    fn count(&mut self, now: Time, frame: &RouteFrame) -> RouteOrder {
         let Some(next) = &mut self.next else {
-            return Heard::Stale;
+            return RouteOrder::Stale;
         };
         let next = &mut next[frame.stream_kind as usize];
         if *next != frame.number {
             self.next = None;
-            return Heard::Missing;
+            return RouteOrder::Missing;
         }
         *next += 1;
         self.at = now;
@@ -296,7 +287,7 @@ impl InboundRoute {
             let patience = Duration::from_secs(1) * (frame.ahead / BYTES_PER_SECOND_MIN);
             self.awaited = Some((frame.stream_kind, now + patience));
         }
-        Heard::Next
+        RouteOrder::Next
     }
 
     /// Whether the route is alive: a frame arrived recently, or an announced long frame is not overdue.
@@ -323,21 +314,6 @@ pub(crate) enum Carrier {
     Link(LinkId),
     Route(Epoch, u64),
 }
-
-/// How long a link on trial has to stay up before it replaces the route to its peer.
-pub(crate) const TRIAL_PERIOD: Duration = Duration::from_secs(1);
-/// How long a member has to be without a link before this node reports it as unreachable, and how long a link has to stay up before the report is withdrawn.
-const REACHABILITY_DELAY: Duration = Duration::from_secs(1);
-/// The longest time that a flapping link has to stay up before the report is withdrawn.
-const REACHABILITY_DELAY_MAX: Duration = Duration::from_secs(16);
-/// A link that stayed up this long resets the count of losses.
-const LOSSES_RESET_AFTER: Duration = Duration::from_secs(60);
-/// The interval between keep-alives on a route.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
-/// The base of the backoff before another route is opened; the backoff doubles with every failed route.
-const ROUTE_BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The longest backoff before another route is opened.
-const ROUTE_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Why a frame was not relayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -758,6 +734,29 @@ impl Links {
     }
 }
 
+/// A route counts as dead when the peer has been silent for this long.
+pub(crate) const ROUTE_TIMEOUT: Duration = Duration::from_secs(4);
+/// A frame of more bytes is announced by a keep-alive.
+///
+/// Nodes relay whole frames, so keep-alives wait behind a long frame for as long as it takes.
+const LONG_BYTES: usize = 64 << 10;
+/// A route has to carry at least this many bytes of a long frame per second, or it counts as dead.
+const BYTES_PER_SECOND_MIN: u32 = 64 << 10;
+/// How long a link on trial has to stay up before it replaces the route to its peer.
+pub(crate) const TRIAL_PERIOD: Duration = Duration::from_secs(1);
+/// How long a member has to be without a link before this node reports it as unreachable, and how long a link has to stay up before the report is withdrawn.
+const REACHABILITY_DELAY: Duration = Duration::from_secs(1);
+/// The longest time that a flapping link has to stay up before the report is withdrawn.
+const REACHABILITY_DELAY_MAX: Duration = Duration::from_secs(16);
+/// A link that stayed up this long resets the count of losses.
+const LOSSES_RESET_AFTER: Duration = Duration::from_secs(60);
+/// The interval between keep-alives on a route.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The base of the backoff before another route is opened; the backoff doubles with every failed route.
+const ROUTE_BACKOFF_MIN: Duration = Duration::from_millis(100);
+/// The longest backoff before another route is opened.
+const ROUTE_BACKOFF_MAX: Duration = Duration::from_secs(5);
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -783,19 +782,19 @@ mod tests {
             InboundRoute::on_frame(&mut heard, Time::ZERO, &head, &frame)
         };
         use RouteStream::{Bulk, Control, Data};
-        assert_eq!(hear(1, Control, 4, 0), Heard::First);
-        assert_eq!(hear(1, Data, 4, 0), Heard::Next);
-        assert_eq!(hear(1, Bulk, 4, 0), Heard::Next);
-        assert_eq!(hear(1, Control, 3, 0), Heard::Stale);
-        assert_eq!(hear(1, Data, 4, 2), Heard::Missing);
-        assert_eq!(hear(1, Data, 4, 1), Heard::Stale);
-        assert_eq!(hear(1, Control, 4, 1), Heard::Stale);
+        assert_eq!(hear(1, Control, 4, 0), RouteOrder::First);
+        assert_eq!(hear(1, Data, 4, 0), RouteOrder::Next);
+        assert_eq!(hear(1, Bulk, 4, 0), RouteOrder::Next);
+        assert_eq!(hear(1, Control, 3, 0), RouteOrder::Stale);
+        assert_eq!(hear(1, Data, 4, 2), RouteOrder::Missing);
+        assert_eq!(hear(1, Data, 4, 1), RouteOrder::Stale);
+        assert_eq!(hear(1, Control, 4, 1), RouteOrder::Stale);
         // The first frame of the next route was lost as well.
-        assert_eq!(hear(1, Control, 5, 1), Heard::Missing);
-        assert_eq!(hear(1, Control, 5, 2), Heard::Stale);
-        assert_eq!(hear(1, Control, 6, 0), Heard::First);
-        assert_eq!(hear(2, Control, 1, 0), Heard::First);
-        assert_eq!(hear(1, Control, 7, 0), Heard::Stale);
+        assert_eq!(hear(1, Control, 5, 1), RouteOrder::Missing);
+        assert_eq!(hear(1, Control, 5, 2), RouteOrder::Stale);
+        assert_eq!(hear(1, Control, 6, 0), RouteOrder::First);
+        assert_eq!(hear(2, Control, 1, 0), RouteOrder::First);
+        assert_eq!(hear(1, Control, 7, 0), RouteOrder::Stale);
     }
 
     #[test]
@@ -824,13 +823,13 @@ mod tests {
         end(&mut heard, 1, 0);
         assert!(heard.is_none());
         end(&mut heard, 1, 4);
-        assert_eq!(hear(&mut heard, 1, 4), Heard::Stale);
-        assert_eq!(hear(&mut heard, 1, 5), Heard::First);
+        assert_eq!(hear(&mut heard, 1, 4), RouteOrder::Stale);
+        assert_eq!(hear(&mut heard, 1, 5), RouteOrder::First);
         end(&mut heard, 1, 4);
         assert!(heard.as_deref().is_some_and(InboundRoute::is_open));
         end(&mut heard, 1, 5);
         assert!(!heard.as_deref().is_some_and(InboundRoute::is_open));
-        assert_eq!(hear(&mut heard, 2, 1), Heard::First);
+        assert_eq!(hear(&mut heard, 2, 1), RouteOrder::First);
         end(&mut heard, 1, 9);
         assert!(heard.is_some_and(|heard| heard.is_open()));
     }

@@ -21,18 +21,14 @@ use crate::api::StreamKind;
 use crate::canary::planted;
 use crate::context::Notice;
 use crate::group::is_over;
-use crate::link::LinkLayer;
-use crate::link::route::{Carrier, Envelope, Heard, InboundRoute, ROUTE_TIMEOUT, RelayError};
+use crate::link::route::{Carrier, Envelope, InboundRoute, ROUTE_TIMEOUT, RelayError, RouteOrder};
 use crate::link::send::ROUTE_AFTER;
-use crate::link::{Links, Peer};
+use crate::link::{LinkLayer, Links, Peer};
 use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame};
 
 /// Links that failed as part of a route, each with the time until which it is avoided.
 #[derive(Debug, Default)]
 pub(crate) struct Avoided(BTreeMap<(NodeId, NodeId), Time>);
-
-/// The most avoided links that are remembered.
-const AVOIDED_MAX: usize = 1_024;
 
 impl Avoided {
     /// Avoids a failed link until `until`.
@@ -117,8 +113,8 @@ impl<'a> Topology<'a> {
         #[cfg(test)]
         tests::LOOKED_AT.set(tests::LOOKED_AT.get() + 1);
         let denies = |one: NodeId, other: NodeId| {
-            let said = self.members.get(&one);
-            said.is_some_and(|unreachable| unreachable.contains(&other))
+            let reported = self.members.get(&one);
+            reported.is_some_and(|unreachable| unreachable.contains(&other))
         };
         !denies(from, to) && !denies(to, from) && !avoided.has(from, to)
     }
@@ -159,14 +155,6 @@ fn weight(one: NodeId, other: NodeId, between: NodeId) -> u64 {
     mixed = mixed.wrapping_mul(MIX);
     mixed ^ mixed >> 29
 }
-
-/// An odd number without a pattern: the golden ratio in 64 bits.
-const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
-
-/// Two routes between the same ends cross if one comes in this soon after the other was opened.
-const CROSSING: Duration = Duration::from_secs(1);
-/// How long a failed link is used only as a last resort. This is longer than the longest backoff between routes.
-const AVOID_FOR: Duration = Duration::from_secs(10);
 
 /// Where a frame that has reached this node over a route comes from.
 pub(crate) struct Routed {
@@ -291,8 +279,8 @@ impl LinkLayer<'_> {
         }
         let peer = self.links.get_mut(source)?;
         match InboundRoute::on_frame(&mut peer.inbound_route, now, head, &frame) {
-            Heard::Stale => return None,
-            Heard::Missing => {
+            RouteOrder::Stale => return None,
+            RouteOrder::Missing => {
                 let (to, route, beyond) = (self.me.id, frame.route, None);
                 self.report_failure(
                     head.route_back(),
@@ -304,8 +292,8 @@ impl LinkLayer<'_> {
                 );
                 return None;
             }
-            Heard::First => self.answer_route(now, source, frame.answers),
-            Heard::Next => {}
+            RouteOrder::First => self.answer_route(now, source, frame.answers),
+            RouteOrder::Next => {}
         }
         Some(Routed {
             source,
@@ -645,6 +633,15 @@ impl LinkLayer<'_> {
     }
 }
 
+/// The most avoided links that are remembered.
+const AVOIDED_MAX: usize = 1_024;
+/// An odd number without a pattern: the golden ratio in 64 bits.
+const MIX: u64 = 0x9e37_79b9_7f4a_7c15;
+/// Two routes between the same ends cross if one comes in this soon after the other was opened.
+const CROSSING: Duration = Duration::from_secs(1);
+/// How long a failed link is used only as a last resort. This is longer than the longest backoff between routes.
+const AVOID_FOR: Duration = Duration::from_secs(10);
+
 #[cfg(test)]
 mod tests {
     use std::cell::Cell;
@@ -734,10 +731,10 @@ mod tests {
         let halves: [BTreeSet<NodeId>; 2] =
             [(0..250).map(node).collect(), (250..500).map(node).collect()];
         let bridge = node(249);
-        let nobody = BTreeSet::new();
+        let none = BTreeSet::new();
         for bridged in [false, true] {
             let denies = |n: u16| match (n < 250, bridged && node(n) == bridge) {
-                (_, true) => &nobody,
+                (_, true) => &none,
                 (true, false) => &halves[1],
                 (false, false) => &halves[0],
             };

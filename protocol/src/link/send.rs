@@ -3,31 +3,16 @@
 //! Data frames go into the session with a peer, which delivers them once and in order whatever becomes of the link.
 //! Control frames go over the present link or route, and are lost with it.
 
-use crate::context::Context;
-use crate::context::Notice;
-use crate::link::stream::Cargo;
-use crate::link::stream::OutFrame;
-use crate::link::stream::StreamName;
-use crate::repair::RetainedBatch;
-use crate::wire::Acks;
-use crate::wire::Control;
-use crate::wire::DataHead;
-use crate::wire::FlowAck;
-use crate::wire::FlowKey;
-use crate::wire::digest::FlowDigest;
-use crate::wire::digest::in_frames;
-use crate::wire::encode_control;
-use bytes::Bytes;
-use rolecast_membership::Epoch;
-use rolecast_membership::NodeId;
 use std::time::Duration;
 
-/// The most unacknowledged answers to a peer that keeps calling.
-/// This is far more than one node awaits, and takes a few hundred megabytes.
-const ANSWERS_MAX: usize = 1 << 20;
+use bytes::Bytes;
+use rolecast_membership::{Epoch, NodeId};
 
-/// How long this node waits for a link before it opens a route, after a link broke or when a call needs one.
-pub(crate) const ROUTE_AFTER: Duration = Duration::from_millis(300);
+use crate::context::{Context, Notice};
+use crate::link::stream::{Cargo, OutFrame, StreamName};
+use crate::repair::RetainedBatch;
+use crate::wire::digest::{FlowDigest, in_frames};
+use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, encode_control};
 
 impl Context {
     /// Appends a frame to a session's data stream and sends as much as possible. Returns the frame's number.
@@ -144,11 +129,12 @@ impl Context {
         let mut written: Option<(&[(NodeId, FlowDigest)], Bytes)> = None;
         let to_one = digests.chunk_by(|a, b| a.0 == b.0);
         for of_one in to_one.flat_map(in_frames) {
-            let said = || of_one.iter().map(|(_, digest)| digest);
-            let same = |before: &[(NodeId, FlowDigest)]| before.iter().map(|(_, d)| d).eq(said());
+            let own_digests = || of_one.iter().map(|(_, digest)| digest);
+            let same =
+                |before: &[(NodeId, FlowDigest)]| before.iter().map(|(_, d)| d).eq(own_digests());
             let frame = match written.take() {
                 Some((before, frame)) if same(before) => frame,
-                _ => encode_control(&Control::Digest(said().cloned().collect())),
+                _ => encode_control(&Control::Digest(own_digests().cloned().collect())),
             };
             self.send_encoded_to(of_one[0].0, &frame);
             written = Some((of_one, frame));
@@ -206,3 +192,9 @@ impl Context {
         session.is_none_or(|session| session.stream(stream).bytes() < bytes_max)
     }
 }
+
+/// The most unacknowledged answers to a peer that keeps calling.
+/// This is far more than one node awaits, and takes a few hundred megabytes.
+const ANSWERS_MAX: usize = 1 << 20;
+/// How long this node waits for a link before it opens a route, after a link broke or when a call needs one.
+pub(crate) const ROUTE_AFTER: Duration = Duration::from_millis(300);

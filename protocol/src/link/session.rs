@@ -15,10 +15,9 @@ use rolecast_membership::{Epoch, NodeId, Time};
 use crate::api::{FlowId, Origin};
 use crate::canary::planted;
 use crate::context::Notice;
-use crate::link::LinkLayer;
-use crate::link::Links;
 use crate::link::route::Carrier;
 use crate::link::stream::{Cargo, OutFrame, Received, Stream, StreamName};
+use crate::link::{LinkLayer, Links};
 use crate::wire::{Acks, DataHead, FlowKey};
 
 /// The session with one incarnation of a peer, in both directions.
@@ -61,7 +60,7 @@ impl Session {
     }
 
     /// Whether the peer can have received this many frames of each stream.
-    pub(crate) fn is_valid_ack(&self, received: Received) -> bool {
+    pub(super) fn is_valid_ack(&self, received: Received) -> bool {
         let mut streams = StreamName::ALL.into_iter().zip(received);
         streams.all(|(name, received)| self.stream(name).is_valid_ack(received))
     }
@@ -76,9 +75,11 @@ impl Session {
     }
 
     /// Stops flow acknowledgements from waiting for the queued forwarded batches. Returns the batches that were awaited.
-    pub(super) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
+    pub(super) fn release_forwarded(&mut self) -> Vec<(FlowKey, u64)> {
         let streams = self.streams.iter_mut().flatten();
-        streams.flat_map(|stream| stream.release_relays()).collect()
+        streams
+            .flat_map(|stream| stream.release_forwarded())
+            .collect()
     }
 
     /// Shrinks each stream that exceeds `bytes_max` to half of that, as far as its frames may be dropped; see [`Stream::skip`].
@@ -88,7 +89,7 @@ impl Session {
         bytes_max: usize,
         acknowledged: impl Fn(FlowId) -> u64,
     ) -> Vec<OutFrame> {
-        let mut relays = Vec::new();
+        let mut forwarded = Vec::new();
         for stream in self
             .streams
             .iter_mut()
@@ -97,12 +98,12 @@ impl Session {
         {
             // Shrinking to half the limit makes this rare.
             let dropped = stream.skip(bytes_max / 2, &acknowledged);
-            relays.extend(dropped.relays);
+            forwarded.extend(dropped.forwarded);
             for set in dropped.sets {
                 self.announced.remove(&set);
             }
         }
-        relays
+        forwarded
     }
 
     /// Whether the peer knows this version of a destination set, or is about to.
@@ -175,7 +176,7 @@ impl Session {
     }
 
     /// Checks progress: returns whether the session is stuck, and starts the next interval.
-    pub(crate) fn check_progress(&mut self) -> bool {
+    fn check_progress(&mut self) -> bool {
         let stuck = self.is_stuck();
         self.looked_at = (!self.is_settled()).then(|| self.arrived());
         stuck
@@ -207,13 +208,6 @@ impl Session {
         self.streams.iter().flatten().map(|stream| &**stream)
     }
 }
-
-/// After this many received bytes, an acknowledgement is sent at once.
-const ACK_BYTES: usize = 128 << 10;
-/// As [`ACK_BYTES`], of the bulk stream.
-const BULK_ACK_BYTES: usize = 16 << 10;
-/// No frame has a number above this.
-const FRAME_NUMBER_MAX: u64 = 1 << 62;
 
 /// A numbered frame that is no duplicate.
 pub(crate) struct Admitted {
@@ -270,6 +264,19 @@ impl Links {
             count,
             ack_now: received.unacknowledged_bytes() >= enough,
         }))
+    }
+
+    /// Whether frames forwarded to a peer can be expected to arrive soon.
+    pub(crate) fn is_making_progress(&self, node: NodeId) -> bool {
+        let peer = self.get(node).filter(|peer| peer.is_linked());
+        peer.is_some_and(|peer| !peer.session.as_ref().is_some_and(Session::is_stuck))
+    }
+
+    /// Withdraws a data frame from the session with this incarnation of a peer, if it was never handed to a link. Returns whether it did.
+    pub(crate) fn withdraw(&mut self, (node, epoch): (NodeId, Epoch), frame: u64) -> bool {
+        let session = self.get_mut(node).and_then(|peer| peer.session.as_mut());
+        let session = session.filter(|session| session.peer_epoch == epoch);
+        session.is_some_and(|session| session.stream_mut(StreamName::Data).withdraw(frame))
     }
 }
 
@@ -347,10 +354,10 @@ impl LinkLayer<'_> {
     }
 
     /// Stops holding back acknowledgements for the batches forwarded to a peer.
-    pub(super) fn release_relays(&mut self, node: NodeId) {
+    pub(super) fn release_forwarded(&mut self, node: NodeId) {
         let peer = self.links.get_mut(node);
         let session = peer.and_then(|peer| peer.session.as_mut());
-        let released = session.map(|session| session.release_relays());
+        let released = session.map(|session| session.release_forwarded());
         for (key, upto) in released.unwrap_or_default() {
             if !planted!(RelaysNotReleased) {
                 self.notify(Notice::Released { key, upto });
@@ -358,16 +365,23 @@ impl LinkLayer<'_> {
         }
     }
 
-    /// Calls `release_relays` for peers whose sessions make no progress.
+    /// Calls `release_forwarded` for peers whose sessions make no progress.
     /// Otherwise one unreachable member would make all members look slow to the origin, long before the dead link is detected.
-    pub(crate) fn release_stuck_relays(&mut self) {
+    pub(crate) fn release_stuck_forwarded(&mut self) {
         let linked: Vec<NodeId> = self.links.linked().map(|(node, _)| node).collect();
         for node in linked {
             let peer = self.links.get_mut(node);
             let session = peer.and_then(|peer| peer.session.as_mut());
             if session.is_some_and(Session::check_progress) {
-                self.release_relays(node);
+                self.release_forwarded(node);
             }
         }
     }
 }
+
+/// After this many received bytes, an acknowledgement is sent at once.
+const ACK_BYTES: usize = 128 << 10;
+/// As [`ACK_BYTES`], of the bulk stream.
+const BULK_ACK_BYTES: usize = 16 << 10;
+/// No frame has a number above this.
+const FRAME_NUMBER_MAX: u64 = 1 << 62;

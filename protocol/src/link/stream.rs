@@ -271,7 +271,7 @@ impl Stream {
     }
 
     /// Whether the peer can have received this many frames: all of them must have been handed to a link.
-    pub(crate) fn is_valid_ack(&self, received: u64) -> bool {
+    pub(super) fn is_valid_ack(&self, received: u64) -> bool {
         received < self.handed
     }
 
@@ -327,7 +327,7 @@ impl Stream {
     }
 
     /// Stops flow acknowledgements from waiting for the queued forwarded batches. Returns the batches that were awaited.
-    pub(super) fn release_relays(&mut self) -> Vec<(FlowKey, u64)> {
+    pub(super) fn release_forwarded(&mut self) -> Vec<(FlowKey, u64)> {
         let mut released = Vec::new();
         for queued in &mut self.queue {
             if let Cargo::Forwarded { key, upto, awaited } = &mut queued.frame.cargo
@@ -382,7 +382,7 @@ impl Stream {
                     continue;
                 }
                 match queued.frame.cargo {
-                    Cargo::Forwarded { .. } => dropped.relays.push(queued.frame.clone()),
+                    Cargo::Forwarded { .. } => dropped.forwarded.push(queued.frame.clone()),
                     Cargo::Set { key, version } => dropped.sets.push((key, version)),
                     _ => {}
                 }
@@ -477,7 +477,7 @@ impl Stream {
 /// What `Stream::skip` dropped from a stream that exceeded its limit.
 #[derive(Debug, Default)]
 pub(crate) struct Dropped {
-    pub(crate) relays: Vec<OutFrame>,
+    pub(crate) forwarded: Vec<OutFrame>,
     /// The dropped destination sets, which have to be announced to the peer again.
     pub(crate) sets: Vec<(FlowKey, u32)>,
 }
@@ -643,7 +643,7 @@ mod tests {
         assert!(drain(&mut stream)[0].is_empty());
     }
 
-    fn relay(upto: u64) -> OutFrame {
+    fn forwarded_batch(upto: u64) -> OutFrame {
         let origin = rolecast_membership::NodeId::from_bytes([1; 32]);
         let key = FlowKey {
             origin,
@@ -666,12 +666,12 @@ mod tests {
     fn skipping_keeps_numbers_and_leaves_one_frame_for_a_run() {
         let mut stream = Stream::new();
         for upto in 1..=4 {
-            stream.push(relay(upto));
+            stream.push(forwarded_batch(upto));
         }
         stream.next_frame();
         stream.push(frame("own"));
-        stream.push(relay(5));
-        assert_eq!(stream.skip(0, |_| 0).relays.len(), 5);
+        stream.push(forwarded_batch(5));
+        assert_eq!(stream.skip(0, |_| 0).forwarded.len(), 5);
         assert!(stream.bytes() < 300, "{} bytes are kept", stream.bytes());
         // The frame that was handed to the link forms a run of its own, apart from the three that were not.
         let counts: Vec<u64> = stream.queue.iter().map(|queued| queued.count).collect();
@@ -687,19 +687,19 @@ mod tests {
     #[test]
     fn a_destination_set_goes_with_the_batches_that_refer_to_it() {
         let mut stream = Stream::new();
-        let Cargo::Forwarded { key, .. } = relay(1).cargo else {
+        let Cargo::Forwarded { key, .. } = forwarded_batch(1).cargo else {
             unreachable!("it is relayed");
         };
         let version = 1;
         stream.push(OutFrame {
             cargo: Cargo::Set { key, version },
-            ..relay(1)
+            ..forwarded_batch(1)
         });
-        stream.push(relay(1));
+        stream.push(forwarded_batch(1));
         stream.push(frame("own"));
         let dropped = stream.skip(1_500, |_| 0);
         assert_eq!(
-            (dropped.sets, dropped.relays.len()),
+            (dropped.sets, dropped.forwarded.len()),
             (vec![(key, version)], 1)
         );
     }
@@ -715,10 +715,10 @@ mod tests {
             };
             stream.push(OutFrame {
                 cargo,
-                ..relay(upto)
+                ..forwarded_batch(upto)
             });
         }
-        assert!(stream.skip(0, |_| 3).relays.is_empty());
+        assert!(stream.skip(0, |_| 3).forwarded.is_empty());
         let kept = stream
             .queue
             .iter()

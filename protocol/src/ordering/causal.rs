@@ -21,11 +21,9 @@ use crate::api::mode::Order;
 use crate::api::{Delivery, FlowId, Gap, Origin, Seq};
 use crate::canary::planted;
 use crate::context::Context;
-use crate::group::Group;
 use crate::ordering::Ordering;
 use crate::receiver::{FlowIn, Receiver};
-use crate::sender::FlowOut;
-use crate::sender::Sender;
+use crate::sender::{FlowOut, Sender};
 use crate::wire::digest::{Pull, Span};
 use crate::wire::{Control, Dep, FlowKey, SEQ_MAX};
 
@@ -52,18 +50,6 @@ struct Asked {
     upto: u64,
 }
 
-/// An unanswered pull for a dependency is repeated after this time.
-const ASK_AGAIN: Duration = Duration::from_millis(400);
-/// The maximum number of a batch's missing dependencies that are pulled at a time.
-const MISSING_MAX: usize = 64;
-/// The range of all possible messages of a flow.
-const ALL_MESSAGES: Span = Span {
-    first: 1,
-    last: SEQ_MAX,
-};
-/// The maximum number of flows in each of `Causality::not_addressed` and `Causality::given_up`.
-const REMEMBERED_FLOWS_MAX: usize = 16_384;
-
 impl Ordering {
     /// Takes and unblocks the flows that wait for `key`, which has advanced.
     fn take_waiting(&mut self, key: FlowKey) -> BTreeSet<FlowKey> {
@@ -85,31 +71,9 @@ impl Ordering {
     pub(crate) fn given_up_unknown(&self, key: FlowKey) -> u64 {
         self.causality.given_up.get(&key).copied().unwrap_or(0)
     }
-}
 
-impl Receiver {
-    /// Records that a dependency exists, if its origin is dead.
-    /// Its messages may have reached no other live member, so they count as missing like any others of that flow.
-    fn miss_dependency(&mut self, now: Time, (key, upto): (FlowKey, u64)) {
-        let flow = self.flows.get_mut(&key);
-        let flow = flow.filter(|flow| flow.dead_since.is_some() && flow.inbox().is_some());
-        if let Some(flow) = flow {
-            flow.know_upto(now, upto);
-        }
-    }
-}
-
-impl Group {
-    /// Whether the origin's incarnation of a flow is alive, as far as this node knows.
-    fn is_present(&self, key: FlowKey) -> bool {
-        let member = self.membership.member(key.origin);
-        member.is_some_and(|member| member.record.identity.epoch == key.epoch)
-    }
-}
-
-impl Ordering {
     /// Delivers the batches whose dependencies are satisfied, in a causal flow that may have advanced and in all flows that waited for it.
-    pub(crate) fn follow_causality(
+    pub(super) fn follow_causality(
         &mut self,
         cx: &mut Context,
         sender: &Sender,
@@ -335,7 +299,7 @@ impl Ordering {
     ///
     /// While a dependency's origin is alive, the messages arrive eventually, or the origin answers that they are not addressed to this node.
     /// A flow of which this node is a member advances, or is forgotten, without help from here.
-    pub(crate) fn tick_causality(
+    pub(super) fn tick_causality(
         &mut self,
         cx: &mut Context,
         sender: &Sender,
@@ -484,3 +448,15 @@ fn raise(known: &mut BTreeMap<FlowKey, u64>, key: FlowKey, upto: u64) {
         known.pop_first();
     }
 }
+
+/// An unanswered pull for a dependency is repeated after this time.
+const ASK_AGAIN: Duration = Duration::from_millis(400);
+/// The maximum number of a batch's missing dependencies that are pulled at a time.
+const MISSING_MAX: usize = 64;
+/// The range of all possible messages of a flow.
+const ALL_MESSAGES: Span = Span {
+    first: 1,
+    last: SEQ_MAX,
+};
+/// The maximum number of flows in each of `Causality::not_addressed` and `Causality::given_up`.
+const REMEMBERED_FLOWS_MAX: usize = 16_384;

@@ -1,4 +1,4 @@
-//! The engine's side of k-safety: sending safety reports, and acting on those of other nodes.
+//! k-safety across flows: sending safety reports, and acting on those of other nodes.
 //!
 //! When a member holds more messages, it reports that to the origin and a few other members immediately, but at most once a millisecond.
 //! The origin reports to all members how far the flow is safe.
@@ -14,10 +14,8 @@ use crate::canary::planted;
 use crate::context::Context;
 use crate::group::is_over;
 use crate::link::Links;
-use crate::ordering::Ordering;
-use crate::ordering::{PeerView, Safety};
-use crate::receiver::FlowIn;
-use crate::receiver::Receiver;
+use crate::ordering::{Ordering, PeerView, Safety};
+use crate::receiver::{FlowIn, Receiver};
 use crate::sender::Sender;
 use crate::wire::batch::Note;
 use crate::wire::dest_set::{DestMember, DestSet};
@@ -61,9 +59,6 @@ impl PeerView for LiveView<'_> {
         record.is_some_and(|record| record.registration(role) != Some(member.registration))
     }
 }
-
-/// The maximum number of members examined in one pass over a flow's hopeless batches.
-const MEMBERS_EXAMINED_MAX: usize = 1 << 20;
 
 impl Ordering {
     /// Delivers the messages of a received flow that have become deliverable, and reports any change to the other members.
@@ -181,7 +176,7 @@ impl Ordering {
     }
 
     /// Periodically rechecks the batches that wait to become safe, since members may have died, and gives up the hopeless ones.
-    pub(crate) fn tick_safety(
+    pub(super) fn tick_safety(
         &mut self,
         cx: &mut Context,
         sender: &mut Sender,
@@ -261,7 +256,7 @@ fn safety_of<'a>(
         .map(|own| &own.safety)
 }
 
-pub(crate) fn send_report(
+fn send_report(
     cx: &mut Context,
     sender: &mut Sender,
     receiver: &mut Receiver,
@@ -396,3 +391,6 @@ fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
     // The application may not have taken the earlier messages yet.
     sender.on_own_taken(cx, id, 0);
 }
+
+/// The maximum number of members examined in one pass over a flow's hopeless batches.
+const MEMBERS_EXAMINED_MAX: usize = 1 << 20;

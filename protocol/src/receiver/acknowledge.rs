@@ -11,9 +11,8 @@ use crate::api::{FlowId, InboxId};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::due::Due;
-use crate::receiver::large::Incoming;
-use crate::receiver::large::Stage;
-use crate::receiver::{FlowIn, Receiver, RelayedBatch};
+use crate::receiver::large::{Incoming, Stage};
+use crate::receiver::{FlowIn, ForwardedBatch, Receiver};
 use crate::repair::spread;
 use crate::wire::{FlowAck, FlowKey};
 
@@ -88,11 +87,11 @@ impl FlowIn {
     }
 
     /// Records that a batch was forwarded, and that the acknowledgements of `peers` peers are awaited.
-    pub(crate) fn await_relays(&mut self, first: u64, last: u64, peers: u32) {
+    pub(crate) fn await_forward_acks(&mut self, first: u64, last: u64, peers: u32) {
         if peers > 0 {
-            self.relays.insert(
+            self.forwarded.insert(
                 last,
-                RelayedBatch {
+                ForwardedBatch {
                     first,
                     waiting: peers,
                 },
@@ -101,11 +100,11 @@ impl FlowIn {
     }
 
     /// Records that one peer has acknowledged, or will never acknowledge, the batch that ends at `upto`.
-    pub(crate) fn on_relayed(&mut self, upto: u64) {
-        if let Some(relay) = self.relays.get_mut(&upto) {
-            relay.waiting = relay.waiting.saturating_sub(1);
-            if relay.waiting == 0 {
-                self.relays.remove(&upto);
+    pub(crate) fn on_forward_acked(&mut self, upto: u64) {
+        if let Some(batch) = self.forwarded.get_mut(&upto) {
+            batch.waiting = batch.waiting.saturating_sub(1);
+            if batch.waiting == 0 {
+                self.forwarded.remove(&upto);
             }
         }
     }
@@ -115,9 +114,9 @@ impl FlowIn {
     pub(super) fn acknowledgeable(&self) -> u64 {
         let taken = self.taken().min(self.marks.ack_limit);
         let relayed = self
-            .relays
+            .forwarded
             .first_key_value()
-            .map_or(u64::MAX, |(_, relay)| relay.first - 1);
+            .map_or(u64::MAX, |(_, batch)| batch.first - 1);
         taken.min(relayed).max(self.marks.acked)
     }
 
@@ -137,7 +136,7 @@ impl FlowIn {
 
     /// Whether the final acknowledgement is due: the flow has no inbox, and no forwarded batch is outstanding.
     fn is_final_ack_due(&self) -> bool {
-        self.inbox.is_none() && self.relays.is_empty()
+        self.inbox.is_none() && self.forwarded.is_empty()
     }
 
     /// The message up to which no node has to retain batches for this member; 0 where that is not reported.
@@ -160,11 +159,6 @@ impl FlowIn {
         }
     }
 }
-
-/// How long an acknowledgement is delayed so that it can be combined with others.
-const DELAY: Duration = Duration::from_millis(5);
-/// The longest delay while the sender keeps sending; equal to QUIC's default `max_ack_delay` (RFC 9000, section 18.2).
-const DELAY_MAX: Duration = Duration::from_millis(25);
 
 /// The peers to which an acknowledgement is due, and when.
 #[derive(Debug, Default)]
@@ -251,9 +245,7 @@ impl Receiver {
         let all = self.acks.flows.range(first..).copied();
         all.take_while(move |key| key.origin == origin)
     }
-}
 
-impl Receiver {
     /// Like `Receiver::ack_later`, but waits for the next tick; for acknowledgements that only free memory at the origin.
     pub(crate) fn ack_at_next_tick(&mut self, cx: &Context, key: FlowKey) {
         self.acks.flows.insert(key);
@@ -346,14 +338,25 @@ impl Receiver {
     }
 
     /// Records that a forwarded batch has arrived at a peer, or never will.
-    pub(crate) fn on_relayed(&mut self, cx: &mut Context, now: Time, key: FlowKey, upto: u64) {
+    pub(crate) fn on_forward_acked(
+        &mut self,
+        cx: &mut Context,
+        now: Time,
+        key: FlowKey,
+        upto: u64,
+    ) {
         if let Some(flow) = self.flows.get_mut(&key) {
-            flow.on_relayed(upto);
+            flow.on_forward_acked(upto);
             self.ack_later(now, key);
             self.report_finished(cx, key);
         }
     }
 }
+
+/// How long an acknowledgement is delayed so that it can be combined with others.
+const DELAY: Duration = Duration::from_millis(5);
+/// The longest delay while the sender keeps sending; equal to QUIC's default `max_ack_delay` (RFC 9000, section 18.2).
+const DELAY_MAX: Duration = Duration::from_millis(25);
 
 #[cfg(test)]
 mod tests {

@@ -194,7 +194,7 @@ impl FlowIn {
     }
 
     /// Skips the messages up to `upto` without reporting them; they are not wanted here.
-    pub(crate) fn skip_upto(&mut self, upto: u64) {
+    pub(super) fn skip_upto(&mut self, upto: u64) {
         self.marks.watermark = self.marks.watermark.max(upto);
     }
 
@@ -264,9 +264,6 @@ pub(crate) struct Early {
     /// The size of the batches that have not been delivered.
     bytes: usize,
 }
-
-/// The maximum number of out-of-order batches that are tracked, delivered or not.
-const EARLY_MAX: usize = 16_384;
 
 impl EarlyBatch {
     /// The bytes that the batch occupies while it waits.
@@ -428,5 +425,137 @@ impl Untaken {
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+}
+
+/// The maximum number of out-of-order batches that are tracked, delivered or not.
+const EARLY_MAX: usize = 16_384;
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::receiver::tests::{NOW, arrive, batch, flow, ready, unordered_flow};
+    use crate::wire::digest::SACK_RANGES_MAX;
+
+    #[test]
+    fn early_batches_wait_for_what_is_missing() {
+        let mut flow = flow();
+        assert_eq!(arrive(&mut flow, 4, 6), Arrival::First);
+        assert!(ready(&mut flow).is_empty());
+        assert_eq!(arrive(&mut flow, 4, 6), Arrival::Duplicate);
+        assert_eq!(flow.gives_up_at(Duration::ZERO), None);
+        flow.dead_since = Some(NOW);
+        assert_eq!(flow.gives_up_at(Duration::ZERO), Some(NOW));
+        assert_eq!(arrive(&mut flow, 1, 3), Arrival::First);
+        assert_eq!(ready(&mut flow), [(1, 3, 0), (4, 6, 0)]);
+        assert_eq!(flow.gives_up_at(Duration::ZERO), None);
+        assert_eq!(arrive(&mut flow, 1, 3), Arrival::Duplicate);
+        assert_eq!(flow.early_bytes(), 0);
+    }
+
+    #[test]
+    fn batches_beyond_holes_form_sack_ranges() {
+        let mut flow = flow();
+        arrive(&mut flow, 1, 1);
+        ready(&mut flow);
+        for (first, last) in [(3, 3), (4, 6), (8, 8)] {
+            arrive(&mut flow, first, last);
+        }
+        let run = |first, last| Span { first, last };
+        assert_eq!(flow.sack_ranges(), [run(3, 6), run(8, 8)]);
+        for first in (10..30).step_by(2) {
+            arrive(&mut flow, first, first);
+        }
+        assert_eq!(flow.sack_ranges().len(), SACK_RANGES_MAX);
+        assert_eq!(flow.sack_ranges().last(), Some(&run(20, 20)));
+        arrive(&mut flow, 2, 2);
+        ready(&mut flow);
+        assert_eq!(flow.sack_ranges()[0], run(8, 8));
+    }
+
+    #[test]
+    fn a_member_without_an_inbox_waits_for_no_hole() {
+        let mut flow = unordered_flow();
+        let last = 4 * SACK_RANGES_MAX as u64;
+        for first in (2..=last).step_by(2) {
+            arrive(&mut flow, first, first);
+            ready(&mut flow);
+        }
+        assert_eq!(flow.awaits_nothing_upto(), 0);
+        flow.close_inbox();
+        assert_eq!(flow.awaits_nothing_upto(), last);
+        let behind = flow.ranges_beyond_holes().expect("it has holes");
+        assert_eq!(behind.len(), SACK_RANGES_MAX);
+    }
+
+    #[test]
+    fn only_missing_messages_are_given_up() {
+        let mut flow = flow();
+        arrive(&mut flow, 3, 3);
+        arrive(&mut flow, 6, 7);
+        assert_eq!(flow.give_up(NOW, u64::MAX), Some((1, 2)));
+        assert_eq!(ready(&mut flow), [(3, 3, 0)]);
+        assert_eq!(flow.give_up(NOW, u64::MAX), Some((4, 5)));
+        assert_eq!(ready(&mut flow), [(6, 7, 0)]);
+        assert_eq!(flow.give_up(NOW, u64::MAX), None);
+        flow.know_upto(NOW, 9);
+        assert_eq!(flow.give_up(NOW, u64::MAX), Some((8, 9)));
+        assert_eq!(flow.acknowledgeable(), 9);
+    }
+
+    #[test]
+    fn a_batch_that_overlaps_is_delivered_from_where_it_is_new() {
+        let mut flow = flow();
+        arrive(&mut flow, 1, 3);
+        ready(&mut flow);
+        assert_eq!(arrive(&mut flow, 2, 5), Arrival::First);
+        assert_eq!(ready(&mut flow), [(4, 5, 2)]);
+    }
+
+    #[test]
+    fn early_bytes_are_bounded() {
+        let mut flow = flow();
+        assert_eq!(
+            flow.arrive(NOW, 2, 2, (1, Vec::new()), batch(1), 1),
+            Arrival::First
+        );
+        assert_eq!(
+            flow.arrive(NOW, 3, 3, (1, Vec::new()), batch(1), 1),
+            Arrival::NoRoom
+        );
+        assert_eq!(
+            flow.arrive(NOW, 1, 1, (1, Vec::new()), batch(1), 0),
+            Arrival::First
+        );
+        assert_eq!(ready(&mut flow), [(1, 1, 0), (2, 2, 0)]);
+        // The batch that found no room counts as missing, and is given up unless a peer sends it again.
+        assert_eq!(flow.give_up(NOW, u64::MAX), Some((3, 3)));
+    }
+
+    #[test]
+    fn dependencies_count_as_buffered_bytes() {
+        let mut flow = flow();
+        let deps = vec![(flow.key, 1); 1_000];
+        flow.arrive(NOW, 2, 2, (1, deps), batch(1), 100_000);
+        assert!(flow.early_bytes() > 1_000 * size_of::<FlowKey>());
+        arrive(&mut flow, 1, 1);
+        assert_eq!(ready(&mut flow).len(), 2);
+        assert_eq!(flow.early_bytes(), 0);
+    }
+
+    #[test]
+    fn a_dropped_batch_counts_as_missing() {
+        let mut flow = flow();
+        for number in [2, 3, 4] {
+            arrive(&mut flow, number, number);
+        }
+        let each = flow.early_bytes() / 3;
+        flow.shrink_early_to(2 * each);
+        assert_eq!(flow.early_bytes(), 2 * each);
+        arrive(&mut flow, 1, 1);
+        assert_eq!(ready(&mut flow), [(1, 1, 0), (2, 2, 0), (3, 3, 0)]);
+        assert_eq!(flow.give_up(NOW, u64::MAX), Some((4, 4)));
     }
 }

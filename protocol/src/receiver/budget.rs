@@ -4,16 +4,9 @@
 
 use crate::receiver::{FlowIn, Receiver};
 
-/// The limit on bytes retained for other members, over all flows.
-const RETAINED_BYTES_MAX: usize = 512 << 20;
-/// The limit on bytes that arrived out of order, over all flows.
-const EARLY_BYTES_MAX: usize = 256 << 20;
-/// The limit on bytes of destination sets, over all flows.
-const DEST_SETS_BYTES_MAX: usize = 256 << 20;
-
 impl Receiver {
     /// Enforces the limits over all flows, by shrinking the flows that keep the most.
-    pub(crate) fn bound_flows(&mut self) {
+    pub(super) fn bound_flows(&mut self) {
         self.bound(
             RETAINED_BYTES_MAX,
             |flow| flow.retained.bytes(),
@@ -63,6 +56,13 @@ fn fair_share(mut wanted: Vec<usize>, total: usize) -> usize {
     }
     usize::MAX
 }
+
+/// The limit on bytes retained for other members, over all flows.
+const RETAINED_BYTES_MAX: usize = 512 << 20;
+/// The limit on bytes that arrived out of order, over all flows.
+const EARLY_BYTES_MAX: usize = 256 << 20;
+/// The limit on bytes of destination sets, over all flows.
+const DEST_SETS_BYTES_MAX: usize = 256 << 20;
 
 #[cfg(test)]
 mod tests {

@@ -1,30 +1,18 @@
-//! Delivery: batches whose turn has come go to their inbox, and the application says when it has taken them.
+//! Delivery: batches that are next in order go to their inbox, and the application says when it has taken them.
 
-use crate::api::Delivery;
-use crate::api::InboxId;
-use crate::api::Origin;
-use crate::api::Refusal;
-use crate::api::Seq;
-use crate::api::Ticket;
-use crate::api::TicketKind;
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use rolecast_membership::{NodeId, Time};
+
+use crate::api::{Delivery, InboxId, Origin, Refusal, Seq, Ticket, TicketKind};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::link::stream::Cargo;
-use crate::receiver::Ready;
-use crate::receiver::Receiver;
 use crate::receiver::large::Stage;
-use crate::wire::DataHead;
-use crate::wire::FlowKey;
-use crate::wire::WireAnswer;
-use crate::wire::batch::Batch;
-use crate::wire::batch::Note;
-use bytes::Bytes;
-use rolecast_membership::NodeId;
-use rolecast_membership::Time;
-use std::collections::BTreeSet;
-
-/// An acknowledgement is sent at once when the application has taken one part in this many of the window.
-const WINDOW_PARTS: usize = 8;
+use crate::receiver::{Ready, Receiver};
+use crate::wire::batch::{Batch, Note};
+use crate::wire::{DataHead, FlowKey, WireAnswer};
 
 impl Receiver {
     pub(crate) fn deliver_ready(&mut self, cx: &mut Context, now: Time, key: FlowKey) {
@@ -193,3 +181,6 @@ fn refuse_requests(cx: &mut Context, origin: Origin, batch: Batch) {
         );
     }
 }
+
+/// An acknowledgement is sent at once when the application has taken one part in this many of the window.
+const WINDOW_PARTS: usize = 8;

@@ -41,11 +41,6 @@ pub(crate) struct DestSets {
     forwarded_version: u32,
 }
 
-/// The maximum number of destination sets kept for one flow; older ones are kept because missing batches may refer to them.
-const DEST_SETS_MAX: usize = 1_024;
-/// The maximum size of one flow's destination sets; the newest is kept even if it is larger.
-const DEST_SETS_BYTES_MAX: usize = 16 << 20;
-
 impl DestSets {
     /// Stores a destination set, dropping the oldest ones if a limit is exceeded.
     pub(crate) fn insert(&mut self, set: DestSet, encoded: Bytes) {
@@ -118,7 +113,7 @@ impl DestSets {
 
     /// Whether this version has to accompany a batch that is about to be forwarded.
     /// True for the first batch that refers to the version.
-    pub(crate) fn should_forward(&mut self, version: u32) -> bool {
+    pub(super) fn should_forward(&mut self, version: u32) -> bool {
         let goes = version > self.forwarded_version;
         self.forwarded_version = self.forwarded_version.max(version);
         goes
@@ -165,11 +160,6 @@ pub(crate) struct FormerSets {
     sets: VecDeque<(KnownDestSet, u64)>,
     bytes: usize,
 }
-
-/// The maximum number of former sets kept for one flow.
-const SETS_MAX: usize = 64;
-/// The maximum size of the former sets kept for one flow.
-const BYTES_MAX: usize = 4 << 20;
 
 impl FormerSets {
     /// Keeps a superseded set if messages were received with it and `next` omits one of its nodes.
@@ -256,6 +246,15 @@ fn incarnations_in(set: &DestSet) -> impl Iterator<Item = ((NodeId, Epoch), (u64
 fn names(set: &DestSet, node: NodeId) -> bool {
     set.member(node).is_some() || set.evicted(node).is_some()
 }
+
+/// The maximum number of destination sets kept for one flow; older ones are kept because missing batches may refer to them.
+const DEST_SETS_MAX: usize = 1_024;
+/// The maximum size of one flow's destination sets; the newest is kept even if it is larger.
+const DEST_SETS_BYTES_MAX: usize = 16 << 20;
+/// The maximum number of former sets kept for one flow.
+const SETS_MAX: usize = 64;
+/// The maximum size of the former sets kept for one flow.
+const BYTES_MAX: usize = 4 << 20;
 
 #[cfg(test)]
 mod dest_sets_tests {

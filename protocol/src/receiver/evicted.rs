@@ -2,23 +2,18 @@
 //!
 //! The member delivers what it has, asks to rejoin when its program has taken all of it, and reports the messages in between as `Lagged`.
 
-use crate::api::FlowId;
-use crate::api::LargeEnd;
-use crate::api::Origin;
-use crate::api::mode::Order;
-use crate::canary::planted;
-use crate::context::Context;
-use crate::context::Notice;
-use crate::link::stream::Cargo;
-use crate::receiver::FlowIn;
-use crate::receiver::Receiver;
-use crate::wire::DataHead;
-use crate::wire::FlowKey;
-use crate::wire::SEQ_MAX;
-use crate::wire::dest_set::DestEvicted;
-use rolecast_membership::Registration;
-use rolecast_membership::Time;
 use std::time::Duration;
+
+use rolecast_membership::{Registration, Time};
+
+use crate::api::mode::Order;
+use crate::api::{FlowId, LargeEnd, Origin};
+use crate::canary::planted;
+use crate::context::{Context, Notice};
+use crate::link::stream::Cargo;
+use crate::receiver::{FlowIn, Receiver};
+use crate::wire::dest_set::DestEvicted;
+use crate::wire::{DataHead, FlowKey, SEQ_MAX};
 
 /// The receiver's state while it is evicted from a flow.
 #[derive(Debug)]
@@ -209,7 +204,7 @@ impl Receiver {
             return Err("a flow that leaves something out and must not");
         }
         if upto > SEQ_MAX {
-            return Err("a word about impossible messages");
+            return Err("impossible messages that are left out");
         }
         if (flow.registration(), flow.own_epoch()) != (registration, cx.me.epoch) {
             return Ok(());

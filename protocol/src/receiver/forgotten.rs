@@ -88,8 +88,8 @@ impl Forgotten {
     }
 
     /// Records a registration that a forgotten flow addressed, according to another member.
-    pub(super) fn on_addressed(&mut self, key: FlowKey, meant: Addressed) {
-        self.addressed.insert(key, meant);
+    pub(super) fn on_addressed(&mut self, key: FlowKey, addressed: Addressed) {
+        self.addressed.insert(key, addressed);
         if self.addressed.len() > ADDRESSED_MAX {
             self.addressed.pop_first();
         }
@@ -98,21 +98,21 @@ impl Forgotten {
     /// Handles another member's report that messages up to `upto` of a forgotten flow exist.
     /// Returns the registration that they addressed, and the first message that was neither delivered nor reported to it.
     pub(super) fn take_missed(&mut self, key: FlowKey, upto: u64) -> Option<(Addressed, u64)> {
-        let meant = self.addressed.remove(&key)?;
+        let addressed = self.addressed.remove(&key)?;
         let origin = self.by_node.get(&key.origin)?;
-        let told = match origin.watermarks.get(&key.flow) {
+        let reported = match origin.watermarks.get(&key.flow) {
             Some(&(epoch, watermark, _)) if epoch == key.epoch => watermark,
             // No message of this flow ever arrived here.
             None if origin.watermarks.len() < FLOWS_MAX => 0,
             // The flow's watermark is not known any more.
             _ => return None,
         };
-        let first = meant.start.max(told + 1);
+        let first = addressed.start.max(reported + 1);
         if first > upto {
             return None;
         }
-        self.insert(key, upto, meant.registration);
-        Some((meant, first))
+        self.insert(key, upto, addressed.registration);
+        Some((addressed, first))
     }
 
     /// The watermark of a forgotten flow, if it belongs to epoch `born` or a later one; otherwise 0.
@@ -125,7 +125,7 @@ impl Forgotten {
     }
 
     /// The last message of a forgotten flow that was delivered to this registration or reported to it as lost.
-    pub(crate) fn told(&self, key: FlowKey, registration: Registration) -> u64 {
+    pub(super) fn reported_upto(&self, key: FlowKey, registration: Registration) -> u64 {
         let origin = self.by_node.get(&key.origin);
         match origin.and_then(|origin| origin.watermarks.get(&key.flow)) {
             Some(&(epoch, watermark, of)) if (epoch, of) == (key.epoch, registration) => watermark,
@@ -155,13 +155,6 @@ impl Origin {
     }
 }
 
-/// The maximum number of origins that are remembered.
-const ORIGINS_MAX: usize = 16_384;
-/// The maximum number of entries in `Forgotten::addressed`.
-const ADDRESSED_MAX: usize = 1_024;
-/// The maximum number of flows that are remembered for one origin.
-const FLOWS_MAX: usize = 4_096;
-
 /// The addressees that may not know of messages from dead origins.
 #[derive(Debug, Default)]
 pub(crate) struct Unaware {
@@ -173,22 +166,15 @@ struct UnawareOfFlow {
     since: Time,
     /// The members that were alive when the entry was created, and that received the messages too.
     witnesses: Vec<NodeId>,
-    members: BTreeMap<(NodeId, Epoch), Told>,
+    members: BTreeMap<(NodeId, Epoch), UnawareMember>,
 }
 
 /// The messages that a member may not know of, and whether this node has notified it in its current incarnation.
 #[derive(Debug)]
-struct Told {
+struct UnawareMember {
     addressee: Addressee,
-    told: bool,
+    notified: bool,
 }
-
-/// The maximum number of members that are remembered, over all flows.
-const MEMBERS_MAX: usize = 4_096;
-/// The maximum size of the destination sets that name those members.
-const BYTES_MAX: usize = 16 << 20;
-/// After this time an unreachable member is not expected back.
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 impl Unaware {
     pub(crate) fn is_empty(&self) -> bool {
@@ -214,9 +200,14 @@ impl Unaware {
         for addressee in addressees {
             let known = of.members.get(&addressee.incarnation);
             if known.is_none_or(|known| known.addressee.upto < addressee.upto) {
-                let told = false;
-                of.members
-                    .insert(addressee.incarnation, Told { addressee, told });
+                let notified = false;
+                of.members.insert(
+                    addressee.incarnation,
+                    UnawareMember {
+                        addressee,
+                        notified,
+                    },
+                );
             }
         }
         self.bound();
@@ -243,7 +234,7 @@ impl Unaware {
     pub(crate) fn reset_notified(&mut self) {
         let flows = self.by_flow.values_mut();
         let members = flows.flat_map(|of| of.members.values_mut());
-        members.for_each(|told| told.told = false);
+        members.for_each(|member| member.notified = false);
     }
 
     /// Takes the members that this node has to notify; `live` returns the epoch in which a node is a member.
@@ -270,7 +261,7 @@ impl UnawareOfFlow {
     /// The size of the destination sets that this entry keeps.
     fn bytes(&self) -> usize {
         let mut versions: Vec<(u32, usize)> = Vec::new();
-        for Told { addressee, .. } in self.members.values() {
+        for UnawareMember { addressee, .. } in self.members.values() {
             let known = &addressee.known;
             versions.push((known.set.version, known.len_bytes()));
         }
@@ -290,19 +281,32 @@ impl UnawareOfFlow {
             own += usize::from(node < me);
         }
         let mut due = Vec::new();
-        for (place, (&(node, epoch), told)) in self.members.iter_mut().enumerate() {
-            if told.told || live(node) != Some(epoch) {
+        for (place, (&(node, epoch), member)) in self.members.iter_mut().enumerate() {
+            if member.notified || live(node) != Some(epoch) {
                 continue;
             }
-            told.told = true;
+            member.notified = true;
             let first = place * ROUND_MAX % count;
             if (own + count - first) % count < ROUND_MAX {
-                due.push(told.addressee.clone());
+                due.push(member.addressee.clone());
             }
         }
         due
     }
 }
+
+/// The maximum number of origins that are remembered.
+const ORIGINS_MAX: usize = 16_384;
+/// The maximum number of entries in `Forgotten::addressed`.
+const ADDRESSED_MAX: usize = 1_024;
+/// The maximum number of flows that are remembered for one origin.
+const FLOWS_MAX: usize = 4_096;
+/// The maximum number of members that are remembered, over all flows.
+const MEMBERS_MAX: usize = 4_096;
+/// The maximum size of the destination sets that name those members.
+const BYTES_MAX: usize = 16 << 20;
+/// After this time an unreachable member is not expected back.
+const KEPT_FOR: Duration = Duration::from_secs(3_600);
 
 #[cfg(test)]
 mod forgotten_tests {
@@ -318,12 +322,12 @@ mod forgotten_tests {
         let mut forgotten = Forgotten::default();
         forgotten.insert(key(1, 2), 7, Registration(3));
         let mut missed = |key, upto| {
-            let meant = Addressed {
+            let addressed = Addressed {
                 inbox: InboxId(1),
                 registration: Registration(3),
                 start: 2,
             };
-            forgotten.on_addressed(key, meant);
+            forgotten.on_addressed(key, addressed);
             let missed = forgotten.take_missed(key, upto);
             assert!(forgotten.take_missed(key, upto).is_none());
             missed.map(|(_, first)| first)
@@ -357,11 +361,16 @@ mod forgotten_tests {
         }
         assert!(!forgotten.contains(key(0, 2)));
         assert!(forgotten.contains(key(1, 2)) && !forgotten.contains(key(1, 3)));
-        let told = |born, registration| {
+        let reported = |born, registration| {
             forgotten.was_delivered(key(1, 2), Epoch(born), Registration(registration))
         };
-        assert_eq!([told(1, 3), told(3, 3), told(1, 4)], [true, false, false]);
-        let upto = |epoch, registration| forgotten.told(key(1, epoch), Registration(registration));
+        assert_eq!(
+            [reported(1, 3), reported(3, 3), reported(1, 4)],
+            [true, false, false]
+        );
+        let upto = |epoch, registration| {
+            forgotten.reported_upto(key(1, epoch), Registration(registration))
+        };
         assert_eq!([upto(2, 3), upto(1, 3), upto(2, 4)], [7, 0, 0]);
         let watermark =
             |flow, born| forgotten.watermark(key(1, 2).origin, FlowId(flow), Epoch(born));
@@ -417,9 +426,9 @@ mod unaware_tests {
         }
     }
 
-    fn told(due: &[(FlowKey, Addressee)]) -> Vec<(NodeId, u64)> {
-        let told = due.iter().map(|(_, one)| (one.incarnation.0, one.upto));
-        told.collect()
+    fn reported(due: &[(FlowKey, Addressee)]) -> Vec<(NodeId, u64)> {
+        let reported = due.iter().map(|(_, one)| (one.incarnation.0, one.upto));
+        reported.collect()
     }
 
     #[test]
@@ -433,7 +442,7 @@ mod unaware_tests {
                 let incarnation = incarnations.find(|(number, _)| node(*number) == id)?;
                 Some(Epoch(incarnation.1))
             };
-            told(&unaware.take_due(Time::ZERO + LONG, node(50), live))
+            reported(&unaware.take_due(Time::ZERO + LONG, node(50), live))
         };
         assert_eq!(due(&mut unaware, &[]), []);
         assert_eq!(due(&mut unaware, &[(1, 2), (2, 3)]), [(node(1), 5)]);
@@ -460,7 +469,7 @@ mod unaware_tests {
             let members = (0..20).map(|number| addressee(number, 1)).collect();
             unaware.note(Time::ZERO, key(1), members, witnesses.clone());
             let live = |id: NodeId| Some(Epoch(if witnesses.contains(&id) { 3 } else { 2 }));
-            for (node, _) in told(&unaware.take_due(Time::ZERO, witness, live)) {
+            for (node, _) in reported(&unaware.take_due(Time::ZERO, witness, live)) {
                 *times.entry(node).or_insert(0) += 1;
             }
         }

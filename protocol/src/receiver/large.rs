@@ -1,9 +1,10 @@
 //! Large payloads that this node receives: delivered chunk by chunk, until they end or exceed this node's limit.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Identity, NodeId, Time};
+use rolecast_membership::{Epoch, Identity, NodeId, Time};
 
 use crate::api::{Delivery, FlowId, LargeEnd, Origin, Ticket, TicketKind};
 use crate::canary::planted;
@@ -14,13 +15,6 @@ use crate::repair::spread;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::{DataHead, FlowKey};
-use rolecast_membership::Epoch;
-use std::collections::BTreeMap;
-
-/// How long a finished large payload is remembered for other members that ask about it, unless there are too many flows.
-const LINGER: Duration = Duration::from_secs(5);
-/// The maximum length of a payload, in bytes.
-const LENGTH_MAX: u64 = 1 << 62;
 
 /// A large payload at a member.
 #[derive(Debug)]
@@ -37,7 +31,7 @@ pub(crate) struct Incoming {
     /// Whether the origin was told, with a `Finished` frame, that this member needs nothing more.
     pub(crate) reported: bool,
     /// Since when there has been no work left for this payload.
-    pub(crate) idle_since: Option<Time>,
+    idle_since: Option<Time>,
 }
 
 /// The stage of a large payload at a member.
@@ -82,10 +76,6 @@ struct FinishedRanges {
     ranges: BTreeMap<u32, u32>,
     dead_since: Option<Time>,
 }
-
-/// The maximum number of ranges kept for one incarnation.
-/// Beyond it, the lowest ranges are merged, and the payloads between them count as over.
-const RANGES_MAX: usize = 1_024;
 
 impl Finished {
     /// Records that a payload is over.
@@ -248,9 +238,7 @@ impl Receiver {
         }
         Ok(())
     }
-}
 
-impl Receiver {
     /// Starts to receive a large payload, unless it is too large or has no local reader.
     pub(super) fn on_large_announced(
         &mut self,
@@ -487,7 +475,7 @@ impl Receiver {
     }
 
     /// Retries the `Finished` reports that could not be sent earlier.
-    pub(crate) fn report_unreported(&mut self, cx: &mut Context) {
+    pub(super) fn report_unreported(&mut self, cx: &mut Context) {
         let over = |flow: &FlowIn| {
             let large = flow.large.as_ref().filter(|large| !large.reported)?;
             Some((flow.key, large.stage))
@@ -534,7 +522,7 @@ impl Receiver {
     }
 
     /// Forgets the large payloads that are over and that no member has asked about for a while.
-    pub(crate) fn forget_finished(&mut self, cx: &mut Context, now: Time) {
+    pub(super) fn forget_finished(&mut self, cx: &mut Context, now: Time) {
         let linger = match self.flows.len() > FLOWS_IN_MAX / 2 {
             true => Duration::ZERO,
             false => LINGER,
@@ -542,11 +530,11 @@ impl Receiver {
         let mut finished = Vec::new();
         for flow in self.flows.values_mut() {
             // Keep an unreported payload: the origin would wait forever if this node forgot it before there was a session to report in.
-            let idle_closed = flow.is_idle() && !is_unreported(flow);
+            let is_done = flow.is_idle() && !is_unreported(flow);
             let Some(large) = &mut flow.large else {
                 continue;
             };
-            if large.stage == Stage::Open || !idle_closed {
+            if large.stage == Stage::Open || !is_done {
                 large.idle_since = None;
             } else if *large.idle_since.get_or_insert(now) + linger <= now {
                 finished.push(flow.key);
@@ -585,6 +573,14 @@ fn origin_of(key: FlowKey) -> Origin {
         epoch: key.epoch,
     }
 }
+
+/// How long a finished large payload is remembered for other members that ask about it, unless there are too many flows.
+const LINGER: Duration = Duration::from_secs(5);
+/// The maximum length of a payload, in bytes.
+const LENGTH_MAX: u64 = 1 << 62;
+/// The maximum number of ranges kept for one incarnation.
+/// Beyond it, the lowest ranges are merged, and the payloads between them count as over.
+const RANGES_MAX: usize = 1_024;
 
 #[cfg(test)]
 mod tests {

@@ -6,18 +6,13 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Time};
 
-use crate::api::Delivery;
-use crate::api::LagReason;
-use crate::api::Lagged;
-use crate::api::Seq;
+use crate::api::{Delivery, LagReason, Lagged, Seq};
 use crate::canary::planted;
 use crate::context::Context;
-use crate::receiver::FlowIn;
-use crate::receiver::Receiver;
-use crate::wire::FlowKey;
-use crate::wire::SEQ_MAX;
+use crate::receiver::{FlowIn, Receiver};
 use crate::wire::dest_set::DestMember;
 use crate::wire::digest::{SACK_RANGES_MAX, Span};
+use crate::wire::{FlowKey, SEQ_MAX};
 
 impl FlowIn {
     /// How long the first missing message has been missing without any progress; `None` if none is known to be missing.
@@ -50,10 +45,10 @@ impl FlowIn {
 
     /// The last message that this incarnation of a member has reported to have and, in a k-safe flow, to know as safe.
     pub(crate) fn known_to_have(&self, node: NodeId, epoch: Epoch) -> u64 {
-        let told = self.others.reported_by(node, epoch);
+        let reported = self.others.reported_by(node, epoch);
         let safety = self.safety.as_ref();
         let safe = safety.map_or(u64::MAX, |safety| safety.safe_by(node, epoch));
-        told.min(safe)
+        reported.min(safe)
     }
 
     /// The last message of the first missing range, capped at `upto`.
@@ -160,10 +155,11 @@ impl Receiver {
     /// Those that were addressed to a current registration, and neither delivered nor reported to it, are reported as lost.
     fn report_forgotten_gap(&mut self, cx: &mut Context, key: FlowKey, upto: u64) {
         let missed = self.forgotten.take_missed(key, upto);
-        let missed = missed.filter(|(meant, _)| cx.group.inboxes.contains_key(&meant.inbox));
-        if let Some((meant, first)) = missed {
+        let missed =
+            missed.filter(|(addressed, _)| cx.group.inboxes.contains_key(&addressed.inbox));
+        if let Some((addressed, first)) = missed {
             let loss = self.loss(key, (first, upto));
-            cx.deliver(meant.inbox, loss);
+            cx.deliver(addressed.inbox, loss);
         }
     }
 
@@ -177,9 +173,17 @@ impl Receiver {
             }
         }
     }
-}
 
-impl Receiver {
+    /// Records that a dependency exists, if its origin is dead.
+    /// Its messages may have reached no other live member, so they count as missing like any others of that flow.
+    pub(crate) fn miss_dependency(&mut self, now: Time, (key, upto): (FlowKey, u64)) {
+        let flow = self.flows.get_mut(&key);
+        let flow = flow.filter(|flow| flow.dead_since.is_some() && flow.inbox().is_some());
+        if let Some(flow) = flow {
+            flow.know_upto(now, upto);
+        }
+    }
+
     /// The delivery that reports messages that will never arrive: `Lagged` if this node is evicted, and a gap otherwise.
     fn loss(&self, key: FlowKey, (first, last): (u64, u64)) -> Delivery {
         let (origin, flow) = (key.origin(), key.flow);

@@ -3,7 +3,9 @@
 //! Members forward each other's messages, so a frame may name an origin that this node does not know.
 //! For a peer's own flows, the session with the peer proves that the incarnation exists.
 //! An incarnation of a third node is known if it is or was a member, has had a link to this node, or is confirmed by another member on request.
-//! Until then its frames are quarantined, so that a node whose view of the membership is behind loses nothing.
+//! Until then its frames are quarantined.
+//! Delivering them at once would let a member invent messages in the name of a node that never existed.
+//! Dropping them would lose forwarded messages of a sender that this node has not heard of yet.
 //! A peer that forwards frames of an incarnation which no member confirms is disconnected.
 //!
 //! The quarantine has a size limit for each peer.
@@ -20,9 +22,7 @@ use rand::seq::IteratorRandom;
 use rolecast_membership::{NodeId, Time};
 
 use crate::api::Origin;
-use crate::canary::planted;
 use crate::context::Context;
-use crate::group::Group;
 use crate::link::stream::StreamName;
 use crate::receiver::large::Stage;
 use crate::receiver::{FLOWS_IN_MAX, Receiver};
@@ -65,24 +65,6 @@ pub(crate) enum QuarantineOutcome {
     NoRoom,
 }
 
-/// How long an incarnation may stay unknown before the peer that forwarded its frames is disconnected.
-///
-/// A peer that forwards a frame knows the origin's incarnation, and answers at once when asked.
-/// Within this time a broken link is restored or replaced by a route, or the peer is declared down.
-pub(crate) const UNKNOWN_MAX: Duration = Duration::from_secs(30);
-/// The maximum number of unknown incarnations for which one peer may forward frames.
-const INCARNATIONS_MAX: usize = 1_024;
-/// The limit on the quarantined bytes of all peers together, apart from each peer's guaranteed share.
-const BYTES_MAX: usize = 256 << 20;
-/// The bytes that each peer may use even when `BYTES_MAX` is exhausted.
-const SHARE_BYTES: usize = 64 << 10;
-/// The overhead charged for each frame in addition to its length.
-const OVERHEAD_BYTES: usize = 256;
-/// The delay before the first retry of a query about an incarnation; it doubles with each retry.
-const ASK_AGAIN: Duration = Duration::from_millis(500);
-/// The longest interval between retries, since a link may come back at any time.
-const ASK_AT_LEAST_EVERY: Duration = Duration::from_secs(4);
-
 impl Quarantine {
     pub(crate) fn is_empty(&self) -> bool {
         self.incarnations.is_empty()
@@ -101,16 +83,16 @@ impl Quarantine {
 
     /// Whether this peer's announcement of this flow is quarantined.
     pub(crate) fn holds(&self, from: Origin, key: FlowKey) -> bool {
-        let said = self.incarnations.get(&key.origin());
-        let said = said.and_then(|said| said.get(&from));
-        said.is_some_and(|said| said.flows.contains_key(&key))
+        let held = self.incarnations.get(&key.origin());
+        let held = held.and_then(|held| held.get(&from));
+        held.is_some_and(|held| held.flows.contains_key(&key))
     }
 
     /// Whether any peer's announcement of this flow is quarantined.
     pub(crate) fn is_announced(&self, key: FlowKey) -> bool {
-        let said = self.incarnations.get(&key.origin()).into_iter().flatten();
-        said.into_iter()
-            .any(|(_, said)| said.flows.contains_key(&key))
+        let held = self.incarnations.get(&key.origin()).into_iter().flatten();
+        held.into_iter()
+            .any(|(_, held)| held.flows.contains_key(&key))
     }
 
     /// Quarantines a frame that announces a flow of an unknown incarnation; `bytes_max` is the limit for one peer.
@@ -126,23 +108,23 @@ impl Quarantine {
         let incarnations = self
             .incarnations
             .values()
-            .filter(|said| said.contains_key(&from));
+            .filter(|held| held.contains_key(&from));
         let known = self.incarnations.get(&key.origin());
-        let first = known.is_none_or(|said| !said.contains_key(&from));
+        let first = known.is_none_or(|held| !held.contains_key(&from));
         let too_many = first && incarnations.count() >= INCARNATIONS_MAX;
         if too_many || !self.has_room(from.node, cost, bytes_max) {
             return QuarantineOutcome::NoRoom;
         }
-        let said = self.incarnations.entry(key.origin()).or_default();
-        let said = said.entry(from).or_insert_with(|| QuarantinedFrames {
+        let held = self.incarnations.entry(key.origin()).or_default();
+        let held = held.entry(from).or_insert_with(|| QuarantinedFrames {
             since: now,
             flows: BTreeMap::new(),
             frames: Vec::new(),
             ask_at: now + ASK_AGAIN,
             retry_interval: ASK_AGAIN,
         });
-        said.flows.entry(key).or_default();
-        said.frames.push(frame);
+        held.flows.entry(key).or_default();
+        held.frames.push(frame);
         self.count_in(from, cost);
         if first {
             QuarantineOutcome::First
@@ -162,14 +144,14 @@ impl Quarantine {
     ) {
         let cost = frame.as_ref().map_or(0, |(_, frame)| cost_bytes(frame));
         let fits = self.has_room(from.node, cost, bytes_max);
-        let said = self.incarnations.get_mut(&key.origin());
-        let Some(said) = said.and_then(|said| said.get_mut(&from)) else {
+        let held = self.incarnations.get_mut(&key.origin());
+        let Some(held) = held.and_then(|held| held.get_mut(&from)) else {
             return;
         };
         if let Some(frame) = frame.filter(|_| fits) {
-            said.frames.push(frame);
+            held.frames.push(frame);
             self.count_in(from, cost);
-        } else if let Some(missed) = said.flows.get_mut(&key) {
+        } else if let Some(missed) = held.flows.get_mut(&key) {
             *missed = upto.max(*missed);
         }
     }
@@ -196,35 +178,35 @@ impl Quarantine {
             .copied()
             .filter(|&incarnation| is_known(incarnation));
         let known: Vec<Origin> = known.collect();
-        let said = known
+        let held = known
             .iter()
             .filter_map(|incarnation| self.incarnations.remove(incarnation));
-        let said: Vec<_> = said.flatten().collect();
-        self.count_out(&said);
-        said
+        let held: Vec<_> = held.flatten().collect();
+        self.count_out(&held);
+        held
     }
 
     /// Drops the entries that have waited for `UNKNOWN_MAX`; returns the unknown incarnation and the forwarding peer of each.
     fn take_overdue(&mut self, now: Time) -> Vec<(Origin, Origin)> {
         let mut overdue = Vec::new();
-        for (&incarnation, said) in &self.incarnations {
-            let late = said
+        for (&incarnation, held) in &self.incarnations {
+            let late = held
                 .iter()
-                .filter(|(_, said)| said.since + UNKNOWN_MAX <= now);
+                .filter(|(_, held)| held.since + UNKNOWN_MAX <= now);
             overdue.extend(late.map(|(&from, _)| (incarnation, from)));
         }
         for (incarnation, from) in &overdue {
-            let said = self.incarnations.get_mut(incarnation);
-            let said = said.and_then(|said| said.remove(from));
-            self.count_out(&[(*from, said.expect("it was just found"))]);
+            let held = self.incarnations.get_mut(incarnation);
+            let held = held.and_then(|held| held.remove(from));
+            self.count_out(&[(*from, held.expect("it was just found"))]);
         }
-        self.incarnations.retain(|_, said| !said.is_empty());
+        self.incarnations.retain(|_, held| !held.is_empty());
         overdue
     }
 
-    fn count_out(&mut self, said: &[(Origin, QuarantinedFrames)]) {
-        for (from, said) in said {
-            let cost: usize = said.frames.iter().map(|(_, frame)| cost_bytes(frame)).sum();
+    fn count_out(&mut self, held: &[(Origin, QuarantinedFrames)]) {
+        for (from, held) in held {
+            let cost: usize = held.frames.iter().map(|(_, frame)| cost_bytes(frame)).sum();
             if let Some(bytes) = self.bytes.get_mut(&from.node) {
                 *bytes -= cost;
             }
@@ -247,10 +229,10 @@ impl Quarantine {
     /// The incarnations for which a retry of the query is due, grouped by the peer that forwarded their frames.
     fn due_queries(&mut self, now: Time) -> BTreeMap<NodeId, Vec<Origin>> {
         let mut due: BTreeMap<NodeId, Vec<Origin>> = BTreeMap::new();
-        for (&incarnation, said) in &mut self.incarnations {
-            for (from, said) in said.iter_mut().filter(|(_, said)| said.ask_at <= now) {
-                said.retry_interval = (2 * said.retry_interval).min(ASK_AT_LEAST_EVERY);
-                said.ask_at = now + said.retry_interval;
+        for (&incarnation, held) in &mut self.incarnations {
+            for (from, held) in held.iter_mut().filter(|(_, held)| held.ask_at <= now) {
+                held.retry_interval = (2 * held.retry_interval).min(ASK_AT_LEAST_EVERY);
+                held.ask_at = now + held.retry_interval;
                 due.entry(from.node).or_default().push(incarnation);
             }
         }
@@ -270,13 +252,6 @@ fn cost_bytes(frame: &Bytes) -> usize {
     frame.len() + OVERHEAD_BYTES
 }
 
-/// The quarantine's limit for one peer is `session_bytes_max` divided by this.
-const QUARANTINE_DIVISOR: usize = 4;
-/// Announcements for a member's earlier incarnations are ignored once its current one has lasted this many times `forget_after`.
-const OUTLIVED_TIMES: u32 = 2;
-/// The maximum number of flows that one peer may announce; it takes four peers to exhaust `FLOWS_IN_MAX`.
-pub(crate) const FLOWS_PER_PEER_MAX: usize = FLOWS_IN_MAX / 4;
-
 /// Admission of announced flows: the quarantine, and the number of flows that each peer has announced.
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
@@ -285,18 +260,6 @@ pub(crate) struct Admission {
     learned: u64,
     /// How many flows each peer has announced; an overestimate until the next recount.
     announced: BTreeMap<NodeId, usize>,
-}
-
-impl Group {
-    /// Whether this node knows the origin's incarnation of a flow that `from` announces.
-    fn is_origin_known(&self, from: NodeId, key: FlowKey) -> bool {
-        from == key.origin || self.knows_incarnation(key.origin()) || planted!(StrangersHeard)
-    }
-
-    fn knows_incarnation(&self, incarnation: Origin) -> bool {
-        self.membership
-            .knows_incarnation(incarnation.node, incarnation.epoch)
-    }
 }
 
 impl Receiver {
@@ -334,7 +297,7 @@ impl Receiver {
 
     /// Recounts the flows that each peer has announced.
     /// Large payloads that have ended do not count, since their origins cannot limit their number.
-    pub(crate) fn count_announced(&mut self) {
+    pub(super) fn count_announced(&mut self) {
         let over = |stage| stage != Stage::Open;
         let lasting = self.flows.values().filter(|flow| {
             let large = flow.large.as_ref();
@@ -345,9 +308,7 @@ impl Receiver {
             *self.admission.announced.entry(flow.announcer).or_default() += 1;
         }
     }
-}
 
-impl Receiver {
     /// Quarantines a flow's announcement if its incarnation is unknown, and drops it if the incarnation ended long ago.
     /// Returns `true` in both cases.
     pub(super) fn quarantines_set(
@@ -454,6 +415,30 @@ impl Receiver {
 pub(crate) fn quarantined_bytes_max(cx: &Context) -> usize {
     cx.limits.session_bytes_max / QUARANTINE_DIVISOR
 }
+
+/// How long an incarnation may stay unknown before the peer that forwarded its frames is disconnected.
+///
+/// A peer that forwards a frame knows the origin's incarnation, and answers at once when asked.
+/// Within this time a broken link is restored or replaced by a route, or the peer is declared down.
+pub(crate) const UNKNOWN_MAX: Duration = Duration::from_secs(30);
+/// The maximum number of unknown incarnations for which one peer may forward frames.
+const INCARNATIONS_MAX: usize = 1_024;
+/// The limit on the quarantined bytes of all peers together, apart from each peer's guaranteed share.
+const BYTES_MAX: usize = 256 << 20;
+/// The bytes that each peer may use even when `BYTES_MAX` is exhausted.
+const SHARE_BYTES: usize = 64 << 10;
+/// The overhead charged for each frame in addition to its length.
+const OVERHEAD_BYTES: usize = 256;
+/// The delay before the first retry of a query about an incarnation; it doubles with each retry.
+const ASK_AGAIN: Duration = Duration::from_millis(500);
+/// The longest interval between retries, since a link may come back at any time.
+const ASK_AT_LEAST_EVERY: Duration = Duration::from_secs(4);
+/// The quarantine's limit for one peer is `session_bytes_max` divided by this.
+const QUARANTINE_DIVISOR: usize = 4;
+/// Announcements for a member's earlier incarnations are ignored once its current one has lasted this many times `forget_after`.
+const OUTLIVED_TIMES: u32 = 2;
+/// The maximum number of flows that one peer may announce; it takes four peers to exhaust `FLOWS_IN_MAX`.
+pub(crate) const FLOWS_PER_PEER_MAX: usize = FLOWS_IN_MAX / 4;
 
 #[cfg(test)]
 mod tests {

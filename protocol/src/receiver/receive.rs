@@ -5,27 +5,18 @@ use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 
 use crate::api::mode::Mode;
 use crate::api::{FlowId, InboxId, Origin};
+#[cfg(feature = "canaries")]
 use crate::canary::planted;
 use crate::context::Context;
 use crate::link::stream::Cargo;
 use crate::receiver::dest_sets::KnownDestSet;
 use crate::receiver::forgotten::Addressed;
-use crate::receiver::large::Incoming;
-use crate::receiver::large::Stage;
+use crate::receiver::large::{Incoming, Stage};
 use crate::receiver::{Arrival, FlowIn, Receiver};
-use crate::repair::spread;
+use crate::repair::spread::{self, Audience};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
-
-/// The limit on a flow's untaken and held-back bytes, in units of one window plus the batch that may exceed it.
-/// An origin that respects the window needs one unit.
-/// It may send as much again if it briefly did not see this member as a holder of the role.
-const UNTAKEN_WINDOWS: usize = 4;
-
-/// The reason for closing the link to an origin that exceeds the window.
-/// The origin is not always at fault: it may have learned of a smaller window too late.
-pub(crate) const WINDOW_EXCEEDED: &str = "more than the window of a flow";
 
 /// The head of a batch.
 #[derive(Clone, Copy, Debug)]
@@ -108,6 +99,16 @@ impl Receiver {
             .max()
             .unwrap_or(0)
     }
+
+    /// Whether the destination set accompanies a forwarded batch to recipients that do not know the set.
+    ///
+    /// A node that forwards to all members sends each of them the set once.
+    /// A node that forwards to a few sends it with the first batch of that version, and other members have to pull it.
+    pub(crate) fn forwards_set(&mut self, key: FlowKey, version: u32, audience: Audience) -> bool {
+        let flow = self.flows.get_mut(&key);
+        let first = flow.is_some_and(|flow| flow.should_forward_set(version));
+        first || audience == Audience::All
+    }
 }
 
 impl BatchNumbers {
@@ -132,14 +133,14 @@ struct PriorState {
     /// Whether the inbox was already receiving the flow, possibly from an earlier incarnation of the origin.
     goes_on: bool,
     /// Whether the current registration of the role was given any of the flow.
-    told: bool,
+    reported: bool,
     /// Whether an earlier incarnation of the origin went on sending without this node.
     passed_over: bool,
 }
 
 impl PriorState {
     fn is_first_contact(&self) -> bool {
-        !self.goes_on && !self.told
+        !self.goes_on && !self.reported
     }
 }
 
@@ -161,15 +162,13 @@ impl Receiver {
         PriorState {
             known,
             goes_on: known || self.goes_on(set, inbox),
-            told: own.is_some_and(|own| {
+            reported: own.is_some_and(|own| {
                 self.was_delivered_in(own.registration, set.first_epoch, set.key)
             }),
             passed_over: !known && own.is_some_and(|own| self.is_passed_over(set, own)),
         }
     }
-}
 
-impl Receiver {
     /// Handles a destination set. `given_up` says up to where a flow was given up before this node knew it.
     pub(crate) fn on_dest_set(
         &mut self,
@@ -234,22 +233,28 @@ impl Receiver {
             None if news && mine => self.on_readmitted(cx, key, member.start),
             _ => {}
         }
-        if inbox.is_some() {
-            for undelivered in &member.undelivered {
-                let given_up = given_up(FlowKey {
-                    epoch: undelivered.epoch,
-                    ..key
-                });
-                let flow = (announcer, born, key, mode);
-                self.on_undelivered_range(
-                    cx,
-                    now,
-                    flow,
-                    &member,
-                    (undelivered, given_up),
-                    (&role, inbox),
-                )?;
-            }
+        let flow = (announcer, born, key, mode);
+        self.on_undelivered_ranges(cx, now, flow, &member, (&role, inbox), given_up)
+    }
+
+    /// Handles the undelivered ranges that a destination set lists for this node, if it has an inbox for them.
+    fn on_undelivered_ranges(
+        &mut self,
+        cx: &mut Context,
+        now: Time,
+        flow: (NodeId, Epoch, FlowKey, Mode),
+        member: &DestMember,
+        (role, inbox): (&RoleName, Option<InboxId>),
+        given_up: &impl Fn(FlowKey) -> u64,
+    ) -> Result<(), &'static str> {
+        if inbox.is_none() {
+            return Ok(());
+        }
+        let (_, _, key, _) = flow;
+        for range in &member.undelivered {
+            let epoch = range.epoch;
+            let given_up = given_up(FlowKey { epoch, ..key });
+            self.on_undelivered_range(cx, now, flow, member, (range, given_up), (role, inbox))?;
         }
         Ok(())
     }
@@ -369,8 +374,8 @@ impl Receiver {
         }
         // The flow may have been forgotten while its origin was unreachable.
         // Messages that this registration received, or that were reported to it as lost, must not be delivered again.
-        let told = self.forgotten.told(key, member.registration);
-        let start = start.max(told + 1);
+        let reported = self.forgotten.reported_upto(key, member.registration);
+        let start = start.max(reported + 1);
         let mut flow = FlowIn::new(key, mode, member, start);
         flow.announcer = announcer;
         self.flows.insert(key, flow);
@@ -496,12 +501,12 @@ impl Receiver {
         let inbox = inbox_for(cx, set);
         let small = from != set.key.origin && !set.key.flow.is_large();
         if let Some((own, inbox)) = own.zip(inbox).filter(|_| small) {
-            let meant = Addressed {
+            let addressed = Addressed {
                 inbox,
                 registration: own.registration,
                 start: own.start,
             };
-            self.forgotten.on_addressed(set.key, meant);
+            self.forgotten.on_addressed(set.key, addressed);
         }
     }
 
@@ -555,3 +560,11 @@ fn entry_of(set: &DestSet, node: NodeId) -> Option<DestMember> {
     });
     set.member(node).cloned().or(evicted)
 }
+
+/// The limit on a flow's untaken and held-back bytes, in units of one window plus the batch that may exceed it.
+/// An origin that respects the window needs one unit.
+/// It may send as much again if it briefly did not see this member as a holder of the role.
+const UNTAKEN_WINDOWS: usize = 4;
+/// The reason for closing the link to an origin that exceeds the window.
+/// The origin is not always at fault: it may have learned of a smaller window too late.
+pub(crate) const WINDOW_EXCEEDED: &str = "more than the window of a flow";

@@ -20,45 +20,25 @@ use crate::canary::planted;
 use crate::context::Context;
 use crate::due::Due;
 use crate::group::is_over;
-use crate::receiver::FlowIn;
-use crate::receiver::Receiver;
-use crate::repair::Repair;
+use crate::receiver::{FlowIn, Receiver};
 use crate::repair::fetch::is_arriving_from_origin;
 use crate::repair::origin::put_own_digests_of;
 use crate::repair::timer::AntiEntropyTimer;
-use crate::repair::{RetainedBatch, spread};
+use crate::repair::{Repair, RetainedBatch, spread};
 use crate::sender::Sender;
 use crate::wire::FlowKey;
 use crate::wire::dest_set::{DestEvicted, DestMember};
 use crate::wire::digest::FlowDigest;
 
-/// The limit on a flow's retained bytes, in units of one window plus the batch that may exceed it.
-/// The origin may send one unit above the stability watermark; the second one is for the heads of many small batches.
-const RETAINED_WINDOWS: usize = 2;
-/// The maximum number of evicted members that get a digest in one round.
-const EVICTED_PER_ROUND_MAX: usize = 8;
-/// A pull for an unknown flow is repeated after this time.
-const UNKNOWN_PULL_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long the origin's bulk stream has to be silent before chunks are pulled from another member.
-pub(crate) const LARGE_PULL_DELAY: Duration = Duration::from_millis(500);
-/// The number of members that get a digest in one round while batches keep arriving.
-const TARGETS_WHILE_STREAMING: usize = 1;
-/// How long an unknown large payload that a digest mentioned is remembered.
-const UNKNOWN_LARGE_EXPIRY: Duration = Duration::from_secs(10);
-/// The maximum number of unknown flows with an outstanding pull.
-const ASKED_MAX: usize = 1_024;
-/// A frame with at most this many flows is not checked for duplicate entries.
-pub(crate) const DEDUP_THRESHOLD: usize = 64;
-
 /// The timer queue for digests, and the rate limits for pulls of unknown flows.
 #[derive(Debug, Default)]
 pub(crate) struct DueDigests {
-    /// When to check each flow; an entry is valid only while it matches the deadline in the flow's `Rounds`.
+    /// When to check each flow; an entry is valid only while it matches the deadline in the flow's `AntiEntropyTimer`.
     due: Due<FlowKey>,
     /// Unknown flows, with the time at which they were pulled.
     asked: BTreeMap<FlowKey, Time>,
     /// Unknown large payloads, with the time at which a digest first mentioned them.
-    heard: BTreeMap<FlowKey, Time>,
+    forwarded: BTreeMap<FlowKey, Time>,
 }
 
 impl DueDigests {
@@ -70,15 +50,18 @@ impl DueDigests {
     /// Drops the expired entries for unknown flows.
     pub(crate) fn expire(&mut self, now: Time) {
         self.asked.retain(|_, at| now < *at + UNKNOWN_PULL_TIMEOUT);
-        self.heard.retain(|_, at| now < *at + UNKNOWN_LARGE_EXPIRY);
+        self.forwarded
+            .retain(|_, at| now < *at + UNKNOWN_LARGE_EXPIRY);
     }
 
     /// Whether an unknown flow that a digest mentions should have arrived from its origin by this time.
     pub(super) fn is_due(&mut self, now: Time, key: FlowKey) -> bool {
-        if !key.flow.is_large() || self.heard.len() >= ASKED_MAX && !self.heard.contains_key(&key) {
+        if !key.flow.is_large()
+            || self.forwarded.len() >= ASKED_MAX && !self.forwarded.contains_key(&key)
+        {
             return true;
         }
-        now >= *self.heard.entry(key).or_insert(now) + LARGE_PULL_DELAY
+        now >= *self.forwarded.entry(key).or_insert(now) + LARGE_PULL_DELAY
     }
 
     /// Whether an unknown flow may be pulled; if so, marks it as pulled.
@@ -89,6 +72,13 @@ impl DueDigests {
         }
         may
     }
+
+    /// Updates the queue with the time of a flow's next round.
+    pub(super) fn reschedule(&mut self, key: FlowKey, timer: &mut AntiEntropyTimer) {
+        if let Some(change) = timer.reschedule() {
+            self.due.change(key, change);
+        }
+    }
 }
 
 impl Repair {
@@ -96,7 +86,6 @@ impl Repair {
     pub(crate) fn retain(
         &mut self,
         cx: &Context,
-        sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
         key: FlowKey,
@@ -114,22 +103,14 @@ impl Repair {
                 true => receiver.acks.postpone(now, key.origin),
                 false => receiver.acks.fix_deadline(key.origin),
             }
-            self.digest_later(cx, sender, receiver, key);
+            self.schedule_digest(receiver, key);
         }
     }
 
-    /// Updates the timer queue with the time of a flow's next round.
-    pub(crate) fn digest_later(
-        &mut self,
-        cx: &Context,
-        sender: &mut Sender,
-        receiver: &mut Receiver,
-        key: FlowKey,
-    ) {
-        if let Some(change) =
-            rounds_mut(cx, sender, receiver, key).and_then(AntiEntropyTimer::reschedule)
-        {
-            self.digests.due.change(key, change);
+    /// Updates the timer queue with the time of a received flow's next round.
+    pub(super) fn schedule_digest(&mut self, receiver: &mut Receiver, key: FlowKey) {
+        if let Some(flow) = receiver.flows.get_mut(&key) {
+            self.digests.reschedule(key, &mut flow.retained.timer);
         }
     }
 
@@ -149,11 +130,9 @@ impl Repair {
         let flows = receiver.flows.values_mut();
         for flow in flows.filter(|flow| !flow.retained.is_empty() && concerned(flow)) {
             flow.retained.on_news(now);
-            if let Some(change) = flow.retained.timer.reschedule() {
-                self.digests.due.change(flow.key, change);
-            }
+            self.digests.reschedule(flow.key, &mut flow.retained.timer);
         }
-        self.own_digests_to(cx, sender, receiver, now, node);
+        self.own_digests_to(cx, sender, now, node);
     }
 
     /// Sends the digests that are due, one frame to each peer.
@@ -167,13 +146,15 @@ impl Repair {
         let mut digests = Vec::new();
         while let Some((at, key)) = self.digests.due.take(now) {
             raise_stability(cx, receiver, key);
-            if rounds_mut(cx, sender, receiver, key).is_some_and(|rounds| rounds.on_timeout(at)) {
+            if timer_mut(cx, sender, receiver, key).is_some_and(|timer| timer.on_timeout(at)) {
                 match key.origin == cx.me.id {
                     true => put_own_digests_of(cx, sender, now, key, &mut digests),
                     false => put_digests_of(cx, receiver, now, key, &mut digests),
                 }
             }
-            self.digest_later(cx, sender, receiver, key);
+            if let Some(timer) = timer_mut(cx, sender, receiver, key) {
+                self.digests.reschedule(key, timer);
+            }
         }
         if planted!(DigestsSilent) {
             return;
@@ -186,7 +167,6 @@ impl Repair {
     pub(crate) fn on_stability(
         &mut self,
         cx: &Context,
-        sender: &mut Sender,
         receiver: &mut Receiver,
         key: FlowKey,
         version: u32,
@@ -202,13 +182,13 @@ impl Repair {
         let stability = cap_stability(cx, flow, stability);
         if let Some(flow) = receiver.flows.get_mut(&key) {
             flow.retained.raise_agreed(stability);
-            self.digest_later(cx, sender, receiver, key);
+            self.schedule_digest(receiver, key);
         }
     }
 }
 
 /// The anti-entropy timer of a flow, whether this node sends or receives it.
-fn rounds_mut<'a>(
+fn timer_mut<'a>(
     cx: &Context,
     sender: &'a mut Sender,
     receiver: &'a mut Receiver,
@@ -321,9 +301,9 @@ fn send_set_to_stragglers(
         return;
     };
     let is_behind = |&&(node, epoch, start): &&(NodeId, Epoch, u64)| {
-        let told = flow.others.reported_by(node, epoch);
+        let reported = flow.others.reported_by(node, epoch);
         let knows = flow.others.knows_set(node, epoch, known.set.version);
-        start <= flow.held() && told < flow.held() && !knows
+        start <= flow.held() && reported < flow.held() && !knows
     };
     let behind = targets.iter().filter(is_behind);
     let behind = behind.filter(|_| flow.retained.timer.is_stuck_for_long());
@@ -356,24 +336,24 @@ fn raise_stability(cx: &Context, receiver: &mut Receiver, key: FlowKey) {
     let one_high = u64::from(planted!(WatermarkOneHigh));
     let behind_holes = flow.ranges_beyond_holes();
     // If there are more holes than a digest has SACK ranges, only the origin knows whether members have the messages beyond all of them.
-    let told = behind_holes.as_ref().and_then(|behind| behind.last());
-    let upto = told.map_or(flow.awaits_nothing_upto(), |span| span.last);
+    let reported = behind_holes.as_ref().and_then(|behind| behind.last());
+    let upto = reported.map_or(flow.awaits_nothing_upto(), |span| span.last);
     let mut stability = cap_stability(cx, flow, upto);
     let mut agreed = stability;
     for member in other_members(cx, receiver, key) {
-        let told = flow.known_to_have(member.node, member.epoch);
-        let mut told = told.max(member.start - 1);
-        let counts = told > 0 || !planted!(WatermarkOfSome);
-        if told < agreed && counts {
-            agreed = told;
+        let reported = flow.known_to_have(member.node, member.epoch);
+        let mut reported = reported.max(member.start - 1);
+        let counts = reported > 0 || !planted!(WatermarkOfSome);
+        if reported < agreed && counts {
+            agreed = reported;
         }
         if let Some(behind) = &behind_holes
             && flow.peer_has_all(member.node, member.epoch, behind)
         {
-            told = upto;
+            reported = upto;
         }
-        if told < stability && counts && !cx.is_over(member.node, member.epoch) {
-            stability = told;
+        if reported < stability && counts && !cx.is_over(member.node, member.epoch) {
+            stability = reported;
         }
         // `agreed` never exceeds `stability`, so neither watermark can rise.
         if stability + one_high <= flow.retained.agreed() {
@@ -395,11 +375,13 @@ fn cap_stability(cx: &Context, flow: &FlowIn, stability: u64) -> u64 {
     let evicted = flow.evicted_members().filter(|_| flow.large.is_none());
     // An origin that evicted itself as a slow receiver still has its own messages.
     for evicted in evicted.filter(|evicted| evicted.node != flow.key.origin) {
-        let told = flow.known_to_have(evicted.node, evicted.epoch);
-        let told = told.max(evicted.start - 1).max(flow.retained.stability());
-        let behind = told < stability.min(evicted.upto);
+        let reported = flow.known_to_have(evicted.node, evicted.epoch);
+        let reported = reported
+            .max(evicted.start - 1)
+            .max(flow.retained.stability());
+        let behind = reported < stability.min(evicted.upto);
         if behind && evicted.node != cx.me.id && !cx.is_over(evicted.node, evicted.epoch) {
-            stability = told;
+            stability = reported;
         }
     }
     stability
@@ -415,12 +397,30 @@ fn digest_for(evicted: &DestEvicted, digest: &FlowDigest) -> FlowDigest {
     FlowDigest { upto, ..digest }
 }
 
+/// The limit on a flow's retained bytes, in units of one window plus the batch that may exceed it.
+/// The origin may send one unit above the stability watermark; the second one is for the heads of many small batches.
+const RETAINED_WINDOWS: usize = 2;
+/// The maximum number of evicted members that get a digest in one round.
+const EVICTED_PER_ROUND_MAX: usize = 8;
+/// A pull for an unknown flow is repeated after this time.
+const UNKNOWN_PULL_TIMEOUT: Duration = Duration::from_millis(100);
+/// How long the origin's bulk stream has to be silent before chunks are pulled from another member.
+pub(crate) const LARGE_PULL_DELAY: Duration = Duration::from_millis(500);
+/// The number of members that get a digest in one round while batches keep arriving.
+const TARGETS_WHILE_STREAMING: usize = 1;
+/// How long an unknown large payload that a digest mentioned is remembered.
+const UNKNOWN_LARGE_EXPIRY: Duration = Duration::from_secs(10);
+/// The maximum number of unknown flows with an outstanding pull.
+const ASKED_MAX: usize = 1_024;
+/// A frame with at most this many flows is not checked for duplicate entries.
+pub(crate) const DEDUP_THRESHOLD: usize = 64;
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::api::FlowId;
     use crate::wire::digest::in_frames;
-    use crate::wire::digest::{Claim, FORWARDED_MAX, Forwarded};
+    use crate::wire::digest::{Claim, FORWARDED_MAX, ForwardedClaim};
     use crate::wire::{Control, encode_control};
 
     #[test]
@@ -431,7 +431,7 @@ mod tests {
             epoch: Epoch(1),
             flow: FlowId(flow),
         };
-        let heard = Forwarded {
+        let forwarded = ForwardedClaim {
             node: node(2),
             epoch: Epoch(u64::MAX),
             held: u64::MAX,
@@ -442,7 +442,7 @@ mod tests {
             },
         };
         let digests = (0..100).map(|flow| FlowDigest {
-            forwarded_claims: vec![heard; FORWARDED_MAX],
+            forwarded_claims: vec![forwarded; FORWARDED_MAX],
             ..FlowDigest::of_stability(key(flow), 0, 0)
         });
         let digests: Vec<_> = digests.map(|digest| (node(3), digest)).collect();

@@ -14,11 +14,10 @@ use crate::context::Context;
 use crate::link::stream::StreamName;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
-use crate::repair::PullAnswer;
-use crate::repair::Repair;
 use crate::repair::digest::LARGE_PULL_DELAY;
 use crate::repair::spread::{self, Interest};
 use crate::repair::timer::{CALM_DELAY, ROUND_DELAY};
+use crate::repair::{PullAnswer, Repair};
 use crate::sender::Sender;
 use crate::wire::digest::{FlowDigest, Gone, GoneReason, Pull, Span};
 use crate::wire::{Control, FlowKey, SEQ_MAX};
@@ -28,7 +27,6 @@ impl Repair {
     pub(crate) fn compare_digest(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
         receiver: &mut Receiver,
         ordering: &mut Ordering,
         now: Time,
@@ -39,7 +37,7 @@ impl Repair {
             self.pull_unknown(cx, receiver, ordering, now, node, digest);
             return None;
         }
-        self.learn_digest(cx, sender, receiver, now, (node, epoch), digest)?;
+        self.learn_digest(cx, receiver, now, (node, epoch), digest)?;
         let from_origin = node == digest.key.origin;
         let flow = receiver.flows.get_mut(&digest.key)?;
         if from_origin && digest.aged == 0 {
@@ -56,7 +54,7 @@ impl Repair {
             digest.version < flow.newest_version(),
         );
         if may_lose {
-            self.maybe_lose_interest(cx, sender, receiver, now, digest);
+            self.maybe_lose_interest(cx, receiver, now, digest);
         }
         if newer {
             send_set_to_lagging(cx, receiver, (node, epoch), digest);
@@ -68,7 +66,6 @@ impl Repair {
     fn learn_digest(
         &mut self,
         cx: &Context,
-        sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
         (node, epoch): (NodeId, Epoch),
@@ -88,14 +85,7 @@ impl Repair {
             safety.on_forwarded_claims(&digest.forwarded_claims);
         }
         if !flow.retained.has_agreed(digest.stability) {
-            self.on_stability(
-                cx,
-                sender,
-                receiver,
-                digest.key,
-                digest.version,
-                digest.stability,
-            );
+            self.on_stability(cx, receiver, digest.key, digest.version, digest.stability);
         }
         Some(())
     }
@@ -130,7 +120,6 @@ impl Repair {
     fn maybe_lose_interest(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
         digest: &FlowDigest,
@@ -143,7 +132,7 @@ impl Repair {
             && cx.rng.random_ratio(1, times)
         {
             flow.retained.timer.lose_interest(now);
-            self.digest_later(cx, sender, receiver, digest.key);
+            self.schedule_digest(receiver, digest.key);
         }
     }
 
@@ -190,23 +179,36 @@ impl Repair {
             cx.links.forget_sets_at((node, epoch), pull.key);
         }
         if pull.key.origin == cx.me.id {
-            self.answer_own_pull(cx, sender, receiver, now, (node, epoch), pull);
+            self.answer_own_pull(cx, sender, now, (node, epoch), pull);
             return Ok(());
         }
+        self.answer_pull(cx, receiver, now, (node, epoch), pull);
+        Ok(())
+    }
+
+    /// Answers a pull for a received flow.
+    fn answer_pull(
+        &mut self,
+        cx: &mut Context,
+        receiver: &mut Receiver,
+        now: Time,
+        (node, epoch): (NodeId, Epoch),
+        pull: &Pull,
+    ) {
         let may_answer = cx.may_answer_pull(node, pull.key);
         let Some(flow) = receiver.flows.get_mut(&pull.key) else {
             send_gone(cx, node, *pull, GoneReason::NotKept);
-            return Ok(());
+            return;
         };
         let known = flow.newest_dest_set();
         // In causal order, a peer that waits for messages which are not addressed to it has to be told so.
         let causal = flow.mode.order == Order::Causal;
-        let meant = known.is_some_and(|known| {
+        let addressed = known.is_some_and(|known| {
             known.set.member(node).is_some() || known.set.evicted(node).is_some()
         });
-        if !causal && !meant {
+        if !causal && !addressed {
             send_gone(cx, node, *pull, GoneReason::NotKept);
-            return Ok(());
+            return;
         }
         // This node can tell that only if all requested messages were addressed to itself, and it has received them.
         let held = flow.held();
@@ -214,7 +216,7 @@ impl Repair {
         let knows_all = claim.is_some_and(|claim| claim.from <= pull.first);
         let known = known.filter(|_| knows_all).map(|known| known.set.clone());
         if !may_answer || planted!(PullUnanswered) {
-            return Ok(());
+            return;
         }
         let wanted = flow.retained.answer_pull(now, (node, epoch), pull, held);
         let Some(PullAnswer {
@@ -223,13 +225,13 @@ impl Repair {
             batches: wanted,
         }) = wanted
         else {
-            return Ok(());
+            return;
         };
         // Members that pull messages from each other which none of them has must not prolong the wait.
         if !wanted.is_empty() {
             flow.restart_timeouts(now);
         }
-        self.digest_later(cx, sender, receiver, pull.key);
+        self.schedule_digest(receiver, pull.key);
         let last = wanted.first().map_or(last, |batch| batch.first - 1);
         let pull = Pull { last, ..*pull };
         if first == pull.first && first <= last {
@@ -242,7 +244,6 @@ impl Repair {
             receiver.announce_known(cx, (node, epoch), &batch.known, true);
             cx.push_retained((node, epoch), pull.key, batch);
         }
-        Ok(())
     }
 }
 
@@ -406,12 +407,12 @@ pub(crate) fn on_gone(
     // If a member left and came back, only the origin is sure to know that it was a member before.
     let flow = receiver.flows.get(&pull.key);
     let member = flow.is_some_and(|flow| flow.inbox().is_some());
-    let nothing_meant = match gone.why {
+    let not_addressed = match gone.why {
         GoneReason::NotKept => false,
         GoneReason::NotAddressed => !member || node == pull.key.origin,
         GoneReason::LeftOut => true,
     };
-    if nothing_meant {
+    if not_addressed {
         let (first, last) = (pull.first, pull.last.min(SEQ_MAX));
         ordering.on_not_addressed(cx, sender, receiver, now, pull.key, Span { first, last });
     }

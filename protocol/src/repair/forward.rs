@@ -7,53 +7,26 @@ use rolecast_membership::{NodeId, Time};
 
 use crate::canary::planted;
 use crate::context::Context;
-use crate::link::Links;
-use crate::link::session::Session;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::receiver::dest_sets::KnownDestSet;
 use crate::receiver::receive::BatchNumbers;
 use crate::receiver::{FlowIn, Receiver};
-use crate::repair::Repair;
-use crate::repair::RetainedBatch;
 use crate::repair::spread::{self, Audience};
+use crate::repair::{Repair, RetainedBatch};
 use crate::sender::Sender;
 #[cfg(feature = "canaries")]
 use crate::wire::encode_head;
 use crate::wire::{DataHead, FlowKey, decode_data};
-
-/// A batch is forwarded to at most this many members of its destination set that this node does not know.
-const UNKNOWN_MEMBERS_MAX: usize = 256;
-
-impl Receiver {
-    /// Whether the destination set accompanies a forwarded batch to recipients that do not know the set.
-    ///
-    /// A node that forwards to all members sends each of them the set once.
-    /// A node that forwards to a few sends it with the first batch of that version, and other members have to pull it.
-    fn forwards_set(&mut self, key: FlowKey, version: u32, audience: Audience) -> bool {
-        let flow = self.flows.get_mut(&key);
-        let first = flow.is_some_and(|flow| flow.should_forward_set(version));
-        first || audience == Audience::All
-    }
-}
-
-impl Links {
-    /// Whether frames forwarded to a peer can be expected to arrive soon.
-    fn is_making_progress(&self, node: NodeId) -> bool {
-        let peer = self.get(node).filter(|peer| peer.is_linked());
-        peer.is_some_and(|peer| !peer.session.as_ref().is_some_and(Session::is_stuck))
-    }
-}
 
 impl Repair {
     /// Retains a batch that was received for the first time, forwards it, or both, as the flow's dissemination requires.
     pub(crate) fn disseminate(
         &mut self,
         cx: &mut Context,
-        sender: &mut Sender,
+        sender: &Sender,
         receiver: &mut Receiver,
         now: Time,
-        from: NodeId,
-        numbers: &BatchNumbers,
+        (from, numbers): (NodeId, &BatchNumbers),
         (head, body): (&Bytes, &Bytes),
     ) {
         if planted!(RelayForgotten) {
@@ -78,7 +51,7 @@ impl Repair {
             forward_forged(cx, &known, numbers, body);
         }
         let audience = spread::of(known.set.mode).on_first_receipt();
-        let relayed = (audience != Audience::Nobody).then(|| known.clone());
+        let to_forward = (audience != Audience::None).then(|| known.clone());
         if keeps {
             let (head, body) = (head.clone(), body.clone());
             let batch = RetainedBatch {
@@ -88,9 +61,9 @@ impl Repair {
                 head,
                 body,
             };
-            self.retain(cx, sender, receiver, now, key, batch);
+            self.retain(cx, receiver, now, key, batch);
         }
-        if let Some(known) = relayed {
+        if let Some(known) = to_forward {
             forward(
                 cx,
                 sender,
@@ -107,16 +80,15 @@ impl Repair {
     pub(crate) fn on_dropped(
         &mut self,
         cx: &Context,
-        sender: &mut Sender,
         receiver: &mut Receiver,
         OutFrame { head, body, cargo }: OutFrame,
     ) {
         let Cargo::Forwarded { key, upto, awaited } = cargo else {
             return;
         };
-        self.keep_dropped(cx, sender, receiver, key, upto, (head, body));
+        self.keep_dropped(cx, receiver, key, upto, (head, body));
         if let Some(flow) = receiver.flows.get_mut(&key).filter(|_| awaited) {
-            flow.on_relayed(upto);
+            flow.on_forward_acked(upto);
             receiver.ack_at_next_tick(cx, key);
         }
     }
@@ -126,7 +98,6 @@ impl Repair {
     fn keep_dropped(
         &mut self,
         cx: &Context,
-        sender: &mut Sender,
         receiver: &mut Receiver,
         key: FlowKey,
         last: u64,
@@ -148,7 +119,7 @@ impl Repair {
                 head,
                 body,
             };
-            self.retain(cx, sender, receiver, cx.links.now, key, batch);
+            self.retain(cx, receiver, cx.links.now, key, batch);
         }
     }
 }
@@ -164,7 +135,7 @@ pub(crate) fn forward(
     (head, body): (&Bytes, &Bytes),
 ) {
     let (key, version) = (known.set.key, known.set.version);
-    let awaits = spread::of(known.set.mode).awaits_relays();
+    let awaits = spread::of(known.set.mode).awaits_forward_acks();
     let with_set = receiver.forwards_set(key, version, audience);
     let have_it = [cx.me.id, from, key.origin];
     // The origin may know members that this node does not know yet; their number is capped because the origin could name any number.
@@ -212,7 +183,7 @@ pub(crate) fn forward(
         }
     }
     if let Some(flow) = receiver.flows.get_mut(&key) {
-        flow.await_relays(first, last, awaited_peers);
+        flow.await_forward_acks(first, last, awaited_peers);
     }
     for member in targets {
         sender.bound_session(cx, member.node, cx.limits.session_bytes_max);
@@ -252,3 +223,6 @@ fn forward_forged(cx: &mut Context, known: &KnownDestSet, numbers: &BatchNumbers
         }
     }
 }
+
+/// A batch is forwarded to at most this many members of its destination set that this node does not know.
+const UNKNOWN_MEMBERS_MAX: usize = 256;

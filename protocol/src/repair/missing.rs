@@ -1,20 +1,17 @@
 //! Missing messages of flows whose origin is dead: waiting for them, giving them up, and finally forgetting the flow.
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, Identity, NodeId, Time};
+use rolecast_membership::{Identity, NodeId, Time};
 
 use crate::canary::planted;
-use crate::context::Context;
-use crate::context::TICK;
-use crate::group::Group;
+use crate::context::{Context, TICK};
 use crate::link::Peer;
 use crate::link::stream::Cargo;
 use crate::ordering::Ordering;
 use crate::ordering::causal::deliver_ignoring_dependencies;
-use crate::receiver::FlowIn;
-use crate::receiver::Receiver;
 use crate::receiver::dest_sets::{Addressee, KnownDestSet};
 use crate::receiver::large::Stage;
+use crate::receiver::{FlowIn, Receiver};
 use crate::repair::fetch::pull;
 use crate::repair::spread::{self, ROUND_MAX};
 use crate::sender::Sender;
@@ -33,19 +30,6 @@ enum GiveUpReason {
 
 /// A destination set and its affected members, each with the last message addressed to it.
 type Concerned<'a> = (&'a KnownDestSet, Vec<(&'a DestMember, u64)>);
-
-impl Group {
-    /// Whether the incarnation that `member` names is alive.
-    fn is_alive(&self, member: &DestMember) -> bool {
-        self.live_epoch(member.node) == Some(member.epoch)
-    }
-
-    /// The epoch in which another node is a member.
-    fn live_epoch(&self, node: NodeId) -> Option<Epoch> {
-        let known = self.membership.member(node)?;
-        Some(known.record.identity.epoch)
-    }
-}
 
 /// Whether there is no time left to wait for the missing messages of a dead origin's flow.
 fn is_out_of_time(cx: &Context, now: Time, flow: &FlowIn) -> bool {
@@ -85,8 +69,8 @@ fn may_arrive(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bo
     let is_awaited = alive.any(|Identity { id, .. }| {
         // The destination set of the last messages is not always known here, so any node may have them.
         // A node that is reachable only over a route, or over a link that is broken in one direction, may report its messages too late.
-        let rests = cx.links.get(id).is_some_and(Peer::awaits_reopening);
-        let out_of_reach = cx.links.direct(id).is_none() && !rests;
+        let idle_closed = cx.links.get(id).is_some_and(Peer::awaits_reopening);
+        let out_of_reach = cx.links.direct(id).is_none() && !idle_closed;
         // Wait for a node that has reported the messages: the answer to a pull may take long even over a working link.
         let unheard = || keeps && is_silent(cx, flow, id);
         id != origin && (out_of_reach || unheard() || flow.is_offered_by(id))
@@ -112,7 +96,7 @@ fn concerned_by<'a>(
     let known = sets
         .filter(|known| known.set.first_epoch <= key.epoch)
         .last()?;
-    let meant_upto = |member: &DestMember| {
+    let addressed_upto = |member: &DestMember| {
         let mut undelivered = member.undelivered.iter();
         match known.set.key == key {
             true => Some(upto).filter(|&upto| member.start <= upto),
@@ -123,12 +107,25 @@ fn concerned_by<'a>(
     };
     let others = known.set.members.iter();
     let others = others.filter(|m| m.node != cx.me.id && m.node != key.origin);
-    let concerned = others.filter_map(|member| Some((member, meant_upto(member)?)));
+    let concerned = others.filter_map(|member| Some((member, addressed_upto(member)?)));
     Some((known, concerned.collect()))
 }
 
+/// Gives up what has been missing for too long, and ends the flows of dead origins.
+pub(crate) fn tick(
+    cx: &mut Context,
+    sender: &mut Sender,
+    receiver: &mut Receiver,
+    ordering: &mut Ordering,
+    now: Time,
+) {
+    give_up_missing(cx, sender, receiver, ordering, now);
+    cut_short_orphans(cx, receiver, now);
+    forget_dead_flows(cx, sender, receiver, ordering, now);
+}
+
 /// Gives up the messages that have been missing for too long, in all flows.
-pub(crate) fn give_up_missing(
+fn give_up_missing(
     cx: &mut Context,
     sender: &mut Sender,
     receiver: &mut Receiver,
@@ -267,9 +264,11 @@ fn announce_gap(
     let Some((known, members)) = concerned_by(cx, receiver, flow).filter(|_| tells) else {
         return;
     };
-    let told = |m: &DestMember| flow.others.reported_by(m.node, m.epoch);
-    let unaware = members.into_iter().map(|(m, meant)| (m, meant.min(upto)));
-    let unaware = unaware.filter(|&(member, upto)| told(member) < upto);
+    let reported = |m: &DestMember| flow.others.reported_by(m.node, m.epoch);
+    let unaware = members
+        .into_iter()
+        .map(|(m, addressed)| (m, addressed.min(upto)));
+    let unaware = unaware.filter(|&(member, upto)| reported(member) < upto);
     let unaware = unaware.filter(|(member, _)| cx.group.is_alive(member));
     let unaware: Vec<_> = unaware.map(|(m, upto)| ((m.node, m.epoch), upto)).collect();
     let known = known.clone();
@@ -384,8 +383,7 @@ pub(crate) fn on_given_up(
     ordering: &mut Ordering,
     now: Time,
     node: NodeId,
-    key: FlowKey,
-    gone: Span,
+    (key, gone): (FlowKey, Span),
 ) {
     let Some(flow) = receiver.flows.get_mut(&key) else {
         return;
@@ -395,7 +393,7 @@ pub(crate) fn on_given_up(
 }
 
 /// Forgets the flows of incarnations that ended at least `forget_after` ago.
-pub(crate) fn forget_dead_flows(
+fn forget_dead_flows(
     cx: &mut Context,
     sender: &mut Sender,
     receiver: &mut Receiver,
@@ -447,7 +445,7 @@ pub(crate) fn forget_dead_flows(
 }
 
 /// Ends the large payloads whose origin is dead and of which no more chunks can arrive.
-pub(crate) fn cut_short_orphans(cx: &mut Context, receiver: &mut Receiver, now: Time) {
+fn cut_short_orphans(cx: &mut Context, receiver: &mut Receiver, now: Time) {
     let gap_after = cx.limits.gap_after;
     let orphaned = |flow: &FlowIn| {
         let large = flow.large.as_ref().filter(|l| l.stage == Stage::Open);

@@ -3,21 +3,16 @@
 //! Usually the origin sends every batch to every member over reliable sessions, and only has to announce the stability watermark.
 //! If it sends to some members only, it retains its batches until all have acknowledged them, sends digests to those that have not, and answers their pulls.
 
+use rolecast_membership::{Epoch, NodeId, Time};
+
+use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
-use crate::receiver::Receiver;
-use crate::repair::Repair;
 use crate::repair::fetch::send_gone;
-use crate::repair::spread;
+use crate::repair::{Repair, spread};
 use crate::sender::Sender;
-use crate::wire::FlowKey;
-use crate::wire::SEQ_MAX;
-use crate::wire::digest::FlowDigest;
-use crate::wire::digest::GoneReason;
-use crate::wire::digest::Pull;
-use rolecast_membership::Epoch;
-use rolecast_membership::NodeId;
-use rolecast_membership::Time;
+use crate::wire::digest::{FlowDigest, GoneReason, Pull};
+use crate::wire::{FlowKey, SEQ_MAX};
 
 impl Repair {
     /// Schedules digests of this node's flows after a link to `node` came up: the peer may miss batches that were not sent to it.
@@ -25,7 +20,6 @@ impl Repair {
         &mut self,
         cx: &Context,
         sender: &mut Sender,
-        receiver: &mut Receiver,
         now: Time,
         node: NodeId,
     ) {
@@ -37,7 +31,7 @@ impl Repair {
             concerned.push(flow.id);
         }
         for id in concerned {
-            self.digest_later(cx, sender, receiver, cx.own_key(id));
+            self.schedule_own_digest(cx, sender, id);
         }
     }
 
@@ -47,7 +41,6 @@ impl Repair {
         &mut self,
         cx: &mut Context,
         sender: &mut Sender,
-        receiver: &mut Receiver,
         now: Time,
         to: (NodeId, Epoch),
         pull: &Pull,
@@ -79,7 +72,7 @@ impl Repair {
             let Some(kept) = kept else { return };
             gone = !is_addressed_to && kept.batches.is_empty() && kept.first == pull.first;
             wanted = kept.batches;
-            self.digest_later(cx, sender, receiver, pull.key);
+            self.schedule_own_digest(cx, sender, pull.key.flow);
         }
         if gone {
             let why = match in_later_incarnation {
@@ -93,6 +86,14 @@ impl Repair {
         }
         for batch in wanted {
             cx.send_retained(to, pull.key, batch);
+        }
+    }
+
+    /// Updates the timer queue with the time of the next round of a flow of this node.
+    pub(crate) fn schedule_own_digest(&mut self, cx: &Context, sender: &mut Sender, id: FlowId) {
+        if let Some(flow) = sender.flows.get_mut(&id) {
+            self.digests
+                .reschedule(cx.own_key(id), &mut flow.retained.timer);
         }
     }
 }
@@ -199,7 +200,7 @@ pub(crate) fn answer_as_origin(
 /// Whether a digest names messages that this incarnation of this node has not sent.
 pub(crate) fn is_beyond_what_was_sent(cx: &Context, sender: &Sender, digest: &FlowDigest) -> bool {
     let flow = digest.key.flow;
-    let said = digest.reach().max(digest.stability);
+    let claimed = digest.reach().max(digest.stability);
     let sent = match sender.flows.get(&flow) {
         Some(flow) => flow.next() - 1,
         // The length of a large payload that has ended is not known any more.
@@ -207,5 +208,5 @@ pub(crate) fn is_beyond_what_was_sent(cx: &Context, sender: &Sender, digest: &Fl
         None => 0,
     };
     let present = digest.key.epoch == cx.me.epoch;
-    present && said > sent
+    present && claimed > sent
 }

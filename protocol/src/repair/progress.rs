@@ -17,28 +17,25 @@ use crate::wire::digest::{FlowDigest, Span};
 /// The progress that the other members of one flow have reported.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    members: BTreeMap<NodeId, Told>,
+    members: BTreeMap<NodeId, MemberReport>,
     /// The message at which the last pull began, and when it was sent.
     pulled: Option<(u64, Time)>,
 }
 
 /// The progress that one member has reported.
 #[derive(Clone, Debug, Default)]
-struct Told {
+struct MemberReport {
     /// The member's incarnation that made the report.
     epoch: Epoch,
     /// The member has every message up to this one.
     upto: u64,
     /// The member's selective acknowledgement (SACK) ranges: what it has beyond its first hole.
-    beyond: Vec<Span>,
+    sack_ranges: Vec<Span>,
     /// The member has none of these messages.
     gone: Option<Span>,
     /// The newest version of the destination set that the member knows.
     version: u32,
 }
-
-/// An unanswered pull is repeated after this time.
-const PULL_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl Progress {
     /// Records that a member has every message up to `upto`.
@@ -49,70 +46,77 @@ impl Progress {
 
     /// Records a member's SACK ranges.
     #[cfg(test)]
-    pub(crate) fn on_sack_ranges(&mut self, node: NodeId, epoch: Epoch, beyond: &[Span]) {
-        let told = self.record(node, epoch, 0);
-        told.beyond = beyond.to_vec();
+    pub(crate) fn on_sack_ranges(&mut self, node: NodeId, epoch: Epoch, sack_ranges: &[Span]) {
+        let report = self.record(node, epoch, 0);
+        report.sack_ranges = sack_ranges.to_vec();
     }
 
     /// Records that this incarnation of a member has every message up to `upto`; returns the entry of the member's latest incarnation.
-    fn record(&mut self, node: NodeId, epoch: Epoch, upto: u64) -> &mut Told {
-        let told = self.members.entry(node).or_default();
-        if told.epoch < epoch {
-            *told = Told {
+    fn record(&mut self, node: NodeId, epoch: Epoch, upto: u64) -> &mut MemberReport {
+        let report = self.members.entry(node).or_default();
+        if report.epoch < epoch {
+            *report = MemberReport {
                 epoch,
-                ..Told::default()
+                ..MemberReport::default()
             };
         }
-        if told.epoch == epoch {
-            told.upto = told.upto.max(upto);
+        if report.epoch == epoch {
+            report.upto = report.upto.max(upto);
         }
-        told
+        report
     }
 
     /// Records a member's digest: its progress, its SACK ranges, and its version of the destination set.
     pub(crate) fn on_digest(&mut self, node: NodeId, epoch: Epoch, digest: &FlowDigest) {
-        let before = self.members.get(&node).map_or(0, |told| told.upto);
-        let told = self.record(node, epoch, digest.upto);
-        told.version = told.version.max(digest.version);
-        let mut more = told.upto > before;
+        let before = self.members.get(&node).map_or(0, |report| report.upto);
+        let report = self.record(node, epoch, digest.upto);
+        report.version = report.version.max(digest.version);
+        let mut more = report.upto > before;
         // A digest that is only an answer carries no SACK ranges.
-        if digest.wants_answer() && told.epoch == epoch && told.beyond != digest.sack_ranges {
-            told.beyond.clone_from(&digest.sack_ranges);
+        if digest.wants_answer()
+            && report.epoch == epoch
+            && report.sack_ranges != digest.sack_ranges
+        {
+            report.sack_ranges.clone_from(&digest.sack_ranges);
             more = true;
         }
         // The member may have received the messages that it lacked when it was asked.
-        if more && told.gone.is_some_and(|gone| gone.last > before) {
-            told.gone = None;
+        if more && report.gone.is_some_and(|gone| gone.last > before) {
+            report.gone = None;
         }
     }
 
     /// Records that a member has none of these messages; another member may be asked at once.
     pub(crate) fn on_gone(&mut self, node: NodeId, gone: Span) {
-        if let Some(told) = self.members.get_mut(&node) {
-            let joined = told.gone.and_then(|before| before.joined(gone));
-            told.gone = joined.or(Some(gone));
+        if let Some(report) = self.members.get_mut(&node) {
+            let joined = report.gone.and_then(|before| before.joined(gone));
+            report.gone = joined.or(Some(gone));
         }
         self.pulled = None;
     }
 
     /// Whether this incarnation of a member has reported that it knows this version of the destination set, or a later one.
     pub(crate) fn knows_set(&self, node: NodeId, epoch: Epoch, version: u32) -> bool {
-        let told = self.members.get(&node);
-        told.is_some_and(|told| told.epoch == epoch && told.version >= version)
+        let report = self.members.get(&node);
+        report.is_some_and(|report| report.epoch == epoch && report.version >= version)
     }
 
     /// The message up to which this incarnation of a member has reported to have the flow.
     pub(crate) fn reported_by(&self, node: NodeId, epoch: Epoch) -> u64 {
-        let told = self.members.get(&node);
-        told.filter(|told| told.epoch == epoch)
-            .map_or(0, |told| told.upto)
+        let report = self.members.get(&node);
+        report
+            .filter(|report| report.epoch == epoch)
+            .map_or(0, |report| report.upto)
     }
 
     /// Whether this incarnation of a member has reported all of `span`, cumulatively or in a SACK range.
     pub(crate) fn has_range(&self, node: NodeId, epoch: Epoch, span: &Span) -> bool {
-        let told = self.members.get(&node).filter(|told| told.epoch == epoch);
-        told.is_some_and(|told| {
-            told.upto >= span.last || told.beyond.iter().any(|other| other.covers(*span))
+        let report = self
+            .members
+            .get(&node)
+            .filter(|report| report.epoch == epoch);
+        report.is_some_and(|report| {
+            report.upto >= span.last || report.sack_ranges.iter().any(|other| other.covers(*span))
         })
     }
 
@@ -120,20 +124,20 @@ impl Progress {
     pub(crate) fn is_latest_reporter(&self, node: NodeId, epoch: Epoch) -> bool {
         self.members
             .get(&node)
-            .is_some_and(|told| told.epoch == epoch)
+            .is_some_and(|report| report.epoch == epoch)
     }
 
     /// Whether a member may have part of `first..=last`, according to its reports.
     pub(crate) fn may_have(&self, node: NodeId, first: u64, last: u64) -> bool {
         let asked = Span { first, last };
-        self.members.get(&node).is_some_and(|told| {
+        self.members.get(&node).is_some_and(|report| {
             let upto = Span {
                 first: 1,
-                last: told.upto,
+                last: report.upto,
             };
-            let had = std::iter::once(&upto).chain(&told.beyond);
+            let had = std::iter::once(&upto).chain(&report.sack_ranges);
             let mut had = had.filter_map(|span| span.common(asked));
-            had.any(|span| !told.gone.is_some_and(|gone| gone.covers(span)))
+            had.any(|span| !report.gone.is_some_and(|gone| gone.covers(span)))
         })
     }
 
@@ -198,6 +202,9 @@ impl RoundRobin {
     }
 }
 
+/// An unanswered pull is repeated after this time.
+const PULL_TIMEOUT: Duration = Duration::from_millis(100);
+
 #[cfg(test)]
 mod progress_tests {
     use super::*;
@@ -216,7 +223,7 @@ mod progress_tests {
         }
         assert!(progress.may_have(node(2), 1, 4));
         assert!(progress.begin_pull(Time::ZERO, 1));
-        assert!(!progress.begin_pull(Time::ZERO, 1), "it is on its way");
+        assert!(!progress.begin_pull(Time::ZERO, 1), "it is in flight");
         progress.on_gone(node(2), Span { first: 1, last: 4 });
         assert!(!progress.may_have(node(2), 1, 4) && progress.may_have(node(3), 1, 4));
         assert!(
@@ -312,14 +319,14 @@ mod round_robin_tests {
                 let others: Vec<usize> = (0..members).filter(|&other| other != who).collect();
                 RoundRobin::default().take(who, &others, 8)
             };
-            let mut told = vec![0];
+            let mut reached = vec![0];
             for _ in 0..steps {
-                let next: Vec<usize> = told.iter().flat_map(|&who| tells(who)).collect();
-                told.extend(next);
-                told.sort_unstable();
-                told.dedup();
+                let next: Vec<usize> = reached.iter().flat_map(|&who| tells(who)).collect();
+                reached.extend(next);
+                reached.sort_unstable();
+                reached.dedup();
             }
-            assert_eq!(told.len(), members, "of {members} after {steps} steps");
+            assert_eq!(reached.len(), members, "of {members} after {steps} steps");
         }
     }
 }

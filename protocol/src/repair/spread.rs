@@ -37,7 +37,7 @@ pub(crate) trait Strategy {
 
     /// First receipt: to which other members a member forwards a batch that it has not seen before.
     fn on_first_receipt(&self) -> Audience {
-        Audience::Nobody
+        Audience::None
     }
 
     /// Round of digests: to how many other members a member sends its digest of a flow of which it retains batches.
@@ -54,7 +54,7 @@ pub(crate) trait Strategy {
     fn on_pull(&self) -> Keepers;
 
     /// Member down: whether a forwarded batch holds back the acknowledgement to the origin until it has arrived or its recipient is unreachable.
-    fn awaits_relays(&self) -> bool {
+    fn awaits_forward_acks(&self) -> bool {
         false
     }
 
@@ -83,7 +83,7 @@ pub(crate) trait Strategy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Audience {
     /// No member.
-    Nobody,
+    None,
     /// All addressed members that are not known to have the batch.
     All,
     /// This many of those members, chosen at random among the ones with a link.
@@ -94,7 +94,7 @@ pub(crate) enum Audience {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Keepers {
     /// No node.
-    Nobody,
+    None,
     /// All members, but not the origin, which sends every batch to all of them over reliable sessions.
     Members,
     /// All members, and also the origin, which does not send to all of them.
@@ -144,7 +144,7 @@ impl Deref for AnyStrategy {
 /// Whether members retain received batches for other members that may miss them.
 /// In a flow that holds messages back, all members retain them, whatever the strategy.
 pub(crate) fn keeps(mode: Mode) -> bool {
-    mode.holds_back() || of(mode).on_pull() != Keepers::Nobody
+    mode.holds_back() || of(mode).on_pull() != Keepers::None
 }
 
 /// Whether the origin retains its batches for members that may miss them.
@@ -160,32 +160,32 @@ pub(crate) fn mode_of_large(mode: Mode) -> Mode {
 }
 
 impl Audience {
-    /// Selects the recipients among the members that `meant` accepts; a random selection takes only members with a link.
+    /// Selects the recipients among the members that `is_eligible` accepts; a random selection takes only members with a link.
     pub(crate) fn choose<'a>(
         self,
         set: &'a DestSet,
-        meant: impl Fn(&DestMember) -> bool,
+        is_eligible: impl Fn(&DestMember) -> bool,
         is_linked: impl Fn(&DestMember) -> bool,
         rng: &mut impl Rng,
     ) -> Vec<&'a DestMember> {
         let members = &set.members;
         let count = match self {
-            Audience::Nobody => return Vec::new(),
-            Audience::All => return members.iter().filter(|member| meant(member)).collect(),
+            Audience::None => return Vec::new(),
+            Audience::All => {
+                return members
+                    .iter()
+                    .filter(|member| is_eligible(member))
+                    .collect();
+            }
             Audience::Some(count) => count,
         };
         // Most members are reachable, so a sample of this size contains enough of them.
         let drawn = index::sample(rng, members.len(), members.len().min(4 * count + SMALL));
         let drawn = drawn.into_iter().map(|index| &members[index]);
-        let drawn = drawn.filter(|member| meant(member) && is_linked(member));
+        let drawn = drawn.filter(|member| is_eligible(member) && is_linked(member));
         drawn.take(count).collect()
     }
 }
-
-/// The maximum number of members that get a digest in one round.
-pub(crate) const ROUND_MAX: usize = 8;
-/// In a destination set of at most this size, the random sample covers all members.
-const SMALL: usize = 32;
 
 /// The origin sends to all members, which repair losses by digests and pulls.
 pub(crate) struct Digest;
@@ -205,10 +205,10 @@ impl Strategy for Eager {
     }
 
     fn on_pull(&self) -> Keepers {
-        Keepers::Nobody
+        Keepers::None
     }
 
-    fn awaits_relays(&self) -> bool {
+    fn awaits_forward_acks(&self) -> bool {
         true
     }
 }
@@ -217,10 +217,6 @@ impl Strategy for Eager {
 pub(crate) struct Gossip {
     pub(crate) fanout: u8,
 }
-
-/// The k of Demers et al.: a member loses interest after this many uninformative digests, on average.
-/// A member receives about as many digests in a round as it sends, so few stay interested beyond the round that offers the messages which are not merely in flight.
-const COIN: u32 = 4;
 
 impl Strategy for Gossip {
     fn on_origination(&self) -> Audience {
@@ -259,13 +255,21 @@ pub(crate) struct BestEffort;
 
 impl Strategy for BestEffort {
     fn on_pull(&self) -> Keepers {
-        Keepers::Nobody
+        Keepers::None
     }
 
     fn guarantees_agreement(&self) -> bool {
         false
     }
 }
+
+/// The maximum number of members that get a digest in one round.
+pub(crate) const ROUND_MAX: usize = 8;
+/// In a destination set of at most this size, the random sample covers all members.
+const SMALL: usize = 32;
+/// The k of Demers et al.: a member loses interest after this many uninformative digests, on average.
+/// A member receives about as many digests in a round as it sends, so few stay interested beyond the round that offers the messages which are not merely in flight.
+const COIN: u32 = 4;
 
 #[cfg(test)]
 mod tests {
@@ -315,9 +319,9 @@ mod tests {
         let mut hits: BTreeMap<NodeId, u32> = BTreeMap::new();
         for _ in 0..draws {
             let audience = Audience::Some(5);
-            let meant = |member: &DestMember| member.node != excluded;
+            let is_eligible = |member: &DestMember| member.node != excluded;
             let linked = |member: &DestMember| member.node != unlinked;
-            let mut chosen = audience.choose(&set, meant, linked, &mut rng);
+            let mut chosen = audience.choose(&set, is_eligible, linked, &mut rng);
             assert_eq!(chosen.len(), 5);
             chosen.sort_by_key(|member| member.node);
             chosen.dedup();
@@ -341,7 +345,7 @@ mod tests {
             |audience: Audience| audience.choose(&set, |_| true, linked, &mut rng).len();
         assert_eq!(choose(Audience::Some(4)), 1);
         assert_eq!(choose(Audience::All), 10);
-        assert_eq!(choose(Audience::Nobody), 0);
+        assert_eq!(choose(Audience::None), 0);
     }
 
     #[test]
@@ -349,7 +353,7 @@ mod tests {
         for dissemination in Dissemination::ALL {
             let mode = Mode::from(dissemination);
             assert!(keeps(Mode { k_safe: 2, ..mode }));
-            assert_eq!(keeps(mode), of(mode).on_pull() != Keepers::Nobody);
+            assert_eq!(keeps(mode), of(mode).on_pull() != Keepers::None);
         }
     }
 }

@@ -44,25 +44,6 @@ pub(crate) enum Pace {
     Slow,
 }
 
-/// The delay of a round at the fast pace, which lets several changes share one digest.
-pub(crate) const ROUND_DELAY: Duration = Duration::from_millis(5);
-/// The delay of a round at the calm pace.
-/// It exceeds the time that the origin takes to announce stability ([`CLOSE_AFTER`]), provided that the members are close to each other.
-/// A member pulls a dead origin's messages after the second round, less than 100 ms after the last message.
-pub(crate) const CALM_DELAY: Duration = Duration::from_millis(40);
-/// How long after its last batch an origin announces that all members have it.
-pub(crate) const CLOSE_AFTER: Duration = Duration::from_millis(20);
-/// The longest time for which a stream of batches postpones a round.
-const DELAY_IN_STREAM: Duration = Duration::from_millis(100);
-/// The delay of a round at the slow pace; a member waits twice this time before it pulls missing chunks.
-const DELAY_SLOW: Duration = Duration::from_millis(250);
-/// The longest interval between two rounds.
-const PERIOD_MAX: Duration = Duration::from_millis(500);
-/// The number of rounds after a change before the backoff begins; the second one offers the messages that are not merely in flight.
-const ROUNDS_BEFORE_BACKOFF: u32 = 2;
-/// After this many rounds without a change, the interval has reached `PERIOD_MAX`.
-const ROUNDS_TO_PERIOD_MAX: u32 = 9;
-
 impl AntiEntropyTimer {
     pub(crate) fn new(pace: Pace) -> Self {
         AntiEntropyTimer {
@@ -121,8 +102,8 @@ impl AntiEntropyTimer {
     /// This node has every message up to `upto`, and none after `reach`.
     /// Returns the same two values as of the previous round, capped at the current ones.
     pub(crate) fn begin(&mut self, now: Time, (upto, reach): (u64, u64)) -> (u64, u64) {
-        let (told, reached) = std::mem::replace(&mut self.last_reported, (upto, reach));
-        let aged = (told.min(upto), reached.min(reach));
+        let (reported, reached) = std::mem::replace(&mut self.last_reported, (upto, reach));
+        let aged = (reported.min(upto), reached.min(reach));
         let doublings = self
             .rounds_since_change
             .saturating_sub(ROUNDS_BEFORE_BACKOFF - 1)
@@ -190,6 +171,25 @@ impl AntiEntropyTimer {
     }
 }
 
+/// The delay of a round at the fast pace, which lets several changes share one digest.
+pub(crate) const ROUND_DELAY: Duration = Duration::from_millis(5);
+/// The delay of a round at the calm pace.
+/// It exceeds the time that the origin takes to announce stability ([`CLOSE_AFTER`]), provided that the members are close to each other.
+/// A member pulls a dead origin's messages after the second round, less than 100 ms after the last message.
+pub(crate) const CALM_DELAY: Duration = Duration::from_millis(40);
+/// How long after its last batch an origin announces that all members have it.
+pub(crate) const CLOSE_AFTER: Duration = Duration::from_millis(20);
+/// The longest time for which a stream of batches postpones a round.
+const DELAY_IN_STREAM: Duration = Duration::from_millis(100);
+/// The delay of a round at the slow pace; a member waits twice this time before it pulls missing chunks.
+const DELAY_SLOW: Duration = Duration::from_millis(250);
+/// The longest interval between two rounds.
+const PERIOD_MAX: Duration = Duration::from_millis(500);
+/// The number of rounds after a change before the backoff begins; the second one offers the messages that are not merely in flight.
+const ROUNDS_BEFORE_BACKOFF: u32 = 2;
+/// After this many rounds without a change, the interval has reached `PERIOD_MAX`.
+const ROUNDS_TO_PERIOD_MAX: u32 = 9;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -225,16 +225,16 @@ mod tests {
     #[test]
     fn a_stream_has_periodic_rounds_and_one_soon_after_it_ends() {
         let mut rounds = AntiEntropyTimer::new(Pace::Calm);
-        let mut told = Vec::new();
+        let mut reported = Vec::new();
         for at in 0..=220 {
             if rounds.due_at.is_some_and(|due| due <= ms(at)) {
                 rounds.begin(ms(at), (at, at));
-                told.push(at);
+                reported.push(at);
             }
             rounds.on_batch(ms(at));
             assert_eq!(rounds.is_streaming(ms(at)), at > 0);
         }
-        assert_eq!(told, [100, 200]);
+        assert_eq!(reported, [100, 200]);
         assert_eq!(due(&rounds), ms(220) + CALM_DELAY);
         assert!(!rounds.is_streaming(due(&rounds)));
         // After a pause, the next batch does not count as part of a stream.

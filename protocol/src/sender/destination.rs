@@ -85,8 +85,8 @@ impl FlowOut {
 
     /// Whether an earlier batch to the current destination set named a dependency on flow `key` up to at least `upto`.
     pub(crate) fn has_named_dependency(&self, key: FlowKey, upto: u64) -> bool {
-        let told = self.sources.get(&key);
-        self.has_sent_to_current_set() && told.is_some_and(|&(_, told)| told >= upto)
+        let announced = self.sources.get(&key);
+        self.has_sent_to_current_set() && announced.is_some_and(|&(_, announced)| announced >= upto)
     }
 
     /// Computes the dependencies of the next batch from `given`, which says how far each flow has been delivered to this node.
@@ -106,10 +106,10 @@ impl FlowOut {
         let all = !self.has_sent_to_current_set();
         let mut deps = Vec::new();
         for (key, upto) in given {
-            if let Some((source, told)) = self.sources.get_mut(&key)
-                && (all || upto > *told)
+            if let Some((source, announced)) = self.sources.get_mut(&key)
+                && (all || upto > *announced)
             {
-                *told = upto;
+                *announced = upto;
                 deps.push(Dep {
                     source: *source,
                     upto,

@@ -26,11 +26,6 @@ use crate::sender::kept::Run;
 use crate::sender::{Holder, Sender};
 use crate::wire::{DataHead, encode_head};
 
-/// If an eviction deadline is handled this much too late, this node itself was stalled and does not know what its members did meanwhile.
-const STALL_THRESHOLD: Duration = Duration::from_millis(250);
-/// How long members have to acknowledge after this node was stalled.
-const GRACE: Duration = Duration::from_secs(1);
-
 impl Sender {
     /// Starts the eviction timer of a flow that has no room for a batch.
     pub(super) fn on_window_full(&mut self, now: Time, id: FlowId) {
@@ -47,9 +42,7 @@ impl Sender {
             self.eviction_timers.add(at, id);
         }
     }
-}
 
-impl Sender {
     /// Evicts the members that have kept a window full for too long.
     pub(crate) fn evict_slow(&mut self, cx: &mut Context, now: Time) {
         while let Some((at, id)) = self.eviction_timers.take(now) {
@@ -383,6 +376,11 @@ impl Sender {
     }
 }
 
+/// If an eviction deadline is handled this much too late, this node itself was stalled and does not know what its members did meanwhile.
+const STALL_THRESHOLD: Duration = Duration::from_millis(250);
+/// How long members have to acknowledge after this node was stalled.
+const GRACE: Duration = Duration::from_secs(1);
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
@@ -449,39 +447,39 @@ mod tests {
 
         /// The engine's outputs that concern slow members, as text.
         fn hears(&mut self) -> Vec<String> {
-            let mut said = Vec::new();
+            let mut lines = Vec::new();
             while let Some(output) = self.engine.poll_output() {
                 match output {
                     Output::Event(Event::Evicted { after, upto, .. }) => {
-                        said.push(format!("evicted {}..{}", after.0, upto.0));
+                        lines.push(format!("evicted {}..{}", after.0, upto.0));
                     }
                     Output::Event(Event::Readmitted { start, .. }) => {
-                        said.push(format!("readmitted {}", start.0));
+                        lines.push(format!("readmitted {}", start.0));
                     }
                     Output::Deliver { delivery, .. } => match delivery {
                         Delivery::Messages { first, ticket, .. } => {
                             self.tickets.push(ticket);
-                            said.push(format!("message {}", first.0));
+                            lines.push(format!("message {}", first.0));
                         }
                         Delivery::Lagged(l) => {
-                            said.push(format!("lagged {}..{}", l.first.0, l.last.0));
+                            lines.push(format!("lagged {}..{}", l.first.0, l.last.0));
                         }
                         Delivery::Large {
                             seq, large, ticket, ..
                         } => {
                             self.tickets.push(ticket);
-                            said.push(format!("large {} at {}", of_large(large), seq.0));
+                            lines.push(format!("large {} at {}", of_large(large), seq.0));
                         }
                         Delivery::LargeEnd { flow, end, .. } => {
-                            said.push(format!("large {} ends: {end:?}", of_large(flow)));
+                            lines.push(format!("large {} ends: {end:?}", of_large(flow)));
                         }
-                        Delivery::Started(s) => said.push(format!("started {}", s.first.0)),
+                        Delivery::Started(s) => lines.push(format!("started {}", s.first.0)),
                         _ => {}
                     },
                     _ => {}
                 }
             }
-            said
+            lines
         }
     }
 
@@ -521,14 +519,18 @@ mod tests {
         }
         alone.hears();
         alone.engine.handle(at(900), Input::Timeout);
-        assert_eq!(alone.hears(), [""; 0], "nobody wants to begin another one");
+        assert_eq!(
+            alone.hears(),
+            [""; 0],
+            "the program does not want to begin another one"
+        );
         assert_eq!(begin(&mut alone, at(1_000)), Err(MulticastError::Full));
         alone.engine.handle(at(1_499), Input::Timeout);
         assert_eq!(alone.hears(), [""; 0]);
         alone.engine.handle(at(1_500), Input::Timeout);
-        let said = alone.hears();
-        assert_eq!(said[0], "evicted 0..16", "of the flow that announces them");
-        assert_eq!(said.iter().filter(|s| *s == "evicted 0..2").count(), 16);
+        let lines = alone.hears();
+        assert_eq!(lines[0], "evicted 0..16", "of the flow that announces them");
+        assert_eq!(lines.iter().filter(|s| *s == "evicted 0..2").count(), 16);
         let (_, accepted) = begin(&mut alone, at(1_510)).expect("there is a place");
         assert_eq!(accepted.members, 0, "it is left out");
 

@@ -12,9 +12,8 @@ use rolecast_membership::{Epoch, NodeId, Record, RoleName};
 use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
-use crate::sender::FlowOut;
-use crate::sender::Sender;
 use crate::sender::kept::Run;
+use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::Batch;
 
 /// The most recent messages of a flow, without holes.
@@ -24,7 +23,7 @@ pub(crate) struct History {
     batches: VecDeque<(u64, Batch)>,
     bytes: usize,
     /// Members that joined while the history was not empty, and may want a replay.
-    pub(crate) newcomers: Vec<NodeId>,
+    newcomers: Vec<NodeId>,
 }
 
 impl History {

@@ -32,11 +32,6 @@ pub(crate) struct Run {
     pub(crate) batch: Batch,
 }
 
-/// The maximum number of keys kept for one flow; beyond it, the oldest message is dropped.
-pub(crate) const KEYS_MAX: usize = 65_536;
-/// The memory that a kept message needs in addition to its key and payload: two map entries.
-const OVERHEAD_BYTES: usize = 192;
-
 impl KeptMessage {
     fn cost_bytes(&self) -> usize {
         self.key.len() + self.payload.len() + OVERHEAD_BYTES
@@ -137,6 +132,11 @@ impl KeptLast {
         self.bytes
     }
 }
+
+/// The maximum number of keys kept for one flow; beyond it, the oldest message is dropped.
+pub(crate) const KEYS_MAX: usize = 65_536;
+/// The memory that a kept message needs in addition to its key and payload: two map entries.
+const OVERHEAD_BYTES: usize = 192;
 
 #[cfg(test)]
 mod tests {

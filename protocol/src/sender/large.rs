@@ -4,19 +4,19 @@
 //! Its destination set is that of the message that announces it; holders that join later do not get it.
 //! Otherwise it behaves like any flow: it uses the same dissemination, its window slows the origin down, and members repair it among themselves if the origin dies.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
-use crate::api::InboxId;
 use crate::api::error::{ChunkError, MulticastError};
-use crate::api::{Delivery, Event, FlowId, LargeEnd, Origin, Seq};
+use crate::api::{Delivery, Event, FlowId, InboxId, LargeEnd, Origin, Seq};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::link::stream::StreamName;
 use crate::repair::spread;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::{Batch, Note};
-use std::collections::BTreeMap;
 
 /// The maximum number of large payloads of one flow that are in flight at once.
 pub const LARGE_OPEN_MAX: usize = 16;
@@ -33,9 +33,9 @@ pub(crate) struct Outgoing {
     /// Whether the `End` note has been sent.
     pub(crate) ended: bool,
     /// Whether the payload exceeds this node's own limit, which matters if this node is a member.
-    pub(crate) refused_locally: bool,
+    pub(super) refused_locally: bool,
     /// Whether the local reader has been told how the payload ended.
-    pub(crate) ended_locally: bool,
+    pub(super) ended_locally: bool,
     /// All large payloads numbered below this one were over when this payload began.
     pub(crate) oldest: FlowId,
 }
@@ -109,9 +109,7 @@ impl Sender {
         };
         self.larges_of(parent).filter(ended).collect()
     }
-}
 
-impl Sender {
     /// Checks that a flow may announce another large payload; returns the number that the payload gets.
     pub(crate) fn next_large(
         &mut self,
@@ -372,7 +370,7 @@ impl Sender {
             return;
         };
         let key = cx.own_key(id);
-        let told = flow.left_out().filter_map(|node| {
+        let notices = flow.left_out().filter_map(|node| {
             let session = cx.links.get(node)?.session.as_ref()?;
             let number = session.stream(StreamName::Bulk).last_number();
             let incarnation = session.peer_epoch;
@@ -382,7 +380,7 @@ impl Sender {
                 number,
             })
         });
-        self.eviction_notices.add(id, told.collect());
+        self.eviction_notices.add(id, notices.collect());
         cx.links.forget_flow(key);
         let upto = flow.next() - 1;
         if flow.settled() < upto {
@@ -419,7 +417,7 @@ impl Sender {
             let out = &self.flows[&flow];
             let registration = out.any_registration_of(node);
             let stays = cx.group.own_role(&out.role).map(|held| held.registration) == registration;
-            let out = self.flows.get_mut(&flow).expect("it is on its way");
+            let out = self.flows.get_mut(&flow).expect("it is in flight");
             let large = out.large.as_mut().expect("it is a large payload");
             if registration.is_none() || stays || std::mem::replace(&mut large.ended_locally, true)
             {

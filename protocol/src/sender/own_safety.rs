@@ -6,7 +6,7 @@ use crate::api::FlowId;
 use crate::sender::{FlowOut, OwnBatch};
 use crate::wire::FlowKey;
 use crate::wire::batch::{Batch, Note};
-use crate::wire::digest::{Claim, Forwarded};
+use crate::wire::digest::{Claim, ForwardedClaim};
 
 impl FlowOut {
     /// The position up to which no message awaits local delivery; `u64::MAX` if none does.
@@ -44,7 +44,7 @@ impl FlowOut {
     }
 
     /// Releases the retained batches that no member needs: every member has taken them, and they are safe.
-    pub(crate) fn release_retained(&mut self) {
+    pub(super) fn release_retained(&mut self) {
         let waiting = self.safety.as_ref().and_then(|own| own.safety.first());
         let safe = waiting.map_or(u64::MAX, |first| first - 1);
         self.retained.raise_stability(self.settled.min(safe));
@@ -66,11 +66,11 @@ impl FlowOut {
             let OwnBatch {
                 first,
                 last,
-                registration: meant,
+                registration: addressed,
                 batch,
             } = own.waiting.pop_front()?;
-            if registration == Some(meant) {
-                own.untaken.push_back((first, last, meant));
+            if registration == Some(addressed) {
+                own.untaken.push_back((first, last, addressed));
                 return Some((first, last, batch));
             }
         }
@@ -154,9 +154,9 @@ impl FlowOut {
     }
 
     /// Records claims that a member forwarded on behalf of others.
-    pub(crate) fn on_forwarded_claims(&mut self, heard: &[Forwarded]) {
+    pub(crate) fn on_forwarded_claims(&mut self, claims: &[ForwardedClaim]) {
         if let Some(own) = &mut self.safety {
-            own.safety.on_forwarded_claims(heard);
+            own.safety.on_forwarded_claims(claims);
         }
     }
 
@@ -338,10 +338,10 @@ mod tests {
         flow.push(1, 1);
         flow.on_arrived(Time::ZERO, (node(1), EPOCH), 2);
         let own = flow.safety.as_ref().expect("two are to hold it");
-        let heard = own.safety.forwarded_claims(true);
-        let heard = heard.iter().find(|heard| heard.node == node(1));
+        let claims = own.safety.forwarded_claims(true);
+        let claims = claims.iter().find(|claims| claims.node == node(1));
         assert_eq!(
-            heard.map(|heard| (heard.held, heard.claim)),
+            claims.map(|claims| (claims.held, claims.claim)),
             Some((2, FIRST))
         );
     }

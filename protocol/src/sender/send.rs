@@ -1,25 +1,18 @@
 //! The send path: numbering batches, queueing them for the members, and reporting the outcome to the program.
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, Time};
+use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
-use crate::api::Accepted;
-use crate::api::error::MulticastError;
-use crate::api::error::OpenFlowError;
-use crate::api::mode::Mode;
-use crate::api::mode::SlowMembers;
-use crate::api::{Delivery, Event, FlowId, LargeEnd, Origin, Seq, Ticket, TicketKind};
+use crate::api::error::{MulticastError, OpenFlowError};
+use crate::api::mode::{Mode, SlowMembers};
+use crate::api::{Accepted, Delivery, Event, FlowId, LargeEnd, Origin, Seq, Ticket, TicketKind};
 use crate::canary::planted;
-use crate::context::Context;
-use crate::context::Notice;
+use crate::context::{Context, Notice};
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::repair::spread::{self, Audience};
-use crate::sender::FLOWS_OUT_MAX;
-use crate::sender::{FlowOut, Holder, LostMember, Sender};
-use crate::wire::DataHead;
-use crate::wire::Dep;
+use crate::sender::{FLOWS_OUT_MAX, FlowOut, Holder, LostMember, Sender};
 use crate::wire::batch::{Batch, Note};
-use rolecast_membership::RoleName;
+use crate::wire::{DataHead, Dep};
 
 /// The members to which a batch is sent directly.
 struct Targets {
@@ -49,9 +42,7 @@ impl Sender {
             false => Ok(()),
         }
     }
-}
 
-impl Sender {
     /// Numbers a batch and queues it in the members' sessions; the flow must be open and have room.
     pub(crate) fn spread(
         &mut self,
@@ -253,8 +244,8 @@ impl Sender {
     pub(super) fn window_of(&self, cx: &Context, id: FlowId) -> usize {
         let members = self.flows.get(&id).into_iter();
         let members = members.flat_map(|flow| flow.members());
-        let told = members.filter_map(|(node, _)| cx.links.get(node)?.window_bytes);
-        let window = told.chain([cx.limits.flow_window_bytes]).min();
+        let windows = members.filter_map(|(node, _)| cx.links.get(node)?.window_bytes);
+        let window = windows.chain([cx.limits.flow_window_bytes]).min();
         let window = window.expect("there is one at least");
         let keeps_last = self.flows.get(&id).is_some_and(FlowOut::keeps_last);
         match planted!(LagsTooSoon) && keeps_last {
@@ -392,8 +383,8 @@ impl Sender {
         if flow.large.is_some() {
             // Holders that joined after the payload's announcement do not know of it.
             holders.retain(|holder| {
-                let meant = flow.has_member(holder.node, holder.epoch, holder.registration);
-                meant || flow.is_evicted(holder)
+                let addressed = flow.has_member(holder.node, holder.epoch, holder.registration);
+                addressed || flow.is_evicted(holder)
             });
         }
         let mut lost = flow.set_holders(&holders);

@@ -27,9 +27,6 @@ pub(crate) struct Eviction {
     pub(crate) kept: KeptLast,
 }
 
-/// The minimum delay before an eviction, even if the configured one is zero: time must pass between two evictions.
-const EVICTION_DELAY_MIN: Duration = Duration::from_millis(1);
-
 impl FlowOut {
     /// Sets the policy for members that keep the window full.
     pub(super) fn set_slow_policy(&mut self, slow: SlowMembers) {
@@ -42,7 +39,7 @@ impl FlowOut {
     }
 
     /// How long the window may stay full before members are evicted; `None` if there is no such deadline.
-    pub(crate) fn eviction_delay(&self) -> Option<Duration> {
+    pub(super) fn eviction_delay(&self) -> Option<Duration> {
         match self.eviction.slow {
             SlowMembers::Evict { after } => Some(after.max(EVICTION_DELAY_MIN)),
             SlowMembers::Wait | SlowMembers::KeepLast => None,
@@ -327,9 +324,6 @@ impl FlowOut {
     }
 }
 
-/// How long the sender waits for a final acknowledgement before it assumes that the link or route is broken.
-const FINAL_ACK_WITHIN: Duration = Duration::from_secs(1);
-
 impl FlowOut {
     /// Starts to wait for the final acknowledgement of a member that has just left the set, if its incarnation is still alive.
     /// Returns whether the flow waits.
@@ -392,3 +386,8 @@ impl FlowOut {
         acknowledged
     }
 }
+
+/// The minimum delay before an eviction, even if the configured one is zero: time must pass between two evictions.
+const EVICTION_DELAY_MIN: Duration = Duration::from_millis(1);
+/// How long the sender waits for a final acknowledgement before it assumes that the link or route is broken.
+const FINAL_ACK_WITHIN: Duration = Duration::from_secs(1);

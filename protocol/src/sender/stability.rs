@@ -12,9 +12,8 @@ use crate::canary::planted;
 use crate::context::Context;
 use crate::repair::spread;
 use crate::repair::timer::CLOSE_AFTER;
-use crate::sender::FlowOut;
-use crate::sender::Sender;
 use crate::sender::progress::Holder;
+use crate::sender::{FlowOut, Sender};
 use crate::wire::digest::FlowDigest;
 use crate::wire::{FlowKey, SEQ_MAX};
 
@@ -27,7 +26,7 @@ pub(crate) struct Advertised {
     version: u32,
     /// The watermark that the members were last told.
     stability: u64,
-    /// Whether the flow has a deadline in `Sender::closings`.
+    /// Whether the flow has a deadline in `Sender::watermark_timers`.
     is_scheduled: bool,
 }
 
@@ -92,7 +91,7 @@ impl FlowOut {
         self.advertised.stability
     }
 
-    /// Records whether the flow has a deadline in `Sender::closings`; returns whether that changed.
+    /// Records whether the flow has a deadline in `Sender::watermark_timers`; returns whether that changed.
     fn set_watermark_scheduled(&mut self, is_scheduled: bool) -> bool {
         std::mem::replace(&mut self.advertised.is_scheduled, is_scheduled) != is_scheduled
     }

@@ -21,7 +21,7 @@ pub(crate) struct Net {
     pub(crate) now: Time,
     /// By the place where they run, which is the last number of their address.
     pub(crate) engines: BTreeMap<u8, Engine>,
-    /// Whose key the engine at a place has: as a rule the one with the place's number.
+    /// Which key the engine at a place has: usually the one with the place's number.
     keys: BTreeMap<u8, u8>,
     /// The far end of each link.
     pub(crate) links: BTreeMap<LinkId, (u8, LinkId)>,
@@ -37,9 +37,9 @@ pub(crate) struct Net {
     pub(crate) mute: BTreeSet<u8>,
     /// How long each bulk frame takes that one node sends another, one after the other.
     pub(crate) slow: BTreeMap<(u8, u8), Duration>,
-    /// How long each data frame is on its way from one node to another, or each one of control, if not as long as all others.
+    /// The latency of data or control frames from one node to another, where it differs from the default.
     pub(crate) late: BTreeMap<(u8, u8, StreamKind), Duration>,
-    /// Until when the bulk frames take that are on such a way.
+    /// Until when each slow link is busy with bulk frames.
     busy: BTreeMap<(u8, u8), Time>,
     /// Inboxes whose application takes nothing.
     pub(crate) stopped: BTreeMap<(u8, InboxId), Vec<Ticket>>,
@@ -57,7 +57,7 @@ pub(crate) struct Net {
     pub(crate) lines: String,
 }
 
-/// What happens at its time.
+/// A scheduled event.
 pub(crate) enum Due {
     Input(u8, Input),
     Connect(u8, u8),
@@ -65,7 +65,7 @@ pub(crate) enum Due {
 }
 
 impl Net {
-    /// No engines, and room enough for each that is started.
+    /// An empty network, with generous limits for the engines that are started.
     pub(crate) fn new() -> Self {
         Net {
             window_bytes: 4 << 20,
@@ -106,7 +106,7 @@ impl Net {
         self.drain(node);
     }
 
-    /// Ends a node without a word, and its links with it.
+    /// Crashes a node, which also ends its links.
     pub(crate) fn crash(&mut self, node: u8) {
         self.engines.remove(&node);
         self.break_links(|a, b| a == node || b == node);
@@ -119,7 +119,7 @@ impl Net {
         self.due.insert(self.last_event, due);
     }
 
-    /// Runs for so long.
+    /// Runs for the given time.
     pub(crate) fn run(&mut self, duration: Duration) {
         let end = self.now + duration;
         loop {
@@ -151,7 +151,7 @@ impl Net {
             Due::Input(node, input) => self.input(node, input),
             Due::Connect(a, b) => self.connect(a, b),
             Due::Frame(link, stream_kind, bytes) => {
-                // The link may have broken while the frame was on the way.
+                // The link may have broken while the frame was in flight.
                 let Some(&(to, far)) = self.links.get(&link) else {
                     return;
                 };
@@ -214,7 +214,7 @@ impl Net {
         );
     }
 
-    /// How long it takes until a frame that a node sends is there.
+    /// The latency of a frame that a node sends.
     fn takes(&mut self, node: u8, link: LinkId, stream_kind: StreamKind) -> Duration {
         let to = self.links.get(&link).map(|&(to, _)| to);
         if let Some(late) = to.and_then(|to| self.late.get(&(node, to, stream_kind))) {
@@ -321,7 +321,7 @@ impl Net {
                     self.show_event(node, &event);
                     if matches!(event, Event::Membership(event) if matches!(*event, MembershipEvent::Superseded(_)))
                     {
-                        // The driver stops a node whose key another one lives with.
+                        // The driver stops a node that another one with the same key has superseded.
                         self.crash(node);
                     }
                 }
@@ -340,5 +340,5 @@ fn addr(node: u8) -> SocketAddr {
 
 /// How long the transport waits for an answer to a dial.
 const SILENCE: Duration = Duration::from_secs(5);
-/// How long everything is on its way.
+/// The default latency.
 pub(crate) const LATENCY: Duration = Duration::from_millis(1);

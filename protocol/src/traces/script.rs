@@ -45,7 +45,7 @@ impl<'a> Words<'a> {
         Duration::from_millis(self.number(index))
     }
 
-    /// A role, which `@` narrows to a site.
+    /// A role, which `@` scopes to a site.
     fn role(&self, index: usize) -> RoleName {
         let (name, site) = match self.0[index].split_once('@') {
             Some((name, site)) => (name, Some(site.to_owned())),
@@ -65,6 +65,7 @@ impl<'a> Words<'a> {
 }
 
 impl Net {
+    /// Runs a line of a script. The commands that control the network and time are handled here.
     pub(crate) fn command(&mut self, line: &str) {
         let words = Words(line.split_whitespace().collect());
         match words.text(0) {
@@ -110,13 +111,20 @@ impl Net {
                 self.run(words.millis(1));
                 self.lines.clear();
             }
-            "hold" => self.hold(&words),
-            "drop" => self.drop_role(&words),
             "dials" => {
                 let (from, to) = (words.node(1), words.node(2));
                 let dials = self.dials.remove(&(from, to)).unwrap_or_default();
                 writeln!(self.lines, "{from} dialled {to} {dials} times").expect("a string");
             }
+            _ => self.node_command(&words),
+        }
+    }
+
+    /// Runs a command that changes a node or its inboxes.
+    fn node_command(&mut self, words: &Words<'_>) {
+        match words.text(0) {
+            "hold" => self.hold(words),
+            "drop" => self.drop_role(words),
             "retire" => {
                 self.act(words.node(1), Engine::drain);
                 self.drain(words.node(1));
@@ -138,23 +146,30 @@ impl Net {
                     self.at(Duration::ZERO, Due::Input(words.node(1), consumed));
                 }
             }
-            "evicting" => self.multicast_evicting(&words, Dissemination::default()),
-            "eager-evicting" => self.multicast_evicting(&words, Dissemination::Eager),
-            "keep-last" => self.multicast_keep_last(&words),
-            "eager" => self.multicast(&words, Dissemination::Eager),
-            "digest" => self.multicast(&words, Dissemination::Digest),
+            _ => self.multicast_command(words),
+        }
+    }
+
+    /// Runs a command that multicasts.
+    fn multicast_command(&mut self, words: &Words<'_>) {
+        match words.text(0) {
+            "evicting" => self.multicast_evicting(words, Dissemination::default()),
+            "eager-evicting" => self.multicast_evicting(words, Dissemination::Eager),
+            "keep-last" => self.multicast_keep_last(words),
+            "eager" => self.multicast(words, Dissemination::Eager),
+            "digest" => self.multicast(words, Dissemination::Digest),
             "gossip" => {
                 let fanout = words.number(1) as u8;
                 let rest = Words(words.0[1..].to_vec());
                 self.multicast(&rest, Dissemination::Gossip { fanout });
             }
-            "best-effort" => self.multicast(&words, Dissemination::BestEffort),
+            "best-effort" => self.multicast(words, Dissemination::BestEffort),
             "causal" => {
                 let mode = Mode {
                     order: Order::Causal,
                     ..Mode::default()
                 };
-                self.multicast(&words, mode);
+                self.multicast(words, mode);
             }
             "safe" => {
                 let k_safe = words.number(1) as u8;
@@ -165,8 +180,15 @@ impl Net {
                 let rest = Words(words.0[1..].to_vec());
                 self.multicast(&rest, mode);
             }
+            _ => self.large_or_call_command(words),
+        }
+    }
+
+    /// Runs a command for a large payload or a call, or one that forges a frame.
+    fn large_or_call_command(&mut self, words: &Words<'_>) {
+        match words.text(0) {
             "large" => {
-                let flow = self.flow(&words, Dissemination::Digest);
+                let flow = self.flow(words, Dissemination::Digest);
                 let length = (words.0.len() > 3).then(|| words.number(3));
                 self.large(words.node(1), flow, length);
             }
@@ -180,23 +202,23 @@ impl Net {
                 self.large(rest.node(1), flow, None);
             }
             "large-evicting" => {
-                let flow = self.evicting(&words, Dissemination::default());
+                let flow = self.evicting(words, Dissemination::default());
                 self.large(words.node(2), flow, None);
             }
-            "chunk" => self.chunk(&words),
-            "end" => self.end_large(&words),
-            "ask" => self.call(&words, CallKind::Request),
-            "tell" => self.call(&words, CallKind::OneWay),
-            "tell-near" => self.tell_near(&words),
-            "ask-all" => self.ask_all(&words),
-            "reply" => self.reply(&words, Ok(words.payload(3))),
-            "refuse" => self.reply(&words, Err(Refusal::Dropped)),
+            "chunk" => self.chunk(words),
+            "end" => self.end_large(words),
+            "ask" => self.call(words, CallKind::Request),
+            "tell" => self.call(words, CallKind::OneWay),
+            "tell-near" => self.tell_near(words),
+            "ask-all" => self.ask_all(words),
+            "reply" => self.reply(words, Ok(words.payload(3))),
+            "refuse" => self.reply(words, Err(Refusal::Dropped)),
             "cancel" => {
                 let call = CallId(words.number(2));
                 self.act(words.node(1), |engine, now| engine.cancel(now, call));
                 self.drain(words.node(1));
             }
-            "frame" => self.forge(&words),
+            "frame" => self.forge(words),
             other => panic!("no such command: {other}"),
         }
     }
@@ -266,13 +288,13 @@ impl Net {
         self.drain(node);
     }
 
-    /// Sends over a flow that goes on without members that are too slow.
+    /// Sends over a flow that evicts slow members.
     fn multicast_evicting(&mut self, words: &Words<'_>, spread: Dissemination) {
         let flow = self.evicting(words, spread);
         self.send(words.node(2), flow, batch(&words.0[4..]));
     }
 
-    /// A flow that goes on without members that are too slow.
+    /// A flow that evicts slow members.
     fn evicting(&mut self, words: &Words<'_>, spread: Dissemination) -> FlowId {
         let slow = SlowMembers::Evict {
             after: words.millis(1),
@@ -299,7 +321,7 @@ impl Net {
         self.send(node, flow.expect("few flows"), batch);
     }
 
-    /// Begins a large payload, which is the one that later lines speak of.
+    /// Begins a large payload, to which later lines refer.
     fn large(&mut self, node: u8, flow: FlowId, length: Option<u64>) {
         let opened = self.act(node, |engine, now| engine.open_large(now, flow, length));
         match opened {

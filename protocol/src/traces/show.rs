@@ -1,4 +1,4 @@
-//! What engines say, as the lines of a golden.
+//! The outputs of engines, as the lines of a golden.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -76,62 +76,7 @@ impl Net {
                 let text = String::from_utf8_lossy(&chunk).into_owned();
                 (format!("{node} gets a chunk: {text}"), Some(ticket))
             }
-            Delivery::LargeEnd { end, .. } => {
-                (format!("{node} sees a large payload end: {end:?}"), None)
-            }
-            Delivery::Unannounced { .. } => {
-                let line = format!("{node} will not hear of a large payload");
-                (line, None)
-            }
-            Delivery::Gap(Gap::Range {
-                origin,
-                first,
-                last,
-                ..
-            }) => {
-                let from = name(origin.node);
-                let line = format!(
-                    "{node} misses {from}@{} #{}..{}",
-                    origin.epoch, first.0, last.0
-                );
-                (line, None)
-            }
-            Delivery::Started(Started {
-                origin,
-                first,
-                replayed,
-                ..
-            }) => {
-                let from = name(origin.node);
-                let past = match replayed {
-                    0 => String::new(),
-                    replayed => format!(", {replayed} of them of the past"),
-                };
-                let line = format!(
-                    "{node} gets {from}@{} from #{} on{past}",
-                    origin.epoch, first.0
-                );
-                (line, None)
-            }
-            Delivery::Lagged(Lagged {
-                origin,
-                first,
-                last,
-                reason,
-                ..
-            }) => {
-                let from = name(origin.node);
-                let by = match reason {
-                    LagReason::Evicted => "",
-                    LagReason::Superseded => ", superseded",
-                };
-                let line = format!(
-                    "{node} lags behind {from}@{} by #{}..{}{by}",
-                    origin.epoch, first.0, last.0
-                );
-                (line, None)
-            }
-            Delivery::Gap(Gap::DeclaredDown { .. }) => (format!("{node} was declared down"), None),
+            notice => (notice_text(node, notice), None),
         };
         self.lines += &line;
         self.lines.push('\n');
@@ -146,7 +91,7 @@ impl Net {
         let line = match event {
             Event::Membership(event) => match **event {
                 MembershipEvent::Superseded(by) => {
-                    format!("{node} gives way to {}@{}", name(by.id), by.epoch)
+                    format!("{node} is superseded by {}@{}", name(by.id), by.epoch)
                 }
                 MembershipEvent::Renewed(me) => format!("{node} goes on as @{}", me.epoch),
                 _ => return,
@@ -162,53 +107,14 @@ impl Net {
                     from.unwrap_or_default()
                 )
             }
-            Event::Settled { upto, .. } => format!("{node} is settled up to #{}", upto.0),
-            Event::Stable { upto, .. } => format!("{node} has stable up to #{}", upto.0),
-            Event::Unstable { first, upto, .. } => {
-                format!("{node} gives up #{}..{}", first.0, upto.0)
-            }
-            Event::Lost {
-                node: lost,
-                after,
-                upto,
-                ..
-            } => {
-                let lost = name(*lost);
-                format!("{node} lost {lost} after #{} of #{}", after.0, upto.0)
-            }
-            Event::Evicted {
-                node: evicted,
-                after,
-                upto,
-                ..
-            } => {
-                let evicted = name(*evicted);
-                format!("{node} evicts {evicted} after #{} of #{}", after.0, upto.0)
-            }
-            Event::Lags {
-                node: slow,
-                after,
-                upto,
-                ..
-            } => {
-                let slow = name(*slow);
-                format!(
-                    "{node} leaves {slow} behind after #{} of #{}",
-                    after.0, upto.0
-                )
-            }
-            Event::Superseded {
-                node: slow,
-                first,
-                last,
-                ..
-            } => {
-                let slow = name(*slow);
-                format!("{node} leaves #{}..{} out for {slow}", first.0, last.0)
-            }
-            Event::Readmitted {
-                node: back, start, ..
-            } => format!("{node} takes {} back from #{} on", name(*back), start.0),
+            Event::Settled { .. }
+            | Event::Stable { .. }
+            | Event::Unstable { .. }
+            | Event::Lost { .. }
+            | Event::Evicted { .. }
+            | Event::Lags { .. }
+            | Event::Superseded { .. }
+            | Event::Readmitted { .. } => progress_text(node, event),
             Event::LargeRefused { node: by, .. } => {
                 format!("{node} hears that {} refuses a large payload", name(*by))
             }
@@ -261,7 +167,7 @@ impl Net {
                     pull_text(&gone.pull),
                     match gone.why {
                         GoneReason::NotKept => "not kept",
-                        GoneReason::NotAddressed => "not meant",
+                        GoneReason::NotAddressed => "not addressed",
                         GoneReason::LeftOut => "left out",
                     }
                 ),
@@ -361,6 +267,119 @@ impl Net {
     }
 }
 
+/// The line for a delivery that has no payload and no ticket.
+fn notice_text(node: u8, delivery: Delivery) -> String {
+    match delivery {
+        Delivery::LargeEnd { end, .. } => {
+            format!("{node} sees a large payload end: {end:?}")
+        }
+        Delivery::Unannounced { .. } => {
+            format!("{node} will not hear of a large payload")
+        }
+        Delivery::Gap(Gap::Range {
+            origin,
+            first,
+            last,
+            ..
+        }) => {
+            let from = name(origin.node);
+            format!(
+                "{node} misses {from}@{} #{}..{}",
+                origin.epoch, first.0, last.0
+            )
+        }
+        Delivery::Started(Started {
+            origin,
+            first,
+            replayed,
+            ..
+        }) => {
+            let from = name(origin.node);
+            let past = match replayed {
+                0 => String::new(),
+                replayed => format!(", {replayed} of them of the past"),
+            };
+            format!(
+                "{node} gets {from}@{} from #{} on{past}",
+                origin.epoch, first.0
+            )
+        }
+        Delivery::Lagged(Lagged {
+            origin,
+            first,
+            last,
+            reason,
+            ..
+        }) => {
+            let from = name(origin.node);
+            let by = match reason {
+                LagReason::Evicted => "",
+                LagReason::Superseded => ", superseded",
+            };
+            format!(
+                "{node} lags behind {from}@{} by #{}..{}{by}",
+                origin.epoch, first.0, last.0
+            )
+        }
+        Delivery::Gap(Gap::DeclaredDown { .. }) => format!("{node} was declared down"),
+        _ => unreachable!("`show_delivery` shows those with a ticket"),
+    }
+}
+
+/// The line for an event about the progress of a flow or of its members.
+fn progress_text(node: u8, event: &Event) -> String {
+    match event {
+        Event::Settled { upto, .. } => format!("{node} is settled up to #{}", upto.0),
+        Event::Stable { upto, .. } => format!("{node} has stable up to #{}", upto.0),
+        Event::Unstable { first, upto, .. } => {
+            format!("{node} gives up #{}..{}", first.0, upto.0)
+        }
+        Event::Lost {
+            node: lost,
+            after,
+            upto,
+            ..
+        } => {
+            let lost = name(*lost);
+            format!("{node} lost {lost} after #{} of #{}", after.0, upto.0)
+        }
+        Event::Evicted {
+            node: evicted,
+            after,
+            upto,
+            ..
+        } => {
+            let evicted = name(*evicted);
+            format!("{node} evicts {evicted} after #{} of #{}", after.0, upto.0)
+        }
+        Event::Lags {
+            node: slow,
+            after,
+            upto,
+            ..
+        } => {
+            let slow = name(*slow);
+            format!(
+                "{node} leaves {slow} behind after #{} of #{}",
+                after.0, upto.0
+            )
+        }
+        Event::Superseded {
+            node: slow,
+            first,
+            last,
+            ..
+        } => {
+            let slow = name(*slow);
+            format!("{node} leaves #{}..{} out for {slow}", first.0, last.0)
+        }
+        Event::Readmitted {
+            node: back, start, ..
+        } => format!("{node} takes {} back from #{} on", name(*back), start.0),
+        _ => unreachable!("`show_event` shows the other events"),
+    }
+}
+
 /// How many frames of data were received, and of bulk, if there were any.
 fn streams([data, bulk]: [u64; 2]) -> String {
     match bulk {
@@ -374,7 +393,7 @@ fn name(id: NodeId) -> u8 {
     id.as_bytes()[0]
 }
 
-/// A member with its life and the first message that is meant for it, and what it is undelivered of the origin's former lives.
+/// A member with its epoch, the first message addressed to it, and its undelivered ranges.
 fn member_text(member: &DestMember) -> String {
     let DestMember {
         node, epoch, start, ..
@@ -435,6 +454,10 @@ fn pull_text(pull: &Pull) -> String {
         last,
         lacks_set,
     } = pull;
-    let too = if *lacks_set { " and who is meant" } else { "" };
+    let too = if *lacks_set {
+        " and the destination set"
+    } else {
+        ""
+    };
     format!("{} #{first}..{last}{too}", name(key.origin))
 }

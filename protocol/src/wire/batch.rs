@@ -69,15 +69,6 @@ pub struct Messages {
 
 /// A payload of at least this size is not copied into a shared batch, but travels in a batch of its own.
 pub const SINGLE_BYTES_MIN: usize = 16 << 10;
-/// The call number that marks a note; no call has it.
-const NOTE: CallId = CallId(0);
-/// Two varints of at most ten bytes each.
-const PREFIX_BYTES_MAX: usize = 20;
-/// The memory that a batch needs in addition to its messages; an empty message in a batch of its own was measured at 170 bytes in an inbox.
-pub(crate) const BATCH_OVERHEAD_BYTES: usize = 192;
-/// The maximum number of requests in a batch.
-/// The limit exists because every request is answered, if only with a refusal.
-const REQUESTS_MAX: usize = 65_536;
 /// A batch is full when it has this many bytes.
 pub const BATCH_BYTES_FULL: usize = 64 << 10;
 
@@ -113,13 +104,13 @@ impl Batch {
 
     /// A batch of one note.
     pub(crate) fn note(note: Note) -> Self {
-        let said = postcard::to_extend(&note, Vec::new()).expect("a note always encodes");
-        let prefix = Prefix::new(said.len(), Some(NOTE));
+        let encoded = postcard::to_extend(&note, Vec::new()).expect("a note always encodes");
+        let prefix = Prefix::new(encoded.len(), Some(NOTE));
         Batch {
             count: 1,
             has_requests: false,
             head: Bytes::copy_from_slice(prefix.as_slice()),
-            body: said.into(),
+            body: encoded.into(),
             note: Some(note),
             keys: None,
         }
@@ -406,6 +397,16 @@ fn take_varint(rest: &mut &[u8]) -> Option<u64> {
     }
     None
 }
+
+/// The call number that marks a note; no call has it.
+const NOTE: CallId = CallId(0);
+/// Two varints of at most ten bytes each.
+const PREFIX_BYTES_MAX: usize = 20;
+/// The memory that a batch needs in addition to its messages; an empty message in a batch of its own was measured at 170 bytes in an inbox.
+pub(crate) const BATCH_OVERHEAD_BYTES: usize = 192;
+/// The maximum number of requests in a batch.
+/// The limit exists because every request is answered, if only with a refusal.
+const REQUESTS_MAX: usize = 65_536;
 
 #[cfg(test)]
 mod tests {

@@ -25,7 +25,7 @@ pub(crate) struct FlowDigest {
     /// In a k-safe flow, the member's claim about which messages are safe.
     pub(crate) claim: Option<Claim>,
     /// The claims of other members, forwarded for peers that cannot hear them directly; empty as long as the flow makes progress.
-    pub(crate) forwarded_claims: Vec<Forwarded>,
+    pub(crate) forwarded_claims: Vec<ForwardedClaim>,
 }
 
 /// A member's claim about the messages from `from` up to the last one that it has.
@@ -41,7 +41,7 @@ pub(crate) struct Claim {
 
 /// A member's claim, forwarded by another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Forwarded {
+pub(crate) struct ForwardedClaim {
     pub(crate) node: NodeId,
     pub(crate) epoch: Epoch,
     /// How far the member holds the flow.
@@ -106,7 +106,9 @@ impl FlowDigest {
 
     /// Whether the digest has invalid sequence numbers or too many entries.
     pub(crate) fn is_impossible(&self) -> bool {
-        let heard = |heard: &Forwarded| heard.held > SEQ_MAX || heard.claim.is_impossible();
+        let forwarded = |forwarded: &ForwardedClaim| {
+            forwarded.held > SEQ_MAX || forwarded.claim.is_impossible()
+        };
         let mut before = self.upto;
         let follows = |span: &Span| {
             let follows = span.first > before && span.last >= span.first;
@@ -119,7 +121,7 @@ impl FlowDigest {
             || self.aged > self.upto
             || self.claim.is_some_and(|claim| claim.is_impossible())
             || self.forwarded_claims.len() > FORWARDED_MAX
-            || self.forwarded_claims.iter().any(heard)
+            || self.forwarded_claims.iter().any(forwarded)
     }
 
     /// Whether the digest asks for an answer: its sender retains messages and may be waiting for what others know.
@@ -205,12 +207,6 @@ impl Span {
     }
 }
 
-/// The maximum number of SACK ranges in one flow's digest.
-pub(crate) const SACK_RANGES_MAX: usize = 8;
-
-/// The maximum number of forwarded claims in one flow's digest.
-pub(crate) const FORWARDED_MAX: usize = 256;
-
 /// Splits the digests for one peer into parts that each fit into a frame.
 pub(crate) fn in_frames(
     digests: &[(NodeId, FlowDigest)],
@@ -226,5 +222,9 @@ pub(crate) fn in_frames(
     })
 }
 
+/// The maximum number of SACK ranges in one flow's digest.
+pub(crate) const SACK_RANGES_MAX: usize = 8;
+/// The maximum number of forwarded claims in one flow's digest.
+pub(crate) const FORWARDED_MAX: usize = 256;
 /// The maximum total weight of the digests in one frame, which amounts to a few hundred kilobytes.
 pub(crate) const WEIGHT_MAX: usize = 4_096;

@@ -13,7 +13,7 @@ use crate::wire::{
 /// Describes a frame in its `Debug` form, for traces and diagrams; the text is not for parsing.
 #[must_use]
 pub fn explain(stream_kind: StreamKind, frame: &Bytes) -> String {
-    let said = match stream_kind {
+    let explained = match stream_kind {
         StreamKind::Control => decode_control(frame).map(|control| match control {
             Control::Membership(bytes) => format!("Membership({} bytes)", bytes.len()),
             other => format!("{other:?}"),
@@ -25,7 +25,7 @@ pub fn explain(stream_kind: StreamKind, frame: &Bytes) -> String {
             })
         }
     };
-    said.unwrap_or_else(|| format!("{} bytes that nobody understands", frame.len()))
+    explained.unwrap_or_else(|| format!("{} undecodable bytes", frame.len()))
 }
 
 /// Whether a frame, whose bytes are `head` followed by `body`, carries session traffic rather than the background traffic of an idle mesh.
@@ -130,15 +130,15 @@ mod tests {
             first: 17,
             generation: 2,
         };
-        let said = explain(StreamKind::Data, &encode_head(&head));
+        let explained = explain(StreamKind::Data, &encode_head(&head));
         assert_eq!(
-            said,
+            explained,
             "Resume { from: Epoch(3), to: Epoch(4), first: 17, generation: 2 }"
         );
         let garbage = Bytes::from_static(&[0xff; 9]);
         assert_eq!(
             explain(StreamKind::Control, &garbage),
-            "9 bytes that nobody understands"
+            "9 undecodable bytes"
         );
     }
 
@@ -173,16 +173,20 @@ mod tests {
             epoch: Epoch(4),
         };
         let brings = Some((origin, FlowId(5), (Seq(11), Seq(13))));
-        let said = |me, stream_kind, frame: &Bytes| {
+        let explained = |me, stream_kind, frame: &Bytes| {
             messages_for(NodeId::from_bytes([me; 32]), stream_kind, frame)
         };
-        assert_eq!(said(2, StreamKind::Data, &batch), brings);
-        assert_eq!(said(2, StreamKind::Control, &batch), None);
+        assert_eq!(explained(2, StreamKind::Data, &batch), brings);
+        assert_eq!(explained(2, StreamKind::Control, &batch), None);
         let relayed: Bytes = [over.clone(), batch].concat().into();
-        assert_eq!(said(3, StreamKind::Data, &relayed), brings);
-        assert_eq!(said(2, StreamKind::Data, &relayed), None, "it passes it on");
+        assert_eq!(explained(3, StreamKind::Data, &relayed), brings);
+        assert_eq!(
+            explained(2, StreamKind::Data, &relayed),
+            None,
+            "it passes it on"
+        );
         let nested: Bytes = [over, relayed].concat().into();
-        assert_eq!(said(3, StreamKind::Data, &nested), None);
+        assert_eq!(explained(3, StreamKind::Data, &nested), None);
     }
 
     #[test]

@@ -10,11 +10,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::StreamKind;
 use crate::wire::{RELAY_TAG, bounded_vec, data_tag};
 
-/// The maximum number of links in a route, with three relaying nodes: enough for any shortest path among five nodes.
-pub(crate) const HOPS_MAX: usize = 4;
-/// The maximum number of nodes in a route, both ends included.
-pub(crate) const ROUTE_MAX: usize = HOPS_MAX + 1;
-
 /// The head of a relayed frame: its route, its position on the route, and the kind of content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RelayHead {
@@ -176,6 +171,10 @@ impl RelayHead {
     }
 }
 
+/// The maximum number of links in a route, with three relaying nodes: enough for any shortest path among five nodes.
+pub(crate) const HOPS_MAX: usize = 4;
+/// The maximum number of nodes in a route, both ends included.
+pub(crate) const ROUTE_MAX: usize = HOPS_MAX + 1;
 /// The maximum size of a datagram.
 const DATAGRAM_BYTES_MAX: usize = 1_200;
 

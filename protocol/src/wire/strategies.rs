@@ -10,7 +10,7 @@ use crate::api::mode::{Dissemination, Mode, Order};
 use crate::api::{FlowId, Refusal, StreamKind};
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, LargeHead, Undelivered};
-use crate::wire::digest::{Claim, FlowDigest, Forwarded, Gone, GoneReason, Pull, Span};
+use crate::wire::digest::{Claim, FlowDigest, ForwardedClaim, Gone, GoneReason, Pull, Span};
 use crate::wire::relay::{Failed, ROUTE_MAX, RelayHead, Relayed, RouteFrame, RouteStream};
 use crate::wire::{
     Acks, Control, DataHead, Dep, FlowAck, FlowKey, Hello, WireAnswer, encode_control, encode_head,
@@ -258,15 +258,17 @@ fn claim() -> impl Strategy<Value = Option<Claim>> {
     proptest::option::of(claim)
 }
 
-fn heard() -> impl Strategy<Value = Vec<Forwarded>> {
-    let heard =
-        (node(), epoch(), number(), claim()).prop_map(|(node, epoch, held, claim)| Forwarded {
-            node,
-            epoch,
-            held,
-            claim: claim.unwrap_or_default(),
+fn forwarded_claims() -> impl Strategy<Value = Vec<ForwardedClaim>> {
+    let forwarded_claims =
+        (node(), epoch(), number(), claim()).prop_map(|(node, epoch, held, claim)| {
+            ForwardedClaim {
+                node,
+                epoch,
+                held,
+                claim: claim.unwrap_or_default(),
+            }
         });
-    proptest::collection::vec(heard, 0..3)
+    proptest::collection::vec(forwarded_claims, 0..3)
 }
 
 /// A frame on the control stream, except those of the membership layer.
@@ -293,8 +295,8 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
     let numbers = (number(), number(), number());
     let span = (number(), number()).prop_map(|(first, last)| Span { first, last });
     let beyond = proptest::collection::vec(span, 0..3);
-    let digest = (key(), 0u32..4, numbers, beyond, claim(), heard()).prop_map(
-        |(key, version, (upto, aged, stability), beyond, claim, heard)| FlowDigest {
+    let digest = (key(), 0u32..4, numbers, beyond, claim(), forwarded_claims()).prop_map(
+        |(key, version, (upto, aged, stability), beyond, claim, forwarded_claims)| FlowDigest {
             key,
             version,
             upto,
@@ -302,7 +304,7 @@ pub(crate) fn control() -> impl Strategy<Value = Control<'static>> {
             sack_ranges: beyond,
             stability,
             claim,
-            forwarded_claims: heard,
+            forwarded_claims,
         },
     );
     let why = prop_oneof![
