@@ -107,6 +107,14 @@ pub enum StartError {
         /// What is wrong with that.
         problem: &'static str,
     },
+    /// No daemon answers at this socket, or it refuses this process.
+    #[error("this process cannot attach at {}: {problem}", socket.display())]
+    Attach {
+        /// The daemon's socket.
+        socket: PathBuf,
+        /// What is wrong, as the end of a sentence.
+        problem: String,
+    },
     /// The site, host, service or labels exceed a limit.
     #[error(transparent)]
     Record(#[from] RecordError),

@@ -6,12 +6,15 @@
 //! | --- | --- |
 //! | `builder.rs` | the settings of a node |
 //! | `start.rs` | from a builder to a running node, optionally on its own thread |
+//! | `attach.rs` | joining through the daemon of this machine |
 //! | `state_dir.rs` | the key and the epoch on disk |
 //! | `own_address.rs` | the addresses to listen at and to advertise |
 //! | `seeds.rs`, `resolve.rs` | the seeds, and resolving their names |
 //! | `joining.rs` | why a node has not joined its mesh |
 //! | `describe.rs` | changing the site, host, service and labels of a running node |
 
+#[cfg(unix)]
+mod attach;
 pub(crate) mod builder;
 pub(crate) mod describe;
 pub(crate) mod joining;

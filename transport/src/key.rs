@@ -70,6 +70,15 @@ impl NodeKey {
         Ok(NodeKey { pkcs8 })
     }
 
+    /// The Ed25519 public key.
+    #[must_use]
+    pub fn public_key(&self) -> [u8; 32] {
+        let pair = self.pair();
+        pair.public_key_raw()
+            .try_into()
+            .expect("an Ed25519 key has 32 bytes")
+    }
+
     /// The private key, in the form that TLS and certificate making take.
     pub(crate) fn der(&self) -> PrivatePkcs8KeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.pkcs8.clone())

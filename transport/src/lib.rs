@@ -9,6 +9,7 @@
 //!
 //! Time comes from tokio's clock, entropy from one module, and nothing depends on hash order, so that the simulator can run whole nodes, QUIC and TLS included, on sockets in memory.
 
+pub mod attach;
 mod config;
 mod counters;
 mod dials;
@@ -54,4 +55,4 @@ pub use link::{CloseCode, Link, LinkStats};
 pub use qlog::Qlog;
 pub use secret::{MeshSecret, ParseSecretError};
 pub use shared::Tasks;
-pub use trust::{Trust, TrustError};
+pub use trust::{Authority, Trust, TrustError};

@@ -3,18 +3,21 @@
 //! Resumption would let a peer in without showing its certificate again, expired or not; links are long-lived, so it would save little.
 //! Certificates are checked against the machine's wall clock, since that is the clock that they are written for.
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
+use rustls::client::{ResolvesClientCert, Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::ring::cipher_suite::{
     TLS13_AES_128_GCM_SHA256, TLS13_AES_256_GCM_SHA384, TLS13_CHACHA20_POLY1305_SHA256,
 };
 use rustls::crypto::{CryptoProvider, ring, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{
+    ClientHello, NoServerSessionStorage, ParsedCertificate, ResolvesServerCert,
+    WebPkiClientVerifier,
+};
 use rustls::sign::CertifiedKey;
 use rustls::{
     CertificateError, DigitallySignedStruct, Error, InconsistentKeys, RootCertStore,
@@ -35,8 +38,7 @@ pub(crate) fn client_config(trust: &Trust, alpn: &[u8]) -> Result<QuicClientConf
         .map_err(|why| why.to_string())?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(NodeVerifier::new(trust)))
-        .with_client_auth_cert(trust.chain().to_vec(), trust.key().clone_key())
-        .map_err(|why| why.to_string())?;
+        .with_client_cert_resolver(trust.presented());
     config.alpn_protocols = vec![alpn.to_vec()];
     config.resumption = Resumption::disabled();
     QuicClientConfig::try_from(config).map_err(|why| why.to_string())
@@ -48,8 +50,7 @@ pub(crate) fn server_config(trust: &Trust, alpn: &[u8]) -> Result<QuicServerConf
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|why| why.to_string())?
         .with_client_cert_verifier(client_verifier(trust)?)
-        .with_single_cert(trust.chain().to_vec(), trust.key().clone_key())
-        .map_err(|why| why.to_string())?;
+        .with_cert_resolver(trust.presented());
     config.alpn_protocols = vec![alpn.to_vec()];
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -57,12 +58,12 @@ pub(crate) fn server_config(trust: &Trust, alpn: &[u8]) -> Result<QuicServerConf
 }
 
 /// Whether the key is the one in the chain's first certificate.
-pub(crate) fn check_key(
+pub(crate) fn certified_key(
     chain: &[CertificateDer<'static>],
     key: &PrivateKeyDer<'static>,
-) -> Result<(), TrustError> {
+) -> Result<CertifiedKey, TrustError> {
     match CertifiedKey::from_der(chain.to_vec(), key.clone_key(), &provider()) {
-        Ok(_) => Ok(()),
+        Ok(certified) => Ok(certified),
         Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => Err(TrustError::KeyMismatch),
         Err(why) => Err(TrustError::Unusable {
             what: "the private key",
@@ -218,5 +219,39 @@ impl ServerCertVerifier for NodeVerifier {
         self.provider
             .signature_verification_algorithms
             .supported_schemes()
+    }
+}
+
+/// The certificate that this node presents, as client and as server. It can be replaced while the node runs.
+#[derive(Debug)]
+pub(crate) struct Presented(RwLock<Arc<CertifiedKey>>);
+
+impl Presented {
+    pub(crate) fn new(key: CertifiedKey) -> Self {
+        Presented(RwLock::new(Arc::new(key)))
+    }
+
+    pub(crate) fn replace(&self, with: &Presented) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = with.current();
+    }
+
+    fn current(&self) -> Arc<CertifiedKey> {
+        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl ResolvesServerCert for Presented {
+    fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+}
+
+impl ResolvesClientCert for Presented {
+    fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        Some(self.current())
+    }
+
+    fn has_certs(&self) -> bool {
+        true
     }
 }

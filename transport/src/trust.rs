@@ -6,11 +6,13 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use data_encoding::HEXLOWER;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType, SerialNumber, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
+    date_time_ymd,
 };
 use ring::{digest, hkdf};
 use rolecast_membership::NodeId;
@@ -18,6 +20,7 @@ use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
+use crate::attach::Admission;
 use crate::key::NodeKey;
 use crate::secret::MeshSecret;
 use crate::tls;
@@ -32,6 +35,8 @@ struct Inner {
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     roots: Arc<RootCertStore>,
+    /// What handshakes present: `chain` and `key`, until a certificate is renewed.
+    presented: Arc<tls::Presented>,
 }
 
 /// Why keys or certificates cannot be used.
@@ -107,6 +112,41 @@ impl Trust {
         }
     }
 
+    /// Trust that the daemon of this machine has given to a key.
+    ///
+    /// # Errors
+    /// The certificates are malformed, or not for this key.
+    pub fn from_admission(admission: &Admission, key: &NodeKey) -> Result<Self, TrustError> {
+        let mut roots = RootCertStore::empty();
+        let added = roots.add(admission.ca.clone().into());
+        added.map_err(|why| TrustError::Unusable {
+            what: "the daemon's CA certificate",
+            why: why.to_string(),
+        })?;
+        Trust::assemble(
+            vec![admission.certificate.clone().into()],
+            key.der().into(),
+            roots,
+        )
+    }
+
+    /// Presents a later certificate for the same key in all further handshakes; open links stay.
+    ///
+    /// # Errors
+    /// The certificate is for another key or of another mesh; the former one stays in use.
+    pub fn renew(&self, admission: &Admission) -> Result<(), TrustError> {
+        let chain = vec![admission.certificate.clone().into()];
+        let roots = RootCertStore::clone(self.roots());
+        let renewed = Trust::assemble(chain, self.key().clone_key(), roots)?;
+        tls::check_own_chain(&renewed, UnixTime::now())?;
+        self.0.presented.replace(&renewed.0.presented);
+        Ok(())
+    }
+
+    pub(crate) fn presented(&self) -> Arc<tls::Presented> {
+        Arc::clone(&self.0.presented)
+    }
+
     /// Puts the parts together; does not ask whether the roots vouch for the chain.
     pub(crate) fn assemble(
         chain: Vec<CertificateDer<'static>>,
@@ -118,12 +158,13 @@ impl Trust {
             what: "the certificate",
             why,
         })?;
-        tls::check_key(&chain, &key)?;
+        let presented = Arc::new(tls::Presented::new(tls::certified_key(&chain, &key)?));
         Ok(Trust(Arc::new(Inner {
             node_id,
             chain,
             key,
             roots: Arc::new(roots),
+            presented,
         })))
     }
 
@@ -232,14 +273,15 @@ fn damaged(what: &'static str) -> TrustError {
 }
 
 /// The CA of a mesh.
-pub(crate) struct Authority {
+pub struct Authority {
     certificate: Certificate,
     issuer: Issuer<'static, KeyPair>,
 }
 
 impl Authority {
     /// The CA that follows from this secret.
-    pub(crate) fn derive(secret: &MeshSecret) -> Self {
+    #[must_use]
+    pub fn derive(secret: &MeshSecret) -> Self {
         let pair = NodeKey::from_seed(&ca_seed(secret)).pair();
         let fingerprint = digest::digest(&digest::SHA256, pair.public_key_raw());
         let mut params = validity(CertificateParams::default());
@@ -269,7 +311,32 @@ impl Authority {
 
     /// A certificate for the node with this key.
     pub(crate) fn issue(&self, key: &NodeKey) -> CertificateDer<'static> {
+        self.sign(&key.pair(), validity(CertificateParams::default()))
+    }
+
+    /// Signs a certificate that ends at `until` for the key of an attached process; also returns the process's node id.
+    #[must_use]
+    pub fn admit(&self, key: [u8; 32], until: SystemTime) -> (NodeId, Admission) {
         let mut params = validity(CertificateParams::default());
+        params.not_after = until.into();
+        let certificate = self.sign(&PublicKey(key), params);
+        let id = node_id_of(&certificate).expect("a certificate made here can be read here");
+        let (ca, certificate) = (self.certificate().to_vec(), certificate.to_vec());
+        (
+            id,
+            Admission {
+                ca,
+                certificate,
+                ..Admission::default()
+            },
+        )
+    }
+
+    fn sign(
+        &self,
+        key: &impl PublicKeyData,
+        mut params: CertificateParams,
+    ) -> CertificateDer<'static> {
         params
             .distinguished_name
             .push(DnType::CommonName, "rolecast node");
@@ -282,10 +349,29 @@ impl Authority {
             ExtendedKeyUsagePurpose::ServerAuth,
         ];
         params
-            .signed_by(&key.pair(), &self.issuer)
+            .signed_by(key, &self.issuer)
             .expect("fixed parameters and an Ed25519 key always make a certificate")
             .der()
             .clone()
+    }
+}
+
+impl fmt::Debug for Authority {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Authority(hidden)")
+    }
+}
+
+/// The Ed25519 key of another process.
+struct PublicKey([u8; 32]);
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &rcgen::PKCS_ED25519
     }
 }
 

@@ -74,6 +74,8 @@ pub(crate) struct Shared {
     tasks: OnceLock<Place>,
     /// The jobs that wait for workers.
     pub(crate) backlogs: Backlogs,
+    /// The unique roles that the program has claimed, for the daemon to which the node is attached.
+    pub(crate) claims: tokio::sync::watch::Sender<Vec<RoleName>>,
 }
 
 /// Where tasks are started.
@@ -153,6 +155,7 @@ impl Shared {
             me: Weak::clone(me),
             tasks: OnceLock::new(),
             backlogs: Backlogs::default(),
+            claims: tokio::sync::watch::Sender::default(),
         })
     }
 

@@ -149,12 +149,15 @@ pub(crate) async fn claim(
     let closed = || RegisterError::Closed(shared.closed_reason());
     shared.agent().send(wish).map_err(|_| closed())?;
     match claimed.await {
-        Ok(true) => Ok(UniqueRole {
-            shared: Arc::clone(shared),
-            role: role.base(),
-            claimed: role,
-            events,
-        }),
+        Ok(true) => {
+            shared.claims.send_modify(|claims| claims.push(role.base()));
+            Ok(UniqueRole {
+                shared: Arc::clone(shared),
+                role: role.base(),
+                claimed: role,
+                events,
+            })
+        }
         Ok(false) => Err(RegisterError::Held {
             role: role.to_string(),
         }),
@@ -299,6 +302,11 @@ impl Stream for UniqueRole {
 
 impl Drop for UniqueRole {
     fn drop(&mut self) {
+        self.shared.claims.send_modify(|claims| {
+            if let Some(own) = claims.iter().position(|role| *role == self.role) {
+                claims.swap_remove(own);
+            }
+        });
         // A closed node has given everything up.
         let _ = self.shared.agent().send(Wish::Release {
             role: self.claimed.clone(),

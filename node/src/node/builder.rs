@@ -367,7 +367,7 @@ impl NodeBuilder {
     /// # Errors
     /// [`StartError`] says what is wrong and what to do; nothing was sent.
     pub async fn start(self) -> Result<Node, StartError> {
-        let seedless = self.seeds.is_empty();
+        let seedless = self.seeds.is_empty() && !matches!(self.trust, TrustSource::Daemon(_));
         let node = match self.own_thread && !self.surroundings.are_simulated() {
             true => start_apart(self).await?,
             false => start(self).await?,
@@ -569,6 +569,10 @@ impl IntoSeeds<OneSeed> for SocketAddr {
 #[derive(Debug)]
 pub(crate) enum TrustSource {
     None,
+    /// The socket of the daemon that signs a certificate.
+    Daemon(PathBuf),
+    /// What the daemon has signed.
+    Attached(rolecast_transport::Trust),
     Secret(Result<MeshSecret, ParseSecretError>),
     Pem {
         ca: String,
@@ -759,4 +763,4 @@ impl NodeBuilder {
 /// assert_eq!(listen, "0.0.0.0:7400");
 /// ```
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:7400";
-const DEFAULT_PORT: u16 = 7400;
+pub(super) const DEFAULT_PORT: u16 = 7400;

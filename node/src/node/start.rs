@@ -19,6 +19,8 @@ use tracing::subscriber::NoSubscriber;
 use tracing::{Instrument as _, dispatcher};
 
 use super::Node;
+#[cfg(unix)]
+use super::attach::Attachment;
 use super::builder::{NodeBuilder, TrustSource};
 use super::own_address::OwnAddress;
 use super::seeds::Seeds;
@@ -28,6 +30,7 @@ use crate::driver::{Driver, Network};
 use crate::electors::{Agent, SeatNumber, serve};
 use crate::error::StartError;
 use crate::runtime::clock::{Clock, deadline_in};
+use crate::runtime::surroundings::Surroundings;
 
 /// Starts what the builder describes.
 ///
@@ -36,14 +39,9 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> 
     let elector = elector_seat(&builder)?;
     let surroundings = std::mem::take(&mut builder.surroundings);
     builder.limits = builder.limits.workable();
-    let resolver = surroundings.resolver.clone();
-    let mut seeds = Seeds::parse(&builder.seeds, resolver.clone())?;
-    let deadline = deadline_in(NAMES_PATIENCE);
-    let seeds_known = async {
-        seeds.look_up(deadline, NAMES_GRACE, |_| ()).await;
-        Ok(())
-    };
-    let (own, ()) = tokio::try_join!(OwnAddress::look_up(&resolver, &builder), seeds_known)?;
+    #[cfg(unix)]
+    let attachment = attach(&mut builder, &surroundings).await?;
+    let (own, mut seeds) = look_up_names(&builder, &surroundings).await?;
     let listen = own.listen(&seeds);
     let source = std::mem::replace(&mut builder.trust, TrustSource::None);
     let state_dir = surroundings.state_dir(builder.state_dir.clone());
@@ -94,12 +92,54 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> 
     Driver::new(Arc::clone(&shared), engine, clock, network, state).spawn();
     tokio::spawn(seeds.follow(Arc::clone(&shared), seed));
     let span = tracing::error_span!("node", %id);
-    let agent = Agent::new(&shared, wishes).run();
-    tasks.spawn(agent.instrument(span.clone()));
+    tasks.spawn(Agent::new(&shared, wishes).run().instrument(span.clone()));
+    #[cfg(unix)]
+    if let Some(attachment) = attachment {
+        tokio::spawn(
+            attachment
+                .keep(Arc::clone(&shared))
+                .instrument(span.clone()),
+        );
+    }
     if let Some(number) = elector {
         tasks.spawn(serve(Arc::clone(&shared), number, seed).instrument(span));
     }
     Ok(Node::new(shared))
+}
+
+/// Attaches to the daemon, if the builder says so.
+#[cfg(unix)]
+async fn attach(
+    builder: &mut NodeBuilder,
+    surroundings: &Surroundings,
+) -> Result<Option<Attachment>, StartError> {
+    let TrustSource::Daemon(socket) = &builder.trust else {
+        return Ok(None);
+    };
+    let socket = socket.clone();
+    let key = match surroundings.state_dir(builder.state_dir.clone()) {
+        Some(dir) => beside_the_runtime(move || StateDir::open(dir)?.key()).await?,
+        None => surroundings.key(),
+    };
+    let attachment = Attachment::open(socket, key, builder).await?;
+    builder.trust = TrustSource::Attached(attachment.trust());
+    Ok(Some(attachment))
+}
+
+/// Looks up the node's own address and the seeds, side by side.
+async fn look_up_names(
+    builder: &NodeBuilder,
+    surroundings: &Surroundings,
+) -> Result<(OwnAddress, Seeds), StartError> {
+    let resolver = &surroundings.resolver;
+    let mut seeds = Seeds::parse(&builder.seeds, resolver.clone())?;
+    let deadline = deadline_in(NAMES_PATIENCE);
+    let seeds_known = async {
+        seeds.look_up(deadline, NAMES_GRACE, |_| ()).await;
+        Ok(())
+    };
+    let (own, ()) = tokio::try_join!(OwnAddress::look_up(resolver, builder), seeds_known)?;
+    Ok((own, seeds))
 }
 
 /// The node's checked seat, if the node is an elector.
@@ -145,7 +185,8 @@ fn trust(
     fresh: &NodeKey,
 ) -> Result<Trust, StartError> {
     match source {
-        TrustSource::None => Err(StartError::NoTrust),
+        TrustSource::None | TrustSource::Daemon(_) => Err(StartError::NoTrust),
+        TrustSource::Attached(trust) => Ok(trust.clone()),
         TrustSource::Secret(secret) => {
             let secret = secret.as_ref().map_err(Clone::clone)?;
             let key = state.map_or_else(|| Ok(fresh.clone()), StateDir::key)?;

@@ -314,3 +314,42 @@ TXPg13Gq27tnARa2tVyhF/YrpUYXOa4wBQYDK2VwA0EAnwsKgE4Qo1UDRO2UocW+
 XTNFRKpu0hJ8z8ESKH6++rnhCvhWC6wtMSqGru9vkLY8m7SHK//0zXnShV0zMK90
 BA==
 -----END CERTIFICATE-----";
+
+#[tokio::test]
+async fn an_attached_process_is_refused_when_its_certificate_has_ended_and_gets_in_with_a_renewed_one()
+ {
+    let authority = crate::Authority::derive(&MeshSecret::from_bytes([42; 32]));
+    let (key, now, hour) = (
+        NodeKey::generate(),
+        std::time::SystemTime::now(),
+        std::time::Duration::from_secs(3_600),
+    );
+    let (id, ended) = authority.admit(key.public_key(), now - hour);
+    let trust = Trust::from_admission(&ended, &key).unwrap();
+    let (mut attached, mut member) = (Node::with_trust(trust.clone()), Node::start());
+    assert_eq!(attached.id(), id);
+    member.dial(&attached);
+    member.until(failed).await;
+
+    let of_another_mesh = crate::Authority::derive(&MeshSecret::generate());
+    assert!(
+        trust
+            .renew(&of_another_mesh.admit(key.public_key(), now + hour).1)
+            .is_err()
+    );
+    assert!(
+        trust
+            .renew(
+                &authority
+                    .admit(NodeKey::generate().public_key(), now + hour)
+                    .1
+            )
+            .is_err()
+    );
+    trust
+        .renew(&authority.admit(key.public_key(), now + hour).1)
+        .unwrap();
+    attached.dial(&member);
+    attached.link_up().await;
+    member.link_up().await;
+}

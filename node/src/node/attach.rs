@@ -1,0 +1,264 @@
+//! Joining the mesh through the daemon of this machine, without secret, seed or port.
+//!
+//! The node keeps its connection to the daemon's socket.
+//! Over it, it renews its certificate, reports the unique roles that it waits for, and is told when to leave.
+//! The node does not depend on that connection: if the daemon restarts, the node attaches again with the same key.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use rolecast_membership::Profile;
+use rolecast_transport::attach::{self, Admission, ToDaemon, ToProcess};
+use rolecast_transport::{NodeKey, Trust};
+use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::time::{interval, sleep, timeout};
+
+use super::Node;
+use super::builder::{DEFAULT_PORT, Listen, NodeBuilder, TrustSource};
+use crate::driver::command::Command;
+use crate::driver::shared::Shared;
+use crate::error::{ClosedReason, StartError};
+
+impl Node {
+    /// Joins the mesh through the `rolecast node` of this machine, which hands out all that a node needs.
+    ///
+    /// The daemon's socket is named by `ROLECAST_ATTACH`, which the daemon sets for its programs, or is at its usual place.
+    /// When the daemon replaces or stops the program, the node [shuts down](Node::shutdown): its inboxes end, and the program should exit.
+    ///
+    /// Cancel safe: dropped, it starts no node.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() {
+    /// use rolecast::Node;
+    ///
+    /// match Node::attach().await {
+    ///     Ok(node) => println!("{} is in the mesh", node.id()),
+    ///     Err(error) => println!("{error}"),
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`StartError::Attach`] if no daemon answers, or if it refuses this process.
+    pub async fn attach() -> Result<Node, StartError> {
+        let socket = attach::find_socket().unwrap_or_else(|| attach::SYSTEM_SOCKET.into());
+        Node::builder().attach_to(socket).start().await
+    }
+}
+
+impl NodeBuilder {
+    /// Joins the mesh through the daemon at this socket, instead of with a secret or certificates: [`Node::attach`] with settings.
+    ///
+    /// The daemon provides seeds and the profile, and the address, site, host and service unless they are set here.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() {
+    /// use rolecast::{Node, StartError};
+    ///
+    /// let started = Node::builder().attach_to("/nowhere/host.sock").label("rack", "7").start().await;
+    /// assert!(matches!(started, Err(StartError::Attach { .. })));
+    /// # }
+    /// ```
+    pub fn attach_to(self, socket: impl Into<PathBuf>) -> Self {
+        NodeBuilder {
+            trust: TrustSource::Daemon(socket.into()),
+            ..self
+        }
+    }
+}
+
+/// A node's place at its daemon.
+pub(super) struct Attachment {
+    socket: PathBuf,
+    key: NodeKey,
+    trust: Trust,
+    connection: Connection,
+}
+
+struct Connection {
+    stream: BufReader<UnixStream>,
+    line: Vec<u8>,
+}
+
+impl Attachment {
+    /// Gets a certificate for the key, and completes the builder with what the daemon says.
+    pub(super) async fn open(
+        socket: PathBuf,
+        key: NodeKey,
+        builder: &mut NodeBuilder,
+    ) -> Result<Self, StartError> {
+        let attached = timeout(ANSWER_WITHIN, Connection::attach(&socket, &key)).await;
+        let attached = attached.unwrap_or_else(|_| Err("the daemon does not answer".to_owned()));
+        let (connection, admission) = attached.map_err(|problem| StartError::Attach {
+            socket: socket.clone(),
+            problem,
+        })?;
+        let trust = Trust::from_admission(&admission, &key)?;
+        complete(builder, admission);
+        Ok(Attachment {
+            socket,
+            key,
+            trust,
+            connection,
+        })
+    }
+
+    pub(super) fn trust(&self) -> Trust {
+        self.trust.clone()
+    }
+
+    /// Stays attached until the node is closed. The end of the connection tells the daemon that the node has left.
+    pub(super) async fn keep(mut self, shared: Arc<Shared>) {
+        let mut closed = shared.watch_closed();
+        let attached = async {
+            loop {
+                let Err(error) = self.serve(&shared).await;
+                tracing::info!(%error, "the daemon is gone: the node goes on, and attaches again when it is back");
+                self.reconnect().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            _ = closed.wait_for(|closed| *closed) => {}
+            () = attached => {}
+        }
+    }
+
+    async fn serve(&mut self, shared: &Shared) -> io::Result<std::convert::Infallible> {
+        let mut claims = shared.claims.subscribe();
+        claims.mark_changed();
+        let mut renewal = interval(RENEW_EVERY);
+        renewal.reset();
+        loop {
+            let message = tokio::select! {
+                biased;
+                message = self.connection.next() => message?,
+                _ = claims.changed() => {
+                    let roles = claims.borrow_and_update().iter().map(ToString::to_string).collect();
+                    self.connection.send(&ToDaemon::Claims(roles)).await?;
+                    continue;
+                }
+                _ = renewal.tick() => {
+                    let key = self.key.public_key();
+                    self.connection.send(&ToDaemon::Attach { key }).await?;
+                    continue;
+                }
+            };
+            match message {
+                ToProcess::Admitted(admission) => self.renew(&admission),
+                ToProcess::Refused(why) => return Err(io::Error::other(why)),
+                ToProcess::Leave(patience) => {
+                    let reason = ClosedReason::Shutdown;
+                    // A closed node has left already.
+                    let _ = shared.submit(Command::Shutdown { reason, patience });
+                }
+                ToProcess::Control(_) => {}
+            }
+        }
+    }
+
+    async fn reconnect(&mut self) {
+        loop {
+            sleep(RETRY_AFTER).await;
+            let attached =
+                timeout(ANSWER_WITHIN, Connection::attach(&self.socket, &self.key)).await;
+            if let Ok(Ok((connection, admission))) = attached {
+                self.connection = connection;
+                return self.renew(&admission);
+            }
+        }
+    }
+
+    fn renew(&self, admission: &Admission) {
+        if let Err(error) = self.trust.renew(admission) {
+            tracing::warn!(%error, "the daemon's certificate cannot be used: restart this program if the mesh secret has changed");
+        }
+    }
+}
+
+impl Connection {
+    /// An error is the end of a sentence.
+    async fn attach(socket: &Path, key: &NodeKey) -> Result<(Self, Admission), String> {
+        let stream = UnixStream::connect(socket).await.map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
+                "no daemon runs there; start `rolecast node --config FILE` with `attach` or a program in the file".to_owned()
+            }
+            _ => error.to_string(),
+        })?;
+        let mut connection = Connection {
+            stream: BufReader::new(stream),
+            line: Vec::new(),
+        };
+        let key = key.public_key();
+        // A daemon that refuses says why and closes, so its answer counts even if this fails.
+        let _ = connection.send(&ToDaemon::Attach { key }).await;
+        loop {
+            match connection.next().await.map_err(|error| error.to_string())? {
+                ToProcess::Admitted(admission) => return Ok((connection, *admission)),
+                ToProcess::Refused(why) => return Err(why),
+                ToProcess::Leave(_) | ToProcess::Control(_) => {}
+            }
+        }
+    }
+
+    async fn send(&mut self, message: &ToDaemon) -> io::Result<()> {
+        self.stream.write_all(message.encode().as_bytes()).await
+    }
+
+    /// Cancel safe.
+    async fn next(&mut self) -> io::Result<ToProcess> {
+        loop {
+            let line = attach::read_line(&mut self.stream, &mut self.line, LINE_BYTES_MAX).await?;
+            let line =
+                line.ok_or_else(|| io::Error::other("the daemon has closed the connection"))?;
+            if let Some(message) = ToProcess::decode(&line) {
+                return Ok(message);
+            }
+        }
+    }
+}
+
+/// Fills in what the program has left open.
+fn complete(builder: &mut NodeBuilder, admission: Admission) {
+    builder.seeds.extend(admission.seeds);
+    // The usual port is the daemon's.
+    if matches!(
+        builder.listen,
+        Listen::Everywhere {
+            port: 0 | DEFAULT_PORT
+        }
+    ) {
+        builder.listen = Listen::At(admission.listen);
+    }
+    for (own, daemons) in [
+        (&mut builder.site, admission.site),
+        (&mut builder.host, admission.host),
+    ] {
+        if own.is_empty() {
+            *own = daemons;
+        }
+    }
+    if builder.service.name.is_empty() {
+        builder.service.name = admission.service;
+        builder.service.instance = admission.instance;
+    }
+    builder.profile = match admission.profile.as_str() {
+        "lan" => Profile::Lan,
+        "wan" => Profile::Wan,
+        "local" => Profile::Local,
+        "fast" => Profile::Fast,
+        _ => builder.profile,
+    };
+}
+
+const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// The pause between two attempts to reach a daemon that is gone.
+const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// A certificate is valid for a day, so the daemon may be away for 23 hours.
+const RENEW_EVERY: Duration = Duration::from_secs(3_600);
+const LINE_BYTES_MAX: usize = 64 << 10;

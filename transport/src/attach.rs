@@ -1,0 +1,263 @@
+//! What a process and the daemon of its machine say to each other over the daemon's Unix socket.
+//!
+//! The process sends its public key, and gets a certificate and the way into the mesh; the mesh secret stays with the daemon.
+//!
+//! A message is one line: a verb, then `key=value` fields, with tabs between them.
+//! Programs and daemons are upgraded apart from each other, so both skip verbs and fields that they do not know.
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use data_encoding::HEXLOWER;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
+
+/// What a process says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ToDaemon {
+    /// It wants a certificate for this Ed25519 key; it asks again before the certificate expires.
+    Attach {
+        /// The public key.
+        key: [u8; 32],
+    },
+    /// It has claimed these unique roles, whether or not it owns them.
+    Claims(Vec<String>),
+    /// It is a command such as `rolecast programs`, with this request in JSON.
+    Control(String),
+}
+
+/// What the daemon says.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ToProcess {
+    /// The answer to `Attach`.
+    Admitted(Box<Admission>),
+    /// Why the process is not served, as a sentence.
+    Refused(String),
+    /// The node is to finish what it has taken within this time, and to leave the mesh.
+    Leave(Duration),
+    /// The answer to `Control`, in JSON.
+    Control(String),
+}
+
+/// What a process needs to join the mesh.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Admission {
+    /// The certificate of the mesh's authority, in DER.
+    pub ca: Vec<u8>,
+    /// The certificate for the process's key, in DER.
+    pub certificate: Vec<u8>,
+    /// The daemon's address, then its seeds.
+    pub seeds: Vec<String>,
+    /// Where the process listens.
+    pub listen: String,
+    /// The daemon's site.
+    pub site: String,
+    /// The daemon's host.
+    pub host: String,
+    /// The program's name, if the daemon has started the process.
+    pub service: String,
+    /// The number of the program's instance.
+    pub instance: u32,
+    /// The failure detection of the mesh: `lan`, `wan`, `local` or `fast`.
+    pub profile: String,
+}
+
+/// The environment variable that names the daemon's socket.
+pub const SOCKET_VARIABLE: &str = "ROLECAST_ATTACH";
+
+/// The socket of a daemon that runs as root.
+pub const SYSTEM_SOCKET: &str = "/run/rolecast/host.sock";
+
+/// The socket of a daemon that runs as the user of this session.
+#[must_use]
+pub fn user_socket() -> Option<PathBuf> {
+    let runtime = std::env::var_os("XDG_RUNTIME_DIR").filter(|dir| !dir.is_empty())?;
+    Some(PathBuf::from(runtime).join("rolecast/host.sock"))
+}
+
+/// The socket that the environment names, or else the first of the usual ones that exists. An empty name means none.
+#[must_use]
+pub fn find_socket() -> Option<PathBuf> {
+    if let Some(named) = std::env::var_os(SOCKET_VARIABLE) {
+        return (!named.is_empty()).then(|| named.into());
+    }
+    let mut usual = user_socket().into_iter().chain([SYSTEM_SOCKET.into()]);
+    usual.find(|path| path.exists())
+}
+
+/// Reads one line into `line`, which keeps what a cancelled call has read; `None` at the end of the stream.
+///
+/// # Errors
+/// The stream broke, or the line is longer than `bytes_max` or no UTF-8.
+pub async fn read_line(
+    stream: &mut (impl AsyncBufRead + Unpin),
+    line: &mut Vec<u8>,
+    bytes_max: usize,
+) -> io::Result<Option<String>> {
+    let room = bytes_max.saturating_sub(line.len());
+    stream.take(room as u64).read_until(b'\n', line).await?;
+    if line.pop_if(|last| *last == b'\n').is_some() {
+        let text = String::from_utf8(std::mem::take(line));
+        return text
+            .map(Some)
+            .map_err(|_| io::ErrorKind::InvalidData.into());
+    }
+    match line.len() < bytes_max {
+        true => Ok(None),
+        false => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a line is too long",
+        )),
+    }
+}
+
+impl ToDaemon {
+    /// The message as a line, with its end.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        match self {
+            ToDaemon::Attach { key } => encode("attach", [("key", HEXLOWER.encode(key))]),
+            ToDaemon::Claims(roles) => encode("claims", roles.iter().map(|r| ("role", r.clone()))),
+            ToDaemon::Control(json) => encode("control", [("json", json.clone())]),
+        }
+    }
+
+    /// `None` if the line is no message that this version knows.
+    #[must_use]
+    pub fn decode(line: &str) -> Option<Self> {
+        let fields = Fields(line);
+        match fields.verb() {
+            "attach" => Some(ToDaemon::Attach {
+                key: fields.bytes("key")?.try_into().ok()?,
+            }),
+            "claims" => Some(ToDaemon::Claims(fields.all("role").collect())),
+            "control" => fields.one("json").map(ToDaemon::Control),
+            _ => None,
+        }
+    }
+}
+
+impl ToProcess {
+    /// The message as a line, with its end.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        match self {
+            ToProcess::Admitted(admission) => {
+                let fields = [
+                    ("ca", HEXLOWER.encode(&admission.ca)),
+                    ("certificate", HEXLOWER.encode(&admission.certificate)),
+                    ("listen", admission.listen.clone()),
+                    ("site", admission.site.clone()),
+                    ("host", admission.host.clone()),
+                    ("service", admission.service.clone()),
+                    ("instance", admission.instance.to_string()),
+                    ("profile", admission.profile.clone()),
+                ];
+                let seeds = admission.seeds.iter().map(|seed| ("seed", seed.clone()));
+                encode("admitted", fields.into_iter().chain(seeds))
+            }
+            ToProcess::Refused(why) => encode("refused", [("why", why.clone())]),
+            ToProcess::Leave(within) => encode("leave", [("ms", within.as_millis().to_string())]),
+            ToProcess::Control(json) => encode("control", [("json", json.clone())]),
+        }
+    }
+
+    /// `None` if the line is no message that this version knows.
+    #[must_use]
+    pub fn decode(line: &str) -> Option<Self> {
+        let fields = Fields(line);
+        match fields.verb() {
+            "admitted" => Some(ToProcess::Admitted(Box::new(Admission {
+                ca: fields.bytes("ca")?,
+                certificate: fields.bytes("certificate")?,
+                seeds: fields.all("seed").collect(),
+                listen: fields.one("listen")?,
+                site: fields.one("site")?,
+                host: fields.one("host")?,
+                service: fields.one("service")?,
+                instance: fields.one("instance")?.parse().ok()?,
+                profile: fields.one("profile")?,
+            }))),
+            "refused" => fields.one("why").map(ToProcess::Refused),
+            "leave" => Some(ToProcess::Leave(Duration::from_millis(
+                fields.one("ms")?.parse().ok()?,
+            ))),
+            "control" => fields.one("json").map(ToProcess::Control),
+            _ => None,
+        }
+    }
+}
+
+fn encode(verb: &str, fields: impl IntoIterator<Item = (&'static str, String)>) -> String {
+    let mut line = verb.to_owned();
+    for (key, value) in fields {
+        let value = value
+            .replace('%', "%25")
+            .replace('\t', "%09")
+            .replace('\n', "%0A");
+        line.extend(["\t", key, "=", &value]);
+    }
+    line + "\n"
+}
+
+struct Fields<'a>(&'a str);
+
+impl Fields<'_> {
+    fn verb(&self) -> &str {
+        self.0.split('\t').next().unwrap_or_default()
+    }
+
+    fn all(&self, key: &str) -> impl Iterator<Item = String> {
+        let fields = self.0.split('\t').skip(1);
+        let values = fields.filter_map(move |field| field.strip_prefix(key)?.strip_prefix('='));
+        values.map(|value| {
+            value
+                .replace("%0A", "\n")
+                .replace("%09", "\t")
+                .replace("%25", "%")
+        })
+    }
+
+    fn one(&self, key: &str) -> Option<String> {
+        self.all(key).next()
+    }
+
+    fn bytes(&self, key: &str) -> Option<Vec<u8>> {
+        HEXLOWER.decode(self.one(key)?.as_bytes()).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn any_text_stays_one_field(site in "[a-z%09A25=\t\n]*", host in ".*") {
+            let message = ToProcess::Admitted(Box::new(Admission { site, host, ..Admission::default() }));
+            let line = message.encode();
+            prop_assert_eq!(line.matches('\n').count(), 1);
+            prop_assert_eq!(ToProcess::decode(line.strip_suffix('\n').unwrap()), Some(message));
+        }
+    }
+
+    #[test]
+    fn what_a_later_version_adds_is_skipped() {
+        let leave = ToProcess::Leave(Duration::from_secs(2));
+        assert_eq!(
+            ToProcess::decode("leave\tmsgs=1\tms=2000\twhy=deploy"),
+            Some(leave)
+        );
+        assert_eq!(ToProcess::decode("pause\tms=2000"), None);
+    }
+
+    #[tokio::test]
+    async fn a_line_beyond_the_limit_is_refused() {
+        let (mut stream, mut line) = (&b"abc\nabcdef\n"[..], Vec::new());
+        let first = read_line(&mut stream, &mut line, 4).await.unwrap();
+        assert_eq!(first.as_deref(), Some("abc"));
+        assert!(read_line(&mut stream, &mut line, 4).await.is_err());
+    }
+}
