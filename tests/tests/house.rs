@@ -124,7 +124,11 @@ fn crates_depend_on_each_other_one_way() {
             ],
         ),
         ("rolecast-gateway", &["rolecast"]),
-        ("rolecast-cli", &["rolecast", "rolecast-gateway"]),
+        ("rolecast-host", &["rolecast", "rolecast-transport"]),
+        (
+            "rolecast-cli",
+            &["rolecast", "rolecast-gateway", "rolecast-host"],
+        ),
         (
             "rolecast-sim",
             &[

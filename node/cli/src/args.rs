@@ -8,6 +8,8 @@ use crate::electors::ElectorsArgs;
 use crate::listen::ListenArgs;
 use crate::members::MembersArgs;
 use crate::node::NodeArgs;
+use crate::program_logs::LogsArgs;
+use crate::programs::{DaemonOptions, DeployArgs, ProgramArgs, ProgramsArgs};
 use crate::queues::QueuesArgs;
 use crate::request::RequestArgs;
 use crate::secret::SecretArgs;
@@ -58,6 +60,22 @@ pub(crate) enum Command {
     Members(MembersArgs),
     /// Show who decides who owns a role and in which order messages come
     Electors(ElectorsArgs),
+    /// Show the programs that this machine's daemon runs
+    Programs(ProgramsArgs),
+    /// Show what a program prints
+    Logs(LogsArgs),
+    /// Start a program that was stopped
+    Start(ProgramArgs),
+    /// Stop a program, once it has finished its work
+    Stop(ProgramArgs),
+    /// Replace the instances of a program, one after the other
+    Restart(ProgramArgs),
+    /// Try a new version of a program beside the old one, and swap it in
+    Deploy(DeployArgs),
+    /// Go back to the version of a program before the last deploy
+    Revert(ProgramArgs),
+    /// Have the daemon read its programs from the configuration file again
+    Reload(DaemonOptions),
     /// Make the secret of a new mesh
     Secret(SecretArgs),
     /// Measure how fast messages and requests go between processes on this machine

@@ -6,10 +6,12 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
+use rolecast_host::{Program, check_order, default_socket};
 use serde::de::{DeserializeOwned, IntoDeserializer as _};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
 
+use crate::config_programs::programs;
 use crate::config_text::{decode, line_at, syntax_problem};
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
@@ -51,6 +53,12 @@ pub(crate) struct ConfigFile {
     pub(crate) roles: Vec<String>,
     /// How `rolecast node` serves HTTP.
     pub(crate) http: HttpOptions,
+    /// The socket at which processes attach.
+    pub(crate) attach: Option<PathBuf>,
+    /// Further users that may attach.
+    pub(crate) attach_users: Vec<String>,
+    /// The programs that `rolecast node` runs.
+    pub(crate) programs: BTreeMap<String, Program>,
 }
 
 impl ConfigFile {
@@ -77,10 +85,17 @@ impl ConfigFile {
             &mut file.http.token_file,
             &mut file.http.cert,
             &mut file.http.key,
+            &mut file.attach,
         ] {
             *relative = relative.take().map(|path| directory.join(path));
         }
         Ok(file)
+    }
+
+    /// The socket of the daemon, if the file describes one: it has `attach` or a program.
+    pub(crate) fn socket(&self) -> Option<PathBuf> {
+        let usual = || (!self.programs.is_empty()).then(default_socket);
+        self.attach.clone().or_else(usual)
     }
 
     /// Reads the text of a file; an error is the end of a sentence.
@@ -91,15 +106,17 @@ impl ConfigFile {
         let mut file = ConfigFile::default();
         for (key, value) in entries {
             let name: &str = key.get_ref();
+            let here = |problem| (key.span().start, problem);
             let set = match name {
-                "labels" => labels(text, value).map(|labels| file.labels = labels),
-                _ => file.set(name, value),
+                "labels" => texts_by_key(text, value, LABELS)
+                    .map(|labels| file.labels = labels)
+                    .map_err(here),
+                "program" => programs(text, value).map(|programs| file.programs = programs),
+                _ => file.set(name, value).map_err(here),
             };
-            set.map_err(|problem| {
-                let line = line_at(text, key.span().start);
-                format!("line {line}: {problem}")
-            })?;
+            set.map_err(|(at, problem)| format!("line {}: {problem}", line_at(text, at)))?;
         }
+        check_order(&file.programs)?;
         Ok(file)
     }
 
@@ -132,21 +149,27 @@ impl ConfigFile {
             "http-token-file" => self.http.token_file = Some(typed(key, value, TEXT)?),
             "http-cert" => self.http.cert = Some(typed(key, value, TEXT)?),
             "http-key" => self.http.key = Some(typed(key, value, TEXT)?),
-            unknown => return Err(unknown_key(unknown)),
+            "attach" => self.attach = Some(typed(key, value, TEXT)?),
+            "attach-users" => self.attach_users = typed(key, value, TEXTS)?,
+            unknown => return Err(unknown_key(unknown, KEYS)),
         }
         Ok(())
     }
 }
 
 /// A value, and where in the text it is.
-type Value<'a> = Spanned<DeValue<'a>>;
+pub(crate) type Value<'a> = Spanned<DeValue<'a>>;
 
-fn typed<T: DeserializeOwned>(key: &str, value: Value<'_>, wanted: &str) -> Result<T, String> {
+pub(crate) fn typed<T: DeserializeOwned>(
+    key: &str,
+    value: Value<'_>,
+    wanted: &str,
+) -> Result<T, String> {
     T::deserialize(value.into_deserializer()).map_err(|_| format!("`{key}` should be {wanted}"))
 }
 
 /// A number, which some write in quotation marks like everything else.
-fn number<T: DeserializeOwned + FromStr>(
+pub(crate) fn number<T: DeserializeOwned + FromStr>(
     key: &str,
     value: Value<'_>,
     wanted: &str,
@@ -158,10 +181,16 @@ fn number<T: DeserializeOwned + FromStr>(
     }
 }
 
-/// Labels are text, so that a number is one as it is written: 1.10 is not 1.1.
-fn labels(text: &str, table: Value<'_>) -> Result<BTreeMap<String, String>, String> {
+/// A table of texts, so that a number is one as it is written: 1.10 is not 1.1.
+///
+/// `no_table` is the problem if the value is no table, and `entry` what an entry is called.
+pub(crate) fn texts_by_key(
+    text: &str,
+    table: Value<'_>,
+    (no_table, entry): (&str, &str),
+) -> Result<BTreeMap<String, String>, String> {
     let DeValue::Table(table) = table.into_inner() else {
-        return Err("`labels` should be a table, such as { rack = \"7\" }".to_owned());
+        return Err(no_table.to_owned());
     };
     let label = |(key, value): (Spanned<DeString<'_>>, Value<'_>)| {
         let key = key.into_inner().into_owned();
@@ -169,7 +198,7 @@ fn labels(text: &str, table: Value<'_>) -> Result<BTreeMap<String, String>, Stri
         match value.into_inner() {
             DeValue::String(text) => Ok((key, text.into_owned())),
             DeValue::Array(_) | DeValue::Table(_) => Err(format!(
-                "the label `{key}` should be a text, a number, true or false"
+                "the {entry} `{key}` should be a text, a number, true or false"
             )),
             _ => Ok((key, written)),
         }
@@ -177,25 +206,31 @@ fn labels(text: &str, table: Value<'_>) -> Result<BTreeMap<String, String>, Stri
     table.into_iter().map(label).collect()
 }
 
-fn unknown_key(key: &str) -> String {
+pub(crate) fn unknown_key<const N: usize>(key: &str, keys: [&'static str; N]) -> String {
     let like_a_flag = key.replace('_', "-");
-    match nearest(&like_a_flag, KEYS) {
+    match nearest(&like_a_flag, keys) {
         Some(intended) => format!("the key `{key}` is unknown; did you mean `{intended}`?"),
         None => format!(
             "the key `{key}` is unknown; the keys are {}",
-            KEYS.join(", ")
+            keys.join(", ")
         ),
     }
 }
 
+const LABELS: (&str, &str) = (
+    "`labels` should be a table, such as { rack = \"7\" }",
+    "label",
+);
 const ELECTOR: &str = "a text such as \"2/3\", which is the second of three";
-const TEXT: &str = "a text in quotation marks";
+pub(crate) const TEXT: &str = "a text in quotation marks";
 const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
-const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
+pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 21] = [
+pub(crate) const KEYS: [&str; 24] = [
     "advertise",
+    "attach",
+    "attach-users",
     "ca",
     "cert",
     "elector",
@@ -210,6 +245,7 @@ pub(crate) const KEYS: [&str; 21] = [
     "links-max",
     "listen",
     "profile",
+    "program",
     "roles",
     "secret-file",
     "seeds",

@@ -17,6 +17,9 @@ pub(crate) enum Failure {
     /// The output's reader is gone, as in `rolecast listen ROLE | head -1`; no error is printed.
     #[error("the output is closed")]
     OutputClosed,
+    /// The daemon has had the node leave the mesh, to stop or replace this program; no error is printed.
+    #[error("the node has left the mesh")]
+    Left,
 }
 
 impl Failure {
@@ -34,6 +37,7 @@ impl Failure {
     pub(crate) fn closed(reason: ClosedReason) -> Self {
         match reason {
             ClosedReason::Superseded { .. } => Failure::Superseded(reason),
+            ClosedReason::Shutdown => Failure::Left,
             reason => Failure::failed(format!("the node is closed: {reason}")),
         }
     }
@@ -44,7 +48,7 @@ impl Failure {
             Failure::Usage(_) => 2,
             Failure::Failed(_) => 1,
             Failure::Superseded(_) => 3,
-            Failure::OutputClosed => 0,
+            Failure::OutputClosed | Failure::Left => 0,
         }
     }
 }

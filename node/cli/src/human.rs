@@ -23,6 +23,11 @@ pub(crate) fn payload(bytes: &[u8]) -> String {
     shown
 }
 
+/// The same for a text.
+pub(crate) fn text(text: &str) -> String {
+    payload(text.as_bytes())
+}
+
 /// A text as one word of a shell's command line.
 pub(crate) fn shell_word(text: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "_-./:@%+,=".contains(c);

@@ -10,7 +10,9 @@ mod bench;
 mod bytes_text;
 mod claims;
 mod config_file;
+mod config_programs;
 mod config_text;
+mod daemon;
 mod demo;
 mod duration;
 mod elector_number;
@@ -38,6 +40,8 @@ mod output;
 mod own_key;
 mod parse;
 mod pipeline;
+mod program_logs;
+mod programs;
 mod queues;
 mod request;
 mod secret;
@@ -54,6 +58,8 @@ mod view;
 mod work;
 
 use std::process::ExitCode;
+
+use rolecast_host::control::Action;
 
 use crate::args::Command;
 use crate::failure::Failure;
@@ -86,6 +92,14 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
         Command::Queues(args) => queues::run(args, output),
         Command::Members(args) => members::run(args, output),
         Command::Electors(args) => electors::run(args, output),
+        Command::Programs(args) => programs::run(&args, output),
+        Command::Logs(args) => program_logs::run(&args, output),
+        Command::Start(args) => programs::change(&args, Action::Start, output),
+        Command::Stop(args) => programs::change(&args, Action::Stop, output),
+        Command::Restart(args) => programs::change(&args, Action::Restart, output),
+        Command::Deploy(args) => programs::deploy(&args, output),
+        Command::Revert(args) => programs::change(&args, Action::Revert, output),
+        Command::Reload(daemon) => programs::reload(&daemon, output),
         Command::Secret(args) => secret::run(args, output),
         Command::Bench(args) => bench::run(args, output),
     }

@@ -1,13 +1,16 @@
 //! `rolecast node`: a node of the mesh that runs until it is told to stop.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 
 use clap::Args;
 use futures_util::StreamExt as _;
-use rolecast::{Node, RoleName};
+use rolecast::{Inbox, MeshEvents, Node, RoleName};
 use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
+use rolecast_host::Event;
 use serde_json::json;
+use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::answerer::Answerer;
@@ -23,6 +26,7 @@ use crate::output::Output;
 use crate::session::{OnInterrupt, parse_roles, with_node};
 use crate::style::{DIM, NAME};
 use crate::trust::Trust;
+use crate::{daemon, orphans};
 
 /// What `rolecast node` is told.
 #[derive(Debug, Args)]
@@ -73,18 +77,31 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         listen: settings.listen.clone(),
         elector: settings.elector,
     };
+    let daemon = match args.node.daemon()? {
+        Some(config) => Some((config, settings.mesh()?)),
+        None => None,
+    };
+    let runs_programs = daemon.is_some();
+    if runs_programs {
+        orphans::leave_to_daemon();
+    }
     with_node(settings, OnInterrupt::Done, output, async |node, end| {
         let gateway = match &http {
             Some(settings) => Some(open(settings).await?),
             None => None,
         };
-        let mut events = node.watch();
+        let events = node.watch();
         let mut log = MeshLog::new(output);
         let mut inboxes = vec![take_up(node, &RoleName::everyone(), 0).await?];
         for role in roles.iter().filter(|role| **role != RoleName::everyone()) {
             inboxes.push(take_up(node, role, 0).await?);
         }
-        banner.show(node, gateway.as_ref().map(Gateway::url), output)?;
+        let (socket, programs) = match daemon {
+            Some((config, mesh)) => Some(config.start(node, mesh, end.clone()).await?),
+            None => None,
+        }
+        .unzip();
+        banner.show(node, (gateway.as_ref().map(Gateway::url), socket), output)?;
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(node.clone()));
         }
@@ -93,35 +110,56 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         }
         // Some may have been found while the node took up its roles, or before it was watched.
         log.begin(node.members().await)?;
-        let mut arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(&roles);
-        let mut batches = batches(inboxes);
-        let mut look = interval(LOOK_PERIOD);
-        look.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            tokio::select! {
-                biased;
-                // Once the output is closed, further messages would be acknowledged without being shown.
-                _ = look.tick() => output.check_read()?,
-                event = events.next() => match event {
-                    Some(event) => log.take(event)?,
-                    None => return Err(Failure::failed("the node is closed")),
-                },
-                Some(batch) = batches.next() => arrivals.take(batch).await?,
-                done = arrivals.next_done() => arrivals.show(done)?,
-            }
+        follow(&roles, inboxes, (events, log), programs, output).await
+    })?;
+    if runs_programs {
+        output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` ends one while a daemon runs");
+    }
+    Ok(())
+}
+
+/// Shows what happens in the mesh, what the roles receive, and what becomes of the programs.
+async fn follow(
+    roles: &[RoleName],
+    inboxes: Vec<Inbox>,
+    (mut events, mut log): (MeshEvents, MeshLog<'_>),
+    mut programs: Option<mpsc::Receiver<Event>>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let mut arrivals = Arrivals::new(output, Answerer::refuse(output)).with_roles(roles);
+    let mut batches = batches(inboxes);
+    let mut look = interval(LOOK_PERIOD);
+    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            biased;
+            // Once the output is closed, further messages would be acknowledged without being shown.
+            _ = look.tick() => output.check_read()?,
+            event = events.next() => match event {
+                Some(event) => log.take(event)?,
+                None => return Err(Failure::failed("the node is closed")),
+            },
+            Some(event) = async { programs.as_mut()?.recv().await } => daemon::show(&event, output)?,
+            Some(batch) = batches.next() => arrivals.take(batch).await?,
+            done = arrivals.next_done() => arrivals.show(done)?,
         }
-    })
+    }
 }
 
 impl Banner {
-    /// Names the node, and the page that it serves if it does.
-    fn show(&self, node: &Node, page: Option<String>, output: &Output) -> Result<(), Failure> {
+    /// Names the node, and its page and its socket if it has them.
+    fn show(
+        &self,
+        node: &Node,
+        (page, socket): (Option<String>, Option<PathBuf>),
+        output: &Output,
+    ) -> Result<(), Failure> {
         let (id, addr) = (node.id(), node.addr());
         if output.is_json() {
             let roles = role_names(&self.roles);
             return output.object(&json!({
                 "event": "started", "node": id.to_hex(), "addr": addr, "roles": roles, "seeds": self.seeds,
-                "elector": self.elector.map(|number| number.to_string()), "http": page,
+                "elector": self.elector.map(|number| number.to_string()), "http": page, "attach": socket,
             }));
         }
         let holds = match &self.roles[..] {
@@ -137,6 +175,12 @@ impl Banner {
         ))?;
         if let Some(page) = page {
             output.line(format_args!("its page is {NAME}{page}{NAME:#}"))?;
+        }
+        if let Some(socket) = socket {
+            output.line(format_args!(
+                "processes of this machine attach at {NAME}{}{NAME:#}",
+                socket.display()
+            ))?;
         }
         let own = addr.to_string();
         let is_own = |seed: &str| seed == own || self.listen.as_deref() == Some(seed);
@@ -213,12 +257,21 @@ const EXAMPLES: &str = "Examples:
       links-max, elector, http, http-token-file, http-cert, http-key, and ca,
       cert, key instead of secret-file;
       relative paths start at the file's directory)
+      With programs in the file, the node starts, watches and replaces them:
+        [program.resize]
+        command = [\"/opt/resize/resize\", \"--fast\"]
+        roles = [\"resize\"]
+      (further keys of a program: instances, after, check, ready-within,
+      stop-within, env, user, start; `rolecast programs` shows them).
+      They, and other processes of its user or of attach-users, join the mesh
+      without seed or secret, over the socket that the key attach names.
 
 What is sent to its roles is shown; requests are refused, since nobody answers them here.";
 
 #[cfg(test)]
 mod tests {
     use crate::config_file::KEYS;
+    use crate::config_programs::PROGRAM_KEYS;
 
     use super::*;
 
@@ -226,7 +279,7 @@ mod tests {
     fn the_help_names_every_key_of_a_configuration() {
         let is_part = |c: char| c.is_ascii_alphabetic() || c == '-';
         let words: Vec<&str> = EXAMPLES.split(|c| !is_part(c)).collect();
-        for key in KEYS {
+        for key in KEYS.into_iter().chain(PROGRAM_KEYS) {
             assert!(words.contains(&key), "{key}");
         }
     }

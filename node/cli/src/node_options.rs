@@ -4,14 +4,17 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use rolecast::{Limits, Node, NodeBuilder, Profile, StartError};
+use rolecast_host::{Mesh, find_socket};
 use serde::Deserialize;
 
 use crate::config_file::ConfigFile;
+use crate::daemon::DaemonConfig;
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
 use crate::http::HttpOptions;
 use crate::output::Output;
 use crate::own_key::OwnKey;
+use crate::secret_source::{SECRET_FILE_VARIABLE, SECRET_VARIABLE};
 use crate::trust::{CertificateFiles, Trust, TrustFiles};
 
 /// Options of every command that joins a mesh.
@@ -105,6 +108,7 @@ pub(crate) struct Settings {
     pub(crate) http: HttpOptions,
     /// Where its key lies, if it has one that lasts.
     key: Option<PathBuf>,
+    profile: MeshProfile,
 }
 
 impl NodeOptions {
@@ -114,7 +118,39 @@ impl NodeOptions {
             Some(path) => ConfigFile::read(path)?,
             None => ConfigFile::default(),
         };
-        self.settings_with(file, part, |name| std::env::var(name).ok(), output)
+        let Some(socket) = self.daemon_socket(&file, part) else {
+            return self.settings_with(file, part, |name| std::env::var(name).ok(), output);
+        };
+        let seeds = vec![format!("the daemon at {}", socket.display())];
+        let settings = self.assemble(file, part, (Vec::new(), Trust::Daemon(socket)), output)?;
+        Ok(Settings { seeds, ..settings })
+    }
+
+    /// The daemon that this node describes, if its configuration file has `attach` or a program.
+    pub(crate) fn daemon(&self) -> Result<Option<DaemonConfig>, Failure> {
+        let file = self.config.as_deref();
+        file.map_or(Ok(None), |file| {
+            DaemonConfig::of(file, self.state_dir.as_deref())
+        })
+    }
+
+    /// The socket to attach at, if neither flags nor environment say how to join.
+    fn daemon_socket(&self, file: &ConfigFile, part: Part) -> Option<PathBuf> {
+        let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+        let by_flags =
+            !self.seeds.is_empty() || self.secret_file.is_some() || self.certificates.is_any();
+        if part == Part::Daemon
+            || by_flags
+            || [SEED_VARIABLE, SECRET_VARIABLE, SECRET_FILE_VARIABLE]
+                .iter()
+                .any(is_set)
+        {
+            return None;
+        }
+        match self.config {
+            Some(_) => file.socket().filter(|socket| socket.exists()),
+            None => find_socket(),
+        }
     }
 
     fn settings_with(
@@ -126,30 +162,38 @@ impl NodeOptions {
     ) -> Result<Settings, Failure> {
         let seeds = self.choose_seeds(&file, part, &variable)?;
         let trust = self.choose_trust(&file, part, &variable)?;
+        self.assemble(file, part, (seeds, trust), output)
+    }
+
+    fn assemble(
+        &self,
+        file: ConfigFile,
+        part: Part,
+        (seeds, trust): (Vec<String>, Trust),
+        output: &Output,
+    ) -> Result<Settings, Failure> {
         let (builder, warning) = trust.apply(Node::builder())?;
         if let Some(warning) = warning {
             output.warn(warning);
         }
         let (roles, http) = (file.roles.clone(), file.http.clone());
-        let own = self.own_description(file, part);
-        let visits = part != Part::Daemon;
+        let mut own = self.own_description(file, part);
+        if matches!((&trust, part), (Trust::Daemon(_), Part::Companion(_)))
+            && std::env::var_os("ROLECAST_PROGRAM").is_some()
+        {
+            // The daemon names the service after its program.
+            own.service.clone_from(&self.service);
+        }
+        let profile = own.profile.unwrap_or(MeshProfile::Lan);
+
         let listen = own.listen;
         let mut builder = builder
             .seeds(&seeds)
             .site(own.site.unwrap_or_default())
             .host(own.host.unwrap_or_default())
             .service(own.service.unwrap_or_default(), own.instance.unwrap_or(0))
-            .profile(own.profile.unwrap_or(MeshProfile::Lan).into());
-        builder = match &listen {
-            // Of which kind the addresses are follows from the seeds.
-            None if visits => builder.listen_port(0),
-            Some(listen) if listen == ANY_PORT => builder.listen_port(0),
-            Some(listen) => {
-                check_address("--listen", listen)?;
-                builder.listen(listen)
-            }
-            None => builder,
-        };
+            .profile(profile.into());
+        builder = listen_at(builder, listen.as_deref(), part)?;
         let limits = Limits::default();
         let limits = Limits {
             links_max: own.links_max.unwrap_or(limits.links_max),
@@ -163,7 +207,7 @@ impl NodeOptions {
         }
         let certificate = match &trust {
             Trust::Certificates { key, .. } => Some(key.clone()),
-            Trust::Secret(_) => None,
+            Trust::Secret(_) | Trust::Daemon(_) => None,
         };
         // A process that may not read the key cannot lock it either.
         let key = certificate.or_else(|| Some(own.state_dir.as_ref()?.join("node.key")));
@@ -183,6 +227,7 @@ impl NodeOptions {
             elector: own.elector,
             http,
             key,
+            profile,
         })
     }
 
@@ -276,6 +321,23 @@ impl Settings {
         self.limits.large_bytes_max = self.limits.payload_bytes_max as u64;
     }
 
+    /// What a daemon with these settings tells the processes that attach.
+    pub(crate) fn mesh(&self) -> Result<Mesh, Failure> {
+        let secret = match &self.trust {
+            Trust::Secret(source) => Some(source.read()?.secret),
+            Trust::Certificates { .. } | Trust::Daemon(_) => None,
+        };
+        let profile = self
+            .profile
+            .to_possible_value()
+            .map(|value| value.get_name().to_owned());
+        Ok(Mesh {
+            secret,
+            seeds: self.seeds.clone(),
+            profile: profile.unwrap_or_default(),
+        })
+    }
+
     /// Starts the node; no other command takes its key as long as the second is kept.
     pub(crate) async fn start(self) -> Result<(Node, Option<OwnKey>), Failure> {
         let mut own = take(self.key.as_deref()).await?;
@@ -304,7 +366,23 @@ impl From<MeshProfile> for Profile {
     }
 }
 
-/// The seeds of who is not the node of the file: that node is the first place to look.
+fn listen_at(
+    builder: NodeBuilder,
+    listen: Option<&str>,
+    part: Part,
+) -> Result<NodeBuilder, Failure> {
+    Ok(match listen {
+        None if part == Part::Daemon => builder,
+        // Of which kind the addresses are follows from the seeds.
+        None | Some(ANY_PORT) => builder.listen_port(0),
+        Some(listen) => {
+            check_address("--listen", listen)?;
+            builder.listen(listen)
+        }
+    })
+}
+
+/// The seeds of a command that is not the node of the file: that node is the first place to look.
 fn seeds_beside(file: &ConfigFile) -> Vec<String> {
     let mut seeds = file.seeds.clone();
     let own = file.advertise.as_ref().or(file.listen.as_ref());
@@ -375,9 +453,10 @@ fn parse_label(text: &str) -> Result<(String, String), String> {
 /// Explains why a node did not start: the settings are invalid, or something prevents it.
 fn start_failure(error: &StartError) -> Failure {
     match error {
-        StartError::Bind(_) | StartError::State { .. } | StartError::UnknownName { .. } => {
-            Failure::failed(error.to_string())
-        }
+        StartError::Attach { .. }
+        | StartError::Bind(_)
+        | StartError::State { .. }
+        | StartError::UnknownName { .. } => Failure::failed(error.to_string()),
         _ => Failure::usage(error.to_string()),
     }
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::sys::wait::{WaitPidFlag, waitpid};
@@ -15,6 +16,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// The commands that a task awaits.
 static AWAITED: Mutex<BTreeSet<u32>> = Mutex::new(BTreeSet::new());
+
+static LEFT_TO_DAEMON: AtomicBool = AtomicBool::new(false);
 
 /// Marks a command as awaited, until this is dropped.
 #[derive(Debug)]
@@ -38,9 +41,14 @@ impl Drop for Awaited {
     }
 }
 
+/// Leaves all children to the daemon of the machine's programs, which needs to know how they ended.
+pub(crate) fn leave_to_daemon() {
+    LEFT_TO_DAEMON.store(true, Ordering::Relaxed);
+}
+
 /// Reaps orphans as they end, if this is process 1, which inherits them.
 pub(crate) async fn collect() {
-    if std::process::id() != 1 {
+    if std::process::id() != 1 || LEFT_TO_DAEMON.load(Ordering::Relaxed) {
         return;
     }
     let Ok(mut ended) = signal(SignalKind::child()) else {

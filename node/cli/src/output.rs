@@ -96,7 +96,7 @@ impl Output {
 
     /// Says why the command failed, and with which code the process ends.
     pub(crate) fn fail(&self, failure: &Failure) -> ExitCode {
-        if !matches!(failure, Failure::OutputClosed) {
+        if failure.exit_code() != 0 {
             self.complain("error", style::BAD, failure);
         }
         ExitCode::from(failure.exit_code())

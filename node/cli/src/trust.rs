@@ -37,6 +37,8 @@ pub(crate) enum Trust {
         /// Its private key.
         key: PathBuf,
     },
+    /// A certificate from the daemon at this socket.
+    Daemon(PathBuf),
 }
 
 /// What a flag or a file says about trust.
@@ -85,6 +87,7 @@ impl Trust {
                 let found = source.read()?;
                 Ok((builder.secret(found.secret), found.warning))
             }
+            Trust::Daemon(socket) => Ok((builder.attach_to(socket), None)),
             Trust::Certificates { ca, cert, key } => {
                 Ok((builder.certificate_files(ca, cert, key), None))
             }
@@ -104,7 +107,7 @@ impl Trust {
         };
         match self {
             Trust::Secret(SecretSource::File(file)) => format!(" --secret-file {}", path(file)),
-            Trust::Secret(SecretSource::Variable(_)) => String::new(),
+            Trust::Secret(SecretSource::Variable(_)) | Trust::Daemon(_) => String::new(),
             Trust::Certificates { ca, .. } => {
                 format!(" --ca {} --cert FILE --key FILE", path(ca))
             }
@@ -114,7 +117,7 @@ impl Trust {
     /// What the other nodes need besides those flags.
     pub(crate) fn needed_by_others(&self) -> Option<&'static str> {
         match self {
-            Trust::Secret(SecretSource::File(_)) => None,
+            Trust::Secret(SecretSource::File(_)) | Trust::Daemon(_) => None,
             Trust::Secret(SecretSource::Variable(_)) => {
                 Some("with the same secret in ROLECAST_SECRET")
             }
@@ -124,7 +127,7 @@ impl Trust {
 }
 
 impl CertificateFiles {
-    fn is_any(&self) -> bool {
+    pub(crate) fn is_any(&self) -> bool {
         self.ca.is_some() || self.cert.is_some() || self.key.is_some()
     }
 

@@ -4,6 +4,7 @@ mod bench;
 mod demo;
 mod electors;
 mod ending;
+mod host;
 mod http;
 mod keep_last;
 mod long_lines;

@@ -49,6 +49,8 @@ impl Place {
         for variable in ["SEED", "SECRET", "SECRET_FILE", "LOG"] {
             command.env_remove(format!("ROLECAST_{variable}"));
         }
+        // A daemon that runs on this machine is not the test's.
+        command.env("ROLECAST_ATTACH", "");
         command.args(args).current_dir(self.dir.path());
         command
     }

@@ -1,0 +1,620 @@
+//! `rolecast node` as the daemon of a machine, with real programs: scripts around `rolecast listen` and `rolecast work`.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{fs, thread};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, geteuid};
+use rolecast::Node;
+use serde_json::Value;
+
+use crate::process::{Ended, Place, Running, eventually, is_running};
+
+/// A directory with a configuration, and the daemon that runs it.
+struct Machine {
+    place: Place,
+    daemon: Option<Running>,
+}
+
+impl Machine {
+    fn new() -> Self {
+        let machine = Machine {
+            place: Place::new(),
+            daemon: None,
+        };
+        machine.replier("one", "echo one");
+        machine
+    }
+
+    fn configure(&self, programs: &str) {
+        let node = "listen = '127.0.0.1:0'\nsecret-file = 'mesh.secret'\nstate-dir = 'state'\nattach = 'host.sock'\nprofile = 'local'\nhost = 'rack-7'\n";
+        self.place.write(
+            "node.toml",
+            &format!(
+                "{node}{}",
+                programs.replace("ROLECAST ", &format!("{} ", env!("CARGO_BIN_EXE_rolecast")))
+            ),
+        );
+    }
+
+    fn start(&mut self, programs: &str) -> &Running {
+        self.configure(programs);
+        let daemon =
+            Running::spawn(
+                self.place
+                    .command(&["--json", "node", "--config", "node.toml"]),
+            );
+        daemon.event("started");
+        self.daemon.insert(daemon)
+    }
+
+    fn script(&self, name: &str, lines: &str) {
+        // A file that this process writes could be open in a child that another test forks, and be busy when it is started.
+        self.place.write(
+            "text",
+            &format!(
+                "#!/bin/sh\n{}\n",
+                lines.replace("ROLECAST ", &format!("{} ", env!("CARGO_BIN_EXE_rolecast")))
+            ),
+        );
+        let mut install = Command::new("install");
+        assert!(
+            install
+                .arg(self.place.path("text"))
+                .arg(self.place.path(name))
+                .status()
+                .unwrap()
+                .success()
+        );
+    }
+
+    /// A program that holds the role `answer`.
+    fn replier(&self, name: &str, reply: &str) {
+        self.script(
+            name,
+            &format!("exec ROLECAST listen answer --reply-with '{reply}'"),
+        );
+    }
+
+    /// A command that has neither seed nor secret.
+    fn command(&self, args: &[&str]) -> Command {
+        let mut command = self.place.command(args);
+        command.env("ROLECAST_ATTACH", self.place.path("host.sock"));
+        command
+    }
+
+    fn run(&self, args: &[&str]) -> Ended {
+        self.place.run_command(self.command(args), "")
+    }
+
+    #[track_caller]
+    fn ok(&self, args: &[&str]) -> String {
+        let ended = self.run(args);
+        assert_eq!(ended.code, Some(0), "{ended:?}");
+        ended.stdout.trim().to_owned()
+    }
+
+    fn answer(&self) -> String {
+        self.ok(&[
+            "request",
+            "answer",
+            "?",
+            "--timeout",
+            "30s",
+            "--wait",
+            "30s",
+        ])
+    }
+
+    fn status(&self, name: &str) -> Value {
+        let all = self.run(&["programs", "--json"]).objects();
+        all.into_iter()
+            .find(|status| status["program"] == name)
+            .unwrap_or_default()
+    }
+
+    fn pids(&self, name: &str) -> Vec<u64> {
+        let status = self.status(name);
+        let processes = status["processes"].as_array().into_iter().flatten();
+        processes
+            .map(|process| process["pid"].as_u64().unwrap())
+            .collect()
+    }
+
+    fn await_ready(&self, name: &str) -> Vec<u64> {
+        eventually(name, || self.status(name)["state"] == "ready");
+        self.pids(name)
+    }
+
+    fn await_failure(&self, name: &str) -> Value {
+        eventually(name, || self.status(name)["last_exit"].is_object());
+        self.status(name)["last_exit"].clone()
+    }
+}
+
+impl Drop for Machine {
+    /// Programs outlive their daemon, so those that have this machine's socket in their environment are killed.
+    fn drop(&mut self) {
+        self.daemon = None;
+        let own = format!(
+            "ROLECAST_ATTACH={}\0",
+            self.place.path("host.sock").display()
+        );
+        for entry in fs::read_dir("/proc").unwrap().flatten() {
+            let environment = fs::read(entry.path().join("environ")).unwrap_or_default();
+            if String::from_utf8_lossy(&environment).contains(&own)
+                && let Ok(pid) = entry.file_name().to_string_lossy().parse()
+            {
+                let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            }
+        }
+    }
+}
+
+fn signal(pid: u64, signal: Signal) {
+    kill(Pid::from_raw(pid.try_into().unwrap()), signal).unwrap();
+}
+
+const ANSWER: &str = "[program.answer]\ncommand = ['./one']\nroles = ['answer']\n";
+
+#[test]
+fn programs_start_in_order_attach_and_are_started_again() {
+    let mut machine = Machine::new();
+    machine.script(
+        "worker",
+        "echo \"$GREETING $ROLECAST_INSTANCE\"\nexec ROLECAST work jobs --with cat",
+    );
+    let worker = "[program.a-worker]\ncommand = './worker'\nroles = ['jobs']\nafter = ['answer']\ninstances = 2\nenv = { GREETING = 'hello' }\n";
+    let daemon = machine.start(&format!("{ANSWER}{worker}"));
+    assert_eq!(daemon.event("program-started")["program"], "answer");
+    daemon.event_where("program-ready", |event| event["program"] == "answer");
+    assert_eq!(daemon.event("program-started")["program"], "a-worker");
+    assert_eq!(machine.await_ready("a-worker").len(), 2);
+    assert_eq!(machine.answer(), "one");
+    assert_eq!(machine.ok(&["submit", "jobs", "a job"]), "a job");
+    let logs = machine.ok(&["logs", "a-worker"]);
+    assert!(
+        logs.contains("1 | hello 1\n") && logs.contains("2 | hello 2\n"),
+        "{logs}"
+    );
+    let members = machine.run(&["members", "--json"]).objects();
+    let program = members
+        .iter()
+        .find(|member| member["roles"][0] == "answer")
+        .unwrap();
+    assert_eq!(
+        (&program["host"], &program["service"]),
+        (&"rack-7".into(), &"answer".into()),
+        "{program}"
+    );
+
+    let before = machine.pids("answer");
+    signal(before[0], Signal::SIGKILL);
+    assert_eq!(
+        machine.await_failure("answer")["reason"],
+        "it was killed by SIGKILL"
+    );
+    assert_ne!(machine.await_ready("answer"), before);
+    assert_eq!(machine.status("answer")["restarts"], 1);
+}
+
+#[test]
+fn programs_outlive_the_daemon_and_are_found_again() {
+    let mut machine = Machine::new();
+    let others =
+        "[program.off]\ncommand = ['sleep', '600']\n[program.dies]\ncommand = ['sleep', '600']\n";
+    machine.start(&format!(
+        "{ANSWER}{others}[program.removed]\ncommand = ['sleep', '600']\n"
+    ));
+    let [answer, dies, removed] =
+        ["answer", "dies", "removed"].map(|name| machine.await_ready(name));
+    machine.ok(&["stop", "off"]);
+    machine
+        .place
+        .run(&["node", "--config", "node.toml", "--state-dir", "other"])
+        .assert_error(1, &["another daemon runs at"]);
+    machine.daemon = None;
+    machine
+        .run(&["programs"])
+        .assert_error(1, &["no daemon runs at"]);
+    signal(dies[0], Signal::SIGKILL);
+
+    machine.start(&format!("{ANSWER}{others}"));
+    assert_eq!(machine.await_ready("answer"), answer);
+    assert_eq!(machine.answer(), "one");
+    assert_ne!(machine.await_ready("dies"), dies);
+    assert_eq!(machine.status("off")["state"], "stopped");
+    eventually("the end of a program that is not configured", || {
+        !is_running(removed[0])
+    });
+    machine.ok(&["stop", "answer"]);
+    assert!(!is_running(answer[0]));
+    machine.ok(&["start", "answer"]);
+    assert_eq!(machine.answer(), "one");
+}
+
+#[test]
+fn a_deploy_and_a_revert_lose_no_request() {
+    let mut machine = Machine::new();
+    machine.replier("one", "sleep 0.05; echo one");
+    machine.replier("two", "sleep 0.05; echo two");
+    machine.start(&format!("{ANSWER}instances = 2\n"));
+    machine.await_ready("answer");
+    let is_over = AtomicBool::new(false);
+    let ask = async |node: &Node| {
+        let (channel, mut seen) = (node.channel("answer"), Vec::new());
+        channel.wait_for_holders(2).await.unwrap();
+        while !is_over.load(Ordering::Relaxed) {
+            let reply = channel
+                .request("?")
+                .timeout(Duration::from_secs(30))
+                .await
+                .unwrap();
+            seen.push(String::from_utf8_lossy(&reply.payload).trim().to_owned());
+        }
+        seen
+    };
+    let socket = machine.place.path("host.sock");
+    let seen = thread::scope(|scope| {
+        let clients = scope.spawn(|| {
+            tokio::runtime::Runtime::new().unwrap().block_on(async {
+                let node = Node::builder().attach_to(socket).start().await.unwrap();
+                futures_util::future::join_all((0..4).map(|_| ask(&node))).await
+            })
+        });
+        let changes = [
+            machine.run(&["deploy", "answer", "two", "--json"]),
+            machine.run(&["revert", "answer", "--json"]),
+        ];
+        is_over.store(true, Ordering::Relaxed);
+        let versions = changes
+            .each_ref()
+            .map(|change| change.objects().pop().unwrap_or_default()["version"].clone());
+        assert_eq!(versions, [2, 1], "{changes:?}");
+        clients.join().unwrap().concat()
+    });
+    assert!(
+        seen.contains(&"two".to_owned()) && seen.last().unwrap() == "one",
+        "{seen:?}"
+    );
+    assert_eq!(machine.status("answer")["restarts"], 0);
+    machine
+        .run(&["revert", "answer"])
+        .assert_error(1, &["no earlier version"]);
+}
+
+#[test]
+fn a_worker_finishes_its_job_before_it_is_stopped() {
+    let mut machine = Machine::new();
+    machine.script(
+        "worker",
+        "exec ROLECAST work jobs --with 'touch begun; until [ -e go ]; do sleep 0.05; done; cat'",
+    );
+    machine.start("[program.worker]\ncommand = './worker'\nroles = ['jobs']\n");
+    machine.await_ready("worker");
+    let submit =
+        Running::spawn(machine.command(&["submit", "jobs", "kept", "--attempts", "1", "--json"]));
+    eventually("the job's start", || machine.place.path("begun").exists());
+    let mut stop = Running::spawn(machine.command(&["stop", "worker"]));
+    eventually("the stop", || {
+        machine.status("worker")["state"] == "stopping"
+    });
+    machine.place.write("go", "");
+    assert_eq!(submit.event("result")["payload"], "kept");
+    assert_eq!(stop.wait(), Some(0));
+}
+
+#[test]
+fn a_version_that_fails_is_removed_and_the_old_one_never_stops() {
+    let mut machine = Machine::new();
+    machine.script("dies", "echo 'no database'; exit 3");
+    machine.script("idles", "exec ROLECAST listen other");
+    machine.replier("refuses", "exit 1");
+    machine.start(&format!("{ANSWER}ready-within = '10s'\ncheck = {{ request = 'ping', every = '200ms', within = '20s' }}\n"));
+    let pids = machine.await_ready("answer");
+    for (file, why) in [
+        (
+            "dies",
+            "it ended with code 3; its last line was: no database",
+        ),
+        ("idles", "did not hold the role answer within 10s"),
+        ("refuses", "failed its check 3 times"),
+        ("missing", "missing cannot be deployed"),
+    ] {
+        machine
+            .run(&["deploy", "answer", file])
+            .assert_error(1, &[why]);
+        assert_eq!(
+            (machine.pids("answer"), &machine.status("answer")["version"]),
+            (pids.clone(), &1.into())
+        );
+    }
+    assert_eq!(
+        fs::read_dir(machine.place.path("state/programs/answer/versions"))
+            .unwrap()
+            .count(),
+        0
+    );
+    assert_eq!(machine.answer(), "one");
+}
+
+#[test]
+fn instances_that_were_replaced_come_back_if_a_later_one_fails() {
+    let mut machine = Machine::new();
+    machine.script(
+        "half",
+        "[ $ROLECAST_INSTANCE = 1 ] && exec ROLECAST listen answer --reply half",
+    );
+    machine.start(&format!("{ANSWER}instances = 2\n"));
+    let second = machine.await_ready("answer")[1];
+    machine
+        .run(&["deploy", "answer", "half"])
+        .assert_error(1, &["stays as it was, at version 1"]);
+    let status = machine.status("answer");
+    let processes = status["processes"].as_array().unwrap();
+    assert!(
+        processes.len() == 2 && processes.iter().all(|process| process["version"] == 1),
+        "{status}"
+    );
+    assert!(is_running(second));
+}
+
+#[test]
+fn three_versions_are_kept_with_their_data_and_outlast_the_daemon() {
+    let mut machine = Machine::new();
+    machine.start(ANSWER);
+    for version in ["2", "3", "4", "5"] {
+        machine.replier("next", &format!("echo {version} ${{ROLECAST_DATA##*/}}"));
+        machine.ok(&["deploy", "answer", "next"]);
+    }
+    assert_eq!(
+        fs::read_dir(machine.place.path("state/programs/answer/versions"))
+            .unwrap()
+            .count(),
+        3
+    );
+    fs::create_dir(machine.place.path("monday")).unwrap();
+    machine.ok(&["deploy", "answer", "--data", "monday"]);
+    assert_eq!(machine.answer(), "5 monday");
+    machine.daemon = None;
+    machine.start(ANSWER);
+    machine.await_ready("answer");
+    for expected in ["5", "4"] {
+        machine.ok(&["revert", "answer"]);
+        assert_eq!(machine.answer(), expected);
+    }
+}
+
+#[test]
+fn the_claim_to_a_unique_role_that_the_old_version_owns_counts_as_ready() {
+    let mut machine = Machine::new();
+    for name in ["one", "two"] {
+        machine.script(
+            name,
+            &format!("exec ROLECAST listen answer --unique --reply {name}"),
+        );
+    }
+    machine.start(&format!("elector = '1/1'\n{ANSWER}"));
+    machine.await_ready("answer");
+    assert_eq!(machine.answer(), "one");
+    machine.ok(&["deploy", "answer", "two"]);
+    assert_eq!(machine.answer(), "two");
+}
+
+#[test]
+fn a_reload_touches_only_what_has_changed() {
+    let mut machine = Machine::new();
+    let sleeper =
+        |name: &str, more: &str| format!("[program.{name}]\ncommand = ['sleep', '600']\n{more}\n");
+    machine.start(
+        &[
+            sleeper("same", ""),
+            sleeper("more", ""),
+            sleeper("other", ""),
+            sleeper("gone", ""),
+        ]
+        .concat(),
+    );
+    let [same, more, other, gone] =
+        ["same", "more", "other", "gone"].map(|name| machine.await_ready(name));
+    let changed = [
+        sleeper("same", ""),
+        sleeper("more", "instances = 2"),
+        sleeper("other", "env = { A = 1 }"),
+        sleeper("added", ""),
+    ]
+    .concat();
+    machine.configure(&changed);
+    assert_eq!(machine.run(&["reload", "--json"]).objects().len(), 4);
+    assert_eq!(machine.pids("same"), same);
+    assert!(matches!(machine.pids("more")[..], [first, _] if first == more[0]));
+    assert!(!is_running(other[0]) && !is_running(gone[0]));
+    assert_eq!(
+        [
+            &machine.status("other")["ready"],
+            &machine.status("added")["ready"]
+        ],
+        [1, 1]
+    );
+    assert_eq!(machine.status("gone"), Value::Null);
+    machine.configure(&format!("{changed}instance = 2"));
+    machine
+        .run(&["reload"])
+        .assert_error(1, &["nothing was changed", "did you mean `instances`?"]);
+    machine.ok(&["restart", "same"]);
+    assert!(!is_running(same[0]) && machine.status("same")["ready"] == 1);
+    machine
+        .run(&["restart", "sane"])
+        .assert_error(1, &["there is no program sane", "added, more, other, same"]);
+}
+
+#[test]
+fn programs_that_misbehave_are_explained_and_harm_no_other() {
+    let mut machine = Machine::new();
+    machine.place.write("plain", "echo");
+    machine.script("windows", "");
+    machine.place.write("windows", "#!/bin/sh\r\necho\r\n");
+    machine.script("forks", "setsid sleep 600 & echo $! >>forked; sleep 0.2");
+    machine.script("stubborn", "trap '' TERM; sleep 600 & echo $! >child; wait");
+    machine.script(
+        "loud",
+        "head -c 40000000 /dev/zero | tr '\\0' '\\n'; exec sleep 600",
+    );
+    let names = ["missing", "plain", "windows", "forks", "stubborn", "loud"];
+    let programs =
+        names.map(|name| format!("[program.{name}]\ncommand = './{name}'\nstop-within = '1s'\n"));
+    machine.start(&format!(
+        "{ANSWER}{}[program.stranger]\ncommand = 'true'\nuser = 'no-such-user'\n",
+        programs.concat()
+    ));
+    for (name, why) in [
+        ("missing", "./missing does not exist"),
+        ("plain", "./plain is not executable"),
+        ("windows", "line ends of Windows"),
+        ("forks", "must stay in the foreground"),
+        ("stranger", "there is no user no-such-user"),
+    ] {
+        let reason = machine.await_failure(name)["reason"].to_string();
+        assert!(reason.contains(why), "{name}: {reason}");
+    }
+    let first_pid = |file| {
+        fs::read_to_string(machine.place.path(file))
+            .unwrap()
+            .lines()
+            .next()
+            .unwrap()
+            .to_owned()
+    };
+    let is_reaped = |pid: &str| !std::path::Path::new("/proc").join(pid).exists();
+    eventually("the end of what forked away", || {
+        is_reaped(&first_pid("forked"))
+    });
+    let stubborn = machine.await_ready("stubborn");
+    machine.ok(&["stop", "stubborn"]);
+    eventually("the end of the group", || {
+        is_reaped(&stubborn[0].to_string()) && is_reaped(&first_pid("child"))
+    });
+    let log = |name: &str| {
+        fs::metadata(machine.place.path("state/programs/loud").join(name)).map(|file| file.len())
+    };
+    eventually("a rotation", || {
+        log("1.log.1").is_ok() && log("1.log").unwrap() <= 8 << 20
+    });
+    // The pauses double from 100 ms, so that a minute has fewer than a dozen starts.
+    assert!(machine.status("missing")["restarts"].as_u64().unwrap() < 12);
+    machine.await_ready("answer");
+    assert_eq!(
+        (machine.answer(), &machine.status("answer")["restarts"]),
+        ("one".to_owned(), &0.into())
+    );
+}
+
+#[test]
+fn what_is_wrong_with_a_program_in_the_file_is_named_before_anything_starts() {
+    let machine = Machine::new();
+    for (programs, why) in [
+        (
+            "[program.a]\ncommand = 'true'\nafter = ['b']\n[program.b]\ncommand = 'true'\nafter = ['a']",
+            "a after b after a",
+        ),
+        (
+            "[program.a]\ncommand = 'true'\nstop_within = '1s'",
+            "line 9: the key `stop_within` is unknown; did you mean `stop-within`?",
+        ),
+        (
+            "[program.a]\ncommand = 'sleep 5'",
+            "`command` should be a list",
+        ),
+        ("[program.a]\nroles = ['a']", "needs a `command`"),
+        ("[program]\ncommand = 'true'", "such as [program.resize]"),
+        (
+            "[program.'../a']\ncommand = 'true'",
+            "should begin with a letter or digit",
+        ),
+        (
+            "[program.a]\ncommand = 'true'\ninstances = 1000",
+            "from 1 to 256",
+        ),
+        (
+            "[program.a]\ncommand = 'true'\nroles = ['a']\ncheck = { every = 'often' }",
+            "`every`: a duration",
+        ),
+    ] {
+        machine.configure(programs);
+        machine
+            .place
+            .run(&["node", "--config", "node.toml"])
+            .assert_error(2, &[why]);
+    }
+    assert!(!machine.place.path("state").exists());
+}
+
+#[test]
+fn the_secret_stays_with_the_daemon() {
+    let mut machine = Machine::new();
+    machine.configure("[program.env]\ncommand = ['sh', '-c', 'env; exec sleep 600']\n");
+    let mut command = machine
+        .place
+        .command(&["--json", "node", "--config", "node.toml"]);
+    let secret = fs::read_to_string(machine.place.path("mesh.secret")).unwrap();
+    command.env("ROLECAST_SECRET", secret.trim());
+    machine.daemon = Some(Running::spawn(command));
+    machine.await_ready("env");
+    let environment = machine.ok(&["logs", "env", "--lines", "1000"]);
+    assert!(environment.contains("ROLECAST_PROGRAM=env") && !environment.contains(secret.trim()));
+}
+
+#[test]
+fn other_users_attach_only_if_they_are_named_and_change_nothing() {
+    if !geteuid().is_root() {
+        return eprintln!("skipped: only root can run commands as other users");
+    }
+    let mut machine = Machine::new();
+    fs::set_permissions(machine.place.path(""), fs::Permissions::from_mode(0o755)).unwrap();
+    // Other users may have no way to the build directory.
+    let own = machine.place.path("rolecast");
+    assert!(
+        Command::new("install")
+            .arg(env!("CARGO_BIN_EXE_rolecast"))
+            .arg(&own)
+            .status()
+            .unwrap()
+            .success()
+    );
+    machine.script("one", "exec ./rolecast listen answer --reply-with 'id -un'");
+    machine.start(&format!("{ANSWER}user = 'nobody'\n"));
+    machine.await_ready("answer");
+    assert_eq!(machine.answer(), "nobody");
+    let run_as = |uid: u32, args: &[&str]| {
+        let mut command = Command::new(&own);
+        command
+            .args(args)
+            .uid(uid)
+            .env_clear()
+            .env("ROLECAST_ATTACH", machine.place.path("host.sock"));
+        machine.place.run_command(command, "")
+    };
+    let nobody = nix::unistd::User::from_name("nobody")
+        .unwrap()
+        .unwrap()
+        .uid
+        .as_raw();
+    assert_eq!(run_as(nobody, &["programs"]).code, Some(0));
+    run_as(nobody, &["stop", "answer"]).assert_error(1, &["only root and the daemon's user"]);
+    let logged = machine
+        .daemon
+        .as_ref()
+        .unwrap()
+        .complaint("warning")
+        .to_string();
+    assert!(
+        logged.contains(&nobody.to_string()) && logged.contains("stop"),
+        "{logged}"
+    );
+    run_as(4_711, &["members"]).assert_error(1, &["the user 4711 may not", "attach-users"]);
+    assert_eq!(machine.status("answer")["state"], "ready");
+}

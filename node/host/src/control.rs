@@ -1,0 +1,158 @@
+//! What commands such as `rolecast programs` ask the daemon of their machine, and what it answers.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
+
+/// A request to the daemon. One that changes something is answered when the change is complete or has failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Request {
+    /// The state of all programs.
+    Programs,
+    /// Reads the configuration again.
+    Reload,
+    /// Changes the program with this name.
+    Change(String, Action),
+}
+
+/// What is done to one program.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Action {
+    /// Starts it after it was stopped.
+    Start,
+    /// Stops it until it is started.
+    Stop,
+    /// Replaces its instances by others of the same version.
+    Restart,
+    /// Replaces its instances by those of a further version.
+    Deploy {
+        /// The file that takes the place of the command's.
+        file: Option<PathBuf>,
+        /// The directory with the data.
+        data: Option<PathBuf>,
+    },
+    /// Goes back to the good version before the present one.
+    Revert,
+}
+
+/// The programs that a request concerned, or why it failed, as a sentence.
+pub type Answer = Result<Vec<Status>, String>;
+
+/// How a program is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Status {
+    /// The program's name.
+    pub program: String,
+    /// The state of all instances together.
+    pub state: State,
+    /// How many instances should run.
+    pub instances: u32,
+    /// How many are ready.
+    pub ready: u32,
+    /// The version; 1 is the command as configured.
+    pub version: u32,
+    /// Since when the program is in this state, in milliseconds since 1970.
+    pub since_ms: u64,
+    /// How many instances have failed since the daemon started.
+    pub restarts: u64,
+    /// The last failure.
+    pub last_exit: Option<Exit>,
+    /// The configured roles.
+    pub roles: Vec<String>,
+    /// The running processes.
+    pub processes: Vec<ProcessStatus>,
+    /// The file with the output of each instance.
+    pub logs: Vec<PathBuf>,
+}
+
+/// The state of a program or of one of its processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum State {
+    /// A program that it needs is not ready.
+    Waiting,
+    /// It runs and is not ready.
+    Starting,
+    /// It holds its roles and answers its check.
+    Ready,
+    /// Its instances are being replaced.
+    Replacing,
+    /// It has failed, and is started again after a pause.
+    Failing,
+    /// It was asked to end.
+    Stopping,
+    /// It stays off until it is started.
+    Stopped,
+}
+
+/// How one process is.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcessStatus {
+    /// The number of the instance, from 1.
+    pub instance: u32,
+    /// The id of the process and of its group.
+    pub pid: i32,
+    /// Starting, ready or stopping.
+    pub state: State,
+    /// The version that it runs.
+    pub version: u32,
+    /// When it was started, in milliseconds since 1970.
+    pub since_ms: u64,
+}
+
+/// How an instance failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exit {
+    /// What happened, as a sentence.
+    pub reason: String,
+    /// The last lines that it printed.
+    pub output: String,
+    /// When, in milliseconds since 1970.
+    pub at_ms: u64,
+}
+
+impl std::fmt::Display for Exit {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.output.lines().last() {
+            Some(line) => write!(f, "{}; its last line was: {line}", self.reason),
+            None => f.write_str(&self.reason),
+        }
+    }
+}
+
+/// Asks the daemon at this socket.
+///
+/// # Errors
+/// Why there is no answer, or why the request failed, as a sentence.
+pub async fn ask(socket: &Path, request: &Request) -> Answer {
+    let stream = UnixStream::connect(socket).await.map_err(|error| {
+        let socket = socket.display();
+        match error.kind() {
+            io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => format!(
+                "no daemon runs at {socket}: start `rolecast node --config FILE`, or name that file here with --config"
+            ),
+            _ => format!("the daemon at {socket} cannot be reached: {error}"),
+        }
+    })?;
+    let json = serde_json::to_string(request).map_err(|error| error.to_string())?;
+    let mut stream = BufReader::new(stream);
+    // A daemon that refuses says why and closes, so its answer counts even if this fails.
+    let _ = stream
+        .write_all(ToDaemon::Control(json).encode().as_bytes())
+        .await;
+    let line = read_line(&mut stream, &mut Vec::new(), ANSWER_BYTES_MAX).await;
+    match line.ok().flatten().as_deref().and_then(ToProcess::decode) {
+        Some(ToProcess::Control(json)) => serde_json::from_str(&json)
+            .map_err(|_| "the daemon is of another version than this command".to_owned())?,
+        Some(ToProcess::Refused(why)) => Err(why),
+        _ => Err("the daemon ended before it answered; `rolecast programs` shows how far it came when it is back".to_owned()),
+    }
+}
+
+const ANSWER_BYTES_MAX: usize = 64 << 20;

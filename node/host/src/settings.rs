@@ -1,0 +1,191 @@
+//! What the daemon is told by its configuration file.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use nix::unistd::geteuid;
+use rolecast::RoleName;
+use rolecast_transport::attach::{SYSTEM_SOCKET, user_socket};
+
+/// The daemon's part of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Settings {
+    /// Where processes attach and commands ask.
+    pub socket: PathBuf,
+    /// The users that may attach, besides root, the daemon's own and those of its programs.
+    pub users: Vec<String>,
+    /// Where versions, logs and the list of running processes are kept.
+    pub directory: PathBuf,
+    /// The directory in which programs run.
+    pub working_dir: PathBuf,
+    /// The programs, by name.
+    pub programs: BTreeMap<String, Program>,
+}
+
+/// A `[program.NAME]` of the configuration.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Program {
+    /// The file and its arguments; never empty.
+    pub command: Vec<String>,
+    /// How many processes run.
+    pub instances: u32,
+    /// An instance is ready when it holds these roles, works for these queues, or has claimed them as unique roles.
+    pub roles: Vec<RoleName>,
+    /// The programs that must be ready before an instance starts.
+    pub after: Vec<String>,
+    /// A request that an instance must answer.
+    pub check: Option<Check>,
+    /// An instance that is not ready after this time has failed.
+    pub ready_within: Duration,
+    /// An instance that has not ended this long after it was asked to is killed.
+    pub stop_within: Duration,
+    /// Variables besides those of the daemon.
+    pub env: BTreeMap<String, String>,
+    /// The user to run as, if not the daemon's.
+    pub user: Option<String>,
+}
+
+/// A request that shows whether an instance works.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Check {
+    /// The payload; any reply counts.
+    pub request: String,
+    /// The time between two requests.
+    pub every: Duration,
+    /// How long the reply may take.
+    pub within: Duration,
+}
+
+impl Default for Program {
+    fn default() -> Self {
+        Program {
+            command: Vec::new(),
+            instances: 1,
+            roles: Vec::new(),
+            after: Vec::new(),
+            check: None,
+            ready_within: Duration::from_secs(30),
+            stop_within: Duration::from_secs(30),
+            env: BTreeMap::new(),
+            user: None,
+        }
+    }
+}
+
+impl Default for Check {
+    fn default() -> Self {
+        Check {
+            request: "ping".to_owned(),
+            every: Duration::from_secs(10),
+            within: Duration::from_secs(1),
+        }
+    }
+}
+
+/// Checks that `after` names programs that exist, and has no cycle.
+///
+/// # Errors
+/// What is wrong, as the end of a sentence.
+pub fn check_order(programs: &BTreeMap<String, Program>) -> Result<(), String> {
+    for (name, program) in programs {
+        if let Some(unknown) = program
+            .after
+            .iter()
+            .find(|other| !programs.contains_key(*other))
+        {
+            return Err(format!(
+                "the program `{name}` starts after `{unknown}`, and there is no [program.{unknown}]"
+            ));
+        }
+    }
+    let mut waiting: BTreeMap<&String, &Program> = programs.iter().collect();
+    let awaited = |waiting: &BTreeMap<&String, &Program>, name: &String| {
+        programs[name]
+            .after
+            .iter()
+            .find(|other| waiting.contains_key(other))
+    };
+    while let Some(&free) = waiting
+        .keys()
+        .find(|name| awaited(&waiting, name).is_none())
+    {
+        waiting.remove(free);
+    }
+    // Each program that is left waits for another one that is left, so following them leads into a cycle.
+    let mut path: Vec<&str> = Vec::new();
+    let mut next = waiting.keys().next().copied();
+    while let Some(name) = next {
+        if let Some(first) = path.iter().position(|seen| seen == name) {
+            let cycle = path[first..].join(" after ");
+            return Err(format!(
+                "programs wait for each other, so none could start: {cycle} after {name}"
+            ));
+        }
+        path.push(name);
+        next = awaited(&waiting, name);
+    }
+    Ok(())
+}
+
+/// The socket of a daemon whose configuration names none.
+#[must_use]
+pub fn default_socket() -> PathBuf {
+    let own = user_socket().filter(|_| !geteuid().is_root());
+    own.unwrap_or_else(|| SYSTEM_SOCKET.into())
+}
+
+/// The directory of a daemon without a state directory: one for each configuration file, which is given as an absolute path.
+#[must_use]
+pub fn default_directory(config: &Path) -> PathBuf {
+    let variable = |name| {
+        std::env::var_os(name)
+            .filter(|dir| !dir.is_empty())
+            .map(PathBuf::from)
+    };
+    let own = variable("XDG_STATE_HOME").or_else(|| Some(variable("HOME")?.join(".local/state")));
+    let base = own
+        .filter(|_| !geteuid().is_root())
+        .unwrap_or_else(|| "/var/lib".into());
+    base.join("rolecast/programs")
+        .join(config.strip_prefix("/").unwrap_or(config))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn order(programs: &[(&str, &[&str])]) -> Result<(), String> {
+        let program = |(name, after): &(&str, &[&str])| {
+            let after = after.iter().map(ToString::to_string).collect();
+            (
+                (*name).to_owned(),
+                Program {
+                    after,
+                    ..Program::default()
+                },
+            )
+        };
+        check_order(&programs.iter().map(program).collect())
+    }
+
+    #[test]
+    fn a_cycle_is_named_without_what_only_leads_to_it() {
+        assert_eq!(
+            order(&[("a", &["b", "c"]), ("b", &["c"]), ("c", &[])]),
+            Ok(())
+        );
+        let cycle = order(&[("a", &["b"]), ("b", &["d", "c"]), ("c", &["b"]), ("d", &[])]);
+        assert!(cycle.unwrap_err().ends_with(": b after c after b"));
+        assert!(
+            order(&[("a", &["a"])])
+                .unwrap_err()
+                .ends_with(": a after a")
+        );
+        assert!(
+            order(&[("a", &["x"])])
+                .unwrap_err()
+                .ends_with("no [program.x]")
+        );
+    }
+}

@@ -1,0 +1,139 @@
+//! The daemon's Unix socket: processes attach over it, and commands ask over it.
+//!
+//! Any user can connect; the kernel says who it is, and the daemon decides.
+
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
+use tokio::io::{AsyncWriteExt as _, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+
+use crate::daemon::Input;
+
+/// The process at the other end of a connection.
+#[derive(Clone, Debug)]
+pub(crate) struct Peer {
+    pub(crate) connection: u64,
+    pub(crate) uid: u32,
+    pub(crate) pid: i32,
+    pub(crate) to_process: mpsc::Sender<ToProcess>,
+}
+
+/// Listens at a path, in place of a daemon that has ended. An error is a sentence.
+pub(crate) async fn bind(path: &Path) -> Result<UnixListener, String> {
+    let shown = path.display();
+    if UnixStream::connect(path).await.is_ok() {
+        return Err(format!(
+            "another daemon runs at {shown}: stop it, or name another socket with `attach`"
+        ));
+    }
+    let bind = || -> io::Result<UnixListener> {
+        if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
+            fs::remove_file(path)?;
+        }
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let listener = UnixListener::bind(path)?;
+        fs::set_permissions(path, Permissions::from_mode(0o666))?;
+        Ok(listener)
+    };
+    bind().map_err(|error| {
+        format!("the socket {shown} cannot be made: {error}; name another one with `attach`")
+    })
+}
+
+/// Serves connections for ever.
+pub(crate) async fn serve(listener: UnixListener, inputs: mpsc::Sender<Input>) {
+    // A connection holds a reference to its process's and its user's entry, which thus count the connections.
+    let mut by_process: BTreeMap<i32, Arc<()>> = BTreeMap::new();
+    let mut by_user: BTreeMap<u32, Arc<()>> = BTreeMap::new();
+    for connection in 0.. {
+        let accepted = listener.accept().await;
+        let Ok((credentials, stream)) =
+            accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?, stream)))
+        else {
+            // Most likely there are no file descriptors left.
+            sleep(ACCEPT_AGAIN_AFTER).await;
+            continue;
+        };
+        by_process.retain(|_, count| Arc::strong_count(count) > 1);
+        by_user.retain(|_, count| Arc::strong_count(count) > 1);
+        // A process in another namespace of ids has none here, and only its user's limit applies.
+        let (uid, pid) = (credentials.uid(), credentials.pid().unwrap_or(0));
+        let counts = [
+            by_process.entry(pid).or_default().clone(),
+            by_user.entry(uid).or_default().clone(),
+        ];
+        let [of_process, of_user] = counts.each_ref().map(|count| Arc::strong_count(count) - 1);
+        if pid != 0 && of_process > OF_ONE_PROCESS_MAX || of_user > OF_ONE_USER_MAX {
+            let refusal = ToProcess::Refused(
+                "this process or its user has too many connections to the daemon".to_owned(),
+            );
+            let _ = stream
+                .into_std()
+                .map(|stream| io::Write::write(&mut &stream, refusal.encode().as_bytes()));
+            continue;
+        }
+        let (to_process, outbox) = mpsc::channel(OUTBOX_MAX);
+        let (peer, inputs) = (
+            Peer {
+                connection,
+                uid,
+                pid,
+                to_process,
+            },
+            inputs.clone(),
+        );
+        tokio::spawn(async move {
+            // However it ends, the peer is gone.
+            let _ = converse(stream, peer, outbox, &inputs).await;
+            let _ = inputs.send(Input::Disconnected(connection)).await;
+            drop(counts);
+        });
+    }
+}
+
+/// Passes messages between a connection and the daemon, until either ends it.
+async fn converse(
+    stream: UnixStream,
+    peer: Peer,
+    mut outbox: mpsc::Receiver<ToProcess>,
+    inputs: &mpsc::Sender<Input>,
+) -> io::Result<()> {
+    let (mut stream, mut line) = (BufReader::new(stream), Vec::new());
+    let mut has_spoken = false;
+    let mut silence = std::pin::pin!(sleep(SPEAK_WITHIN));
+    loop {
+        tokio::select! {
+            biased;
+            Some(message) = outbox.recv() => {
+                timeout(SPEAK_WITHIN, stream.write_all(message.encode().as_bytes())).await??;
+                if matches!(message, ToProcess::Refused(_) | ToProcess::Control(_)) {
+                    return Ok(());
+                }
+            }
+            () = &mut silence, if !has_spoken => return Ok(()),
+            read = read_line(&mut stream, &mut line, LINE_BYTES_MAX) => {
+                let Some(read) = read? else { return Ok(()) };
+                let Some(message) = ToDaemon::decode(&read) else { continue };
+                has_spoken |= !matches!(message, ToDaemon::Claims(_));
+                inputs.send(Input::Message(peer.clone(), message)).await.map_err(io::Error::other)?;
+            }
+        }
+    }
+}
+
+const OF_ONE_PROCESS_MAX: usize = 32;
+const OF_ONE_USER_MAX: usize = 768;
+const OUTBOX_MAX: usize = 8;
+const LINE_BYTES_MAX: usize = 64 << 10;
+/// A peer that says nothing at first, or reads nothing, for this long is disconnected.
+const SPEAK_WITHIN: Duration = Duration::from_secs(5);
+const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);

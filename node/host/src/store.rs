@@ -1,0 +1,252 @@
+//! What outlasts the daemon, in a directory for each program.
+//!
+//! | file | holds |
+//! | --- | --- |
+//! | `state.json` | the good versions, whether the program is stopped, and its running processes |
+//! | `versions/N/FILE` | the deployed file of version N |
+//! | `N.log`, `N.log.1` | the output of instance N, and the part before it |
+//!
+//! Programs write to their logs directly, not through a pipe, so that they outlive the daemon.
+
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+
+use serde::{Deserialize, Serialize};
+
+use crate::process::{Launch, Process};
+
+/// The directory of one program.
+#[derive(Clone, Debug)]
+pub(crate) struct Store(PathBuf);
+
+/// The content of `state.json`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Saved {
+    pub(crate) format: u32,
+    /// The boot of the machine in which `runs` were started.
+    pub(crate) boot: String,
+    pub(crate) stopped: bool,
+    pub(crate) release: Release,
+    /// The highest number that a version has had.
+    pub(crate) last_version: u32,
+    pub(crate) runs: Vec<Run>,
+}
+
+/// What a program should run as.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Release {
+    /// The configured file that deployed files stand in for. If the configuration names another one, that one runs.
+    pub(crate) configured: String,
+    /// The last good versions, the present one last; never empty.
+    pub(crate) versions: Vec<Version>,
+    /// Rises with each `restart`.
+    pub(crate) generation: u32,
+}
+
+/// One version of a program.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Version {
+    pub(crate) number: u32,
+    /// The deployed file, if it is not the configured one.
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) data: Option<PathBuf>,
+}
+
+/// One start of an instance.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Run {
+    /// Unique on this machine; the process has it in its environment.
+    pub(crate) mark: String,
+    pub(crate) instance: u32,
+    pub(crate) launch: Launch,
+    /// `None` from just before the start until just after it.
+    pub(crate) process: Option<Process>,
+    pub(crate) since_ms: u64,
+    /// Where its output begins in the log.
+    pub(crate) log_offset: u64,
+    pub(crate) is_stopping: bool,
+}
+
+/// The version of `state.json`.
+pub(crate) const FORMAT: u32 = 1;
+
+impl Store {
+    pub(crate) fn new(directory: &Path, name: &str) -> Self {
+        Store(directory.join(name))
+    }
+
+    /// The programs that have a state in this directory.
+    pub(crate) fn names(directory: &Path) -> Vec<String> {
+        let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+        let saved = entries.filter(|entry| entry.path().join(STATE).exists());
+        saved
+            .filter_map(|entry| entry.file_name().into_string().ok())
+            .collect()
+    }
+
+    /// An error is a sentence.
+    pub(crate) fn load(&self) -> Result<Option<Saved>, String> {
+        let path = self.0.join(STATE);
+        let unusable = |why: &dyn std::fmt::Display| {
+            format!(
+                "{} cannot be used: {why}; without it, the program's running processes and deployed versions are forgotten",
+                path.display()
+            )
+        };
+        let saved: Saved = match fs::read(&path) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unusable(&error))?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => return Err(unusable(&error)),
+        };
+        match saved.format == FORMAT && !saved.release.versions.is_empty() {
+            true => Ok(Some(saved)),
+            false => Err(unusable(&"it is not of this version of rolecast")),
+        }
+    }
+
+    /// Replaces the state in one step. Only the daemon's user may read it, since it holds the programs' environments.
+    pub(crate) fn save(&self, saved: &Saved) -> io::Result<()> {
+        fs::create_dir_all(&self.0)?;
+        let next = self.0.join("state.json.next");
+        let mut options = OpenOptions::new();
+        let mut file = options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o600)
+            .open(&next)?;
+        file.write_all(&serde_json::to_vec_pretty(saved)?)?;
+        file.sync_all()?;
+        fs::rename(next, self.0.join(STATE))
+    }
+
+    /// Copies the file of a version, so that it does not change under the program; returns the copy.
+    pub(crate) fn add_version(&self, number: u32, file: &Path) -> io::Result<PathBuf> {
+        if !fs::metadata(file)?.is_file() {
+            return Err(io::Error::other(
+                "it is no file; for a directory with data, use --data",
+            ));
+        }
+        let directory = self.0.join(VERSIONS).join(number.to_string());
+        fs::create_dir_all(&directory)?;
+        let copy = directory.join(file.file_name().unwrap_or("program".as_ref()));
+        fs::copy(file, &copy)?;
+        fs::set_permissions(&copy, Permissions::from_mode(0o755))?;
+        File::open(&copy)?.sync_all()?;
+        Ok(copy)
+    }
+
+    /// Deletes the deployed files but these.
+    pub(crate) fn keep_versions(&self, files: &[&Path]) {
+        for entry in fs::read_dir(self.0.join(VERSIONS))
+            .into_iter()
+            .flatten()
+            .flatten()
+        {
+            if !files.iter().any(|file| file.starts_with(entry.path())) {
+                // What stays now goes with the next change.
+                let _ = fs::remove_dir_all(entry.path());
+            }
+        }
+    }
+
+    pub(crate) fn log_path(&self, instance: u32) -> PathBuf {
+        self.0.join(format!("{instance}.log"))
+    }
+
+    /// Opens an instance's log for appending; also returns its length.
+    pub(crate) fn open_log(&self, instance: u32) -> io::Result<(File, u64)> {
+        fs::create_dir_all(&self.0)?;
+        let mut options = OpenOptions::new();
+        let log = options
+            .append(true)
+            .create(true)
+            .mode(0o640)
+            .open(self.log_path(instance))?;
+        let length = log.metadata()?.len();
+        Ok((log, length))
+    }
+
+    /// The last lines of an instance's log that were written from `offset` on.
+    pub(crate) fn last_lines(&self, instance: u32, offset: u64) -> String {
+        let read = || -> io::Result<Vec<u8>> {
+            let mut log = File::open(self.log_path(instance))?;
+            let length = log.metadata()?.len();
+            // A log that is shorter has been rotated.
+            let offset = if offset > length { 0 } else { offset };
+            log.seek(SeekFrom::Start(
+                offset.max(length.saturating_sub(LAST_BYTES)),
+            ))?;
+            let mut bytes = Vec::new();
+            log.take(LAST_BYTES).read_to_end(&mut bytes)?;
+            Ok(bytes)
+        };
+        let text = String::from_utf8_lossy(&read().unwrap_or_default()).into_owned();
+        let lines: Vec<&str> = text
+            .lines()
+            .filter(|line| !line.trim().is_empty())
+            .collect();
+        lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
+    }
+
+    /// Moves the end of a log that is too long to `N.log.1`, and empties the log.
+    ///
+    /// The program keeps its file open, so the file is copied and cut; what is written between the two is lost.
+    pub(crate) fn rotate_log(&self, instance: u32) -> io::Result<()> {
+        let path = self.log_path(instance);
+        let length = fs::metadata(&path)?.len();
+        if length <= LOG_BYTES_MAX {
+            return Ok(());
+        }
+        let mut log = OpenOptions::new().read(true).write(true).open(&path)?;
+        log.seek(SeekFrom::Start(length.saturating_sub(2 * LOG_BYTES_MAX)))?;
+        let mut options = OpenOptions::new();
+        let before = options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(0o640)
+            .open(path.with_extension("log.1"));
+        // On a full disk the copy fails, and cutting is what helps.
+        let _ = before
+            .and_then(|mut before| io::copy(&mut (&log).take(3 * LOG_BYTES_MAX), &mut before));
+        log.set_len(0)
+    }
+}
+
+const STATE: &str = "state.json";
+const VERSIONS: &str = "versions";
+/// A log is rotated when it is longer.
+const LOG_BYTES_MAX: u64 = 8 << 20;
+/// How much of a failed instance's output is shown with its failure.
+const LAST_BYTES: u64 = 1_024;
+const LAST_LINES: usize = 5;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_of_format_1_opens() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::new(dir.path(), "db");
+        fs::create_dir(&store.0).unwrap();
+        let launch = r#"{"command": ["/v/2/db"], "env": {}, "user": null, "working_dir": "/", "version": 2, "generation": 1}"#;
+        let text = format!(
+            r#"{{"format": 1, "boot": "b", "stopped": false, "last_version": 2,
+            "release": {{"configured": "db", "generation": 1, "versions": [{{"number": 2, "file": "/v/2/db", "data": null}}]}},
+            "runs": [{{"mark": "m", "instance": 1, "launch": {launch}, "process": {{"pid": 7, "start_time": 9}}, "since_ms": 1, "log_offset": 0, "is_stopping": false}}]}}"#
+        );
+        fs::write(store.0.join(STATE), &text).unwrap();
+        let saved = store.load().unwrap().unwrap();
+        assert_eq!(saved.runs[0].process.unwrap().pid, 7);
+        fs::write(
+            store.0.join(STATE),
+            text.replace(r#""format": 1"#, r#""format": 2"#),
+        )
+        .unwrap();
+        assert!(store.load().unwrap_err().contains("not of this version"));
+    }
+}
