@@ -8,7 +8,6 @@ use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName};
 
 use crate::api::{InboxId, Origin};
 use crate::canary::planted;
-use crate::sender::progress::Holder;
 use crate::wire::FlowKey;
 use crate::wire::dest_set::DestMember;
 
@@ -21,6 +20,17 @@ pub(crate) struct Group {
     pub(crate) last_inbox: u64,
     /// The holders of each role among the live members and this node.
     pub(crate) holders: BTreeMap<RoleName, BTreeMap<NodeId, (Epoch, Registration)>>,
+}
+
+/// A holder of a role, as a destination set names it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Holder {
+    /// The node.
+    pub node: NodeId,
+    /// The node's incarnation.
+    pub epoch: Epoch,
+    /// The node's registration of the role; for a pattern, the oldest registration that matches.
+    pub registration: Registration,
 }
 
 /// A role that this node holds.

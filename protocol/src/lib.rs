@@ -9,6 +9,7 @@ mod canary;
 mod context;
 mod due;
 mod engine;
+mod flow;
 #[cfg(test)]
 mod fuzz;
 mod group;
@@ -39,8 +40,8 @@ pub use crate::canary::Canary;
 pub use crate::engine::Engine;
 pub use crate::engine::view::Incarnation;
 pub use crate::engine::view::Usage;
+pub use crate::group::Holder;
 pub use crate::sender::large::LARGE_OPEN_MAX;
-pub use crate::sender::progress::Holder;
 pub use crate::wire::batch::{
     BATCH_BYTES_FULL, Batch, BatchBuilder, BatchMessage, Messages, SINGLE_BYTES_MIN,
 };

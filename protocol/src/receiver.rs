@@ -23,18 +23,19 @@ use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
 use crate::api::InboxId;
 use crate::api::mode::{Mode, Order};
 use crate::context::Context;
-use crate::ordering::Safety;
+use crate::flow::KnownDestSet;
+use crate::flow::dissemination::{self, Audience};
+use crate::flow::progress::{Progress, RoundRobin};
+use crate::flow::retained::Retained;
+use crate::flow::safety::Safety;
+use crate::flow::timer::Pace;
 use crate::receiver::acknowledge::DueAcks;
 use crate::receiver::arrived::{Early, Untaken};
-use crate::receiver::dest_sets::{Addressee, DestSets, KnownDestSet};
+use crate::receiver::dest_sets::{Addressee, DestSets};
 use crate::receiver::evicted::EvictedIn;
 use crate::receiver::forgotten::Forgotten;
 use crate::receiver::large::{Finished, Incoming, Stage};
 use crate::receiver::quarantine::Admission;
-use crate::repair::Retained;
-use crate::repair::progress::{Progress, RoundRobin};
-use crate::repair::spread::{self, Audience};
-use crate::repair::timer::Pace;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestMember, DestSet};
@@ -238,7 +239,7 @@ impl FlowIn {
             forwarded: BTreeMap::new(),
             others: Progress::default(),
             digest_targets: RoundRobin::default(),
-            retained: Retained::new(match spread::of(mode).on_origination() {
+            retained: Retained::new(match dissemination::of(mode).on_origination() {
                 _ if key.flow.is_large() => Pace::Slow,
                 Audience::All => Pace::Calm,
                 Audience::Some(_) | Audience::None => Pace::Fast,
@@ -414,13 +415,13 @@ impl FlowIn {
 
     /// Whether members retain batches that other members may miss.
     pub(crate) fn keeps(&self) -> bool {
-        self.fell_back || spread::keeps(self.mode)
+        self.fell_back || dissemination::keeps(self.mode)
     }
 
     /// Falls back to digests, because some batch was not forwarded to every member.
     /// From here on members retain batches for each other, if the dissemination promises agreement.
     pub(crate) fn fall_back(&mut self) {
-        self.fell_back |= spread::of(self.mode).guarantees_agreement();
+        self.fell_back |= dissemination::of(self.mode).guarantees_agreement();
     }
 
     /// Ends the fallback to digests once no batch is retained and none is missing.

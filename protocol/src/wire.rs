@@ -23,10 +23,12 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::api::{FlowId, Origin, Refusal};
-use crate::link::stream::Received;
 use crate::wire::dest_set::{DestSet, SOURCES_MAX};
 use crate::wire::digest::{FlowDigest, Gone, Pull};
 use crate::wire::relay::RelayHead;
+
+/// How many frames were received in each stream, in the order of [`StreamName::ALL`].
+pub(crate) type Received = [u64; 2];
 
 /// A frame on the control stream.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]

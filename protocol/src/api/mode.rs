@@ -3,8 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use crate::repair::spread::{self, Audience};
-
 /// How a multicast spreads.
 ///
 /// ```
@@ -161,30 +159,6 @@ impl Mode {
     /// Whether a message may be held back although it has arrived and is next in its flow.
     pub(crate) fn holds_back(self) -> bool {
         self.k_safe > 1 || self.order == Order::Causal
-    }
-
-    /// Whether the origin sends every message directly to every member, in FIFO order and without k-safety.
-    pub(crate) fn is_plain(self) -> bool {
-        let to_all = spread::of(self).on_origination() == Audience::All;
-        to_all && self.order == Order::Fifo && self.k_safe <= 1
-    }
-
-    /// Whether a flow can have this mode: if messages are held back, members must retain them for each other.
-    ///
-    /// ```
-    /// use rolecast_protocol::{Dissemination, Mode};
-    ///
-    /// let mode = Mode { k_safe: 2, ..Mode::default() };
-    /// assert!(mode.is_possible());
-    /// let dissemination = Dissemination::BestEffort;
-    /// assert!(!Mode { dissemination, ..mode }.is_possible());
-    /// ```
-    #[must_use]
-    pub fn is_possible(self) -> bool {
-        let strategy = spread::of(self);
-        let kept = strategy.guarantees_agreement() || !self.holds_back();
-        let ordered = strategy.allows_causal() || self.order != Order::Causal;
-        self.k_safe > 0 && strategy.is_valid() && kept && ordered
     }
 }
 

@@ -10,13 +10,13 @@ use rolecast_membership::{Epoch, Input as MembershipInput, NodeId, Time};
 use crate::api::{CallId, FlowId, LinkId, Origin, ReplyTo, StreamKind};
 use crate::canary::planted;
 use crate::engine::Engine;
+use crate::group::Holder;
 use crate::link::route::Carrier;
 use crate::link::routing::Routed;
 use crate::link::stream::{Cargo, StreamName};
 use crate::receiver::receive::{Acceptance, BatchNumbers, WINDOW_EXCEEDED};
 use crate::repair;
 use crate::repair::digest::DEDUP_THRESHOLD;
-use crate::sender::progress::Holder;
 use crate::wire::digest::{FlowDigest, Span, WEIGHT_MAX};
 use crate::wire::{Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_control, decode_data};
 

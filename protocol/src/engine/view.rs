@@ -6,9 +6,9 @@ use rolecast_membership::{Epoch, Identity, Member, NodeId, Record, RoleName};
 use crate::api::config::Limits;
 use crate::api::{FlowId, LinkId, Reach, Seq};
 use crate::engine::Engine;
+use crate::group::Holder;
 use crate::link::connection::Path;
 use crate::sender::FlowOut;
-use crate::sender::progress::Holder;
 
 /// What is known of one incarnation of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

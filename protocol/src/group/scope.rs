@@ -8,8 +8,7 @@ use std::collections::BTreeMap;
 
 use rolecast_membership::{NodeId, Record, RoleName};
 
-use crate::group::{Group, OwnRole};
-use crate::sender::progress::Holder;
+use crate::group::{Group, Holder, OwnRole};
 
 impl Group {
     /// This node's registration of a role.

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId};
 
 use crate::context::{Context, Notice};
+use crate::flow::retained::RetainedBatch;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
-use crate::repair::RetainedBatch;
 use crate::wire::digest::{FlowDigest, in_frames};
 use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, encode_control};
 

@@ -16,9 +16,9 @@ use crate::api::{FlowId, Origin};
 use crate::canary::planted;
 use crate::context::Notice;
 use crate::link::route::Carrier;
-use crate::link::stream::{Cargo, OutFrame, Received, Stream, StreamName};
+use crate::link::stream::{Cargo, OutFrame, Stream, StreamName};
 use crate::link::{LinkLayer, Links};
-use crate::wire::{Acks, DataHead, FlowKey};
+use crate::wire::{Acks, DataHead, FlowKey, Received};
 
 /// The session with one incarnation of a peer, in both directions.
 ///

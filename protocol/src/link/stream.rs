@@ -46,9 +46,6 @@ impl StreamName {
     }
 }
 
-/// How many frames were received in each stream, in the order of [`StreamName::ALL`].
-pub(crate) type Received = [u64; 2];
-
 /// One stream of a session, in both directions.
 #[derive(Debug)]
 pub(crate) struct Stream {

@@ -11,9 +11,9 @@ use crate::api::{FlowId, InboxId};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::due::Due;
+use crate::flow::dissemination;
 use crate::receiver::large::{Incoming, Stage};
 use crate::receiver::{FlowIn, ForwardedBatch, Receiver};
-use crate::repair::spread;
 use crate::wire::{FlowAck, FlowKey};
 
 impl FlowIn {
@@ -142,7 +142,8 @@ impl FlowIn {
     /// The message up to which no node has to retain batches for this member; 0 where that is not reported.
     fn reportable_held(&self) -> u64 {
         // In a k-safe flow, members that wait for k holders need to hear from those that retain the batch.
-        let counts = spread::keeps(self.mode) && self.mode.k_safe <= 1 && self.inbox.is_some();
+        let counts =
+            dissemination::keeps(self.mode) && self.mode.k_safe <= 1 && self.inbox.is_some();
         if counts { self.marks.watermark } else { 0 }
     }
 

@@ -8,26 +8,12 @@
 //! So these members remember the addressees.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId};
 
-use crate::wire::dest_set::{DestMember, DestSet};
-
-/// A version of the destination set, and the frame that announces it.
-#[derive(Clone, Debug)]
-pub(crate) struct KnownDestSet {
-    pub(crate) set: Arc<DestSet>,
-    pub(crate) encoded: Bytes,
-}
-
-impl KnownDestSet {
-    /// The memory that the set occupies, encoded and decoded together.
-    pub(crate) fn len_bytes(&self) -> usize {
-        self.encoded.len() + self.set.members.len() * std::mem::size_of::<DestMember>()
-    }
-}
+use crate::flow::KnownDestSet;
+use crate::wire::dest_set::DestSet;
 
 /// The destination sets of one flow, by version.
 #[derive(Debug, Default)]

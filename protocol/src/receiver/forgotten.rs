@@ -11,8 +11,8 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::{FlowId, InboxId};
+use crate::flow::dissemination::ROUND_MAX;
 use crate::receiver::dest_sets::Addressee;
-use crate::repair::spread::ROUND_MAX;
 use crate::wire::FlowKey;
 
 /// The incarnations of origins whose flows were forgotten.
@@ -388,7 +388,7 @@ mod unaware_tests {
     use super::*;
     use crate::api::FlowId;
     use crate::api::mode::Dissemination;
-    use crate::receiver::dest_sets::KnownDestSet;
+    use crate::flow::KnownDestSet;
     use crate::wire::dest_set::DestSet;
 
     const LONG: Duration = Duration::from_secs(600);

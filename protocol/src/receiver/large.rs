@@ -9,9 +9,9 @@ use rolecast_membership::{Epoch, Identity, NodeId, Time};
 use crate::api::{Delivery, FlowId, LargeEnd, Origin, Ticket, TicketKind};
 use crate::canary::planted;
 use crate::context::Context;
+use crate::flow::dissemination;
 use crate::link::stream::Cargo;
 use crate::receiver::{FLOWS_IN_MAX, FlowIn, Ready, Receiver};
-use crate::repair::spread;
 use crate::wire::batch::{Batch, Note};
 use crate::wire::dest_set::{DestMember, DestSet};
 use crate::wire::{DataHead, FlowKey};
@@ -177,7 +177,7 @@ impl Receiver {
         if !set.key.flow.is_large() || !head.oldest.is_large() || head.oldest > set.key.flow {
             return Err("a large payload with an impossible number");
         }
-        if set.mode != spread::mode_of_large(set.mode) {
+        if set.mode != dissemination::mode_of_large(set.mode) {
             return Err("a large payload whose chunks are not in order, or wait to be safe");
         }
         if head.length.is_some_and(|length| length > LENGTH_MAX) {
@@ -294,7 +294,7 @@ impl Receiver {
             replayed: 0,
             undelivered: Vec::new(),
         };
-        let mode = spread::mode_of_large(parent.mode);
+        let mode = dissemination::mode_of_large(parent.mode);
         let (inbox, dead_since) = (parent.inbox(), parent.dead_since);
         let role = parent.role().cloned();
         let announcer = parent.announcer;

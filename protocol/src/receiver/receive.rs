@@ -8,12 +8,12 @@ use crate::api::{FlowId, InboxId, Origin};
 #[cfg(feature = "canaries")]
 use crate::canary::planted;
 use crate::context::Context;
+use crate::flow::KnownDestSet;
+use crate::flow::dissemination::{self, Audience};
 use crate::link::stream::Cargo;
-use crate::receiver::dest_sets::KnownDestSet;
 use crate::receiver::forgotten::Addressed;
 use crate::receiver::large::{Incoming, Stage};
 use crate::receiver::{Arrival, FlowIn, Receiver};
-use crate::repair::spread::{self, Audience};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
@@ -410,7 +410,7 @@ impl Receiver {
             }
             return Ok(Acceptance::Ignored);
         }
-        if flow.dest_set(version).is_none() && spread::origin_keeps(flow.mode) {
+        if flow.dest_set(version).is_none() && dissemination::origin_keeps(flow.mode) {
             // Without the destination set, it is unknown whether the batch is addressed to this registration.
             return Ok(Acceptance::LacksSet);
         }

@@ -19,12 +19,14 @@ use rolecast_membership::{Epoch, NodeId, Time};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::due::Due;
+use crate::flow::dissemination;
+use crate::flow::retained::RetainedBatch;
+use crate::flow::timer::AntiEntropyTimer;
 use crate::group::is_over;
 use crate::receiver::{FlowIn, Receiver};
+use crate::repair::Repair;
 use crate::repair::fetch::is_arriving_from_origin;
 use crate::repair::origin::put_own_digests_of;
-use crate::repair::timer::AntiEntropyTimer;
-use crate::repair::{Repair, RetainedBatch, spread};
 use crate::sender::Sender;
 use crate::wire::FlowKey;
 use crate::wire::dest_set::{DestEvicted, DestMember};
@@ -227,7 +229,7 @@ fn put_digests_of(
         flow.retained.timer.begin(now, (upto, reach));
         return;
     }
-    let count = few.unwrap_or(spread::of(flow.mode).on_round());
+    let count = few.unwrap_or(dissemination::of(flow.mode).on_round());
     let known = flow.newest_dest_set().map(|known| known.set.clone());
     let members = known.as_ref().map_or(&[][..], |set| &set.members);
     let (me, peers, membership) = (cx.me.id, &cx.links, &cx.group.membership);

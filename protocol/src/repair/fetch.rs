@@ -11,13 +11,14 @@ use rolecast_membership::{Epoch, NodeId, Time};
 use crate::api::mode::Order;
 use crate::canary::planted;
 use crate::context::Context;
+use crate::flow::dissemination::{self, Interest};
+use crate::flow::retained::PullAnswer;
+use crate::flow::timer::{CALM_DELAY, ROUND_DELAY};
 use crate::link::stream::StreamName;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
+use crate::repair::Repair;
 use crate::repair::digest::LARGE_PULL_DELAY;
-use crate::repair::spread::{self, Interest};
-use crate::repair::timer::{CALM_DELAY, ROUND_DELAY};
-use crate::repair::{PullAnswer, Repair};
 use crate::sender::Sender;
 use crate::wire::digest::{FlowDigest, Gone, GoneReason, Pull, Span};
 use crate::wire::{Control, FlowKey, SEQ_MAX};
@@ -43,14 +44,14 @@ impl Repair {
         if from_origin && digest.aged == 0 {
             return None;
         }
-        if from_origin && !spread::origin_keeps(flow.mode) {
+        if from_origin && !dissemination::origin_keeps(flow.mode) {
             // The origin sends this digest because it is waiting for this member's claim.
             return Some(flow.answer());
         }
         fetch_offered(cx, receiver, now, node, digest);
         let flow = receiver.flows.get(&digest.key)?;
         let (may_lose, newer) = (
-            spread::of(flow.mode).on_equal_digest() != Interest::Kept,
+            dissemination::of(flow.mode).on_equal_digest() != Interest::Kept,
             digest.version < flow.newest_version(),
         );
         if may_lose {
@@ -127,7 +128,7 @@ impl Repair {
         let Some(flow) = receiver.flows.get_mut(&digest.key) else {
             return;
         };
-        if let Interest::LostOnceIn(times) = spread::of(flow.mode).on_equal_digest()
+        if let Interest::LostOnceIn(times) = dissemination::of(flow.mode).on_equal_digest()
             && digest.upto >= flow.held()
             && cx.rng.random_ratio(1, times)
         {
@@ -343,7 +344,7 @@ pub(super) fn is_arriving_from_origin(
     key: FlowKey,
 ) -> bool {
     let flow = receiver.flows.get(&key);
-    let comes_by_itself = flow.is_some_and(|flow| !spread::origin_keeps(flow.mode));
+    let comes_by_itself = flow.is_some_and(|flow| !dissemination::origin_keeps(flow.mode));
     if !key.flow.is_large() && !comes_by_itself {
         return false;
     }

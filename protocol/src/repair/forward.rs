@@ -7,12 +7,13 @@ use rolecast_membership::{NodeId, Time};
 
 use crate::canary::planted;
 use crate::context::Context;
+use crate::flow::KnownDestSet;
+use crate::flow::dissemination::{self, Audience};
+use crate::flow::retained::RetainedBatch;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
-use crate::receiver::dest_sets::KnownDestSet;
 use crate::receiver::receive::BatchNumbers;
 use crate::receiver::{FlowIn, Receiver};
-use crate::repair::spread::{self, Audience};
-use crate::repair::{Repair, RetainedBatch};
+use crate::repair::Repair;
 use crate::sender::Sender;
 #[cfg(feature = "canaries")]
 use crate::wire::encode_head;
@@ -50,7 +51,7 @@ impl Repair {
         if planted!(StrangersHeard) || planted!(StrangersInvented) {
             forward_forged(cx, &known, numbers, body);
         }
-        let audience = spread::of(known.set.mode).on_first_receipt();
+        let audience = dissemination::of(known.set.mode).on_first_receipt();
         let to_forward = (audience != Audience::None).then(|| known.clone());
         if keeps {
             let (head, body) = (head.clone(), body.clone());
@@ -104,7 +105,7 @@ impl Repair {
         (head, body): (Bytes, Bytes),
     ) {
         let flow = receiver.flows.get_mut(&key);
-        let Some(flow) = flow.filter(|flow| !spread::keeps(flow.mode)) else {
+        let Some(flow) = flow.filter(|flow| !dissemination::keeps(flow.mode)) else {
             return;
         };
         flow.fall_back();
@@ -135,7 +136,7 @@ pub(crate) fn forward(
     (head, body): (&Bytes, &Bytes),
 ) {
     let (key, version) = (known.set.key, known.set.version);
-    let awaits = spread::of(known.set.mode).awaits_forward_acks();
+    let awaits = dissemination::of(known.set.mode).awaits_forward_acks();
     let with_set = receiver.forwards_set(key, version, audience);
     let have_it = [cx.me.id, from, key.origin];
     // The origin may know members that this node does not know yet; their number is capped because the origin could name any number.

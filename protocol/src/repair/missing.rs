@@ -5,15 +5,16 @@ use rolecast_membership::{Identity, NodeId, Time};
 
 use crate::canary::planted;
 use crate::context::{Context, TICK};
+use crate::flow::KnownDestSet;
+use crate::flow::dissemination::{self, ROUND_MAX};
 use crate::link::Peer;
 use crate::link::stream::Cargo;
 use crate::ordering::Ordering;
 use crate::ordering::causal::deliver_ignoring_dependencies;
-use crate::receiver::dest_sets::{Addressee, KnownDestSet};
+use crate::receiver::dest_sets::Addressee;
 use crate::receiver::large::Stage;
 use crate::receiver::{FlowIn, Receiver};
 use crate::repair::fetch::pull;
-use crate::repair::spread::{self, ROUND_MAX};
 use crate::sender::Sender;
 use crate::wire::dest_set::DestMember;
 use crate::wire::digest::Span;
@@ -260,7 +261,7 @@ fn announce_gap(
     let Some(flow) = receiver.flows.get(&key) else {
         return;
     };
-    let tells = spread::of(flow.mode).guarantees_agreement();
+    let tells = dissemination::of(flow.mode).guarantees_agreement();
     let Some((known, members)) = concerned_by(cx, receiver, flow).filter(|_| tells) else {
         return;
     };
@@ -295,8 +296,9 @@ pub(crate) fn notify_lagging(cx: &mut Context, receiver: &mut Receiver) {
     note_unaware(cx, receiver, cx.links.now);
     notify_unaware(cx, receiver, cx.links.now);
     let flows = receiver.flows.values_mut();
-    let dead = flows
-        .filter(|flow| flow.dead_since.is_some() && spread::of(flow.mode).guarantees_agreement());
+    let dead = flows.filter(|flow| {
+        flow.dead_since.is_some() && dissemination::of(flow.mode).guarantees_agreement()
+    });
     let news: Vec<FlowKey> = dead
         .filter_map(|flow| flow.report_to_lagging().then_some(flow.key))
         .collect();
@@ -353,7 +355,7 @@ fn note_unaware(cx: &Context, receiver: &mut Receiver, now: Time) {
     };
     let flows = receiver.flows.values_mut();
     let dead = flows.filter(|flow| flow.dead_since.is_some() && flow.large.is_none());
-    for flow in dead.filter(|flow| spread::of(flow.mode).guarantees_agreement()) {
+    for flow in dead.filter(|flow| dissemination::of(flow.mode).guarantees_agreement()) {
         let mut addressees = flow.take_addressees();
         let same_incarnation = flow.own_epoch() == cx.me.epoch;
         addressees.retain(|one| {

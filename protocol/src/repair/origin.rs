@@ -8,8 +8,9 @@ use rolecast_membership::{Epoch, NodeId, Time};
 use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
+use crate::flow::dissemination;
+use crate::repair::Repair;
 use crate::repair::fetch::send_gone;
-use crate::repair::{Repair, spread};
 use crate::sender::Sender;
 use crate::wire::digest::{FlowDigest, GoneReason, Pull};
 use crate::wire::{FlowKey, SEQ_MAX};
@@ -59,7 +60,7 @@ impl Repair {
         // The requester may be in a later incarnation than its link shows.
         let later = |(node, epoch)| node == to.0 && epoch > to.1;
         let in_later_incarnation = flow.members().any(later);
-        let keeps = spread::origin_keeps(flow.mode);
+        let keeps = dissemination::origin_keeps(flow.mode);
         let mut gone = !is_addressed_to;
         let mut wanted = Vec::new();
         if keeps {
@@ -115,7 +116,7 @@ pub(super) fn put_own_digests_of(
     let flow = sender.flows.get_mut(&key.flow).expect("it is due");
     let (upto, stability) = (flow.next() - 1, flow.stability());
     let version = flow.version();
-    let count = spread::of(flow.mode).on_round();
+    let count = dissemination::of(flow.mode).on_round();
     let targets = flow.digest_targets.take(own, &behind, count);
     let digest = FlowDigest {
         key,

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use rolecast_membership::Time;
 
-use crate::receiver::dest_sets::KnownDestSet;
-use crate::repair::RetainedBatch;
+use crate::flow::KnownDestSet;
+use crate::flow::retained::RetainedBatch;
 use crate::sender::FlowOut;
 use crate::wire::dest_set::{DestMember, DestSet, LargeHead, SOURCES_MAX};
 use crate::wire::{DataHead, Dep, FlowKey, encode_head};

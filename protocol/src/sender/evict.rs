@@ -21,9 +21,10 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 use crate::api::{Event, FlowId, LargeEnd, Origin, Seq};
 use crate::canary::planted;
 use crate::context::Context;
+use crate::group::Holder;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
+use crate::sender::Sender;
 use crate::sender::kept::Run;
-use crate::sender::{Holder, Sender};
 use crate::wire::{DataHead, encode_head};
 
 impl Sender {

@@ -13,8 +13,8 @@ use crate::api::error::{ChunkError, MulticastError};
 use crate::api::{Delivery, Event, FlowId, InboxId, LargeEnd, Origin, Seq};
 use crate::canary::planted;
 use crate::context::Context;
+use crate::flow::dissemination;
 use crate::link::stream::StreamName;
-use crate::repair::spread;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::{Batch, Note};
 
@@ -142,7 +142,7 @@ impl Sender {
     ) {
         let flow = &self.flows[&parent];
         // The announcement waits until it is k-safe, so the chunks need not wait too.
-        let mode = spread::mode_of_large(flow.mode);
+        let mode = dissemination::mode_of_large(flow.mode);
         let (role, slow) = (flow.role.clone(), flow.slow());
         self.last_large += 1;
         let mut holders = cx.group.holders_of(&role);

@@ -238,8 +238,8 @@ mod tests {
     use super::*;
     use crate::api::FlowId;
     use crate::api::mode::Mode;
-    use crate::ordering::PeerView;
-    use crate::sender::progress::Holder;
+    use crate::flow::safety::PeerView;
+    use crate::group::Holder;
     use crate::wire::dest_set::DestMember;
 
     struct AllLive;

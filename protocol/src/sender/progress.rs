@@ -13,18 +13,8 @@ use std::collections::BTreeMap;
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::canary::planted;
+use crate::group::Holder;
 use crate::wire::dest_set::{UNDELIVERED_MAX, Undelivered};
-
-/// A holder of a role, as a destination set names it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Holder {
-    /// The node.
-    pub node: NodeId,
-    /// The node's incarnation.
-    pub epoch: Epoch,
-    /// The node's registration of the role; for a pattern, the oldest registration that matches.
-    pub registration: Registration,
-}
 
 /// How the sender treats a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

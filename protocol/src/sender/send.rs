@@ -8,9 +8,10 @@ use crate::api::mode::{Mode, SlowMembers};
 use crate::api::{Accepted, Delivery, Event, FlowId, LargeEnd, Origin, Seq, Ticket, TicketKind};
 use crate::canary::planted;
 use crate::context::{Context, Notice};
+use crate::flow::dissemination::{self, Audience};
+use crate::group::Holder;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
-use crate::repair::spread::{self, Audience};
-use crate::sender::{FLOWS_OUT_MAX, FlowOut, Holder, LostMember, Sender};
+use crate::sender::{FLOWS_OUT_MAX, FlowOut, LostMember, Sender};
 use crate::wire::batch::{Batch, Note};
 use crate::wire::{DataHead, Dep};
 
@@ -147,7 +148,7 @@ impl Sender {
     ) -> Targets {
         let (key, me) = (cx.own_key(id), cx.me.id);
         let flow = self.flows.get_mut(&id).expect("it was just found");
-        let audience = spread::of(flow.mode).on_origination();
+        let audience = dissemination::of(flow.mode).on_origination();
         let others = |&(node, _): &(NodeId, Epoch)| node != me;
         if audience == Audience::All {
             return Targets {
@@ -160,7 +161,7 @@ impl Sender {
                 },
             };
         }
-        if spread::origin_keeps(flow.mode) && !planted!(OriginKeepsNothing) {
+        if dissemination::origin_keeps(flow.mode) && !planted!(OriginKeepsNothing) {
             flow.keep(now, key, (first, last), (head.clone(), body.clone()));
         }
         let set = flow.dest_set(key);
@@ -549,11 +550,11 @@ impl Sender {
         if self.by_role.len() >= FLOWS_OUT_MAX {
             return Err(OpenFlowError::TooMany { max: FLOWS_OUT_MAX });
         }
-        if !spread::of(mode).is_valid() {
+        if !dissemination::of(mode).is_valid() {
             return Err(OpenFlowError::NoFanout);
         }
         if !mode.is_possible() {
-            return Err(match spread::of(mode).guarantees_agreement() {
+            return Err(match dissemination::of(mode).guarantees_agreement() {
                 true => OpenFlowError::NotCausal,
                 false => OpenFlowError::NotKept,
             });

@@ -7,10 +7,11 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::mode::SlowMembers;
 use crate::canary::planted;
-use crate::repair::RetainedBatch;
+use crate::flow::retained::RetainedBatch;
+use crate::group::Holder;
 use crate::sender::FlowOut;
 use crate::sender::kept::{KeptLast, Run};
-use crate::sender::progress::{Holder, LostMember, Progress, State};
+use crate::sender::progress::{LostMember, Progress, State};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::DestEvicted;
 

@@ -10,9 +10,9 @@ use rolecast_membership::{Epoch, NodeId, Registration, Time};
 use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
-use crate::repair::spread;
-use crate::repair::timer::CLOSE_AFTER;
-use crate::sender::progress::Holder;
+use crate::flow::dissemination;
+use crate::flow::timer::CLOSE_AFTER;
+use crate::group::Holder;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::digest::FlowDigest;
 use crate::wire::{FlowKey, SEQ_MAX};
@@ -102,7 +102,8 @@ impl Sender {
     pub(crate) fn send_final_watermark(&mut self, cx: &mut Context, id: FlowId) {
         let (now, me) = (cx.links.now, cx.me.id);
         let flow = self.flows.get_mut(&id);
-        let Some(flow) = flow.filter(|flow| flow.large.is_none() && spread::keeps(flow.mode))
+        let Some(flow) =
+            flow.filter(|flow| flow.large.is_none() && dissemination::keeps(flow.mode))
         else {
             return;
         };
@@ -133,7 +134,7 @@ impl Sender {
     /// Tells the members that all of them have the whole large payload, whose flow ends.
     pub(super) fn send_large_watermark(&self, cx: &mut Context, id: FlowId) {
         let flow = &self.flows[&id];
-        if spread::keeps(flow.mode) {
+        if dissemination::keeps(flow.mode) {
             let members = others(flow, cx.me.id);
             send_watermark(cx, cx.own_key(id), (0, SEQ_MAX), &members);
         }
@@ -165,7 +166,7 @@ mod tests {
     use super::*;
     use crate::api::FlowId;
     use crate::api::mode::Dissemination;
-    use crate::sender::progress::Holder;
+    use crate::group::Holder;
 
     const EPOCH: Epoch = Epoch(1);
     const REGISTRATION: Registration = Registration(1);

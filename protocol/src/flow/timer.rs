@@ -80,7 +80,7 @@ impl AntiEntropyTimer {
 
     /// Schedules a round soon, because of a change that the other members should learn of.
     #[inline]
-    pub(super) fn on_change(&mut self, now: Time) {
+    pub(crate) fn on_change(&mut self, now: Time) {
         self.rounds_since_change = 0;
         let soon = now + self.delay();
         self.due_at = Some(self.due_at.map_or(soon, |at| at.min(soon)));
@@ -94,7 +94,7 @@ impl AntiEntropyTimer {
 
     /// Whether no round is scheduled.
     #[inline]
-    pub(super) fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.due_at.is_none()
     }
 
@@ -118,13 +118,13 @@ impl AntiEntropyTimer {
 
     /// Whether a digest would be useless at this point.
     /// A digest offers what this node had at its previous round, and all members have every message up to `agreed`.
-    pub(super) fn has_no_offer(&self, agreed: u64) -> bool {
+    pub(crate) fn has_no_offer(&self, agreed: u64) -> bool {
         let (upto, reach) = self.last_reported;
         self.pace == Pace::Calm && self.rounds_since_change == 0 && upto.max(reach) <= agreed
     }
 
     /// Switches to the longest interval, because the other members seem to be up to date.
-    pub(super) fn lose_interest(&mut self, now: Time) {
+    pub(crate) fn lose_interest(&mut self, now: Time) {
         if (ROUNDS_BEFORE_BACKOFF..ROUNDS_TO_PERIOD_MAX).contains(&self.rounds_since_change) {
             self.rounds_since_change = ROUNDS_TO_PERIOD_MAX;
             self.due_at = self.due_at.map(|at| at.max(now + PERIOD_MAX));
@@ -138,7 +138,7 @@ impl AntiEntropyTimer {
 
     /// Whether rounds have gone on for a third of a second without a change.
     /// A member that has not caught up by then may be unable to pull.
-    pub(super) fn is_stuck_for_long(&self) -> bool {
+    pub(crate) fn is_stuck_for_long(&self) -> bool {
         let rounds = match self.pace {
             Pace::Fast => 8,
             Pace::Calm | Pace::Slow => 4,
@@ -147,7 +147,7 @@ impl AntiEntropyTimer {
     }
 
     /// Whether another batch is likely, because the last two arrived recently and in quick succession.
-    pub(super) fn is_streaming(&self, now: Time) -> bool {
+    pub(crate) fn is_streaming(&self, now: Time) -> bool {
         let lately = self.batch_at.is_some_and(|at| now < at + CALM_DELAY);
         lately && self.streams && self.pace == Pace::Calm
     }
@@ -159,7 +159,7 @@ impl AntiEntropyTimer {
 
     /// Sets the deadline for the timer queue to the next round; returns the previous and the current deadline if they differ.
     #[inline]
-    pub(super) fn reschedule(&mut self) -> Option<(Option<Time>, Option<Time>)> {
+    pub(crate) fn reschedule(&mut self) -> Option<(Option<Time>, Option<Time>)> {
         let before = std::mem::replace(&mut self.queued_at, self.due_at);
         (before != self.queued_at).then_some((before, self.queued_at))
     }

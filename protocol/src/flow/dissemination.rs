@@ -25,7 +25,7 @@ use std::ops::Deref;
 use rand::Rng;
 use rand::seq::index;
 
-use crate::api::mode::{Dissemination, Mode};
+use crate::api::mode::{Dissemination, Mode, Order};
 use crate::wire::dest_set::{DestMember, DestSet};
 
 /// The decisions that a dissemination strategy makes.
@@ -157,6 +157,32 @@ pub(crate) fn origin_keeps(mode: Mode) -> bool {
 pub(crate) fn mode_of_large(mode: Mode) -> Mode {
     let spread = of(mode).for_large();
     spread.unwrap_or(mode.dissemination).into()
+}
+
+impl Mode {
+    /// Whether the origin sends every message directly to every member, in FIFO order and without k-safety.
+    pub(crate) fn is_plain(self) -> bool {
+        let to_all = of(self).on_origination() == Audience::All;
+        to_all && self.order == Order::Fifo && self.k_safe <= 1
+    }
+
+    /// Whether a flow can have this mode: if messages are held back, members must retain them for each other.
+    ///
+    /// ```
+    /// use rolecast_protocol::{Dissemination, Mode, Order};
+    ///
+    /// let mode = Mode { k_safe: 2, ..Mode::default() };
+    /// assert!(mode.is_possible());
+    /// let dissemination = Dissemination::BestEffort;
+    /// assert!(!Mode { dissemination, ..mode }.is_possible());
+    /// ```
+    #[must_use]
+    pub fn is_possible(self) -> bool {
+        let strategy = of(self);
+        let kept = strategy.guarantees_agreement() || !self.holds_back();
+        let ordered = strategy.allows_causal() || self.order != Order::Causal;
+        self.k_safe > 0 && strategy.is_valid() && kept && ordered
+    }
 }
 
 impl Audience {

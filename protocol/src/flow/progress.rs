@@ -142,7 +142,7 @@ impl Progress {
     }
 
     /// The members that may have part of `span`.
-    pub(super) fn possible_holders(&self, span: Span) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn possible_holders(&self, span: Span) -> impl Iterator<Item = NodeId> + '_ {
         let others = self.members.keys().copied();
         others.filter(move |node| self.may_have(*node, span.first, span.last))
     }
@@ -153,7 +153,7 @@ impl Progress {
     }
 
     /// Whether a pull that begins at `after` may be sent; if so, marks it as sent.
-    pub(super) fn begin_pull(&mut self, now: Time, after: u64) -> bool {
+    pub(crate) fn begin_pull(&mut self, now: Time, after: u64) -> bool {
         let waits = self
             .pulled
             .is_some_and(|(asked, at)| asked == after && now < at + PULL_TIMEOUT);
@@ -180,7 +180,7 @@ impl RoundRobin {
     }
 
     /// Like `take`, for `len` members of which only some are reachable; examines no more of them than necessary.
-    pub(super) fn take_reachable<T>(
+    pub(crate) fn take_reachable<T>(
         &mut self,
         own: impl FnOnce() -> usize,
         len: usize,
