@@ -7,7 +7,8 @@
 //! repair                         digests, pulls and forwarding among the members of a flow
 //! ordering                       causal order and k-safety
 //! sender    receiver    calls    outgoing flows, incoming flows, anycasts and requests
-//! context: link, group           what all of them stand on: sessions with peers, members and their roles
+//! link, context                  sessions with peers, and the state that all parts above share
+//! flow      group                what both ends keep of a flow; members and their roles
 //! ```
 //!
 //! A part's signatures name the parts that it borrows.
@@ -26,16 +27,19 @@ use std::fmt;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt, SeedableRng};
-use rolecast_membership::{Config as MembershipConfig, Membership, Time};
+use rolecast_membership::{
+    Config as MembershipConfig, Membership, Output as MembershipOutput, Time,
+};
 
 use crate::api::config::Config;
-use crate::api::{Input, Output, Ticket, TicketKind};
+use crate::api::{Event, Input, Output, Ticket, TicketKind};
 use crate::calls::{Calls, RequestLocation};
 use crate::context::{Context, Notice, TICK};
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
 use crate::repair::{self, Repair};
 use crate::sender::Sender;
+use crate::wire::Control;
 
 /// What one node does with messages.
 ///
@@ -255,6 +259,32 @@ impl Engine {
         self.cx
             .link_layer()
             .close_idle_links(now, |node| self.receiver.acks.is_pending(node));
+    }
+
+    /// Ends every step: passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
+    fn finish_step(&mut self, now: Time) {
+        self.route_notices(now);
+        while let Some(output) = self.cx.group.membership.poll_output() {
+            match output {
+                MembershipOutput::Datagram { to, bytes } => {
+                    self.cx.link_layer().on_swim_packet(now, to, bytes);
+                }
+                MembershipOutput::Frame { to, bytes } => {
+                    self.cx.send_control_to(to, &Control::Membership(&bytes));
+                }
+                // The seed is linked already, although it may advertise another address.
+                MembershipOutput::DialSeed { addr } if self.cx.links.is_linked_at(addr) => {}
+                MembershipOutput::DialSeed { addr } => {
+                    self.cx.out.push_back(Output::Dial { addr, peer: None });
+                }
+                MembershipOutput::Event(event) => {
+                    self.cx.event(Event::Membership(event.clone()));
+                    self.on_membership_event(now, *event);
+                    self.route_notices(now);
+                }
+            }
+        }
+        self.cx.links.dial_due(now, &mut self.cx.out);
     }
 
     /// Passes the notices that parts have left to the parts that they concern.

@@ -4,8 +4,9 @@ pub(crate) mod scope;
 
 use std::collections::BTreeMap;
 
-use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName};
+use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName, Time};
 
+use crate::api::error::TakeUpError;
 use crate::api::{InboxId, Origin};
 use crate::canary::planted;
 use crate::wire::FlowKey;
@@ -57,6 +58,41 @@ impl Group {
             last_inbox: 0,
             holders: BTreeMap::new(),
         }
+    }
+
+    /// Adds a role to this node's record, and creates its inbox.
+    pub(crate) fn register(
+        &mut self,
+        now: Time,
+        role: &RoleName,
+        replay: u32,
+    ) -> Result<OwnRole, TakeUpError> {
+        if self.roles.contains_key(role) {
+            return Err(TakeUpError::Held);
+        }
+        let registration = self.membership.take_up_with(now, role.clone(), replay)?;
+        self.last_inbox += 1;
+        let inbox = InboxId(self.last_inbox);
+        self.inboxes.insert(
+            inbox,
+            Inbox {
+                role: role.clone(),
+                call_bytes: 0,
+            },
+        );
+        let own = OwnRole {
+            inbox,
+            registration,
+        };
+        self.roles.insert(role.clone(), own);
+        Ok(own)
+    }
+
+    /// Removes an inbox and returns its role, which stays in this node's record until the membership drops it.
+    pub(crate) fn remove_inbox(&mut self, inbox: InboxId) -> Option<RoleName> {
+        let Inbox { role, .. } = self.inboxes.remove(&inbox)?;
+        self.roles.remove(&role);
+        Some(role)
     }
 
     /// Records that a node holds a role; returns whether that changes the role's holders.

@@ -1,5 +1,6 @@
 //! The sending side of a flow: its destination set, the messages in flight, and each member's progress.
 
+mod acknowledged;
 pub(crate) mod destination;
 pub(crate) mod evict;
 pub(crate) mod history;

@@ -12,7 +12,7 @@ use crate::api::error::{
 use crate::api::mode::{Mode, SlowMembers};
 use crate::api::{Accepted, CallId, CallKind, FlowId, InboxId, Refusal, ReplyTo, Target};
 use crate::engine::Engine;
-use crate::group::{Inbox, OwnRole};
+use crate::group::OwnRole;
 use crate::ordering::causal;
 use crate::sender::FlowOut;
 use crate::wire::batch::{Batch, Note};
@@ -40,30 +40,10 @@ impl Engine {
         if self.cx.lifecycle.draining {
             return Err(TakeUpError::Leaving);
         }
-        if self.cx.group.roles.contains_key(&role) {
-            return Err(TakeUpError::Held);
-        }
-        let registration = self
-            .cx
-            .group
-            .membership
-            .take_up_with(now, role.clone(), replay)?;
-        self.cx.group.last_inbox += 1;
-        let inbox = InboxId(self.cx.group.last_inbox);
-        self.cx.group.inboxes.insert(
+        let OwnRole {
             inbox,
-            Inbox {
-                role: role.clone(),
-                call_bytes: 0,
-            },
-        );
-        self.cx.group.roles.insert(
-            role.clone(),
-            OwnRole {
-                inbox,
-                registration,
-            },
-        );
+            registration,
+        } = self.cx.group.register(now, &role, replay)?;
         self.add_holder(self.cx.me.id, (self.cx.me.epoch, registration), &role);
         self.finish_step(now);
         Ok(inbox)
@@ -71,10 +51,9 @@ impl Engine {
 
     /// Drops the role of this inbox; nothing is delivered to it from here on.
     pub fn drop_role(&mut self, now: Time, inbox: InboxId) {
-        let Some(Inbox { role, .. }) = self.cx.group.inboxes.remove(&inbox) else {
+        let Some(role) = self.cx.group.remove_inbox(inbox) else {
             return;
         };
-        self.cx.group.roles.remove(&role);
         self.receiver.close_flows_into(&mut self.cx, now, inbox);
         self.cx.group.membership.drop_role(now, &role);
         self.remove_holder(self.cx.me.id, &role);

@@ -10,7 +10,6 @@ use rolecast_membership::{Epoch, Input as MembershipInput, NodeId, Time};
 use crate::api::{CallId, FlowId, LinkId, Origin, ReplyTo, StreamKind};
 use crate::canary::planted;
 use crate::engine::Engine;
-use crate::group::Holder;
 use crate::link::route::Carrier;
 use crate::link::routing::Routed;
 use crate::link::stream::{Cargo, StreamName};
@@ -408,27 +407,13 @@ impl Engine {
             if acks.len() > DEDUP_THRESHOLD && !seen.insert((ack.flow, ack.registration)) {
                 continue;
             }
-            let Some(flow) = sender.flows.get_mut(&ack.flow) else {
+            let Some(acked) = sender.on_flow_ack(cx, (node, epoch), ack) else {
                 continue;
             };
-            let has_all = flow.hold((node, epoch, ack.registration), ack.held());
-            if flow.acknowledge(node, epoch, ack.registration, ack.upto) {
-                flow.on_held_by_other(node, ack.upto);
-                sender.settle_flow(cx, ack.flow);
+            if acked.has_advanced {
                 ordering.follow_own_safety(cx, sender, receiver, now, ack.flow);
             }
-            if ack.is_final() {
-                let registration = ack.registration;
-                let holder = Holder {
-                    node,
-                    epoch,
-                    registration,
-                };
-                sender.on_final_ack(cx, ack.flow, holder);
-            }
-            if has_all {
-                sender.send_final_watermark(cx, ack.flow);
-            }
+            sender.finish_flow_ack(cx, ack.flow, &acked);
         }
     }
 

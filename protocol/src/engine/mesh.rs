@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rolecast_membership::{
-    Description, Epoch, Event as MembershipEvent, Identity, NodeId, Output as MembershipOutput,
-    Record, RecordError, Registration, RoleName, Time,
+    Description, Epoch, Event as MembershipEvent, Identity, NodeId, Record, RecordError,
+    Registration, RoleName, Time,
 };
 
-use crate::api::{Answer, CallId, Delivery, Event, Gap, Output};
+use crate::api::{Answer, CallId, Delivery, Event, Gap};
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::stream::Cargo;
@@ -16,36 +16,9 @@ use crate::receiver::FlowIn;
 use crate::receiver::acknowledge::DueAcks;
 use crate::repair;
 use crate::sender::large::EvictionNotices;
-use crate::wire::Control;
 
 impl Engine {
-    /// Ends every step: passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
-    pub(super) fn finish_step(&mut self, now: Time) {
-        self.route_notices(now);
-        while let Some(output) = self.cx.group.membership.poll_output() {
-            match output {
-                MembershipOutput::Datagram { to, bytes } => {
-                    self.cx.link_layer().on_swim_packet(now, to, bytes);
-                }
-                MembershipOutput::Frame { to, bytes } => {
-                    self.cx.send_control_to(to, &Control::Membership(&bytes));
-                }
-                // The seed is linked already, although it may advertise another address.
-                MembershipOutput::DialSeed { addr } if self.cx.links.is_linked_at(addr) => {}
-                MembershipOutput::DialSeed { addr } => {
-                    self.cx.out.push_back(Output::Dial { addr, peer: None });
-                }
-                MembershipOutput::Event(event) => {
-                    self.cx.event(Event::Membership(event.clone()));
-                    self.on_membership_event(now, *event);
-                    self.route_notices(now);
-                }
-            }
-        }
-        self.cx.links.dial_due(now, &mut self.cx.out);
-    }
-
-    fn on_membership_event(&mut self, now: Time, event: MembershipEvent) {
+    pub(super) fn on_membership_event(&mut self, now: Time, event: MembershipEvent) {
         match event {
             MembershipEvent::Joined(record) => {
                 self.on_alive(now, record.identity);
