@@ -93,12 +93,13 @@ impl CallState {
         })
     }
 
-    /// The engine gave the call this number.
+    /// Records that the engine has taken the call under this number.
+    /// The library numbers a call to one holder (`Shared::number_call`), and the engine a request to all.
     pub(crate) fn numbered(&self, id: CallId) {
         self.id.store(id.0, Ordering::Release);
     }
 
-    /// The engine's number, if it has one.
+    /// The call's number, once the engine has taken the call.
     pub(crate) fn id(&self) -> Option<CallId> {
         match self.id.load(Ordering::Acquire) {
             UNNUMBERED => None,

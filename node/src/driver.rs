@@ -195,7 +195,7 @@ impl Driver {
                     "the node stood still: the machine did, or the program blocks the threads of its runtime, where `tokio::task::spawn_blocking` helps"
                 );
             }
-            let bulk = self.turn(&mut ready);
+            let was_busy = self.turn(&mut ready);
             // Commands left from a burst are handled before the node stops.
             if ready.work.is_empty()
                 && let Some(reason) = self.finished()
@@ -204,7 +204,7 @@ impl Driver {
                 return;
             }
             turns_at_once += 1;
-            if bulk || turns_at_once == TURNS_AT_ONCE_MAX {
+            if was_busy || turns_at_once == TURNS_AT_ONCE_MAX {
                 turns_at_once = 0;
                 tokio::task::yield_now().await;
             }
@@ -253,7 +253,7 @@ impl Driver {
     /// Feeds the ready inputs to the engine, at most [`COMMANDS_MAX`] commands, and carries out the outputs. Returns whether the turn moved much data.
     fn turn(&mut self, ready: &mut Ready) -> bool {
         let small = ready.happened.len().max(ready.work.commands.len());
-        let bulk = !ready.work.outboxes.is_empty() || small >= BULK_MIN;
+        let was_busy = !ready.work.outboxes.is_empty() || small >= BUSY_MIN;
         for event in ready.happened.drain(..) {
             self.on_transport(event);
         }
@@ -283,7 +283,7 @@ impl Driver {
             self.phase = Phase::Over(ClosedReason::Transport);
         }
         self.carry_out();
-        bulk
+        was_busy
     }
 
     /// Carries out everything that the engine asks for.
@@ -428,7 +428,7 @@ const DATA_FRAMES_MAX: usize = 32;
 /// Like [`DATA_FRAMES_MAX`], for the program's commands.
 const COMMANDS_MAX: usize = 32;
 /// The driver yields after a turn with this many events or commands; a single request is not delayed by a yield.
-const BULK_MIN: usize = 8;
+const BUSY_MIN: usize = 8;
 /// The driver yields after this many consecutive turns in any case.
 const TURNS_AT_ONCE_MAX: usize = 16;
 /// A node that wakes this late is close to being declared down.

@@ -31,10 +31,10 @@ mod voting;
 use rolecast_membership::RoleName;
 
 pub(crate) use agent::{
-    Agent, NO_ELECTORS, Wish, ask as look_at, feed, find_electors, wait_for_owner,
+    Agent, AgentCommand, NO_ELECTORS, ask as look_at, feed, find_electors, wait_for_owner,
 };
 pub(crate) use claims::{Claims, Lease};
-pub(crate) use feeds::Fill;
+pub(crate) use feeds::WaitingBytes;
 pub(crate) use orders::{Order, Ordering, Stage};
 pub(crate) use seat::{SeatNumber, serve};
 

@@ -34,7 +34,7 @@ use tokio::task::coop;
 use crate::calls::responder::Responder;
 use crate::driver::command::{Command, Reply};
 use crate::driver::shared::Shared;
-use crate::electors::{Fill, Lease, Wish};
+use crate::electors::{AgentCommand, Lease, WaitingBytes};
 use crate::error::ClosedReason;
 use crate::inbox::message::{Message, Sent, Source};
 use crate::large::{Download, LargeMessage, PayloadReader};
@@ -95,7 +95,7 @@ struct InOrder {
     source: Arc<Source>,
     next: Seq,
     bytes: usize,
-    fill: Arc<Fill>,
+    waiting_bytes: Arc<WaitingBytes>,
 }
 
 /// The batch that is being unpacked.
@@ -261,7 +261,10 @@ impl Inbox {
         self.held = false;
         if let Some(lease) = &self.lease {
             // A closed node has given everything up.
-            let _ = self.shared.agent().send(Wish::Requeue(Arc::clone(lease)));
+            let _ = self
+                .shared
+                .agent()
+                .send(AgentCommand::Requeue(Arc::clone(lease)));
         }
         self.shared.submit(Command::Unregister {
             inbox: self.id,
@@ -391,7 +394,7 @@ impl Inbox {
     fn next_in_order(&mut self) -> Option<Message> {
         let ordered = self.ordered.as_mut()?;
         let Some(payload) = ordered.messages.next() else {
-            ordered.fill.take(ordered.bytes);
+            ordered.waiting_bytes.take(ordered.bytes);
             self.ordered = None;
             return None;
         };
@@ -446,9 +449,9 @@ impl Inbox {
             Arrival::Ordered {
                 ordered,
                 known,
-                fill,
+                waiting_bytes,
             } => {
-                self.open_ordered(&ordered, known, fill);
+                self.open_ordered(&ordered, known, waiting_bytes);
                 None
             }
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
@@ -510,7 +513,7 @@ impl Inbox {
     }
 
     /// Starts on a totally ordered batch, skipping its first `known` messages.
-    fn open_ordered(&mut self, ordered: &Ordered, known: u32, fill: Arc<Fill>) {
+    fn open_ordered(&mut self, ordered: &Ordered, known: u32, waiting_bytes: Arc<WaitingBytes>) {
         let origin = Origin {
             node: ordered.client.node,
             epoch: ordered.batch.epoch,
@@ -526,7 +529,7 @@ impl Inbox {
             )),
             next: Seq(ordered.first + u64::from(known)),
             bytes: ordered.batch.len_bytes(),
-            fill,
+            waiting_bytes,
         });
     }
 }
@@ -679,7 +682,7 @@ pub(crate) enum Arrival {
     Ordered {
         ordered: Box<Ordered>,
         known: u32,
-        fill: Arc<Fill>,
+        waiting_bytes: Arc<WaitingBytes>,
     },
     /// The messages at these positions will not arrive.
     Missed(Range<u64>),

@@ -400,7 +400,7 @@ pub(crate) struct Outbox {
     /// The slowest holder, while the window is full.
     slowest: Mutex<Option<NodeId>>,
     flow: OnceLock<FlowId>,
-    gathered: Mutex<Gathered>,
+    buffered: Mutex<Buffered>,
 }
 
 /// What the driver takes out of an outbox, in order.
@@ -414,19 +414,19 @@ pub(crate) enum Content {
     /// Messages.
     Batch(Batch),
     /// A request to all holders.
-    Gather(Gather),
+    RequestAll(QueuedRequestAll),
     /// The place of a large payload.
     Large(Announcement),
 }
 
 /// A request to all holders.
-pub(crate) struct Gather {
+pub(crate) struct QueuedRequestAll {
     pub(crate) payload: Bytes,
     pub(crate) deadline: Instant,
     pub(crate) slot: CallSlot,
 }
 
-struct Gathered {
+struct Buffered {
     /// Why the outbox accepts no more messages, once it is closed.
     refused: Option<NotSent>,
     parcels: VecDeque<Parcel>,
@@ -459,7 +459,7 @@ impl Outbox {
             opening: AtomicBool::new(false),
             slowest: Mutex::new(None),
             flow: OnceLock::new(),
-            gathered: Mutex::new(Gathered {
+            buffered: Mutex::new(Buffered {
                 refused: None,
                 parcels: VecDeque::new(),
                 builder: BatchBuilder::new(),
@@ -529,29 +529,29 @@ impl Outbox {
         } else {
             Bytes::new()
         };
-        let mut gathered = self.lock();
-        if let Some(why) = &gathered.refused {
+        let mut buffered = self.lock();
+        if let Some(why) = &buffered.refused {
             return Err(why.clone());
         }
         if payload.len() >= SINGLE_BYTES_MIN {
-            gathered.seal();
+            buffered.seal();
             let content = Content::Batch(Batch::single(payload.clone(), None).keyed(key));
-            gathered.parcels.push_back(Parcel {
+            buffered.parcels.push_back(Parcel {
                 content,
                 cost: room.num_permits(),
             });
         } else {
-            gathered.builder.push_keyed(payload, key);
-            gathered.builder_cost += room.num_permits();
-            if gathered.builder.len_bytes() >= BATCH_BYTES_FULL {
-                gathered.seal();
+            buffered.builder.push_keyed(payload, key);
+            buffered.builder_cost += room.num_permits();
+            if buffered.builder.len_bytes() >= BATCH_BYTES_FULL {
+                buffered.seal();
             }
         }
-        Ok(self.appended(shared, gathered, room))
+        Ok(self.appended(shared, buffered, room))
     }
 
     /// Appends a request to all holders, for which there is room.
-    pub(crate) fn push_gather(
+    pub(crate) fn push_request_all(
         self: &Arc<Self>,
         shared: &Shared,
         payload: Bytes,
@@ -559,21 +559,21 @@ impl Outbox {
         slot: CallSlot,
         room: SemaphorePermit<'_>,
     ) -> Result<Seq, NotSent> {
-        let mut gathered = self.lock();
-        if let Some(why) = &gathered.refused {
+        let mut buffered = self.lock();
+        if let Some(why) = &buffered.refused {
             return Err(why.clone());
         }
-        gathered.seal();
-        let content = Content::Gather(Gather {
+        buffered.seal();
+        let content = Content::RequestAll(QueuedRequestAll {
             payload,
             deadline,
             slot,
         });
-        gathered.parcels.push_back(Parcel {
+        buffered.parcels.push_back(Parcel {
             content,
             cost: room.num_permits(),
         });
-        Ok(self.appended(shared, gathered, room))
+        Ok(self.appended(shared, buffered, room))
     }
 
     /// Waits until there may be one more large payload in flight.
@@ -607,31 +607,31 @@ impl Outbox {
         upload: &Arc<Upload>,
         room: SemaphorePermit<'_>,
     ) -> Result<Seq, NotSent> {
-        let mut gathered = self.lock();
-        if let Some(why) = &gathered.refused {
+        let mut buffered = self.lock();
+        if let Some(why) = &buffered.refused {
             return Err(why.clone());
         }
-        gathered.seal();
+        buffered.seal();
         let content = Content::Large(Announcement(Arc::clone(upload)));
-        gathered.parcels.push_back(Parcel {
+        buffered.parcels.push_back(Parcel {
             content,
             cost: room.num_permits(),
         });
-        Ok(self.appended(shared, gathered, room))
+        Ok(self.appended(shared, buffered, room))
     }
 
     fn appended(
         self: &Arc<Self>,
         shared: &Shared,
-        mut gathered: MutexGuard<'_, Gathered>,
+        mut buffered: MutexGuard<'_, Buffered>,
         room: SemaphorePermit<'_>,
     ) -> Seq {
         // The driver releases the room when the engine has taken the message.
         room.forget();
-        gathered.last += 1;
-        let seq = Seq(gathered.last);
-        let wake = !std::mem::replace(&mut gathered.scheduled, true);
-        drop(gathered);
+        buffered.last += 1;
+        let seq = Seq(buffered.last);
+        let wake = !std::mem::replace(&mut buffered.scheduled, true);
+        drop(buffered);
         if wake {
             shared.schedule(Arc::clone(self));
         }
@@ -640,10 +640,10 @@ impl Outbox {
 
     /// Takes everything out, in order.
     pub(crate) fn take(&self, into: &mut VecDeque<Parcel>) {
-        let mut gathered = self.lock();
-        gathered.scheduled = false;
-        gathered.seal();
-        into.append(&mut gathered.parcels);
+        let mut buffered = self.lock();
+        buffered.scheduled = false;
+        buffered.seal();
+        into.append(&mut buffered.parcels);
     }
 
     /// The engine has taken messages that cost this much room.
@@ -667,9 +667,9 @@ impl Outbox {
 
     /// Accepts no more messages, and fails the waiting senders. Messages that were accepted stay.
     pub(crate) fn refuse(&self, why: NotSent) {
-        let mut gathered = self.lock();
-        gathered.refused.get_or_insert(why);
-        drop(gathered);
+        let mut buffered = self.lock();
+        buffered.refused.get_or_insert(why);
+        drop(buffered);
         self.open.store(false, Ordering::Release);
         self.room.close();
         self.larges.close();
@@ -677,10 +677,10 @@ impl Outbox {
 
     /// Drops the unsent messages, and fails the receipts that wait for acknowledgements.
     pub(crate) fn close(&self) {
-        let mut gathered = self.lock();
-        gathered.seal();
-        let dropped = std::mem::take(&mut gathered.parcels);
-        drop(gathered);
+        let mut buffered = self.lock();
+        buffered.seal();
+        let dropped = std::mem::take(&mut buffered.parcels);
+        drop(buffered);
         drop(dropped);
         self.settlement.close();
     }
@@ -705,9 +705,9 @@ impl Outbox {
         self.check().err().unwrap_or(NotSent::Full)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Gathered> {
+    fn lock(&self) -> MutexGuard<'_, Buffered> {
         // A panic while the lock is held can only have come from an allocation, which leaves the lists well-formed.
-        self.gathered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.buffered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -734,7 +734,7 @@ impl Drop for Awaited<'_> {
     }
 }
 
-impl Gathered {
+impl Buffered {
     /// Closes the batch that is being built.
     fn seal(&mut self) {
         if let Some(batch) = self.builder.take() {

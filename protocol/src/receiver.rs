@@ -239,7 +239,7 @@ impl FlowIn {
             forwarded: BTreeMap::new(),
             others: Progress::default(),
             digest_targets: RoundRobin::default(),
-            retained: Retained::new(match dissemination::of(mode).on_origination() {
+            retained: Retained::new(match dissemination::of(mode).origin_audience() {
                 _ if key.flow.is_large() => Pace::Slow,
                 Audience::All => Pace::Calm,
                 Audience::Some(_) | Audience::None => Pace::Fast,

@@ -79,7 +79,7 @@ pub(crate) struct FlowOut {
     /// Tracks which members hold which messages, if the flow is k-safe.
     pub(crate) safety: Option<Box<OwnSafety>>,
     /// All messages up to here are held by as many members as the mode requires, and the program has been told so.
-    stable: u64,
+    safe_upto: u64,
     /// Each message up to here is known to be held by some member other than this node, or was lost together with its whole destination set.
     arrived: u64,
     /// Whether some member holds messages after `arrived`, beyond a message that no member is known to hold.
@@ -150,7 +150,7 @@ impl FlowOut {
             settled: 0,
             taken: 0,
             safety: (mode.k_safe > 1).then_some(()).map(own).map(Box::new),
-            stable: 0,
+            safe_upto: 0,
             arrived: 0,
             ahead: false,
             sources: BTreeMap::new(),

@@ -23,7 +23,7 @@ use crate::event::{DialError, Events, TransportEvent};
 use crate::problem::{Problem, code};
 use crate::quic::{Settings, enlarge_buffers};
 use crate::receive_first::ReceiveFirst;
-use crate::setup::{Session, Setup};
+use crate::setup::{AnnouncedLink, Setup};
 use crate::shared::{Place, Shared, Tasks, lock};
 #[cfg(any(target_os = "linux", target_os = "android"))]
 use crate::socket::SystemSocket;
@@ -281,10 +281,10 @@ async fn accept(endpoint: Endpoint, shared: Arc<Shared>, settings: Arc<Settings>
         // Slow handshakes must not lock other diallers out.
         let patience = if crowded { ANSWER } else { SETUP };
         let answer = async move {
-            let session = answer(&shared, incoming, &settings, patience).await;
+            let announced = answer(&shared, incoming, &settings, patience).await;
             drop((permit, guest));
-            if let Some(session) = session {
-                session.start();
+            if let Some(announced) = announced {
+                announced.start();
             }
         };
         tasks.spawn(answer.in_current_span());
@@ -301,13 +301,13 @@ async fn answer(
     incoming: Incoming,
     settings: &Settings,
     patience: Duration,
-) -> Option<Session> {
+) -> Option<AnnouncedLink> {
     let addr = canonical(incoming.remote_address());
     let known = lock(&shared.packet_sizes).of(addr);
     let config = settings.answering(addr, known);
     let connecting = incoming.accept_with(config).map_err(Problem::from);
     match shake_hands(shared, connecting, (addr, None, None), patience).await {
-        Ok(session) => session,
+        Ok(announced) => announced,
         Err(problem) => {
             match problem.as_refusal() {
                 Some(why) => {
@@ -337,7 +337,7 @@ async fn dial(shared: Arc<Shared>, connecting: Result<Connecting, Problem>, to: 
     let answered = !matches!(outcome, Err(Problem::TimedOut));
     shared.dials.end(addr, answered);
     match outcome {
-        Ok(Some(session)) => session.start(),
+        Ok(Some(announced)) => announced.start(),
         Ok(None) => tracing::debug!(%addr, "dial ended: there is another connection to that node"),
         Err(problem) => {
             let why = problem.as_dial_error();
@@ -378,7 +378,7 @@ async fn shake_hands(
     connecting: Result<Connecting, Problem>,
     (addr, expected, no_route): To,
     patience: Duration,
-) -> Result<Option<Session>, Problem> {
+) -> Result<Option<AnnouncedLink>, Problem> {
     let started = Instant::now();
     let deadline = started + patience;
     let mut connecting = connecting?;

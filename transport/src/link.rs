@@ -30,7 +30,7 @@ struct Inner {
     peer: NodeId,
     addr: SocketAddr,
     connection: Connection,
-    outbox: Mutex<Outbox>,
+    send_queue: Mutex<SendQueue>,
     /// Present from the start of the link until its writer's end.
     writer: Mutex<Option<Writer>>,
     unflushed: Arc<Mutex<Vec<Link>>>,
@@ -39,7 +39,7 @@ struct Inner {
 
 /// What waits for the link's writer.
 #[derive(Default)]
-pub(crate) struct Outbox {
+pub(crate) struct SendQueue {
     /// In the order of [`StreamKind::ALL`].
     pub(crate) waiting: [Waiting; 3],
     /// The writer's task, while it waits.
@@ -61,7 +61,7 @@ pub(crate) struct Waiting {
     pub(crate) bytes: usize,
 }
 
-impl Outbox {
+impl SendQueue {
     /// Queues a frame, unless the link has ended or is to be closed.
     fn push(&mut self, stream_kind: StreamKind, frame: Frame) -> bool {
         if self.ended || self.closing.is_some() {
@@ -125,7 +125,7 @@ impl Link {
             peer,
             addr,
             connection,
-            outbox: Mutex::default(),
+            send_queue: Mutex::default(),
             writer: Mutex::default(),
             unflushed: shared.unflushed.clone(),
             tally: shared.tally.clone(),
@@ -156,10 +156,10 @@ impl Link {
     /// The caller bounds what it hands in, by [`Written`](crate::TransportEvent::Written) for data and bulk.
     /// A frame larger than the peer's limit for its stream makes the peer close the link.
     pub fn send_frame(&self, stream_kind: StreamKind, head: Bytes, body: Bytes) {
-        let mut outbox = self.outbox();
-        outbox.push(stream_kind, Frame(head, body));
-        let writer = outbox.writer.take();
-        drop(outbox);
+        let mut send_queue = self.send_queue();
+        send_queue.push(stream_kind, Frame(head, body));
+        let writer = send_queue.writer.take();
+        drop(send_queue);
         if let Some(writer) = writer {
             writer.wake();
         }
@@ -167,14 +167,14 @@ impl Link {
 
     /// As [`Link::send_frame`], for many frames: they go out with the next call of [`Transport::flush`](crate::Transport::flush), or with the next poll for events.
     pub fn queue_frame(&self, stream_kind: StreamKind, head: Bytes, body: Bytes) {
-        let mut outbox = self.outbox();
-        let queued = outbox.push(stream_kind, Frame(head, body));
-        if outbox.overflows() {
-            drop(outbox);
+        let mut send_queue = self.send_queue();
+        let queued = send_queue.push(stream_kind, Frame(head, body));
+        if send_queue.overflows() {
+            drop(send_queue);
             self.close_for_violation("it leaves urgent frames unread");
-        } else if queued && !outbox.unflushed {
-            outbox.unflushed = true;
-            drop(outbox);
+        } else if queued && !send_queue.unflushed {
+            send_queue.unflushed = true;
+            drop(send_queue);
             lock(&self.0.unflushed).push(self.clone());
         }
     }
@@ -216,24 +216,24 @@ impl Link {
         *lock(&self.0.writer) = Some(Writer::new(sends, preface));
     }
 
-    /// What carries frames from the outbox to the streams.
+    /// What carries frames from the send queue to the streams.
     pub(crate) fn writer(&self) -> &Mutex<Option<Writer>> {
         &self.0.writer
     }
 
     /// What waits for the writer, under a lock that must be held for a moment only.
-    pub(crate) fn outbox(&self) -> MutexGuard<'_, Outbox> {
-        lock(&self.0.outbox)
+    pub(crate) fn send_queue(&self) -> MutexGuard<'_, SendQueue> {
+        lock(&self.0.send_queue)
     }
 
     /// Asks the writer to close the link once it has sent what is queued.
     pub(crate) fn close_when_flushed(&self, code: VarInt, reason: &str) {
-        let mut outbox = self.outbox();
-        if outbox.closing.is_none() {
-            outbox.closing = Some((code, reason.to_owned()));
+        let mut send_queue = self.send_queue();
+        if send_queue.closing.is_none() {
+            send_queue.closing = Some((code, reason.to_owned()));
         }
-        let writer = outbox.writer.take();
-        drop(outbox);
+        let writer = send_queue.writer.take();
+        drop(send_queue);
         if let Some(writer) = writer {
             writer.wake();
         }
@@ -241,13 +241,13 @@ impl Link {
 
     /// Closes the connection at once; the first reason stands.
     pub(crate) fn close_now(&self, code: VarInt, reason: &str, why: LinkEnd) {
-        self.outbox().closed_here.get_or_insert(why);
+        self.send_queue().closed_here.get_or_insert(why);
         self.0.connection.close(code, reason.as_bytes());
     }
 
     /// Closes the connection at once because the peer broke the protocol.
     pub(crate) fn close_for_violation(&self, what: &str) {
-        if self.outbox().closed_here.is_none() {
+        if self.send_queue().closed_here.is_none() {
             tracing::warn!(peer = %self.peer(), addr = %self.addr(), why = %what, "link closed: the peer broke the protocol");
             self.0.tally.violations.up();
         }
@@ -261,13 +261,13 @@ impl Link {
     }
 
     /// Drops the queued frames of a connection that is gone, and stops the writer; returns why this end closed the connection, if it did.
-    pub(crate) fn bury(&self) -> Option<LinkEnd> {
-        let mut outbox = self.outbox();
-        outbox.ended = true;
-        let waiting = mem::take(&mut outbox.waiting);
-        let writer = outbox.writer.take();
-        let why = outbox.closed_here.take();
-        drop(outbox);
+    pub(crate) fn discard_queued(&self) -> Option<LinkEnd> {
+        let mut send_queue = self.send_queue();
+        send_queue.ended = true;
+        let waiting = mem::take(&mut send_queue.waiting);
+        let writer = send_queue.writer.take();
+        let why = send_queue.closed_here.take();
+        drop(send_queue);
         drop(waiting);
         if let Some(writer) = writer {
             writer.wake();
@@ -279,7 +279,7 @@ impl Link {
 impl Alive for Link {
     fn is_alive(&self) -> bool {
         // A closing link carries no more frames, and must not keep another connection from replacing it.
-        self.0.connection.close_reason().is_none() && self.outbox().closing.is_none()
+        self.0.connection.close_reason().is_none() && self.send_queue().closing.is_none()
     }
 }
 
@@ -299,14 +299,14 @@ mod tests {
 
     #[test]
     fn unread_control_frames_do_not_pile_up() {
-        let mut outbox = Outbox::default();
+        let mut send_queue = SendQueue::default();
         let frame = || Frame(Bytes::from_static(&[0; 1 << 10]), Bytes::new());
         for _ in 0..CONTROL_BYTES_MAX >> 10 {
-            outbox.push(StreamKind::Control, frame());
-            outbox.push(StreamKind::Data, frame());
+            send_queue.push(StreamKind::Control, frame());
+            send_queue.push(StreamKind::Data, frame());
         }
-        assert!(!outbox.overflows());
-        outbox.push(StreamKind::Control, frame());
-        assert!(outbox.overflows());
+        assert!(!send_queue.overflows());
+        send_queue.push(StreamKind::Control, frame());
+        assert!(send_queue.overflows());
     }
 }

@@ -36,7 +36,7 @@ struct State {
     /// Readers that were woken.
     ready: Vec<u64>,
     /// Readers that have not been polled yet.
-    sessions: Vec<Reading>,
+    adopted: Vec<Reading>,
     urgent: Vec<TransportEvent>,
     control_bytes: usize,
     /// The unreported bytes that QUIC has accepted, by link and stream.
@@ -72,8 +72,8 @@ impl Queue {
     }
 
     /// Hands the reading half of a link to the driver, which runs it.
-    pub(crate) fn adopt(&self, session: Reading) {
-        self.add(|state| state.sessions.push(session));
+    pub(crate) fn adopt(&self, reading: Reading) {
+        self.add(|state| state.adopted.push(reading));
     }
 
     /// Notes that a reader was woken.
@@ -86,7 +86,7 @@ impl Queue {
         let mut state = lock(&self.state);
         state.driver = None;
         let ready = mem::take(&mut state.ready);
-        (ready, mem::take(&mut state.sessions))
+        (ready, mem::take(&mut state.adopted))
     }
 
     /// Adds an urgent event.
@@ -185,7 +185,7 @@ impl Queue {
             state.urgent.is_empty() && state.written_bytes < self.written_bytes_quiet;
         let nothing_else = state.data.events.is_empty() && state.bulk.events.is_empty();
         if nothing_urgent && (nothing_else || data_max == 0) {
-            let no_reader_ready = state.sessions.is_empty() && state.ready.is_empty();
+            let no_reader_ready = state.adopted.is_empty() && state.ready.is_empty();
             if state.closed && nothing_else && no_reader_ready {
                 return Poll::Ready(false);
             }

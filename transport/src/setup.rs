@@ -1,7 +1,7 @@
 //! From a QUIC connection to a link, and on to its end.
 //!
 //! [`Setup`] identifies the peer, and settles whether to keep this connection (see [`crate::peers`]).
-//! [`Session`] announces the link, starts its reader and writer, and reports its end.
+//! [`AnnouncedLink`] announces the link, starts its reader and writer, and reports its end.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -41,7 +41,7 @@ impl Setup {
         &self,
         expected: Option<NodeId>,
         deadline: Instant,
-    ) -> Result<Option<Session>, Problem> {
+    ) -> Result<Option<AnnouncedLink>, Problem> {
         let settled = timeout_at(deadline, self.settle(expected))
             .await
             .unwrap_or(Err(Problem::TimedOut))
@@ -56,11 +56,11 @@ impl Setup {
                 self.connection.close(code, words.as_bytes());
                 Err(problem)
             }
-            Ok(session) => Ok(session),
+            Ok(announced) => Ok(announced),
         }
     }
 
-    async fn settle(&self, expected: Option<NodeId>) -> Result<Option<Session>, Problem> {
+    async fn settle(&self, expected: Option<NodeId>) -> Result<Option<AnnouncedLink>, Problem> {
         let peer = peer_of(&self.connection)?;
         if expected.is_some_and(|expected| expected != peer) {
             return Err(Problem::NotExpected(peer));
@@ -86,7 +86,7 @@ impl Setup {
         &self,
         peer: NodeId,
         sends: [SendStream; 3],
-    ) -> Result<Option<Session>, Problem> {
+    ) -> Result<Option<AnnouncedLink>, Problem> {
         let mut control = self.connection.accept_uni().await?;
         let theirs = Preface::read(&mut control).await?;
         let proposal = Proposal {
@@ -97,7 +97,7 @@ impl Setup {
         let ours = self.preface(Proposal::default());
         let mut peers = self.peers()?;
         let decision = peers.decide(peer, proposal, theirs.instance, link.clone());
-        let announce = || Session::announce(self, link, sends, control, Some(ours));
+        let announce = || AnnouncedLink::announce(self, link, sends, control, Some(ours));
         Ok(self.conclude(peers, decision, announce))
     }
 
@@ -106,7 +106,7 @@ impl Setup {
         &self,
         peer: NodeId,
         mut sends: [SendStream; 3],
-    ) -> Result<Option<Session>, Problem> {
+    ) -> Result<Option<AnnouncedLink>, Problem> {
         let proposed = Proposed::new(&self.shared, peer);
         self.preface(proposed.proposal).write(&mut sends[0]).await?;
         let mut control = self.connection.accept_uni().await?;
@@ -115,7 +115,7 @@ impl Setup {
         let attempt = proposed.proposal.attempt;
         let mut peers = self.peers()?;
         let replaced = peers.accepted(peer, attempt, theirs.instance, link.clone());
-        let announce = || Session::announce(self, link, sends, control, None);
+        let announce = || AnnouncedLink::announce(self, link, sends, control, None);
         Ok(self.conclude(peers, Ok(replaced), announce))
     }
 
@@ -124,11 +124,11 @@ impl Setup {
         &self,
         peers: MutexGuard<'_, Peers<Link>>,
         decision: Result<Option<Link>, ()>,
-        announce: impl FnOnce() -> Session,
-    ) -> Option<Session> {
+        announce: impl FnOnce() -> AnnouncedLink,
+    ) -> Option<AnnouncedLink> {
         // Under the lock, so that the driver sees links in the order in which they replace each other.
         // An uncalled closure keeps its streams until the connection is closed; otherwise the peer might see the streams end first, and take that for a protocol violation.
-        let session = if decision.is_ok() {
+        let announced = if decision.is_ok() {
             Some(announce())
         } else {
             None
@@ -142,7 +142,7 @@ impl Setup {
                 self.connection.close(code::DUPLICATE, words);
             }
         }
-        session
+        announced
     }
 
     /// The peer has this node's own key: finds out whether it is this process.
@@ -246,7 +246,7 @@ const BULK_PRIORITY: i32 = -1;
 
 /// A link that has been announced and is to be started.
 #[must_use = "a link that has been announced must be started"]
-pub(crate) struct Session {
+pub(crate) struct AnnouncedLink {
     shared: Arc<Shared>,
     link: Link,
     sends: [SendStream; 3],
@@ -255,7 +255,7 @@ pub(crate) struct Session {
     preface: Option<Preface>,
 }
 
-impl Session {
+impl AnnouncedLink {
     /// Tells the driver of a link.
     pub(crate) fn announce(
         setup: &Setup,
@@ -273,7 +273,7 @@ impl Session {
             addr: link.addr(),
             dialled: setup.dialled,
         });
-        Session {
+        AnnouncedLink {
             shared,
             link,
             sends,
@@ -284,7 +284,7 @@ impl Session {
 
     /// Starts to carry frames: a task writes, and the driver reads.
     pub(crate) fn start(self) {
-        let Session {
+        let AnnouncedLink {
             shared,
             link,
             sends,
@@ -308,7 +308,7 @@ struct Ended(Link);
 
 impl Drop for Ended {
     fn drop(&mut self) {
-        self.0.bury();
+        self.0.discard_queued();
     }
 }
 
@@ -328,7 +328,7 @@ async fn read(shared: Arc<Shared>, link: Link, control: RecvStream, _ended: Ende
     if let LinkEnd::Violation(what) = &why {
         link.close_for_violation(what);
     }
-    if let Some(closed_here) = link.bury() {
+    if let Some(closed_here) = link.discard_queued() {
         why = closed_here;
     }
     lock(&shared.peers).ended(link.peer(), |other| other.id() == link.id());

@@ -27,7 +27,7 @@ pub(crate) async fn write_link(link: Link, shared: Arc<Shared>) {
     if closing.is_ok() {
         // If the time is over, or the connection is gone, there is nothing more to be done for what is queued.
         let _ = timeout(LINGER, finish(&link, &shared)).await;
-        let closing = link.outbox().closing.clone();
+        let closing = link.send_queue().closing.clone();
         let (code, reason) = closing.unwrap_or_default();
         link.close_now(code, &reason, LinkEnd::ClosedHere);
     } else if timeout(LINGER, link.connection().closed()).await.is_err() {
@@ -44,15 +44,15 @@ pub(crate) async fn write_link(link: Link, shared: Arc<Shared>) {
 /// For large amounts it does not pay: the caller would wait for the connection, which encrypts and sends under the same lock.
 /// If QUIC does not accept everything, it wakes the writer's task when it has room.
 pub(crate) fn flush_link(link: &Link, shared: &Shared) {
-    let mut outbox = link.outbox();
-    outbox.unflushed = false;
-    // A task that is not waiting checks the outbox before it waits.
-    let Some(task) = outbox.writer.take() else {
+    let mut send_queue = link.send_queue();
+    send_queue.unflushed = false;
+    // A task that is not waiting checks the send queue before it waits.
+    let Some(task) = send_queue.writer.take() else {
         return;
     };
-    let bulk = outbox.bytes() > BULK_BYTES_MIN;
-    drop(outbox);
-    if bulk {
+    let is_large = send_queue.bytes() > INLINE_BYTES_MAX;
+    drop(send_queue);
+    if is_large {
         task.wake();
         return;
     }
@@ -110,7 +110,7 @@ impl Drop for End<'_> {
     }
 }
 
-/// Carries frames from a link's outbox to its streams.
+/// Carries frames from a link's send queue to its streams.
 pub(crate) struct Writer {
     /// In the order of [`StreamKind::ALL`].
     streams: [StreamWriter; 3],
@@ -146,17 +146,17 @@ impl Writer {
     ) -> Poll<Result<(), WriteError>> {
         for _ in 0..ROUNDS {
             {
-                let mut outbox = link.outbox();
-                if outbox.closing.is_some() && until == Until::Closing {
+                let mut send_queue = link.send_queue();
+                if send_queue.closing.is_some() && until == Until::Closing {
                     return Poll::Ready(Ok(()));
                 }
-                if outbox.ended {
+                if send_queue.ended {
                     return Poll::Ready(Err(WriteError::ClosedStream));
                 }
-                for (stream, waiting) in self.streams.iter_mut().zip(&mut outbox.waiting) {
+                for (stream, waiting) in self.streams.iter_mut().zip(&mut send_queue.waiting) {
                     stream.take(waiting);
                 }
-                outbox.writer = Some(cx.waker().clone());
+                send_queue.writer = Some(cx.waker().clone());
             }
             if until == Until::Empty && self.streams.iter().all(StreamWriter::is_empty) {
                 return Poll::Ready(Ok(()));
@@ -182,7 +182,7 @@ impl Writer {
 /// The sending end of one stream of frames.
 struct StreamWriter {
     send: SendStream,
-    /// Frames taken over from the outbox.
+    /// Frames taken over from the send queue.
     frames: VecDeque<Frame>,
     /// What is being written, from `at` on.
     chunks: Vec<Bytes>,
@@ -226,7 +226,7 @@ impl StreamWriter {
         self.frames.is_empty() && self.at == self.chunks.len()
     }
 
-    /// Writes the frames that were taken over; returns whether to check the outbox again, which is pointless if there was nothing to write or QUIC is blocked.
+    /// Writes the frames that were taken over; returns whether to check the send queue again, which is pointless if there was nothing to write or QUIC is blocked.
     fn progress(&mut self, cx: &mut Context<'_>) -> Result<bool, WriteError> {
         if self.is_empty() {
             return Ok(false);
@@ -321,6 +321,6 @@ const GATHERED_BYTES: usize = 512 << 10;
 /// Parts of at most this size are copied next to each other.
 const COPIED_BYTES_MAX: usize = 1024;
 /// More queued bytes than this are left to the writer's task.
-const BULK_BYTES_MIN: usize = 16 << 10;
-/// How often the writer looks into the outbox before it lets other tasks run.
+const INLINE_BYTES_MAX: usize = 16 << 10;
+/// How often the writer looks into the send queue before it lets other tasks run.
 const ROUNDS: usize = 16;

@@ -548,11 +548,12 @@ impl<'a> OneCall<'a> {
     /// Makes the call and awaits its result, with the holder that answered.
     async fn run(self, kind: CallKind) -> Result<(Origin, EngineAnswer), SendError> {
         let shared = &self.channel.shared;
-        let ended = self.end(kind).await;
+        let ended = self.run_with_retries(kind).await;
         ended.map_err(|error| shared.explain(error))
     }
 
-    async fn end(self, kind: CallKind) -> Result<(Origin, EngineAnswer), SendError> {
+    /// Makes the call, and repeats it if it is idempotent and its holder died, or if a unique role gets its next owner in time.
+    async fn run_with_retries(self, kind: CallKind) -> Result<(Origin, EngineAnswer), SendError> {
         let shared = &self.channel.shared;
         let outbox = self.channel.outbox.as_ref();
         let role = &outbox.map_err(|error| NotSent::from(error.clone()))?.role;

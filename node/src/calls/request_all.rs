@@ -133,7 +133,7 @@ impl Asking {
             },
             _permit: permit,
         };
-        outbox.push_gather(shared, payload, deadline, slot, room)?;
+        outbox.push_request_all(shared, payload, deadline, slot, room)?;
         Ok(Asking {
             queue,
             holders,

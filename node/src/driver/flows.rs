@@ -12,7 +12,7 @@ use crate::error::NotSent;
 use crate::large::upload::Announcement;
 use crate::multicast::receipt::HolderOutcome;
 use crate::multicast::settlement::Members;
-use crate::multicast::{Content, Gather, Outbox, Parcel};
+use crate::multicast::{Content, Outbox, Parcel, QueuedRequestAll};
 use crate::simulation::Sight;
 
 /// The flows that are open.
@@ -51,7 +51,9 @@ impl Flows {
 
     pub(super) fn settled(&mut self, flow: FlowId, upto: Seq) {
         if let Some(flow) = self.flows.get_mut(&flow) {
-            flow.outbox.settlement.settle(flow.skipped.outer(upto));
+            flow.outbox
+                .settlement
+                .settle(flow.skipped.to_outbox_seq(upto));
             flow.skipped.forget(upto);
         }
     }
@@ -64,7 +66,10 @@ impl Flows {
         upto: Seq,
     ) {
         if let Some(flow) = self.flows.get(&id) {
-            let (after, upto) = (flow.skipped.outer(after), flow.skipped.outer(upto));
+            let (after, upto) = (
+                flow.skipped.to_outbox_seq(after),
+                flow.skipped.to_outbox_seq(upto),
+            );
             tracing::debug!(role = %flow.outbox.role.name, %node, ?why, ?after, ?upto, "a holder is lost");
             flow.outbox.settlement.lost(node, why, after, upto);
         }
@@ -72,7 +77,10 @@ impl Flows {
 
     pub(super) fn evicted(&self, id: FlowId, node: NodeId, after: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&id) {
-            let (after, upto) = (flow.skipped.outer(after), flow.skipped.outer(upto));
+            let (after, upto) = (
+                flow.skipped.to_outbox_seq(after),
+                flow.skipped.to_outbox_seq(upto),
+            );
             tracing::warn!(role = %flow.outbox.role.name, %node, ?after, ?upto, "a holder is too slow and left out");
             flow.outbox.settlement.evicted(node, after, upto);
         }
@@ -80,14 +88,20 @@ impl Flows {
 
     pub(super) fn lags(&self, id: FlowId, node: NodeId, after: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&id) {
-            let (after, upto) = (flow.skipped.outer(after), flow.skipped.outer(upto));
+            let (after, upto) = (
+                flow.skipped.to_outbox_seq(after),
+                flow.skipped.to_outbox_seq(upto),
+            );
             tracing::debug!(role = %flow.outbox.role.name, %node, ?after, ?upto, "a holder lags behind");
         }
     }
 
     pub(super) fn superseded(&self, id: FlowId, node: NodeId, first: Seq, last: Seq) {
         if let Some(flow) = self.flows.get(&id) {
-            let (first, last) = (flow.skipped.outer(first), flow.skipped.outer(last));
+            let (first, last) = (
+                flow.skipped.to_outbox_seq(first),
+                flow.skipped.to_outbox_seq(last),
+            );
             tracing::debug!(role = %flow.outbox.role.name, %node, ?first, ?last, "a holder gets later messages instead");
             flow.outbox.settlement.superseded(node, first, last);
         }
@@ -95,20 +109,25 @@ impl Flows {
 
     pub(super) fn readmitted(&self, id: FlowId, node: NodeId, start: Seq) {
         if let Some(flow) = self.flows.get(&id) {
-            let start = flow.skipped.outer(start);
+            let start = flow.skipped.to_outbox_seq(start);
             tracing::info!(role = %flow.outbox.role.name, %node, ?start, "a holder that was too slow is back");
         }
     }
 
     pub(super) fn stable(&self, flow: FlowId, upto: Seq) {
         if let Some(flow) = self.flows.get(&flow) {
-            flow.outbox.settlement.stable(flow.skipped.outer(upto));
+            flow.outbox
+                .settlement
+                .stable(flow.skipped.to_outbox_seq(upto));
         }
     }
 
     pub(super) fn unstable(&self, flow: FlowId, first: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&flow) {
-            let (first, upto) = (flow.skipped.outer(first), flow.skipped.outer(upto));
+            let (first, upto) = (
+                flow.skipped.to_outbox_seq(first),
+                flow.skipped.to_outbox_seq(upto),
+            );
             flow.outbox.settlement.unstable(first, upto);
         }
     }
@@ -149,7 +168,7 @@ impl Flows {
 
 impl Skipped {
     /// Translates the engine's sequence number to the outbox's.
-    fn outer(&self, seq: Seq) -> Seq {
+    fn to_outbox_seq(&self, seq: Seq) -> Seq {
         let open = self.after.iter().filter(|(after, _)| *after < seq);
         let open: u64 = open.map(|(_, count)| count).sum();
         Seq(seq.0 + self.settled + open)
@@ -171,13 +190,13 @@ impl Flow {
     fn taken(&mut self, id: FlowId, cost: usize, accepted: &Accepted, engine: &Engine) {
         self.outbox.release(cost);
         self.last = accepted.last;
-        let first = self.skipped.outer(accepted.first);
+        let first = self.skipped.to_outbox_seq(accepted.first);
         let own = engine.is_holder(&self.outbox.role.name);
         let members = Members {
             all: accepted.members,
             others: accepted.members.saturating_sub(usize::from(own)),
         };
-        let last = self.skipped.outer(accepted.last);
+        let last = self.skipped.to_outbox_seq(accepted.last);
         let version = engine.destination_version(id);
         let nodes = || engine.destinations(id).into();
         let settlement = &self.outbox.settlement;
@@ -212,7 +231,7 @@ impl Flow {
     fn refuse(&mut self, cost: usize, count: u64) {
         self.skip(cost, count);
         // The outbox has assigned the engine's numbers plus the skipped ones.
-        let last = self.skipped.outer(Seq(self.last.0 + 1)).0 - 1;
+        let last = self.skipped.to_outbox_seq(Seq(self.last.0 + 1)).0 - 1;
         let first = last + 1 - count;
         self.outbox.settlement.refused(Seq(first), Seq(last));
     }
@@ -294,7 +313,7 @@ impl Driver {
         while let Some(Parcel { content, cost }) = self.flows.next_parcel(id) {
             let refused = match content {
                 Content::Batch(batch) => self.send_batch(id, batch, cost),
-                Content::Gather(gather) => self.send_gather(id, gather, cost),
+                Content::RequestAll(request) => self.send_request_all(id, request, cost),
                 Content::Large(announcement) => self.send_large(id, announcement, cost),
             };
             if let Some(content) = refused {
@@ -326,8 +345,8 @@ impl Driver {
             let Some(id) = outbox.flow() else { continue };
             if let Some(flow) = self.flows.flows.get(&id) {
                 let acknowledged = self.engine.acknowledged(id).into_iter();
-                let outer = |(node, upto)| (node, flow.skipped.outer(upto));
-                outbox.settlement.acknowledged(acknowledged.map(outer));
+                let renumber = |(node, upto)| (node, flow.skipped.to_outbox_seq(upto));
+                outbox.settlement.acknowledged(acknowledged.map(renumber));
             }
         }
         self.flows.followed = followed;
@@ -388,7 +407,7 @@ impl Driver {
                 self.witnessed.saw(&self.engine, sight);
                 self.counters.messages_sent.increment(1);
                 let awaited = flow.outbox.is_awaited_by_large();
-                let seq = flow.skipped.outer(accepted.last);
+                let seq = flow.skipped.to_outbox_seq(accepted.last);
                 let to = flow.outbox.settlement.nodes(seq);
                 self.begin_upload(large, &upload, to.expect("it was just sent"));
                 if awaited {
@@ -409,20 +428,28 @@ impl Driver {
     }
 
     /// Hands a request to all to the engine; gives it back if there is no room.
-    fn send_gather(&mut self, id: FlowId, gather: Gather, cost: usize) -> Option<Content> {
+    fn send_request_all(
+        &mut self,
+        id: FlowId,
+        request: QueuedRequestAll,
+        cost: usize,
+    ) -> Option<Content> {
         let flow = self.flows.flows.get_mut(&id)?;
-        let Gather {
+        let QueuedRequestAll {
             payload,
             deadline,
             mut slot,
-        } = gather;
+        } = request;
         if slot.state.is_cancelled() {
             flow.skip(cost, 1);
             return None;
         }
         let until = self.clock.time(deadline);
         self.witnessed.saw(&self.engine, || Sight::Asks);
-        match self.engine.gather(self.now, id, payload.clone(), until) {
+        match self
+            .engine
+            .request_all(self.now, id, payload.clone(), until)
+        {
             Ok((call, accepted)) => {
                 flow.taken(id, cost, &accepted, &self.engine);
                 if self.witnessed.is_watched() {
@@ -442,7 +469,7 @@ impl Driver {
                 self.begin_call(call, slot);
             }
             Err(MulticastError::Full) => {
-                return Some(Content::Gather(Gather {
+                return Some(Content::RequestAll(QueuedRequestAll {
                     payload,
                     deadline,
                     slot,
@@ -468,11 +495,12 @@ mod tests {
     fn numbers_that_the_engine_never_took_are_stepped_over() {
         let mut skipped = Skipped::default();
         skipped.after.extend([(Seq(2), 2), (Seq(5), 1)]);
-        let outer = |skipped: &Skipped| [1, 2, 3, 5, 6].map(|seq| skipped.outer(Seq(seq)).0);
-        assert_eq!(outer(&skipped), [1, 2, 5, 7, 9]);
+        let renumber =
+            |skipped: &Skipped| [1, 2, 3, 5, 6].map(|seq| skipped.to_outbox_seq(Seq(seq)).0);
+        assert_eq!(renumber(&skipped), [1, 2, 5, 7, 9]);
         skipped.forget(Seq(4));
-        assert_eq!(outer(&skipped)[2..], [5, 7, 9]);
+        assert_eq!(renumber(&skipped)[2..], [5, 7, 9]);
         skipped.forget(Seq(6));
-        assert_eq!(skipped.outer(Seq(7)), Seq(10));
+        assert_eq!(skipped.to_outbox_seq(Seq(7)), Seq(10));
     }
 }

@@ -229,7 +229,7 @@ impl Dials {
 impl Driver {
     /// Records a failed dial to an address.
     pub(super) fn note_dial_failed(&mut self, addr: SocketAddr, why: &DialError) {
-        if self.shared.has_company() {
+        if self.shared.has_peers() {
             return;
         }
         if let Some(mut joining) = self.dials.note(self.now, addr, why.clone()) {

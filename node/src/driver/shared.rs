@@ -17,7 +17,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tracing::{Instrument as _, Span};
 
 use super::command::Command;
-use crate::electors::Wish;
+use crate::electors::AgentCommand;
 use crate::error::{ClosedReason, NotSent};
 use crate::jobs::Backlogs;
 use crate::large::upload::Upload;
@@ -38,7 +38,7 @@ pub(crate) struct Shared {
     /// Whether the node has closed.
     closed: watch::Sender<bool>,
     /// Whether there are other nodes in the mesh.
-    company: watch::Sender<bool>,
+    has_peers: watch::Sender<bool>,
     /// Whether the node was given no seeds.
     pub(crate) seedless: AtomicBool,
     /// Why the node has no peers.
@@ -57,13 +57,13 @@ pub(crate) struct Shared {
     /// [`Shared::stopping`] as a watch.
     stops: watch::Sender<bool>,
     /// How many tasks have to finish their work before the node closes.
-    farewells: AtomicUsize,
+    shutdown_guards: AtomicUsize,
     pub(crate) clock: Clock,
     /// The seats of electors that are taken, one bit for each.
     electors: watch::Sender<u8>,
     /// Whether any seat was ever taken.
     had_electors: AtomicBool,
-    agent: mpsc::UnboundedSender<Wish>,
+    agent: mpsc::UnboundedSender<AgentCommand>,
     order_room: Semaphore,
     /// Whether the program has dropped a large payload unread.
     pub(crate) dropped_unread: AtomicBool,
@@ -123,7 +123,7 @@ impl Shared {
         identity: Identity,
         limits: Limits,
         clock: Clock,
-        agent: mpsc::UnboundedSender<Wish>,
+        agent: mpsc::UnboundedSender<AgentCommand>,
     ) -> Arc<Self> {
         Arc::new_cyclic(|me| Shared {
             id: identity.id,
@@ -133,7 +133,7 @@ impl Shared {
             gate: Mutex::default(),
             closing: OnceLock::new(),
             closed: watch::Sender::new(false),
-            company: watch::Sender::new(false),
+            has_peers: watch::Sender::new(false),
             seedless: AtomicBool::new(false),
             joining: watch::Sender::default(),
             runtime: OnceLock::new(),
@@ -143,7 +143,7 @@ impl Shared {
             asked: AtomicUsize::new(0),
             stopping: AtomicBool::new(false),
             stops: watch::Sender::new(false),
-            farewells: AtomicUsize::new(0),
+            shutdown_guards: AtomicUsize::new(0),
             clock,
             electors: watch::Sender::new(0),
             had_electors: AtomicBool::new(false),
@@ -287,17 +287,17 @@ impl Shared {
     }
 
     /// The driver reports whether there are other nodes in the mesh.
-    pub(crate) fn set_company(&self, company: bool) {
-        self.company
-            .send_if_modified(|before| std::mem::replace(before, company) != company);
+    pub(crate) fn set_has_peers(&self, has_peers: bool) {
+        self.has_peers
+            .send_if_modified(|before| std::mem::replace(before, has_peers) != has_peers);
     }
 
-    pub(crate) fn has_company(&self) -> bool {
-        *self.company.borrow()
+    pub(crate) fn has_peers(&self) -> bool {
+        *self.has_peers.borrow()
     }
 
-    pub(crate) fn watch_company(&self) -> watch::Receiver<bool> {
-        self.company.subscribe()
+    pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
+        self.has_peers.subscribe()
     }
 
     /// Whether the node was given no seeds.
@@ -339,13 +339,13 @@ impl Shared {
     }
 
     /// The channel to the task that queries the electors.
-    pub(crate) fn agent(&self) -> mpsc::UnboundedSender<Wish> {
+    pub(crate) fn agent(&self) -> mpsc::UnboundedSender<AgentCommand> {
         self.agent.clone()
     }
 
-    /// Sends a wish to the task that queries the electors; fails if the node is closed.
-    pub(crate) fn wish(&self, wish: Wish) -> Result<(), ()> {
-        self.agent.send(wish).map_err(|_| ())
+    /// Sends a command to the task that queries the electors; fails if the node is closed.
+    pub(crate) fn send_to_agent(&self, command: AgentCommand) -> Result<(), ()> {
+        self.agent.send(command).map_err(|_| ())
     }
 
     /// Reserves room for a totally ordered message, without waiting.
@@ -381,14 +381,14 @@ impl Shared {
     }
 
     /// Delays the node's shutdown until the guard is dropped or the shutdown times out.
-    pub(crate) fn begin_farewell(self: &Arc<Self>) -> Farewell {
-        self.farewells.fetch_add(1, Ordering::AcqRel);
-        Farewell(Arc::clone(self))
+    pub(crate) fn delay_shutdown(self: &Arc<Self>) -> ShutdownGuard {
+        self.shutdown_guards.fetch_add(1, Ordering::AcqRel);
+        ShutdownGuard(Arc::clone(self))
     }
 
     /// Whether no task delays the shutdown.
-    pub(crate) fn has_said_farewell(&self) -> bool {
-        self.farewells.load(Ordering::Acquire) == 0
+    pub(crate) fn is_shutdown_unblocked(&self) -> bool {
+        self.shutdown_guards.load(Ordering::Acquire) == 0
     }
 
     /// Whether the program has requests that it has not answered.
@@ -554,11 +554,11 @@ fn order_cost(payload_bytes: usize) -> u32 {
 }
 
 /// A guard with which a task delays the node's shutdown.
-pub(crate) struct Farewell(Arc<Shared>);
+pub(crate) struct ShutdownGuard(Arc<Shared>);
 
-impl Drop for Farewell {
+impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        self.0.farewells.fetch_sub(1, Ordering::AcqRel);
+        self.0.shutdown_guards.fetch_sub(1, Ordering::AcqRel);
         // A closed node waits for nothing.
         let _ = self.0.submit(Command::LookWhetherToStop);
     }

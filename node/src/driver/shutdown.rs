@@ -156,7 +156,7 @@ impl Driver {
         } = self.phase
             && known <= self.now
             && answered
-            && self.shared.has_said_farewell()
+            && self.shared.is_shutdown_unblocked()
         {
             self.phase = Phase::Emptying { reason, until };
             for outbox in self.shared.refuse_multicasts(reason) {

@@ -10,7 +10,7 @@ use rolecast_quorum::{Answer, Ask, Change, Claimant, Query, Receiver};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::feeds::{Feed, Feeds, Fill};
+use super::feeds::{Feed, Feeds, WaitingBytes};
 use super::unique::{LostReason, Ownerships};
 use super::{Claims, Lease, Order, Ordering, elector_role};
 use crate::channel::Channel;
@@ -23,11 +23,11 @@ use crate::runtime::{decode, encode};
 const RELEASED_WITHIN: Duration = Duration::from_secs(1);
 /// How long the task sleeps when it has no deadline.
 const IDLE: Duration = Duration::from_secs(3_600);
-/// The most wishes that one turn handles.
-const WISHES_MAX: usize = 1_024;
+/// The most commands that one turn handles.
+const COMMANDS_MAX: usize = 1_024;
 
 /// What handles ask of the agent.
-pub(crate) enum Wish {
+pub(crate) enum AgentCommand {
     /// Claim a role; the answer says whether it was not claimed already.
     Claim {
         role: RoleName,
@@ -69,7 +69,7 @@ type Answered = (Part, u64, Option<Answer>);
 
 pub(crate) struct Agent {
     shared: Arc<Shared>,
-    wishes: mpsc::UnboundedReceiver<Wish>,
+    commands: mpsc::UnboundedReceiver<AgentCommand>,
     claimant: Claimant,
     claims: Claims,
     orders: Ordering,
@@ -82,10 +82,13 @@ pub(crate) struct Agent {
 
 impl Agent {
     /// Creates the agent of a node.
-    pub(crate) fn new(shared: &Arc<Shared>, wishes: mpsc::UnboundedReceiver<Wish>) -> Self {
+    pub(crate) fn new(
+        shared: &Arc<Shared>,
+        commands: mpsc::UnboundedReceiver<AgentCommand>,
+    ) -> Self {
         Agent {
             shared: Arc::clone(shared),
-            wishes,
+            commands,
             claimant: Claimant::new(shared.id),
             claims: Claims::new(shared),
             orders: Ordering::default(),
@@ -101,7 +104,7 @@ impl Agent {
         let mut closed = self.shared.watch_closed();
         let mut stopping = self.shared.watch_stopping();
         let mut electors = self.shared.watch_electors();
-        let mut wishes = Vec::new();
+        let mut commands = Vec::new();
         loop {
             let wakes = [self.claimant.poll_timeout(), self.receiver.poll_timeout()];
             let wake = match wakes.into_iter().flatten().min() {
@@ -125,12 +128,12 @@ impl Agent {
                     self.claimant.set_seats(now, &seats);
                     self.receiver.set_seats(now, &seats);
                 }
-                count = self.wishes.recv_many(&mut wishes, WISHES_MAX) => {
+                count = self.commands.recv_many(&mut commands, COMMANDS_MAX) => {
                     if count == 0 {
                         return;
                     }
                     let now = self.look_at_clock();
-                    wishes.drain(..).for_each(|wish| self.grant(now, wish));
+                    commands.drain(..).for_each(|command| self.on_command(now, command));
                 }
                 () = sleep_until(wake) => {
                     self.look_at_clock();
@@ -159,35 +162,35 @@ impl Agent {
         }
     }
 
-    fn grant(&mut self, now: Time, wish: Wish) {
+    fn on_command(&mut self, now: Time, command: AgentCommand) {
         let electors = (now, &mut self.claimant);
-        match wish {
-            Wish::Claim { role, events, done } => {
+        match command {
+            AgentCommand::Claim { role, events, done } => {
                 let is_new = self.claims.claim(electors, role.clone(), events);
                 if done.send(is_new).is_err() && is_new {
                     let electors = (now, &mut self.claimant);
                     self.claims.release(electors, &role, LostReason::Released);
                 }
             }
-            Wish::Release { role, events, done } => {
+            AgentCommand::Release { role, events, done } => {
                 if self.claims.tells(&role, &events) {
                     self.claims.release(electors, &role, LostReason::Released);
                 }
                 self.releasing.extend(done);
             }
-            Wish::Requeue(lease) => self.claims.requeue(electors, &lease),
-            Wish::Order(order) => self.orders.push(order),
-            Wish::Begin { role, back, begun } => {
+            AgentCommand::Requeue(lease) => self.claims.requeue(electors, &lease),
+            AgentCommand::Order(order) => self.orders.push(order),
+            AgentCommand::Begin { role, back, begun } => {
                 let receiver = (now, &mut self.receiver);
                 self.feeds.begin(receiver, (role, back), begun);
             }
-            Wish::Attach { role, feed } => {
+            AgentCommand::Attach { role, feed } => {
                 let receiver = (now, &mut self.receiver);
                 self.feeds.attach(receiver, role.clone(), feed);
                 self.feeds.note_room(now, &mut self.receiver, &role);
             }
-            Wish::End(role) => self.feeds.cancel(&mut self.receiver, &role),
-            Wish::Room(role) => self.feeds.note_room(now, &mut self.receiver, &role),
+            AgentCommand::End(role) => self.feeds.cancel(&mut self.receiver, &role),
+            AgentCommand::Room(role) => self.feeds.note_room(now, &mut self.receiver, &role),
         }
     }
 
@@ -239,7 +242,7 @@ impl Agent {
 
     /// Releases all roles as the node closes. The next owners get them once the program has answered the requests that it took.
     async fn stop(mut self) {
-        let _farewell = self.shared.begin_farewell();
+        let _shutdown_guard = self.shared.delay_shutdown();
         let over = sleep(RELEASED_WITHIN);
         tokio::pin!(over);
         while self.shared.has_requests_to_answer() {
@@ -279,7 +282,7 @@ fn answer_bytes(shared: &Shared) -> u32 {
 pub(crate) fn feed(shared: &Shared, role: RoleName, queue: &Arc<crate::inbox::InboxQueue>) -> Feed {
     Feed {
         queue: Arc::downgrade(queue),
-        fill: Fill::new(role, shared.agent()),
+        waiting_bytes: WaitingBytes::new(role, shared.agent()),
     }
 }
 
@@ -309,7 +312,7 @@ pub(crate) async fn find_electors(shared: &Shared) -> bool {
         }
     };
     let found = crate::runtime::clock::timeout_at(shared, deadline_in(FOUND_WITHIN), found).await;
-    found.unwrap_or_else(|| !shared.has_company() && !shared.is_seedless())
+    found.unwrap_or_else(|| !shared.has_peers() && !shared.is_seedless())
 }
 
 /// Queries the electors in turn until one can answer.

@@ -8,7 +8,7 @@ use rolecast_membership::{RoleName, Time};
 use rolecast_quorum::{Receipt, Receiver};
 use tokio::sync::{mpsc, oneshot};
 
-use super::Wish;
+use super::AgentCommand;
 use crate::inbox::{Arrival, InboxQueue};
 
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
@@ -16,15 +16,15 @@ const WAITING_BYTES_MAX: usize = 4 << 20;
 
 /// How many bytes wait in an inbox.
 #[derive(Debug)]
-pub(crate) struct Fill {
+pub(crate) struct WaitingBytes {
     role: RoleName,
     bytes: AtomicUsize,
-    agent: mpsc::UnboundedSender<Wish>,
+    agent: mpsc::UnboundedSender<AgentCommand>,
 }
 
-impl Fill {
-    pub(super) fn new(role: RoleName, agent: mpsc::UnboundedSender<Wish>) -> Arc<Self> {
-        Arc::new(Fill {
+impl WaitingBytes {
+    pub(super) fn new(role: RoleName, agent: mpsc::UnboundedSender<AgentCommand>) -> Arc<Self> {
+        Arc::new(WaitingBytes {
             role,
             bytes: AtomicUsize::new(0),
             agent,
@@ -36,7 +36,7 @@ impl Fill {
         let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
         if before >= WAITING_BYTES_MAX && before - bytes < WAITING_BYTES_MAX {
             // A closed node fetches nothing.
-            let _ = self.agent.send(Wish::Room(self.role.clone()));
+            let _ = self.agent.send(AgentCommand::Room(self.role.clone()));
         }
     }
 
@@ -48,7 +48,7 @@ impl Fill {
 /// An inbox that may receive ordered messages.
 pub(crate) struct Feed {
     pub(crate) queue: Weak<InboxQueue>,
-    pub(crate) fill: Arc<Fill>,
+    pub(crate) waiting_bytes: Arc<WaitingBytes>,
 }
 
 impl Feed {
@@ -161,7 +161,7 @@ impl Feeds {
                 receiver.set_full(now, &role, true);
             }
             Some(feed) if deliver(feed, receipt) => {
-                receiver.set_full(now, &role, feed.fill.is_full());
+                receiver.set_full(now, &role, feed.waiting_bytes.is_full());
             }
             Some(_) => self.end(receiver, &role),
         }
@@ -170,7 +170,7 @@ impl Feeds {
     /// There is room in an inbox.
     pub(super) fn note_room(&mut self, now: Time, receiver: &mut Receiver, role: &RoleName) {
         let feed = self.held.get(role).and_then(|held| held.feed.as_ref());
-        let is_full = feed.is_some_and(|feed| feed.fill.is_full());
+        let is_full = feed.is_some_and(|feed| feed.waiting_bytes.is_full());
         receiver.set_full(now, role, is_full);
     }
 
@@ -197,11 +197,11 @@ fn deliver(feed: &Feed, receipt: Receipt) -> bool {
     let arrival = match receipt {
         Receipt::Messages(ordered, known) => {
             let bytes = ordered.batch.len_bytes();
-            feed.fill.bytes.fetch_add(bytes, Ordering::AcqRel);
+            feed.waiting_bytes.bytes.fetch_add(bytes, Ordering::AcqRel);
             Arrival::Ordered {
                 ordered: Box::new(ordered),
                 known,
-                fill: Arc::clone(&feed.fill),
+                waiting_bytes: Arc::clone(&feed.waiting_bytes),
             }
         }
         Receipt::Missed(_, positions) => Arrival::Missed(positions),

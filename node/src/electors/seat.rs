@@ -74,10 +74,10 @@ impl SeatNumber {
 
 /// Votes until the node is closed.
 pub(crate) async fn serve(shared: Arc<Shared>, number: SeatNumber, mut seed: u64) {
-    if !shared.has_company() && !shared.is_seedless() {
-        let mut company = shared.watch_company();
+    if !shared.has_peers() && !shared.is_seedless() {
+        let mut has_peers = shared.watch_has_peers();
         // The others may start at this moment too.
-        let joined = timeout(JOINED_WITHIN, company.wait_for(|company| *company));
+        let joined = timeout(JOINED_WITHIN, has_peers.wait_for(|has_peers| *has_peers));
         let has_joined = joined.await.is_ok();
         if has_joined {
             sleep(HEARD_WITHIN).await;

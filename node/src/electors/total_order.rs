@@ -12,7 +12,7 @@ use rolecast_membership::{RoleName, RoleNameError};
 use rolecast_quorum::MESSAGE_BYTES_MAX;
 use tokio::sync::oneshot;
 
-use super::{Order, Stage, Wish, find_electors};
+use super::{AgentCommand, Order, Stage, find_electors};
 use crate::channel::Channel;
 use crate::driver::shared::Shared;
 use crate::error::{NotSent, SendError, Unknown};
@@ -198,7 +198,7 @@ impl<'a> OrderedMulticast<'a> {
                 cost,
             };
             // If the node is closed, the sender is dropped here, which reports the closure.
-            let _ = shared.wish(Wish::Order(order));
+            let _ = shared.send_to_agent(AgentCommand::Order(order));
             return Progress::Sent(shared, position);
         }
         Progress::Boxed(Box::pin(self.run()))
@@ -267,7 +267,7 @@ async fn send(
         cost,
     };
     let closed = || shared.closed_reason();
-    if shared.wish(Wish::Order(order)).is_err() {
+    if shared.send_to_agent(AgentCommand::Order(order)).is_err() {
         return Err(NotSent::Closed(closed()).into());
     }
     position.await.unwrap_or_else(|_| match stage.call_back() {

@@ -10,7 +10,7 @@ use futures_core::Stream;
 use rolecast_membership::{NodeId, Place, RoleName, RoleNameError};
 use tokio::sync::oneshot;
 
-use super::{Lease, Wish, find_electors};
+use super::{AgentCommand, Lease, find_electors};
 use crate::driver::shared::Shared;
 use crate::error::RegisterError;
 use crate::inbox::Inbox;
@@ -141,13 +141,13 @@ pub(crate) async fn claim(
 ) -> Result<UniqueRole, RegisterError> {
     let events = Arc::new(Ownerships::default());
     let (done, claimed) = oneshot::channel();
-    let wish = Wish::Claim {
+    let command = AgentCommand::Claim {
         role: role.clone(),
         events: Arc::clone(&events),
         done,
     };
     let closed = || RegisterError::Closed(shared.closed_reason());
-    shared.agent().send(wish).map_err(|_| closed())?;
+    shared.agent().send(command).map_err(|_| closed())?;
     match claimed.await {
         Ok(true) => {
             shared.claims.send_modify(|claims| claims.push(role.base()));
@@ -279,13 +279,13 @@ impl UniqueRole {
     pub async fn release(self) {
         let (done, released) = oneshot::channel();
         let shared = Arc::clone(&self.shared);
-        let wish = Wish::Release {
+        let command = AgentCommand::Release {
             role: self.claimed.clone(),
             events: Arc::clone(&self.events),
             done: Some(done),
         };
         // A closed node has given everything up.
-        if shared.agent().send(wish).is_ok() {
+        if shared.agent().send(command).is_ok() {
             let deadline = crate::runtime::clock::deadline_in(RELEASED_WITHIN);
             let _ = crate::runtime::clock::timeout_at(&shared, deadline, released).await;
         }
@@ -308,7 +308,7 @@ impl Drop for UniqueRole {
             }
         });
         // A closed node has given everything up.
-        let _ = self.shared.agent().send(Wish::Release {
+        let _ = self.shared.agent().send(AgentCommand::Release {
             role: self.claimed.clone(),
             events: Arc::clone(&self.events),
             done: None,

@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::Inbox;
 use crate::driver::command::Command;
 use crate::driver::shared::Shared;
-use crate::electors::{Wish, feed};
+use crate::electors::{AgentCommand, feed};
 use crate::error::RegisterError;
 use crate::node::Node;
 use crate::runtime::clock::{deadline_in, timeout_at};
@@ -128,7 +128,7 @@ pub(crate) async fn take_up(
 ) -> Result<Inbox, RegisterError> {
     let (begun, begins) = oneshot::channel();
     let agent = shared.agent();
-    let begin = Wish::Begin {
+    let begin = AgentCommand::Begin {
         role: role.clone(),
         back: replay,
         begun,
@@ -142,11 +142,11 @@ pub(crate) async fn take_up(
     let result = hold(shared, role.clone(), replay).await;
     // A closed node gets no messages.
     let _ = match &result {
-        Ok(inbox) => agent.send(Wish::Attach {
+        Ok(inbox) => agent.send(AgentCommand::Attach {
             feed: feed(shared, role.clone(), inbox.queue()),
             role,
         }),
-        Err(_) => agent.send(Wish::End(role)),
+        Err(_) => agent.send(AgentCommand::End(role)),
     };
     result
 }

@@ -40,7 +40,7 @@ impl Node {
     #[must_use]
     pub fn why_alone(&self) -> Option<JoinError> {
         let shared = self.shared();
-        if shared.has_company() {
+        if shared.has_peers() {
             return None;
         }
         let dialled = shared.joining.borrow().why.clone();

@@ -168,7 +168,7 @@ impl Seeds {
             return;
         }
         let mut closed = shared.watch_closed();
-        let mut company = shared.watch_company();
+        let mut has_peers = shared.watch_has_peers();
         let mut told: BTreeSet<SocketAddr> = self.addrs().into_iter().collect();
         let mut tell = |seeds: &Self| {
             shared.set_unknown_seeds(seeds.unknown());
@@ -184,7 +184,7 @@ impl Seeds {
         let mut jitter = Jitter(seed);
         let mut pause = PAUSE_MIN;
         loop {
-            let urgent = !*company.borrow_and_update() || !self.unknown().is_empty();
+            let urgent = !*has_peers.borrow_and_update() || !self.unknown().is_empty();
             let wait = match urgent {
                 // The start did not wait for all answers.
                 _ if self.are_asked() => Duration::ZERO,
@@ -194,7 +194,7 @@ impl Seeds {
             tokio::select! {
                 biased;
                 _ = closed.wait_for(|closed| *closed) => return,
-                _ = company.changed() => {
+                _ = has_peers.changed() => {
                     pause = PAUSE_MIN;
                     continue;
                 }
@@ -380,7 +380,7 @@ mod tests {
         let deadline = Instant::now() + PATIENCE;
         seeds.look_up(deadline, PATIENCE, |_| ()).await;
         assert_eq!(seeds.addrs(), [addr(2)]);
-        shared.set_company(true);
+        shared.set_has_peers(true);
         let following = tokio::spawn(seeds.follow(Arc::clone(&shared), 7));
 
         sleep(Duration::from_secs(120)).await;
@@ -405,7 +405,7 @@ mod tests {
         // Alone, it looks at once; a name that is gone keeps its address.
         names.known.lock().expect("no panic").clear();
         names.asked.lock().expect("no panic").clear();
-        shared.set_company(false);
+        shared.set_has_peers(false);
         sleep(Duration::from_secs(10)).await;
         assert!(names.pauses_s().len() >= 2, "{:?}", names.pauses_s());
         let mut work = Work::default();

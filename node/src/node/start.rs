@@ -69,7 +69,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> 
     record.identity = Identity { id, epoch, addr };
 
     let clock = Clock::start(own_clock);
-    let (agent, wishes) = mpsc::unbounded_channel();
+    let (agent, agent_commands) = mpsc::unbounded_channel();
     let shared = Shared::new(
         record.identity,
         builder.limits.clone(),
@@ -92,7 +92,11 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> 
     Driver::new(Arc::clone(&shared), engine, clock, network, state).spawn();
     tokio::spawn(seeds.follow(Arc::clone(&shared), seed));
     let span = tracing::error_span!("node", %id);
-    tasks.spawn(Agent::new(&shared, wishes).run().instrument(span.clone()));
+    tasks.spawn(
+        Agent::new(&shared, agent_commands)
+            .run()
+            .instrument(span.clone()),
+    );
     #[cfg(unix)]
     if let Some(attachment) = attachment {
         tokio::spawn(

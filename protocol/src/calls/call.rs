@@ -323,8 +323,8 @@ impl Calls {
         let bytes = payload.len() + CALL_OVERHEAD;
         // An empty inbox accepts a call even if the call exceeds the inbox's limit.
         let full = kept.call_bytes > 0 && kept.call_bytes + bytes > cx.limits.inbox_bytes_max;
-        let no_route_back = wants_reply && self.pending.are_too_many(from);
-        if (full || no_route_back) && !planted!(InboxUnbounded) {
+        let too_many_pending = wants_reply && self.pending.are_too_many(from);
+        if (full || too_many_pending) && !planted!(InboxUnbounded) {
             self.refuse(cx, from, call, Refusal::Busy);
             return;
         }
@@ -521,8 +521,6 @@ fn role_at(cx: &mut Context, node: NodeId, role: &RoleName) -> RoleName {
     let one = cx.rng.random_range(0..held.len());
     held.swap_remove(one)
 }
-
-// The holder's side.
 
 /// The bytes that a call counts against its inbox's limit, in addition to its payload.
 const CALL_OVERHEAD: usize = 64;

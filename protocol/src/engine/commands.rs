@@ -190,14 +190,14 @@ impl Engine {
     ///
     /// # Errors
     /// [`MulticastError`]: nothing was sent and no number was taken.
-    pub fn gather(
+    pub fn request_all(
         &mut self,
         now: Time,
         flow: FlowId,
         payload: Bytes,
         deadline: Time,
     ) -> Result<(CallId, Accepted), MulticastError> {
-        let asked = self.request_all(now, flow, payload, deadline);
+        let asked = self.send_request_all(now, flow, payload, deadline);
         self.finish_step(now);
         asked
     }
@@ -303,7 +303,7 @@ impl Engine {
         sender.check_room(cx, now, id, batch.len_bytes())?;
         sender.check_holders(id)?;
         let deps = causal::next_dependencies(cx, sender, receiver, id);
-        let sent = sender.spread(cx, now, id, batch, deps);
+        let sent = sender.number_and_queue(cx, now, id, batch, deps);
         if sent.is_retained {
             repair.schedule_own_digest(cx, sender, id);
         }
@@ -329,7 +329,7 @@ impl Engine {
     }
 
     /// Sends a request to all members.
-    fn request_all(
+    fn send_request_all(
         &mut self,
         now: Time,
         id: FlowId,

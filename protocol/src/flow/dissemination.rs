@@ -31,27 +31,27 @@ use crate::wire::dest_set::{DestMember, DestSet};
 /// The decisions that a dissemination strategy makes.
 pub(crate) trait Strategy {
     /// Origination: to which members of the destination set the origin sends a batch.
-    fn on_origination(&self) -> Audience {
+    fn origin_audience(&self) -> Audience {
         Audience::All
     }
 
     /// First receipt: to which other members a member forwards a batch that it has not seen before.
-    fn on_first_receipt(&self) -> Audience {
+    fn forward_audience(&self) -> Audience {
         Audience::None
     }
 
     /// Round of digests: to how many other members a member sends its digest of a flow of which it retains batches.
-    fn on_round(&self) -> usize {
+    fn digest_fanout(&self) -> usize {
         ROUND_MAX
     }
 
     /// Digest: how a member reacts when a peer has every message that it has itself.
-    fn on_equal_digest(&self) -> Interest {
+    fn interest_after_equal_digest(&self) -> Interest {
         Interest::Kept
     }
 
     /// Pull: which nodes retain batches and answer pulls for them.
-    fn on_pull(&self) -> Keepers;
+    fn keepers(&self) -> Keepers;
 
     /// Member down: whether a forwarded batch holds back the acknowledgement to the origin until it has arrived or its recipient is unreachable.
     fn awaits_forward_acks(&self) -> bool {
@@ -144,25 +144,25 @@ impl Deref for AnyStrategy {
 /// Whether members retain received batches for other members that may miss them.
 /// In a flow that holds messages back, all members retain them, whatever the strategy.
 pub(crate) fn keeps(mode: Mode) -> bool {
-    mode.holds_back() || of(mode).on_pull() != Keepers::None
+    mode.holds_back() || of(mode).keepers() != Keepers::None
 }
 
 /// Whether the origin retains its batches for members that may miss them.
 pub(crate) fn origin_keeps(mode: Mode) -> bool {
-    of(mode).on_pull() == Keepers::MembersAndOrigin
+    of(mode).keepers() == Keepers::MembersAndOrigin
 }
 
 /// The mode of the large payloads that a flow announces.
 /// The announcement is ordered and waits until it is safe, so the chunks need not wait again.
 pub(crate) fn mode_of_large(mode: Mode) -> Mode {
-    let spread = of(mode).for_large();
-    spread.unwrap_or(mode.dissemination).into()
+    let of_large = of(mode).for_large();
+    of_large.unwrap_or(mode.dissemination).into()
 }
 
 impl Mode {
     /// Whether the origin sends every message directly to every member, in FIFO order and without k-safety.
     pub(crate) fn is_plain(self) -> bool {
-        let to_all = of(self).on_origination() == Audience::All;
+        let to_all = of(self).origin_audience() == Audience::All;
         to_all && self.order == Order::Fifo && self.k_safe <= 1
     }
 
@@ -217,7 +217,7 @@ impl Audience {
 pub(crate) struct Digest;
 
 impl Strategy for Digest {
-    fn on_pull(&self) -> Keepers {
+    fn keepers(&self) -> Keepers {
         Keepers::Members
     }
 }
@@ -226,11 +226,11 @@ impl Strategy for Digest {
 pub(crate) struct Eager;
 
 impl Strategy for Eager {
-    fn on_first_receipt(&self) -> Audience {
+    fn forward_audience(&self) -> Audience {
         Audience::All
     }
 
-    fn on_pull(&self) -> Keepers {
+    fn keepers(&self) -> Keepers {
         Keepers::None
     }
 
@@ -245,19 +245,19 @@ pub(crate) struct Gossip {
 }
 
 impl Strategy for Gossip {
-    fn on_origination(&self) -> Audience {
+    fn origin_audience(&self) -> Audience {
         Audience::Some(self.fanout.into())
     }
 
-    fn on_first_receipt(&self) -> Audience {
+    fn forward_audience(&self) -> Audience {
         Audience::Some(self.fanout.into())
     }
 
-    fn on_equal_digest(&self) -> Interest {
+    fn interest_after_equal_digest(&self) -> Interest {
         Interest::LostOnceIn(COIN)
     }
 
-    fn on_pull(&self) -> Keepers {
+    fn keepers(&self) -> Keepers {
         Keepers::MembersAndOrigin
     }
 
@@ -280,7 +280,7 @@ impl Strategy for Gossip {
 pub(crate) struct BestEffort;
 
 impl Strategy for BestEffort {
-    fn on_pull(&self) -> Keepers {
+    fn keepers(&self) -> Keepers {
         Keepers::None
     }
 
@@ -379,7 +379,7 @@ mod tests {
         for dissemination in Dissemination::ALL {
             let mode = Mode::from(dissemination);
             assert!(keeps(Mode { k_safe: 2, ..mode }));
-            assert_eq!(keeps(mode), of(mode).on_pull() != Keepers::None);
+            assert_eq!(keeps(mode), of(mode).keepers() != Keepers::None);
         }
     }
 }

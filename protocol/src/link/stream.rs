@@ -112,7 +112,7 @@ pub(crate) enum Cargo {
         /// Whether the batch announces a large payload. Its chunks travel in the bulk stream and wait for this batch at the receiver.
         announces: bool,
     },
-    /// A forwarded batch of another node's flow.
+    /// A forwarded batch of another node's flow, or a batch of this node's own flow that goes to some members only.
     Forwarded {
         key: FlowKey,
         upto: u64,

@@ -77,13 +77,13 @@ impl FlowIn {
         };
         self.early.insert(first, early);
         if in_turn && self.safety.is_some() {
-            self.hold(now);
+            self.count_as_received(now);
         }
         Arrival::First
     }
 
-    /// In a k-safe flow, marks as held the buffered batches that directly follow the held ones, as far as their destination sets are known.
-    pub(crate) fn hold(&mut self, now: Time) {
+    /// In a k-safe flow, counts as received (*held*) the buffered batches that directly follow the held ones, as far as their destination sets are known.
+    pub(crate) fn count_as_received(&mut self, now: Time) {
         let Some(safety) = &mut self.safety else {
             return;
         };
@@ -221,7 +221,7 @@ impl FlowIn {
         if let Some(safety) = &mut self.safety {
             safety.give_up(upto);
         }
-        self.hold(now);
+        self.count_as_received(now);
         self.know_upto(now, upto);
         self.note_upto(now, self.marks.known_upto);
         Some((first, upto))

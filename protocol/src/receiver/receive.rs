@@ -210,7 +210,7 @@ impl Receiver {
         let announcer = flow.announcer;
         let news = set.version > flow.newest_version();
         let restarted = flow.learn(set, frame.clone(), own.as_ref(), given_up(key));
-        flow.hold(now);
+        flow.count_as_received(now);
         let Some(member) = own else {
             return Ok(());
         };

@@ -229,7 +229,7 @@ fn put_digests_of(
         flow.retained.timer.begin(now, (upto, reach));
         return;
     }
-    let count = few.unwrap_or(dissemination::of(flow.mode).on_round());
+    let count = few.unwrap_or(dissemination::of(flow.mode).digest_fanout());
     let known = flow.newest_dest_set().map(|known| known.set.clone());
     let members = known.as_ref().map_or(&[][..], |set| &set.members);
     let (me, peers, membership) = (cx.me.id, &cx.links, &cx.group.membership);

@@ -51,7 +51,7 @@ impl Repair {
         fetch_offered(cx, receiver, now, node, digest);
         let flow = receiver.flows.get(&digest.key)?;
         let (may_lose, newer) = (
-            dissemination::of(flow.mode).on_equal_digest() != Interest::Kept,
+            dissemination::of(flow.mode).interest_after_equal_digest() != Interest::Kept,
             digest.version < flow.newest_version(),
         );
         if may_lose {
@@ -128,7 +128,8 @@ impl Repair {
         let Some(flow) = receiver.flows.get_mut(&digest.key) else {
             return;
         };
-        if let Interest::LostOnceIn(times) = dissemination::of(flow.mode).on_equal_digest()
+        if let Interest::LostOnceIn(times) =
+            dissemination::of(flow.mode).interest_after_equal_digest()
             && digest.upto >= flow.held()
             && cx.rng.random_ratio(1, times)
         {

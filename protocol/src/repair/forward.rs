@@ -51,7 +51,7 @@ impl Repair {
         if planted!(StrangersHeard) || planted!(StrangersInvented) {
             forward_forged(cx, &known, numbers, body);
         }
-        let audience = dissemination::of(known.set.mode).on_first_receipt();
+        let audience = dissemination::of(known.set.mode).forward_audience();
         let to_forward = (audience != Audience::None).then(|| known.clone());
         if keeps {
             let (head, body) = (head.clone(), body.clone());

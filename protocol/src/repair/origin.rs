@@ -116,7 +116,7 @@ pub(super) fn put_own_digests_of(
     let flow = sender.flows.get_mut(&key.flow).expect("it is due");
     let (upto, stability) = (flow.next() - 1, flow.stability());
     let version = flow.version();
-    let count = dissemination::of(flow.mode).on_round();
+    let count = dissemination::of(flow.mode).digest_fanout();
     let targets = flow.digest_targets.take(own, &behind, count);
     let digest = FlowDigest {
         key,

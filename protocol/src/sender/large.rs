@@ -204,7 +204,7 @@ impl Sender {
         let refused = cx.is_too_large(bytes);
         let outgoing = self.outgoing(id)?;
         (outgoing.bytes, outgoing.refused_locally) = (bytes, refused);
-        self.spread(cx, now, id, Batch::single(chunk, None), Vec::new());
+        self.number_and_queue(cx, now, id, Batch::single(chunk, None), Vec::new());
         if refused {
             self.refuse_own(cx, id);
         }
@@ -227,7 +227,7 @@ impl Sender {
             return Err(ChunkError::Short { length });
         }
         outgoing.ended = true;
-        self.spread(cx, now, id, Batch::note(Note::End { complete }), Vec::new());
+        self.number_and_queue(cx, now, id, Batch::note(Note::End { complete }), Vec::new());
         // The `End` note has no ticket, so acknowledge it here if the local program has already taken every chunk.
         let taken = self.flows[&id].acknowledged_by(cx.me.id);
         self.on_own_taken(cx, id, taken);

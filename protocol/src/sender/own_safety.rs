@@ -120,7 +120,7 @@ impl FlowOut {
                 }
             }
         }
-        self.stable = self.stable.max(upto);
+        self.safe_upto = self.safe_upto.max(upto);
         self.release_retained();
         (first, missed, larges)
     }
@@ -133,7 +133,7 @@ impl FlowOut {
         own.safety.restart(self.next);
         own.waiting.clear();
         own.untaken.clear();
-        self.stable = upto;
+        self.safe_upto = upto;
         (first <= upto).then_some((first, upto))
     }
 
@@ -223,8 +223,8 @@ impl FlowOut {
             Some(own) => own.safety.deliverable(),
             None => self.arrived(),
         };
-        (stable > self.stable).then(|| {
-            self.stable = stable;
+        (stable > self.safe_upto).then(|| {
+            self.safe_upto = stable;
             stable
         })
     }

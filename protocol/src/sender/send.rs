@@ -45,7 +45,7 @@ impl Sender {
     }
 
     /// Numbers a batch and queues it in the members' sessions; the flow must be open and have room.
-    pub(crate) fn spread(
+    pub(crate) fn number_and_queue(
         &mut self,
         cx: &mut Context,
         now: Time,
@@ -148,7 +148,7 @@ impl Sender {
     ) -> Targets {
         let (key, me) = (cx.own_key(id), cx.me.id);
         let flow = self.flows.get_mut(&id).expect("it was just found");
-        let audience = dissemination::of(flow.mode).on_origination();
+        let audience = dissemination::of(flow.mode).origin_audience();
         let others = |&(node, _): &(NodeId, Epoch)| node != me;
         if audience == Audience::All {
             return Targets {

@@ -388,7 +388,7 @@ impl Net {
     fn ask_all(&mut self, words: &Words<'_>) {
         let flow = self.flow(words, Dissemination::Eager);
         let asked = self.act(words.node(1), |engine, now| {
-            engine.gather(now, flow, words.payload(3), now + CALL_TIMEOUT)
+            engine.request_all(now, flow, words.payload(3), now + CALL_TIMEOUT)
         });
         if let Err(error) = asked {
             self.say(&format!("error: {error}"));

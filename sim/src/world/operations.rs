@@ -424,7 +424,7 @@ impl World<'_> {
         let holders = entry.destinations(&role);
         match entry
             .engine
-            .gather(entry.clock.at(now), flow, payload.clone(), deadline)
+            .request_all(entry.clock.at(now), flow, payload.clone(), deadline)
         {
             Ok((call, accepted)) => {
                 entry.app.calls.push_back(call);
