@@ -225,6 +225,7 @@ impl Driver {
         (mut sleep, wanted): (Pin<&mut Sleep>, Instant),
         ready: &mut Ready,
     ) -> Poll<()> {
+        // This also runs the links' readers (`read_link` in the transport), in this task.
         let happened = match self
             .events
             .poll_recv_many(cx, &mut ready.happened, DATA_FRAMES_MAX)

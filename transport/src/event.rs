@@ -261,6 +261,7 @@ impl Events {
         data_frames_max: usize,
     ) -> Poll<bool> {
         self.shared.flush();
+        // The links are read here, in the caller's task: each `read_link` that is ready fills the queue with `push_frames`.
         self.readers.run();
         self.shared.queue.poll_take(cx, into, data_frames_max)
     }

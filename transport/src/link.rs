@@ -166,6 +166,7 @@ impl Link {
     }
 
     /// As [`Link::send_frame`], for many frames: they go out with the next call of [`Transport::flush`](crate::Transport::flush), or with the next poll for events.
+    /// A node's driver flushes at the end of `Driver::carry_out`, and the frames continue in `flush_link`.
     pub fn queue_frame(&self, stream_kind: StreamKind, head: Bytes, body: Bytes) {
         let mut send_queue = self.send_queue();
         let queued = send_queue.push(stream_kind, Frame(head, body));

@@ -127,6 +127,7 @@ impl Queue {
     }
 
     /// Moves `frames` of one stream into the queue; `bytes` is their total [`frame_cost`].
+    /// The driver takes them with `Events::poll_recv_many`, and continues in `Driver::on_transport`.
     pub(crate) fn push_frames(
         &self,
         stream_kind: StreamKind,

@@ -609,6 +609,7 @@ impl Call<'_> {
 
         let permit = shared.begin_call()?;
         let state = CallState::new();
+        // The driver continues in `Driver::call`, and sends the result from `Driver::on_answered`.
         let (end, ended) = oneshot::channel();
         let slot = CallSlot {
             state: Arc::clone(&state),

@@ -164,6 +164,7 @@ impl Driver {
             .remove(&id)
             .expect("it was just found");
         match slot.end {
+            // The caller continues in `Call::make`, which awaits the other end.
             CallEnd::One(end) => {
                 let epoch = |node| self.engine.epoch_of(node).unwrap_or(Epoch(0));
                 let at = node.map(|node| Origin {

@@ -494,6 +494,7 @@ fn is_caller_alive(cx: &Context, Origin { node, epoch }: Origin) -> bool {
 }
 
 /// Reports one answer to a call.
+/// The driver continues in `Driver::on_event`, which calls `Driver::on_answered`.
 fn report_answer(cx: &mut Context, call: CallId, node: NodeId, answer: Answer, last: bool) {
     let node = Some(node);
     let answered = Event::Answered {

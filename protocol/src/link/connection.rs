@@ -104,6 +104,7 @@ impl Link {
 
     /// Sends a frame of a stream over `first`, which is this link or the first link of the route.
     /// Returns the number of bytes sent over the route, or 0 for a direct link.
+    /// The driver continues in `Driver::on_output`, which calls `Driver::send_frame`.
     pub(super) fn hand_over(
         &mut self,
         (incarnation, first): (Epoch, LinkId),
