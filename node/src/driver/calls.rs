@@ -115,7 +115,7 @@ impl Driver {
         }
     }
 
-    /// Records a call under the engine's number, or cancels it if the caller has stopped waiting.
+    /// Records a call under its number, or cancels it if the caller has stopped waiting.
     pub(super) fn begin_call(&mut self, id: CallId, slot: CallSlot) {
         slot.state.numbered(id);
         if slot.state.is_cancelled() {
