@@ -8,14 +8,14 @@ use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
 
 use crate::api::config::Limits;
 use crate::api::{
-    Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Output, ReplyTo, Seq,
-    Started,
+    Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Output, Seq, Started,
 };
 use crate::canary::planted;
 use crate::group::{Group, is_over};
 use crate::link::stream::{Cargo, OutFrame};
 use crate::link::{LinkLayer, Links};
 use crate::wire::FlowKey;
+use crate::wire::batch::Batch;
 
 /// The state that all parts of the engine share.
 ///
@@ -53,8 +53,8 @@ pub(crate) enum Notice {
         /// The cargo of the frames that they did not acknowledge, each with whether it was handed to a link.
         unacked: Vec<(Cargo, bool)>,
     },
-    /// A request to all holders was delivered as part of a batch.
-    Requested(ReplyTo),
+    /// A batch with requests to all holders was delivered. It is one notice however many they are, since a peer chooses their number.
+    Requested(Origin, Box<Batch>),
     /// The origin of a flow has readmitted this node, which therefore skips messages.
     Readmitted(FlowKey),
 }
@@ -117,12 +117,10 @@ impl Context {
     /// Hands a delivery to an inbox.
     /// The driver continues in `Driver::on_output`, which calls `Driver::deliver`.
     pub(crate) fn deliver(&mut self, inbox: InboxId, delivery: Delivery) {
-        if let &Delivery::Messages {
-            origin, ref batch, ..
-        } = &delivery
+        if let Delivery::Messages { origin, batch, .. } = &delivery
+            && batch.has_requests()
         {
-            let requests = batch.requests().map(|call| ReplyTo { origin, call });
-            self.notices.extend(requests.map(Notice::Requested));
+            self.notify(Notice::Requested(*origin, Box::new(batch.clone())));
         }
         self.out.push_back(Output::Deliver { inbox, delivery });
     }

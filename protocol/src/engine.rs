@@ -32,7 +32,7 @@ use rolecast_membership::{
 };
 
 use crate::api::config::Config;
-use crate::api::{Event, Input, Output, Ticket, TicketKind};
+use crate::api::{Event, Input, Output, ReplyTo, Ticket, TicketKind};
 use crate::calls::{Calls, RequestLocation};
 use crate::context::{Context, Notice, TICK};
 use crate::ordering::Ordering;
@@ -146,6 +146,7 @@ impl Engine {
             if self.cx.out.capacity() > OUTPUT_CAPACITY_MAX {
                 // Release the memory of a burst, such as when many members join at once.
                 self.cx.out = VecDeque::new();
+                self.cx.notices = VecDeque::new();
             }
         }
         output
@@ -253,6 +254,7 @@ impl Engine {
         sender.end_leaving(cx, now);
         repair::missing::notify_lagging(cx, receiver);
         receiver.tick(cx, now);
+        self.route_notices(now);
         self.expire_unconfirmed_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
         self.finish_step(now);
@@ -314,8 +316,11 @@ impl Engine {
                     unacked,
                 } => self.on_incarnation_ended(now, node, before, unacked),
                 // The engine is not told when the application takes part of a batch, so these requests count as taken.
-                Notice::Requested(to) => {
-                    calls.on_request_delivered(cx, to, RequestLocation::Application);
+                Notice::Requested(origin, batch) => {
+                    for call in batch.requests() {
+                        let to = ReplyTo { origin, call };
+                        calls.on_request_delivered(cx, to, RequestLocation::Application);
+                    }
                 }
                 Notice::Readmitted(key) => {
                     ordering.on_readmitted(cx, sender, receiver, now, key);

@@ -401,13 +401,12 @@ fn delivered_vector(
 fn has_timed_out(cx: &Context, now: Time, key: FlowKey, since: Option<Time>) -> bool {
     let gap_after = cx.limits.gap_after;
     let mut members = cx.group.membership.members();
-    let disconnect_for_violation =
-        members.any(|member| !cx.links.is_linked(member.record.identity.id));
+    let is_cut_off = members.any(|member| !cx.links.is_linked(member.record.identity.id));
     let changed_at = cx.links.changed_at(key.origin);
     let just_changed = changed_at.is_some_and(|at| now < at + gap_after);
     let doubtful = cx.links.get(key.origin).and_then(|p| p.doubtful_epoch);
     let may_live = doubtful >= Some(key.epoch) && !cx.is_over(key.origin, key.epoch);
-    let patience = match disconnect_for_violation || just_changed || may_live {
+    let patience = match is_cut_off || just_changed || may_live {
         true => cx.limits.forget_after,
         false => gap_after,
     };
