@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use rolecast_host::{Program, check_order, default_socket};
+use rolecast_host::{Program, check_order, default_socket, find_socket};
 use serde::de::{DeserializeOwned, IntoDeserializer as _};
 use toml::Spanned;
 use toml::de::{DeString, DeTable, DeValue};
@@ -95,6 +95,12 @@ impl ConfigFile {
     /// The socket of the daemon, if the file describes one: it has `attach` or a program.
     pub(crate) fn socket(&self) -> Option<PathBuf> {
         let usual = || (!self.programs.is_empty()).then(default_socket);
+        self.attach.clone().or_else(usual)
+    }
+
+    /// Where a command looks for that daemon, which may run as another user.
+    pub(crate) fn running_socket(&self) -> Option<PathBuf> {
+        let usual = || find_socket().filter(|_| !self.programs.is_empty());
         self.attach.clone().or_else(usual)
     }
 

@@ -81,7 +81,7 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
         "ready-within" => program.ready_within = duration(key, value)?,
         "stop-within" => program.stop_within = duration(key, value)?,
         "env" => {
-            program.env = texts_by_key(
+            program.env = texts_by_key(;
                 text,
                 value,
                 (

@@ -24,13 +24,24 @@ pub(crate) struct DaemonConfig {
 }
 
 impl DaemonConfig {
-    /// `None` if the file has neither `attach` nor a program.
-    pub(crate) fn of(file: &Path, state_dir: Option<&Path>) -> Result<Option<Self>, Failure> {
-        let config = DaemonConfig {
-            file: whole_path(file)?,
-            state_dir: state_dir.map(whole_path).transpose()?,
+    /// The daemon that a file with `attach` or a program describes.
+    pub(crate) fn of(file: &Path, state_dir: Option<&Path>) -> Result<Self, Failure> {
+        // However the path is spelled, the programs are the same ones. The file itself may be a link that is switched.
+        let whole = whole_path(file)?;
+        let directory = whole
+            .parent()
+            .and_then(|directory| directory.canonicalize().ok());
+        let Some((directory, name)) = directory.zip(whole.file_name()).filter(|_| whole.is_file())
+        else {
+            let file = file.display();
+            return Err(Failure::usage(format!(
+                "the configuration {file} has programs or `attach`, so it must be a file that can be read again"
+            )));
         };
-        Ok(ConfigFile::read(&config.file)?.socket().map(|_| config))
+        Ok(DaemonConfig {
+            file: directory.join(name),
+            state_dir: state_dir.map(whole_path).transpose()?,
+        })
     }
 
     /// Starts the programs, which go on running when the node ends; returns what becomes of them.

@@ -77,7 +77,7 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         listen: settings.listen.clone(),
         elector: settings.elector,
     };
-    let daemon = match args.node.daemon()? {
+    let daemon = match args.node.daemon(&settings)? {
         Some(config) => Some((config, settings.mesh()?)),
         None => None,
     };

@@ -1,5 +1,6 @@
 //! The options of every command that joins a mesh, and how flags, environment and configuration file make one node of them.
 
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
@@ -109,6 +110,8 @@ pub(crate) struct Settings {
     /// Where its key lies, if it has one that lasts.
     key: Option<PathBuf>,
     profile: MeshProfile,
+    /// Whether the configuration file describes a daemon.
+    has_socket: bool,
 }
 
 impl NodeOptions {
@@ -127,11 +130,10 @@ impl NodeOptions {
     }
 
     /// The daemon that this node describes, if its configuration file has `attach` or a program.
-    pub(crate) fn daemon(&self) -> Result<Option<DaemonConfig>, Failure> {
-        let file = self.config.as_deref();
-        file.map_or(Ok(None), |file| {
-            DaemonConfig::of(file, self.state_dir.as_deref())
-        })
+    pub(crate) fn daemon(&self, settings: &Settings) -> Result<Option<DaemonConfig>, Failure> {
+        let file = self.config.as_deref().filter(|_| settings.has_socket);
+        file.map(|file| DaemonConfig::of(file, self.state_dir.as_deref()))
+            .transpose()
     }
 
     /// The socket to attach at, if neither flags nor environment say how to join.
@@ -148,7 +150,10 @@ impl NodeOptions {
             return None;
         }
         match self.config {
-            Some(_) => file.socket().filter(|socket| socket.exists()),
+            // Without a daemon, the file's seeds and secret lead into the mesh.
+            Some(_) => file
+                .running_socket()
+                .filter(|socket| UnixStream::connect(socket).is_ok()),
             None => find_socket(),
         }
     }
@@ -177,6 +182,7 @@ impl NodeOptions {
             output.warn(warning);
         }
         let (roles, http) = (file.roles.clone(), file.http.clone());
+        let has_socket = file.socket().is_some();
         let mut own = self.own_description(file, part);
         if matches!((&trust, part), (Trust::Daemon(_), Part::Companion(_)))
             && std::env::var_os("ROLECAST_PROGRAM").is_some()
@@ -228,6 +234,7 @@ impl NodeOptions {
             http,
             key,
             profile,
+            has_socket,
         })
     }
 

@@ -71,7 +71,7 @@ impl DaemonOptions {
 
     async fn ask(&self, request: &Request) -> Result<Vec<Status>, Failure> {
         let socket = match &self.config {
-            Some(path) => ConfigFile::read(path)?.socket(),
+            Some(path) => ConfigFile::read(path)?.running_socket(),
             None => find_socket(),
         };
         let answer = control::ask(&socket.unwrap_or_else(default_socket), request).await;

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::net::SocketAddr;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::fcntl::{Flock, FlockArg};
@@ -80,6 +81,7 @@ pub enum Event {
 /// What other tasks tell the daemon's.
 #[derive(Debug)]
 pub(crate) enum Input {
+    Connected(Peer),
     Message(Peer, ToDaemon),
     Disconnected(u64),
     Checked {
@@ -101,7 +103,7 @@ struct Running<R> {
     settings: Settings,
     read_settings: R,
     programs: BTreeMap<String, Supervised>,
-    /// The users that may attach.
+    /// The users that may attach, but for those of programs.
     users: BTreeSet<u32>,
     authority: Option<Authority>,
     /// What every attached process is told, but for its certificate and service.
@@ -124,8 +126,15 @@ impl Daemon {
     pub async fn open(settings: Settings) -> Result<Self, String> {
         let (directory, shown) = (&settings.directory, settings.directory.display());
         let users = users_of(&settings)?;
-        let file =
-            fs::create_dir_all(directory).and_then(|()| File::create(directory.join(".lock")));
+        // A user who could open the file could lock it.
+        let create = |()| {
+            File::options()
+                .append(true)
+                .create(true)
+                .mode(0o600)
+                .open(directory.join(".lock"))
+        };
+        let file = fs::create_dir_all(directory).and_then(create);
         let file = file.map_err(|error| format!("the directory {shown} cannot be written: {error}; name another one with `state-dir`"))?;
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
             .map_err(|_| format!("another daemon runs the programs in {shown}: stop it, or give this one its own `state-dir`"))?;
@@ -221,17 +230,17 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             }
             process::reap(pid);
         }
-        let serving = self
+        let not_ready = self
             .programs
             .iter()
-            .filter(|(_, program)| program.is_serving());
-        let serving: BTreeSet<String> = serving.map(|(name, _)| name.clone()).collect();
+            .filter(|(_, program)| !program.is_serving());
+        let not_ready: BTreeSet<String> = not_ready.map(|(name, _)| name.clone()).collect();
         for program in self.programs.values_mut() {
             let awaited = program
                 .program()
                 .after
                 .iter()
-                .find(|other| !serving.contains(*other))
+                .find(|other| not_ready.contains(*other))
                 .cloned();
             program.step(&mut step, awaited.as_deref());
         }
@@ -285,13 +294,14 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
 
     async fn on_input(&mut self, input: Input) {
         match input {
-            Input::Message(peer, _) if !self.users.contains(&peer.uid) => {
+            Input::Connected(peer) | Input::Message(peer, _) if !self.admits(peer.uid) => {
                 let why = format!(
                     "the user {} may not use this daemon: add it to `attach-users` in the daemon's configuration",
                     peer.uid
                 );
                 self.refuse(&peer, why);
             }
+            Input::Connected(_) => {}
             Input::Message(peer, ToDaemon::Attach { key }) => self.admit(&peer, key).await,
             Input::Message(peer, ToDaemon::Claims(claims)) => {
                 if let Some(attached) = self.attached.get_mut(&peer.connection) {
@@ -316,6 +326,14 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
                 }
             }
         }
+    }
+
+    /// Whether a user may use the socket. A program's user that does not exist is that program's failure alone.
+    fn admits(&self, uid: u32) -> bool {
+        let is_it = |name| process::find_user(name).is_ok_and(|user| user.uid.as_raw() == uid);
+        let of_programs =
+            || -> BTreeSet<&str> { self.programs.values().flat_map(Supervised::users).collect() };
+        self.users.contains(&uid) || of_programs().into_iter().any(is_it)
     }
 
     /// Signs a certificate for a process, and notes which instance it belongs to.
@@ -380,7 +398,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         let (answer, answered) = oneshot::channel();
         match request {
             Request::Programs => {
-                drop(answer.send(Ok(self.programs.values().map(Supervised::status).collect())))
+                drop(answer.send(Ok(self.programs.values().map(Supervised::status).collect())));
             }
             Request::Reload => self.reload(answer),
             Request::Change(name, action) => self.change(name, action, answer),
@@ -545,18 +563,13 @@ async fn admission(node: &Node, mesh: &Mesh) -> Admission {
     }
 }
 
-/// The users that may attach. A program's user that does not exist is that program's failure alone.
+/// The users that may attach, but for those of programs.
 fn users_of(settings: &Settings) -> Result<BTreeSet<u32>, String> {
     let mut users = BTreeSet::from([0, geteuid().as_raw()]);
     for name in &settings.users {
         let user = process::find_user(name).map_err(|why| format!("`attach-users`: {why}"))?;
         users.insert(user.uid.as_raw());
     }
-    let of_programs = settings
-        .programs
-        .values()
-        .filter_map(|program| program.user.as_deref());
-    users.extend(of_programs.filter_map(|name| Some(process::find_user(name).ok()?.uid.as_raw())));
     Ok(users)
 }
 

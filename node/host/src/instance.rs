@@ -30,6 +30,10 @@ pub(crate) struct Instance {
     pub(crate) failure: Option<String>,
     phase: Phase,
     checks: Checks,
+    /// Until when the nodes of a process that was found again may still attach.
+    attaches_until: Option<Instant>,
+    /// The connections of the nodes that were told to leave.
+    leaving: Vec<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,6 +103,8 @@ impl Instance {
             failure: None,
             phase,
             checks: Checks::default(),
+            attaches_until: (!is_child).then(|| now + ATTACH_AGAIN_WITHIN),
+            leaving: Vec::new(),
         }
     }
 
@@ -116,6 +122,7 @@ impl Instance {
             instance: self.run.instance,
             pid: self.run.process.map_or(0, |process| process.pid),
             state: match self.phase {
+                _ if self.run.is_stopping => State::Stopping,
                 Phase::Starting { .. } => State::Starting,
                 Phase::Ready { .. } => State::Ready,
                 _ => State::Stopping,
@@ -133,10 +140,13 @@ impl Instance {
         attached: &Attachments,
     ) -> Option<Probe> {
         match self.phase {
+            Phase::Starting { .. } | Phase::Ready { .. } if self.run.is_stopping => {}
             Phase::Starting { .. } | Phase::Ready { .. } => {
                 return self.watch(now, program, attached);
             }
-            Phase::Leaving { until } if until <= now || self.nodes(attached).next().is_none() => {
+            Phase::Leaving { until }
+                if until <= now || !self.leaving.iter().any(|id| attached.contains_key(id)) =>
+            {
                 self.signal(Signal::SIGTERM);
                 self.phase = Phase::Terminating {
                     until: until.max(now + TERMINATE_WITHIN_MIN),
@@ -146,12 +156,14 @@ impl Instance {
                 self.signal(Signal::SIGKILL);
                 self.phase = Phase::Killed;
             }
-            Phase::Leaving { .. } | Phase::Terminating { .. } | Phase::Killed => {}
+            // A signal is not sent if the process cannot be looked up at that moment.
+            Phase::Killed => self.signal(Signal::SIGKILL),
+            Phase::Leaving { .. } | Phase::Terminating { .. } => {}
         }
         None
     }
 
-    /// Has its nodes leave the mesh, after which it is terminated.
+    /// Has its nodes leave the mesh, after which it is terminated. It must be called again until they can be told.
     pub(crate) fn stop(&mut self, now: Instant, program: &Program, attached: &Attachments) {
         if !matches!(self.phase, Phase::Starting { .. } | Phase::Ready { .. }) {
             return;
@@ -161,11 +173,20 @@ impl Instance {
             Some(_) => program.stop_within.min(FAILED_STOP_WITHIN),
             None => program.stop_within,
         };
-        for node in self.nodes(attached) {
-            // A node that reads nothing is terminated when the time is over.
-            let _ = node.to_process.try_send(ToProcess::Leave(within));
-        }
         self.run.is_stopping = true;
+        if self.attaches_until.is_some_and(|until| now < until) {
+            return;
+        }
+        // Nodes without roles stay while others finish: they may be commands that a handler runs.
+        let serves = |node: &Attached| !node.roles.is_empty() || !node.claims.is_empty();
+        let some_serve = self.nodes(attached).any(serves);
+        for (&id, node) in attached {
+            if node.mark.as_ref() == Some(&self.run.mark) && serves(node) == some_serve {
+                // A node that reads nothing is terminated when the time is over.
+                let _ = node.to_process.try_send(ToProcess::Leave(within));
+                self.leaving.push(id);
+            }
+        }
         self.phase = Phase::Leaving {
             until: now + within,
         };
@@ -284,6 +305,8 @@ impl Instance {
 const WORKER_PREFIX: &str = "rolecast:worker:";
 /// An instance is ready when it has held its roles for this long: by then the whole mesh knows of them, and a program that ends at once has ended.
 const SETTLE: Duration = Duration::from_secs(1);
+/// Attached nodes look for their daemon four times a second.
+const ATTACH_AGAIN_WITHIN: Duration = Duration::from_millis(1_500);
 const PROVEN_AFTER: Duration = Duration::from_secs(10);
 /// One lost reply does not restart a program; Kubernetes' probes have the same threshold.
 const CHECK_FAILURES_MAX: u32 = 3;

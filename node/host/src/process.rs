@@ -88,7 +88,11 @@ impl Launch {
 impl Process {
     /// Whether it runs; one that has ended and was not reaped does not.
     pub(crate) fn is_running(self) -> bool {
-        self.stat().is_some_and(|stat| !stat.has_ended)
+        match Stat::of(self.pid) {
+            Some(stat) => stat.start_time == self.start_time && !stat.has_ended,
+            // Without a free file descriptor nothing can be read, and that is not the process's end.
+            None => Path::new("/proc").join(self.pid.to_string()).exists(),
+        }
     }
 
     /// Signals its group, unless the process is gone and its id may be another's.

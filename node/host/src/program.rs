@@ -37,6 +37,8 @@ pub(crate) struct Supervised {
     last_exit: Option<Exit>,
     state: (State, u64),
     saved: Option<Saved>,
+    /// Why the state is not on disk.
+    unsaved: Option<String>,
 }
 
 /// What should run.
@@ -103,6 +105,7 @@ impl Supervised {
             last_exit: None,
             state: (State::Starting, unix_ms()),
             saved: saved.clone(),
+            unsaved: None,
         };
         if let Some(saved) = saved {
             (this.stopped, this.last_version) = (saved.stopped, saved.last_version);
@@ -152,6 +155,18 @@ impl Supervised {
     /// Whether nothing runs and no command waits.
     pub(crate) fn is_idle(&self) -> bool {
         self.instances.is_empty() && self.change.is_none()
+    }
+
+    /// The users that its processes run as, or should.
+    pub(crate) fn users(&self) -> impl Iterator<Item = &str> {
+        let running = self
+            .instances
+            .iter()
+            .map(|instance| &instance.run.launch.user);
+        running
+            .chain([&self.wanted.program.user])
+            .flatten()
+            .map(String::as_str)
     }
 
     /// The run that a process with this group or this mark belongs to.
@@ -212,7 +227,9 @@ impl Supervised {
             return drop(answer.send(Err(refusal)));
         }
         if let Some(change) = self.change.take() {
-            self.wanted = change.before;
+            if change.can_go_back() {
+                self.wanted = change.before;
+            }
             drop(
                 change
                     .answer
@@ -244,6 +261,11 @@ impl Supervised {
     /// Begins to run as the reloaded configuration says. No other change may be under way.
     pub(crate) fn reconfigure(&mut self, program: Program, answer: oneshot::Sender<Answer>) {
         self.await_change(false, answer);
+        // Other roles or another check are tried on a successor, so that a mistake in them ends no instance that works.
+        let before = &self.wanted.program;
+        if (&before.roles, &before.check) != (&program.roles, &program.check) {
+            self.wanted.release.generation += 1;
+        }
         self.configure(program);
     }
 
@@ -459,7 +481,7 @@ impl Supervised {
                 until: step.now + pause,
             },
         );
-        if instance.run.launch == self.launch(step.settings) {
+        if number <= self.count() && instance.run.launch == self.launch(step.settings) {
             self.fail_change(&exit.to_string());
         }
         step.events.push(Event::Failed {
@@ -487,8 +509,8 @@ impl Supervised {
             return;
         };
         let name = &self.name;
-        // A program that has no instances yet has nothing to go back to, and is tried again like any that fails.
-        let goes_back = change.before != self.wanted && change.before.program.instances > 0;
+
+        let goes_back = change.before != self.wanted && change.can_go_back();
         let failure = match change.failure.take() {
             Some(failure) => format!("{failure}; but that fails too: {why}"),
             None if goes_back => {
@@ -524,6 +546,9 @@ impl Supervised {
         let change = self.change.take_if(|_| is_done);
         self.save(step);
         if let Some(change) = change {
+            if let Some(unsaved) = &self.unsaved {
+                return drop(change.answer.send(Err(unsaved.clone())));
+            }
             let versions = self.wanted.release.versions.iter();
             self.store.keep_versions(
                 &versions
@@ -552,14 +577,22 @@ impl Supervised {
                 .map(|instance| instance.run.clone())
                 .collect(),
         };
-        if self.saved.as_ref() == Some(&saved) {
+        let is_saved = self.saved.as_ref() == Some(&saved);
+        let Err(error) = (if is_saved {
+            Ok(())
+        } else {
+            self.store.save(&saved)
+        }) else {
+            (self.saved, self.unsaved) = (Some(saved), None);
             return;
+        };
+        let why = format!(
+            "the state of {} cannot be written, so a restart of the daemon would undo the last changes: {error}",
+            self.name
+        );
+        if self.unsaved.replace(why.clone()).is_none() {
+            step.events.push(Event::Warning(why));
         }
-        if let Err(error) = self.store.save(&saved) {
-            let name = &self.name;
-            step.events.push(Event::Warning(format!("the state of {name} cannot be written, so a restart of the daemon would not find its processes: {error}")));
-        }
-        self.saved = Some(saved);
     }
 
     /// Takes over a program's settings. Deployed files stand in for one configured file only.
@@ -616,6 +649,13 @@ impl Supervised {
                 .map(|data| ("ROLECAST_DATA".to_owned(), text(data))),
         );
         launch
+    }
+}
+
+impl Change {
+    /// A program that a reload adds has nothing to go back to, and is tried again like any that fails.
+    fn can_go_back(&self) -> bool {
+        self.before.program.instances > 0
     }
 }
 

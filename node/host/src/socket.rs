@@ -108,6 +108,10 @@ async fn converse(
     inputs: &mpsc::Sender<Input>,
 ) -> io::Result<()> {
     let (mut stream, mut line) = (BufReader::new(stream), Vec::new());
+    inputs
+        .send(Input::Connected(peer.clone()))
+        .await
+        .map_err(io::Error::other)?;
     let mut has_spoken = false;
     let mut silence = std::pin::pin!(sleep(SPEAK_WITHIN));
     loop {

@@ -5,6 +5,7 @@
 //! The node does not depend on that connection: if the daemon restarts, the node attaches again with the same key.
 
 use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,6 +79,8 @@ pub(super) struct Attachment {
     key: NodeKey,
     trust: Trust,
     connection: Connection,
+    /// The seeds of a daemon that has restarted, and how often they are still to be dialled.
+    redial: (Vec<SocketAddr>, u32),
 }
 
 struct Connection {
@@ -105,6 +108,7 @@ impl Attachment {
             key,
             trust,
             connection,
+            redial: (Vec::new(), 0),
         })
     }
 
@@ -134,6 +138,7 @@ impl Attachment {
         claims.mark_changed();
         let mut renewal = interval(RENEW_EVERY);
         renewal.reset();
+        let mut redial = interval(REDIAL_EVERY);
         loop {
             let message = tokio::select! {
                 biased;
@@ -141,6 +146,14 @@ impl Attachment {
                 _ = claims.changed() => {
                     let roles = claims.borrow_and_update().iter().map(ToString::to_string).collect();
                     self.connection.send(&ToDaemon::Claims(roles)).await?;
+                    continue;
+                }
+                _ = redial.tick(), if self.redial.1 > 0 => {
+                    self.redial.1 -= 1;
+                    // Seeds that come back to the list are dialled at once.
+                    for addrs in [Vec::new(), self.redial.0.clone()] {
+                        let _ = shared.submit(Command::Seeds { addrs });
+                    }
                     continue;
                 }
                 _ = renewal.tick() => {
@@ -169,6 +182,8 @@ impl Attachment {
                 timeout(ANSWER_WITHIN, Connection::attach(&self.socket, &self.key)).await;
             if let Ok(Ok((connection, admission))) = attached {
                 self.connection = connection;
+                let seeds = admission.seeds.iter().filter_map(|seed| seed.parse().ok());
+                self.redial = (seeds.collect(), REDIALS);
                 return self.renew(&admission);
             }
         }
@@ -261,4 +276,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// A certificate is valid for a day, so the daemon may be away for 23 hours.
 const RENEW_EVERY: Duration = Duration::from_secs(3_600);
+/// A seed is not dialled while a member has its address, as the former daemon has until it is declared down; so the node tries for a while.
+const REDIALS: u32 = 60;
+const REDIAL_EVERY: Duration = Duration::from_millis(500);
 const LINE_BYTES_MAX: usize = 64 << 10;

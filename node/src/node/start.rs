@@ -23,6 +23,7 @@ use super::Node;
 use super::attach::Attachment;
 use super::builder::{NodeBuilder, TrustSource};
 use super::own_address::OwnAddress;
+use super::resolve::Resolver;
 use super::seeds::Seeds;
 use super::state_dir::{StateDir, beside_the_runtime};
 use crate::driver::shared::Shared;
@@ -37,11 +38,11 @@ use crate::runtime::surroundings::Surroundings;
 /// Everything that can be refused is checked before the socket is opened, and the epoch is used up last.
 pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let elector = elector_seat(&builder)?;
-    let surroundings = std::mem::take(&mut builder.surroundings);
+    let mut surroundings = std::mem::take(&mut builder.surroundings);
     builder.limits = builder.limits.workable();
     #[cfg(unix)]
-    let attachment = attach(&mut builder, &surroundings).await?;
-    let (own, mut seeds) = look_up_names(&builder, &surroundings).await?;
+    let attachment = attach(&mut builder, &mut surroundings).await?;
+    let (own, mut seeds) = look_up_names(&mut builder, surroundings.resolver.clone()).await?;
     let listen = own.listen(&seeds);
     let source = std::mem::replace(&mut builder.trust, TrustSource::None);
     let state_dir = surroundings.state_dir(builder.state_dir.clone());
@@ -115,7 +116,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> 
 #[cfg(unix)]
 async fn attach(
     builder: &mut NodeBuilder,
-    surroundings: &Surroundings,
+    surroundings: &mut Surroundings,
 ) -> Result<Option<Attachment>, StartError> {
     let TrustSource::Daemon(socket) = &builder.trust else {
         return Ok(None);
@@ -131,18 +132,19 @@ async fn attach(
 }
 
 /// Looks up the node's own address and the seeds, side by side.
+///
+/// The builder is borrowed mutably because it is not `Sync` in a simulation, and the future must be `Send`.
 async fn look_up_names(
-    builder: &NodeBuilder,
-    surroundings: &Surroundings,
+    builder: &mut NodeBuilder,
+    resolver: Resolver,
 ) -> Result<(OwnAddress, Seeds), StartError> {
-    let resolver = &surroundings.resolver;
     let mut seeds = Seeds::parse(&builder.seeds, resolver.clone())?;
     let deadline = deadline_in(NAMES_PATIENCE);
     let seeds_known = async {
         seeds.look_up(deadline, NAMES_GRACE, |_| ()).await;
         Ok(())
     };
-    let (own, ()) = tokio::try_join!(OwnAddress::look_up(resolver, builder), seeds_known)?;
+    let (own, ()) = tokio::try_join!(OwnAddress::look_up(&resolver, builder), seeds_known)?;
     Ok((own, seeds))
 }
 

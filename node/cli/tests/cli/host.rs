@@ -175,7 +175,8 @@ fn programs_start_in_order_attach_and_are_started_again() {
     assert_eq!(daemon.event("program-started")["program"], "a-worker");
     assert_eq!(machine.await_ready("a-worker").len(), 2);
     assert_eq!(machine.answer(), "one");
-    assert_eq!(machine.ok(&["submit", "jobs", "a job"]), "a job");
+    machine.place.write("job", "a job");
+    assert_eq!(machine.ok(&["submit", "jobs", "job"]), "a job");
     let logs = machine.ok(&["logs", "a-worker"]);
     assert!(
         logs.contains("1 | hello 1\n") && logs.contains("2 | hello 2\n"),
@@ -292,12 +293,25 @@ fn a_worker_finishes_its_job_before_it_is_stopped() {
     let mut machine = Machine::new();
     machine.script(
         "worker",
-        "exec ROLECAST work jobs --with 'touch begun; until [ -e go ]; do sleep 0.05; done; cat'",
+        "exec ROLECAST work jobs --with 'ROLECAST request answer x --timeout 60s'",
     );
-    machine.start("[program.worker]\ncommand = './worker'\nroles = ['jobs']\n");
+    // The job's own request is under way when the worker is told to leave.
+    machine.replier(
+        "one",
+        "touch begun; until [ -e go ]; do sleep 0.05; done; printf kept",
+    );
+    machine.start(&format!(
+        "{ANSWER}[program.worker]\ncommand = './worker'\nroles = ['jobs']\nafter = ['answer']\n"
+    ));
     machine.await_ready("worker");
-    let submit =
-        Running::spawn(machine.command(&["submit", "jobs", "kept", "--attempts", "1", "--json"]));
+    let submit = Running::spawn(machine.command(&[
+        "submit",
+        "jobs",
+        "node.toml",
+        "--attempts",
+        "1",
+        "--json",
+    ]));
     eventually("the job's start", || machine.place.path("begun").exists());
     let mut stop = Running::spawn(machine.command(&["stop", "worker"]));
     eventually("the stop", || {
@@ -450,6 +464,30 @@ fn a_reload_touches_only_what_has_changed() {
     machine
         .run(&["restart", "sane"])
         .assert_error(1, &["there is no program sane", "added, more, other, same"]);
+}
+
+#[test]
+fn a_reload_with_a_mistaken_role_or_check_ends_no_instance() {
+    let mut machine = Machine::new();
+    machine.replier("one", "grep -v bad");
+    machine.start(ANSWER);
+    let pids = machine.await_ready("answer");
+    for (programs, why) in [
+        (
+            ANSWER.replace("['answer']", "['anwser']\nready-within = '2s'"),
+            "the role anwser",
+        ),
+        (
+            format!("{ANSWER}check = {{ request = 'bad', every = '100ms' }}"),
+            "failed its check",
+        ),
+    ] {
+        machine.configure(&programs);
+        machine
+            .run(&["reload"])
+            .assert_error(1, &["stays as it was", why]);
+        assert_eq!(machine.pids("answer"), pids);
+    }
 }
 
 #[test]
