@@ -29,3 +29,8 @@ pub struct Queues;
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 pub struct Readme;
+
+/// Compiles the example in the page on the host daemon.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/host.md")]
+pub struct Host;
