@@ -81,14 +81,14 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
         "ready-within" => program.ready_within = duration(key, value)?,
         "stop-within" => program.stop_within = duration(key, value)?,
         "env" => {
-            program.env = texts_by_key(;
+            program.env = texts_by_key(
                 text,
                 value,
                 (
                     "`env` should be a table, such as { RUST_LOG = \"info\" }",
                     "variable",
                 ),
-            )?
+            )?;
         }
         "user" => {
             program.user = Some(match value.get_ref() {

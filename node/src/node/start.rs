@@ -50,10 +50,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> 
     let id = trust.node_id();
     let mut record = record(&builder, id, listen);
     record.check()?;
-    let epoch = match state.clone() {
-        Some(state) => beside_the_runtime(move || state.next_epoch()).await?,
-        None => surroundings.epoch(),
-    };
+    let epoch = next_epoch(state.clone(), &mut surroundings).await?;
 
     let seed = surroundings.engine_seed();
     #[cfg(feature = "canaries")]
@@ -71,12 +68,8 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> 
 
     let clock = Clock::start(own_clock);
     let (agent, agent_commands) = mpsc::unbounded_channel();
-    let shared = Shared::new(
-        record.identity,
-        builder.limits.clone(),
-        clock.clone(),
-        agent,
-    );
+    let limits = builder.limits.clone();
+    let shared = Shared::new(record.identity, limits, clock.clone(), agent);
     shared.set_unknown_seeds(seeds.unknown());
     let config = Config::new(record, seeds.addrs(), builder.profile, builder.limits);
     #[cfg(feature = "canaries")]
@@ -146,6 +139,16 @@ async fn look_up_names(
     };
     let (own, ()) = tokio::try_join!(OwnAddress::look_up(&resolver, builder), seeds_known)?;
     Ok((own, seeds))
+}
+
+async fn next_epoch(
+    state: Option<StateDir>,
+    surroundings: &mut Surroundings,
+) -> Result<Epoch, StartError> {
+    match state {
+        Some(state) => beside_the_runtime(move || state.next_epoch()).await,
+        None => Ok(surroundings.epoch()),
+    }
 }
 
 /// The node's checked seat, if the node is an elector.
