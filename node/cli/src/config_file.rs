@@ -303,6 +303,9 @@ mod tests {
             http-token-file = "http.token"
             http-cert = "http.pem"
             http-key = "http.key"
+            attach = "host.sock"
+            attach-users = ["www-data"]
+            program.resize.command = ["resize"]
         "#;
         let file = ConfigFile::parse(text).unwrap();
         assert_eq!(file.instance, Some(2));

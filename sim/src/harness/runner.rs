@@ -442,7 +442,7 @@ mod tests {
             Check::new().seeds(5..6).run(|_| async { panic!("to do") });
         }
         let mut test = Command::new(std::env::current_exe().expect("it runs"));
-        let name = "checked::tests::the_line_of_a_test_that_is_usually_ignored_runs_it";
+        let name = "harness::runner::tests::the_line_of_a_test_that_is_usually_ignored_runs_it";
         test.args([name, "--exact", "--nocapture", "--include-ignored"]);
         let ended = test.env(FAILS, "1").output().expect("it starts");
         let said = String::from_utf8_lossy(&ended.stderr);
@@ -474,7 +474,7 @@ mod tests {
             });
         }
         let mut test = Command::new(std::env::current_exe().expect("it runs"));
-        let name = "checked::tests::a_program_that_spins_is_ended_with_its_line";
+        let name = "harness::runner::tests::a_program_that_spins_is_ended_with_its_line";
         test.args([name, "--exact", "--nocapture"]).env(SPINS, "1");
         let ended = test.output().expect("it starts");
         let said = String::from_utf8_lossy(&ended.stderr);
