@@ -289,6 +289,27 @@ fn a_deploy_and_a_revert_lose_no_request() {
 }
 
 #[test]
+fn sigterm_comes_only_when_the_roles_are_released() {
+    let mut machine = Machine::new();
+    // The holder is outside the group, so no signal makes it leave; the script asks for it when SIGTERM comes.
+    let on_term = "ROLECAST request answer x --wait 300ms; echo $? >asked; exit";
+    machine.script(
+        "one",
+        &format!(
+            "trap '{on_term}' TERM\nsetsid ROLECAST listen answer --reply one &\nsleep 600 & wait"
+        ),
+    );
+    machine.start(ANSWER);
+    machine.await_ready("answer");
+    assert_eq!(machine.answer(), "one");
+    machine.ok(&["stop", "answer"]);
+    assert_eq!(
+        fs::read_to_string(machine.place.path("asked")).unwrap(),
+        "1\n"
+    );
+}
+
+#[test]
 fn a_worker_finishes_its_job_before_it_is_stopped() {
     let mut machine = Machine::new();
     machine.script(
