@@ -48,6 +48,15 @@ pub enum Input {
     PeerDisconnected(NodeId),
     /// The link to this peer is idle-closed: a packet reopens it, at the cost of a handshake.
     LinkIdleClosed(NodeId),
+    /// There is no link to this peer, and packets reach it over daemons.
+    PeerIndirect(NodeId),
+    /// A SWIM packet arrived over other nodes from a node that is not a member. It is unknown what that node may do, so its records are ignored.
+    DatagramOfStranger {
+        /// The sender, according to the nodes that relayed the packet.
+        from: NodeId,
+        /// The packet as it was sent.
+        bytes: Bytes,
+    },
     /// A SWIM packet arrived from this peer.
     Datagram {
         /// The sender, as authenticated by the link's handshake.

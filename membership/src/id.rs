@@ -62,11 +62,9 @@ impl NodeId {
     /// ```
     #[must_use]
     pub fn to_hex(&self) -> String {
-        let digit = |value: u8| char::from(b"0123456789abcdef"[usize::from(value)]);
-        let bytes = self.0.iter();
-        bytes
-            .flat_map(|byte| [digit(byte >> 4), digit(byte & 0xf)])
-            .collect()
+        let digit = |value: u8| b"0123456789abcdef"[usize::from(value)];
+        let pairs = self.0.map(|byte| [digit(byte >> 4), digit(byte & 0xf)]);
+        String::from_utf8(pairs.as_flattened().to_vec()).expect("digits are ASCII")
     }
 }
 

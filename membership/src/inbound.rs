@@ -67,7 +67,13 @@ impl Membership {
         self.note_linked(id, epoch);
     }
 
-    pub(crate) fn on_datagram(&mut self, from: NodeId, bytes: &[u8]) {
+    /// A peer is reached over daemons.
+    pub(crate) fn on_indirect(&mut self, id: NodeId) {
+        let epoch = self.peers.make_indirect(id);
+        self.note_linked(id, epoch);
+    }
+
+    pub(crate) fn on_datagram(&mut self, from: NodeId, bytes: &[u8], takes_records: bool) {
         let Some(packet) = Packet::decode(bytes) else {
             return;
         };
@@ -78,7 +84,8 @@ impl Membership {
         let mut digest = None;
         for news in packet.news {
             match news {
-                News::Record(encoded) => self.on_record(from, encoded, true),
+                News::Record(encoded) if takes_records => self.on_record(from, encoded, true),
+                News::Record(_) => {}
                 News::Hint(entry) => self.on_hint(from, entry, true),
                 News::Doubt(doubt) => {
                     if let Some(news) = self.swim.on_doubt(self.now, doubt) {

@@ -26,6 +26,7 @@ mod health;
 mod id;
 mod inbound;
 mod incarnations;
+mod may;
 mod membership;
 mod own;
 mod packet;
@@ -48,12 +49,13 @@ mod wants;
 
 pub use api::{Config, Event, Input, Liveness, Member, Output, Profile};
 pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
+pub use may::May;
 pub use membership::Membership;
 pub use own::Description;
 pub use place::{Place, Placed};
 pub use record::{
-    LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX, Record,
-    RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
+    Attached, LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX,
+    Record, RecordError, Registration, RoleName, RoleNameError, Service, UNREACHABLE_MAX,
 };
 pub use seeds::SEEDS_MAX;
 pub use time::Time;

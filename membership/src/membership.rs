@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use bytes::Bytes;
 use foca::{Member as SwimMember, Message, State};
@@ -21,7 +22,7 @@ use crate::swim::{LEFT, Swim};
 use crate::tempo::Tempo;
 use crate::tombs::Tombs;
 use crate::wants::Wants;
-use crate::{Config, Epoch, Event, Input, Member, NodeId, Output, Record, Time};
+use crate::{Config, Epoch, Event, Input, May, Member, NodeId, Output, Record, Time};
 
 /// The membership of one node.
 ///
@@ -46,6 +47,8 @@ pub struct Membership {
     pub(crate) registry: Registry,
     pub(crate) gossip: Gossip,
     pub(crate) peers: Peers,
+    /// The direct peers whose certificates restrict them.
+    pub(crate) certified: BTreeMap<NodeId, May>,
     /// The sender of the last packet or frame.
     pub(crate) heard: Option<NodeId>,
     pub(crate) seeds: Seeds,
@@ -103,6 +106,7 @@ impl Membership {
             registry: Registry::new(record, encoded),
             gossip: Gossip::new(tempo.gossip_period),
             peers: Peers::default(),
+            certified: BTreeMap::new(),
             heard: None,
             tombs: Tombs::default(),
             wants: Wants::default(),
@@ -138,9 +142,14 @@ impl Membership {
             Input::PeerConnected(identity) => self.on_connected(identity),
             Input::PeerDisconnected(id) => self.on_disconnected(id),
             Input::LinkIdleClosed(id) => self.on_idle_closed(id),
+            Input::PeerIndirect(id) => self.on_indirect(id),
             Input::Datagram { from, bytes } => {
                 self.on_heard(from);
-                self.on_datagram(from, &bytes);
+                self.on_datagram(from, &bytes, true);
+            }
+            Input::DatagramOfStranger { from, bytes } => {
+                self.on_heard(from);
+                self.on_datagram(from, &bytes, false);
             }
             Input::Frame { from, bytes } => {
                 self.on_heard(from);
@@ -248,6 +257,12 @@ impl Membership {
     #[must_use]
     pub fn is_suspect(&self, id: NodeId) -> bool {
         self.registry.is_suspect(id)
+    }
+
+    /// After this long without any packet, something is wrong near this node.
+    #[must_use]
+    pub fn silence(&self) -> Duration {
+        self.tempo.silence()
     }
 
     /// The live members in the order of their ids; this node itself is not among them.

@@ -154,6 +154,17 @@ impl Membership {
         }
     }
 
+    /// Publishes that this attached node has another daemon.
+    pub fn set_daemon(&mut self, now: Time, daemon: NodeId) {
+        let mut record = self.registry.own().clone();
+        let attached = record.attached.as_mut();
+        if let Some(attached) = attached.filter(|attached| attached.daemon != daemon) {
+            attached.daemon = daemon;
+            record.version += 1;
+            self.publish(now, record);
+        }
+    }
+
     /// Replaces the own record and spreads it.
     pub(crate) fn publish(&mut self, now: Time, record: Record) {
         let encoded = record.encode();

@@ -24,6 +24,8 @@ enum LinkStatus {
     Linked(Epoch),
     /// The link is closed until it is needed.
     IdleClosed,
+    /// Packets reach the peer over daemons, at no cost of a handshake. Gossip goes there, since a process's only link is to its daemon.
+    Indirect,
     /// The peer is a member without a link so far; until this time, that does not count as a failure.
     Unmet(Time),
 }
@@ -32,7 +34,7 @@ impl LinkStatus {
     fn linked(self) -> Option<Epoch> {
         match self {
             LinkStatus::Linked(epoch) => Some(epoch),
-            LinkStatus::IdleClosed | LinkStatus::Unmet(_) => None,
+            LinkStatus::IdleClosed | LinkStatus::Indirect | LinkStatus::Unmet(_) => None,
         }
     }
 }
@@ -71,6 +73,12 @@ impl Peers {
     pub(crate) fn idle_close(&mut self, id: NodeId) -> Option<Epoch> {
         self.end_hail(id);
         self.put(id, Some(LinkStatus::IdleClosed))
+    }
+
+    /// A peer is reached over daemons; returns the epoch of the peer, if it was linked.
+    pub(crate) fn make_indirect(&mut self, id: NodeId) -> Option<Epoch> {
+        self.end_hail(id);
+        self.put(id, Some(LinkStatus::Indirect))
     }
 
     /// Replaces the state of a link; returns the epoch of the peer, if it was linked.
@@ -125,10 +133,13 @@ impl Peers {
         self.epoch(id).is_some()
     }
 
-    /// Whether the link to this peer is open or idle-closed.
+    /// Whether this peer has a link, open or idle-closed, or is reached over daemons.
     pub(crate) fn may_answer(&self, id: NodeId) -> bool {
         let status = self.peers.get(&id);
-        matches!(status, Some(LinkStatus::Linked(_) | LinkStatus::IdleClosed))
+        matches!(
+            status,
+            Some(LinkStatus::Linked(_) | LinkStatus::IdleClosed | LinkStatus::Indirect)
+        )
     }
 
     /// The linked peers.

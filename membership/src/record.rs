@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::may::{May, UNRESTRICTED};
 use crate::place::Placed;
 use crate::{Identity, NodeId};
 
@@ -241,6 +242,20 @@ pub struct Record {
     pub placed: Placed,
     /// The members that the node failed to link to; traffic for them is routed over other nodes.
     pub unreachable: BTreeSet<NodeId>,
+    /// Set if the node is attached to a daemon. It is encoded behind the other fields, and only if it is set.
+    #[serde(skip)]
+    pub attached: Option<Box<Attached>>,
+}
+
+/// What the record of an attached process adds.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Attached {
+    /// The one node to which the process keeps a link.
+    pub daemon: NodeId,
+    /// Whether it can have links to other nodes too.
+    pub is_dialable: bool,
+    /// The restriction in its certificate.
+    pub may: May,
 }
 
 impl Record {
@@ -258,7 +273,21 @@ impl Record {
             replays: BTreeMap::new(),
             placed: Placed::default(),
             unreachable: BTreeSet::new(),
+            attached: None,
         }
+    }
+
+    /// The node's daemon, if it is attached.
+    #[must_use]
+    pub fn daemon(&self) -> Option<NodeId> {
+        self.attached.as_ref().map(|attached| attached.daemon)
+    }
+
+    /// The roles that the node may hold and send to.
+    #[must_use]
+    pub fn may(&self) -> &May {
+        let attached = self.attached.as_ref();
+        attached.map_or(&UNRESTRICTED, |attached| &attached.may)
     }
 
     /// Whether this record replaces `other`: it is of a later incarnation, or a later version within the same one.
@@ -331,9 +360,11 @@ impl Record {
 
     /// The record in its wire format.
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self)
-            .expect("a record can be encoded")
-            .into()
+        let encoded = match self.attached.as_deref() {
+            None => postcard::to_stdvec(self),
+            attached => postcard::to_stdvec(&(self, attached)),
+        };
+        encoded.expect("a record can be encoded").into()
     }
 
     /// Reads only the identity and the version of an encoded record.
@@ -347,7 +378,10 @@ impl Record {
         if bytes.len() > RECORD_BYTES_MAX {
             return None;
         }
-        let (record, _later_fields) = postcard::take_from_bytes::<Record>(bytes).ok()?;
+        let (mut record, rest) = postcard::take_from_bytes::<Record>(bytes).ok()?;
+        if let Ok((attached, _later_fields)) = postcard::take_from_bytes::<Option<Attached>>(rest) {
+            record.attached = attached.map(Box::new);
+        }
         record.check_parts().is_ok().then_some(record)
     }
 }
@@ -472,6 +506,13 @@ mod tests {
                     service: placed[2],
                     instance: placed[3],
                 },
+                attached: unreachable.first().map(|&daemon| {
+                    Box::new(Attached {
+                        daemon,
+                        is_dialable: version % 2 == 0,
+                        may: May::parse(["log:*"]).unwrap(),
+                    })
+                }),
                 unreachable,
             },
         )

@@ -45,7 +45,8 @@ impl Membership {
             self.tombs.doubt(self.now, from, incarnation);
             return;
         }
-        let Some(record) = Record::decode(encoded) else {
+        let record = Record::decode(encoded);
+        let Some(record) = record.filter(|record| self.believes(from, record)) else {
             return;
         };
         if self.live_epoch(entry.id) != Some(identity.epoch) {

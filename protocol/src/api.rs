@@ -157,6 +157,8 @@ pub enum Reach {
     Direct(LinkId),
     /// Over a route whose first hop is this member.
     Over(NodeId),
+    /// Over this daemon, because this node or the peer is attached to it.
+    Daemon(NodeId),
     /// Over an idle-closed link, which reopens when there is something to send.
     IdleClosed,
     /// The node cannot be reached at the moment.

@@ -241,6 +241,8 @@ mod list {
         RouteTakenForOld,
         /// An idle-closed link is not reopened when there is something to send.
         IdleLinkNotWoken,
+        /// A link between two attached processes is never closed.
+        IndirectLinkKept,
         /// An idle-closed link counts as dead.
         IdleLinkTakenForDeath,
         /// A session resumes one frame too late.

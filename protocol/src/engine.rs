@@ -14,10 +14,11 @@
 //! A part's signatures name the parts that it borrows.
 //! No part calls upwards or sideways: it returns a value, or leaves a `Notice`, which `route_notices` passes on.
 //!
-//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `stop` the shutdown, and `view` the queries.
+//! `commands` has what a driver asks for, `frames` what peers send, `mesh` the reactions to membership changes, `may` the checks of restricted peers, `stop` the shutdown, and `view` the queries.
 
 mod commands;
 mod frames;
+mod may;
 mod mesh;
 mod stop;
 pub(crate) mod view;
@@ -228,6 +229,7 @@ impl Engine {
             || !self.sender.flows.is_empty()
             || !self.cx.links.are_all_linked()
             || self.cx.links.are_any_reopening()
+            || self.cx.links.has_indirect_peers()
             || self.cx.links.surplus(self.cx.limits.links_max) > 0
             || !self.receiver.admission.quarantined.is_empty()
             || !self.record().unreachable.is_empty()
@@ -258,13 +260,23 @@ impl Engine {
         self.expire_unconfirmed_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
         self.finish_step(now);
-        self.cx
-            .link_layer()
-            .close_idle_links(now, |node| self.receiver.acks.is_pending(node));
+        let has_pending_acks = |node| self.receiver.acks.is_pending(node);
+        self.cx.link_layer().close_idle_links(now, has_pending_acks);
+        self.cx.link_layer().tend_indirect(now, has_pending_acks);
     }
 
-    /// Ends every step: passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
+    /// Ends every step: passes on what the parts have left, and opens the routes and links that are needed.
     fn finish_step(&mut self, now: Time) {
+        self.drain_parts(now);
+        while self.cx.links.needs_indirect_peers() {
+            self.cx.link_layer().reopen_indirect(now);
+            self.drain_parts(now);
+        }
+        self.cx.links.dial_due(now, &mut self.cx.out);
+    }
+
+    /// Passes the notices on, and drains the membership layer's outputs: sends its datagrams and frames, and applies its events.
+    fn drain_parts(&mut self, now: Time) {
         self.route_notices(now);
         while let Some(output) = self.cx.group.membership.poll_output() {
             match output {
@@ -286,7 +298,6 @@ impl Engine {
                 }
             }
         }
-        self.cx.links.dial_due(now, &mut self.cx.out);
     }
 
     /// Passes the notices that parts have left to the parts that they concern.

@@ -1,5 +1,6 @@
 //! The engine's state for each peer: a link or a route over other nodes, a session with the peer's current incarnation, and the dialling that keeps links up.
 
+pub(crate) mod attached;
 pub(crate) mod bulk;
 pub(crate) mod connection;
 pub(crate) mod dialling;
@@ -24,6 +25,7 @@ use crate::api::config::Limits;
 use crate::api::{Event, LinkId, Output, StreamKind};
 use crate::canary::planted;
 use crate::context::{Lifecycle, Notice};
+use crate::link::attached::{Indirect, Pairing};
 use crate::link::bulk::SmallTraffic;
 use crate::link::connection::{Contact, Link, Path, Tombstone};
 use crate::link::dialling::Dial;
@@ -58,6 +60,7 @@ pub(crate) struct Links {
     reopening: BTreeSet<NodeId>,
     /// Links that recently failed as part of a route.
     avoided: Avoided,
+    indirect: Indirect,
     /// The source of a relayed datagram and the route back to it, if the source is not a member.
     /// Set only while that datagram is handled.
     pub(crate) non_member_source: Option<(NodeId, Vec<NodeId>)>,
@@ -111,6 +114,7 @@ pub(crate) struct Peer {
     pub(crate) doubted_since: Option<Time>,
     dial: Dial,
     activity: Activity,
+    pairing: Pairing,
 }
 
 /// A link on trial: it has to stay up for a while before it replaces a route.
@@ -202,6 +206,7 @@ impl Links {
             idle_closed_peers: BTreeSet::new(),
             reopening: BTreeSet::new(),
             avoided: Avoided::default(),
+            indirect: Indirect::default(),
             non_member_source: None,
             heads: Heads::default(),
             forwarded: 0,
@@ -288,6 +293,9 @@ impl Links {
         let blinked = lost_at.is_some_and(|at| now < at + RECONNECT_GRACE);
         peer.doubted_since = None;
         peer.dial.at = None;
+        if peer.is_indirect() {
+            peer.activity.at = now;
+        }
         let before = peer.direct();
         let on_trial = peer.trial.as_ref().map(|trial| trial.id);
         for replaced in before.into_iter().chain(on_trial) {

@@ -44,6 +44,9 @@ pub struct Scenario {
     pub nodes: Slot,
     /// When the first process at each place starts, in microseconds; `None` where there never is one.
     pub starts_us: Vec<Option<u64>>,
+    /// The places of attached processes, each with the place of its daemon.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub attached: Vec<(Slot, Slot)>,
     /// How patient failure detection is.
     #[serde(with = "limits::ProfileData")]
     pub profile: Profile,

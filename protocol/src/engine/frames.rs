@@ -48,6 +48,20 @@ impl Engine {
         }
     }
 
+    /// Handles the frames that an attached process sent before it was a member here.
+    pub(super) fn on_early_frames(&mut self, now: Time, node: NodeId) {
+        for (head, body) in self.cx.links.take_early_frames(now, node) {
+            let routed = self
+                .cx
+                .link_layer()
+                .on_relay_at_destination(now, &head, &body);
+            self.route_notices(now);
+            if let Some(routed) = routed {
+                self.on_routed(now, &routed, &body);
+            }
+        }
+    }
+
     /// An error says how the peer has broken the protocol.
     fn dispatch(
         &mut self,
@@ -68,6 +82,10 @@ impl Engine {
         (node, carrier): (NodeId, Carrier),
         frame: &Bytes,
     ) -> Result<(), &'static str> {
+        let control = decode_control(frame).ok_or("a malformed control frame")?;
+        if matches!(&control, Control::Pull(pull) if !self.may_pull(node, pull.key)) {
+            return Err(FORBIDDEN);
+        }
         let Engine {
             cx,
             sender,
@@ -76,7 +94,6 @@ impl Engine {
             repair,
             ..
         } = self;
-        let control = decode_control(frame).ok_or("a malformed control frame")?;
         if let Control::Idle { from, to } = control {
             let has_pending_acks = receiver.acks.is_pending(node);
             cx.link_layer()
@@ -84,6 +101,10 @@ impl Engine {
             return Ok(());
         }
         cx.links.on_heard(node);
+        if matches!(control, Control::Digest(_) | Control::Pull(_)) && cx.links.has_indirect_peers()
+        {
+            cx.links.on_busy(node);
+        }
         match control {
             Control::Hello(hello) => {
                 if cx.link_layer().on_hello(now, (node, carrier), &hello)? {
@@ -191,6 +212,9 @@ impl Engine {
     ) -> Result<(), &'static str> {
         if stream_of(&head).is_some_and(|right| right != stream) {
             return Err("a frame on the wrong stream");
+        }
+        if !self.is_allowed(from.node, &head) {
+            return Err(FORBIDDEN);
         }
         match head {
             DataHead::Resume { .. } | DataHead::Relay(_) | DataHead::Later => {}
@@ -553,3 +577,5 @@ fn stream_of(head: &DataHead) -> Option<StreamName> {
         | DataHead::GivenUp { .. } => Some(StreamName::Data),
     }
 }
+
+const FORBIDDEN: &str = "a message for a role that its certificate does not allow";

@@ -23,12 +23,13 @@ impl Engine {
             MembershipEvent::Joined(record) => {
                 self.on_alive(now, record.identity);
                 self.add_holder_of_all(&record);
+                self.on_early_frames(now, record.identity.id);
             }
             MembershipEvent::Updated { before, after } => {
                 self.change_registrations(&before, &after);
                 self.on_description_changed(&before, &after);
                 // A change of roles is no reason to dial the peer sooner.
-                if before.identity != after.identity {
+                if before.identity != after.identity || before.attached != after.attached {
                     self.on_alive(now, after.identity);
                 }
             }
@@ -38,6 +39,7 @@ impl Engine {
                 self.end_incarnation(now, after.identity.id, former);
                 self.change_registrations(&before, &after);
                 self.on_alive(now, after.identity);
+                self.on_early_frames(now, after.identity.id);
             }
             MembershipEvent::Left(identity) | MembershipEvent::Down(identity) => {
                 self.end_incarnation(now, identity.id, identity.epoch);
@@ -77,8 +79,8 @@ impl Engine {
             DIAL_DELAY
         };
         self.cx
-            .links
-            .want(identity.id, identity.addr, now + courtesy);
+            .link_layer()
+            .keep_in_touch(now, identity, now + courtesy);
         self.cx
             .links
             .pump(self.cx.me.epoch, identity.id, &mut self.cx.out);
@@ -185,6 +187,24 @@ impl Engine {
         }
         repair::missing::notify_unaware(&mut self.cx, &mut self.receiver, now);
         self.sender.wake_refused_flows(&mut self.cx);
+    }
+
+    /// Makes another node the daemon of this attached node, because the former one has restarted with another key.
+    pub fn set_daemon(&mut self, now: Time, daemon: NodeId) {
+        self.cx.links.now = now;
+        let before = self.record().daemon().filter(|before| *before != daemon);
+        self.cx.group.membership.set_daemon(now, daemon);
+        for node in before.into_iter().flat_map(|before| [before, daemon]) {
+            if let Some(identity) = self.other(node).map(|member| member.record.identity) {
+                self.cx.link_layer().keep_in_touch(now, identity, now);
+            }
+        }
+        self.finish_step(now);
+    }
+
+    /// Adds or removes a channel that wants links to the holders of a role, where messages would otherwise go over daemons.
+    pub fn count_direct_channel(&mut self, role: RoleName, is_added: bool) {
+        self.cx.links.count_direct_channel(role, is_added);
     }
 
     /// Changes this node's description.

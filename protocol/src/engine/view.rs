@@ -190,15 +190,20 @@ impl Engine {
     /// ```
     #[must_use]
     pub fn reach(&self, peer: NodeId) -> Reach {
-        let link = self.cx.links.get(peer).and_then(|peer| peer.link.as_ref());
-        match link {
-            Some(link) => match &link.path {
-                Path::Direct(id) => Reach::Direct(*id),
-                Path::Over(route) if link.hello.is_some() => Reach::Over(route.relay()),
-                Path::Over(_) => Reach::Unreachable,
-                Path::IdleClosed(_) => Reach::IdleClosed,
-            },
-            None => Reach::Unreachable,
+        let entry = self.cx.links.get(peer);
+        let Some((entry, link)) = entry.and_then(|entry| Some((entry, entry.link.as_ref()?)))
+        else {
+            return Reach::Unreachable;
+        };
+        let daemon = || self.record().daemon().or(self.other(peer)?.record.daemon());
+        let daemon = entry.is_indirect().then(daemon).flatten();
+        let is_open = link.hello.is_some() || daemon.is_some() && entry.awaits_reopening();
+        match &link.path {
+            Path::Direct(id) => Reach::Direct(*id),
+            Path::Over(_) if !is_open => Reach::Unreachable,
+            Path::Over(route) if Some(route.relay()) == daemon => Reach::Daemon(route.relay()),
+            Path::Over(route) => Reach::Over(route.relay()),
+            Path::IdleClosed(_) => daemon.map_or(Reach::IdleClosed, Reach::Daemon),
         }
     }
 

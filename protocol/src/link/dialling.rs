@@ -14,6 +14,7 @@ use rolecast_membership::{NodeId, Time};
 use crate::api::Output;
 use crate::canary::planted;
 use crate::link::Links;
+use crate::link::attached::Pairing;
 
 /// The state of dialling one peer.
 #[derive(Debug, Default)]
@@ -45,6 +46,16 @@ impl Links {
         }
     }
 
+    /// Dials a member at once, unless it has a link, or a dial is under way or scheduled.
+    pub(super) fn dial_soon(&mut self, node: NodeId) {
+        let now = self.now;
+        let peer = self.by_node.get_mut(&node);
+        if let Some(peer) = peer.filter(|peer| peer.direct().is_none() && peer.dial.at.is_none()) {
+            peer.dial.at = Some(now);
+            self.dials.push(Reverse((now, node)));
+        }
+    }
+
     /// Stops dialling this peer, and drops the datagrams that are queued for it.
     pub(crate) fn stop_dialling(&mut self, node: NodeId) {
         if let Some(peer) = self.by_node.get_mut(&node) {
@@ -64,7 +75,8 @@ impl Links {
     ) {
         let peer = self.get_or_create(node);
         let lately = |at: Time| now < at + DIAL_ONCE_PERIOD;
-        if peer.dial.addr.is_none() && !peer.dial.once_at.is_some_and(lately) {
+        let is_dialable = peer.pairing != Pairing::Undialable;
+        if is_dialable && peer.dial.addr.is_none() && !peer.dial.once_at.is_some_and(lately) {
             peer.dial.once_at = Some(now);
             out.push_back(Output::Dial {
                 addr,
@@ -102,7 +114,11 @@ impl Links {
             let Some(peer) = self.by_node.get_mut(&node) else {
                 continue;
             };
-            let Some(addr) = peer.dial.addr else { continue };
+            let addr = peer
+                .dial
+                .addr
+                .filter(|_| peer.pairing != Pairing::Undialable);
+            let Some(addr) = addr else { continue };
             if peer.direct().is_none() && peer.dial.at.is_some_and(|at| at <= now) {
                 let next = now + DIAL_TIMEOUT;
                 peer.dial.at = Some(next);
@@ -117,6 +133,9 @@ impl Links {
 
     /// When a dial may be due.
     pub(crate) fn next_dial(&self) -> Option<Time> {
+        if self.needs_indirect_peers() {
+            return Some(self.now);
+        }
         self.dials.peek().map(|&Reverse((at, _))| at)
     }
 

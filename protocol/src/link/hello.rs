@@ -71,6 +71,10 @@ impl LinkLayer<'_> {
     pub(super) fn send_hello(&mut self, node: NodeId) {
         let hello = self.hello_for(node);
         self.send_control(node, &Control::Hello(hello));
+        if self.lifecycle.stopping && self.links.is_indirect(node) {
+            let epoch = self.me.epoch;
+            self.send_control(node, &Control::Stopping { epoch });
+        }
     }
 
     pub(super) fn send_hello_over(&mut self, link: LinkId, node: NodeId) {
@@ -216,7 +220,11 @@ impl LinkLayer<'_> {
         for datagram in self.links.take_queued_datagrams(now, node) {
             self.send_datagram(node, datagram);
         }
-        if self.links.get(node).is_some_and(|peer| peer.link.is_none()) {
+        if self
+            .links
+            .get(node)
+            .is_some_and(|peer| peer.link.is_none() || peer.skips_trial())
+        {
             self.switch_to_trial_link(now, node);
         }
         self.links.pump(self.me.epoch, node, self.out);
@@ -271,6 +279,10 @@ impl LinkLayer<'_> {
             self.send_datagram(to.id, bytes);
             return;
         }
+        let is_indirect = self.links.is_indirect(to.id) && self.membership.member(to.id).is_some();
+        if is_indirect && self.send_over_daemons(now, to.id, &bytes) {
+            return;
+        }
         let peer = self.links.get(to.id);
         if peer.is_some_and(Peer::awaits_reopening) {
             self.links.queue_datagram(now, to.id, bytes);
@@ -283,7 +295,13 @@ impl LinkLayer<'_> {
         }
         let is_sent = self.send_datagram_over_route(to.id, &bytes);
         // A node that is declared down is dialled even if a route exists, because nothing else would dial it.
-        if is_sent && self.membership.member(to.id).is_some() {
+        // A route to an indirect peer may end at a daemon that has failed, so the packet waits for the link too.
+        if is_sent && !is_indirect && self.membership.member(to.id).is_some() {
+            return;
+        }
+        // An attached node leaves it to its daemon to look for nodes that are not members.
+        let daemon = self.membership.record().daemon();
+        if !is_indirect && daemon.is_some_and(|daemon| self.links.direct(daemon).is_some()) {
             return;
         }
         self.links.queue_datagram(now, to.id, bytes);

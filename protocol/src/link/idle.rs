@@ -9,7 +9,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
-use rolecast_membership::{Epoch, Input as MembershipInput, Liveness, NodeId, Time};
+use rolecast_membership::{Epoch, Identity, Liveness, NodeId, Time};
 
 use crate::api::{CloseReason, LinkId, Output};
 use crate::canary::planted;
@@ -32,7 +32,8 @@ pub(crate) struct IdleClosed {
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Activity {
     /// When the link last carried traffic outside the session, or session traffic was last noticed.
-    at: Time,
+    /// The membership's traffic with an indirect peer does not count, since it needs no link.
+    pub(super) at: Time,
     /// The session's frame count when it was last sampled.
     frames: u64,
     /// How often the required idle time has doubled.
@@ -90,10 +91,18 @@ impl Peer {
         self.dial.addr.is_some() && self.activity.asked_at.is_some_and(lately)
     }
 
-    /// The peer's incarnation, if the peer has a direct link on which nothing is queued or unacknowledged.
+    /// Whether the link to the peer has been idle for long enough to ask for its close.
+    fn is_long_idle(&mut self, now: Time, link_idle: Duration) -> bool {
+        self.activity.sample(now, self.session.as_ref());
+        let long_enough = link_idle * 2u32.pow(self.activity.doubled);
+        self.activity.at + long_enough <= now && !self.awaits_idle_close(now)
+    }
+
+    /// The peer's incarnation, if the peer has a direct link or a route over daemons on which nothing is queued or unacknowledged.
     fn idle_incarnation(&self) -> Option<Epoch> {
         let link = self.link.as_ref().filter(|_| self.waiting.is_empty())?;
-        let direct = matches!(link.path, Path::Direct(_));
+        let over_daemons = self.is_on_daemon_route() && self.trial.is_none();
+        let direct = matches!(link.path, Path::Direct(_)) || over_daemons;
         let incarnation = link.hello.filter(|_| direct && link.is_empty())?;
         let session = self.session.as_ref();
         let settled = session.is_none_or(|session| {
@@ -126,6 +135,14 @@ impl Links {
     /// Records traffic outside the session on the link to a peer.
     pub(super) fn on_used(&mut self, node: NodeId) {
         let now = self.now;
+        if let Some(peer) = self.get_mut(node).filter(|peer| !peer.is_indirect()) {
+            peer.activity.at = now;
+        }
+    }
+
+    /// Records traffic outside the session that keeps the link or route to an indirect peer open too.
+    pub(crate) fn on_busy(&mut self, node: NodeId) {
+        let now = self.now;
         if let Some(peer) = self.get_mut(node) {
             peer.activity.at = now;
         }
@@ -136,7 +153,7 @@ impl Links {
         let now = self.now;
         let peer = self.get_mut(node)?;
         let path = &peer.link.as_ref()?.path;
-        if matches!(path, Path::Direct(_)) {
+        if matches!(path, Path::Direct(_)) && !peer.is_indirect() {
             peer.activity.at = now;
         }
         Some(path)
@@ -152,14 +169,18 @@ impl Links {
             if peer.direct().is_none() {
                 continue;
             }
-            peer.activity.sample(now, peer.session.as_ref());
-            let long_enough = long_enough * 2u32.pow(peer.activity.doubled);
-            if peer.activity.at + long_enough <= now && !peer.awaits_idle_close(now) {
+            if peer.is_long_idle(now, long_enough) {
                 idle.push((peer.activity.at, *node));
             }
         }
         idle.sort_unstable();
         idle.into_iter().map(|(_, node)| node).collect()
+    }
+
+    /// Whether the link or route to a peer has been idle for long enough to ask for its close.
+    pub(super) fn is_long_idle(&mut self, now: Time, node: NodeId, link_idle: Duration) -> bool {
+        let peer = self.get_mut(node);
+        peer.is_some_and(|peer| peer.is_long_idle(now, link_idle))
     }
 
     /// The incarnation of a peer, if it has a direct link on which nothing is queued or unacknowledged.
@@ -211,7 +232,48 @@ impl Links {
         Some(id)
     }
 
-    /// Dials a peer if its link is idle-closed. `for_messages` says whether session frames need the link.
+    /// Treats an indirect member that has neither link nor route as idle-closed; returns whether it is.
+    pub(super) fn begin_idle_closed(&mut self, now: Time, member: Identity) -> bool {
+        let peer = self.get_or_create(member.id);
+        peer.dial.addr = Some(member.addr);
+        let is_unlinked = peer.link.is_none() && peer.trial.is_none();
+        if is_unlinked {
+            peer.reachable_at = Some(now);
+            self.put_idle_closed(now, member.id, Some(member.epoch));
+        }
+        is_unlinked
+    }
+
+    /// Closes the routes to and from an indirect peer as idle.
+    pub(super) fn mark_route_idle_closed(&mut self, now: Time, node: NodeId) {
+        self.put_idle_closed(now, node, self.incarnation_of_link(node));
+        self.count_routed_peers();
+    }
+
+    fn put_idle_closed(&mut self, now: Time, node: NodeId, hello: Option<Epoch>) {
+        let peer = self.get_or_create(node);
+        peer.link = Some(Link::idle_closed(now, hello));
+        if let Some(inbound) = &mut peer.inbound_route {
+            inbound.close();
+        }
+        (peer.unlinked_since, peer.activity.asked_at) = (None, None);
+        (peer.failed_routes, peer.next_route_at) = (0, Time::ZERO);
+        peer.dial = Dial {
+            addr: peer.dial.addr,
+            ..Dial::default()
+        };
+        self.idle_closed_peers.insert(node);
+    }
+
+    /// Dials an indirect peer that has no link, where a route would not do.
+    pub(super) fn reopen_by_dialling(&mut self, node: NodeId) {
+        let needed = self.indirect.needed.len();
+        self.reopen(node, false);
+        self.indirect.needed.truncate(needed);
+        self.dial_soon(node);
+    }
+
+    /// Reopens the link to a peer if it is idle-closed. `for_messages` says whether session frames need the link.
     pub(super) fn reopen(&mut self, node: NodeId, for_messages: bool) {
         let now = self.now;
         let Some(peer) = self.by_node.get_mut(&node) else {
@@ -238,8 +300,13 @@ impl Links {
             let doubled = if soon { peer.activity.doubled + 1 } else { 0 };
             peer.activity.doubled = doubled.min(IDLE_DOUBLINGS_MAX);
         }
-        peer.dial.at = Some(now);
-        self.dials.push(Reverse((now, node)));
+        if peer.is_indirect() {
+            // `reopen_indirect` continues at the end of the step.
+            self.indirect.needed.push(node);
+        } else {
+            peer.dial.at = Some(now);
+            self.dials.push(Reverse((now, node)));
+        }
         self.idle_closed_peers.remove(&node);
         self.reopening.insert(node);
     }
@@ -290,19 +357,28 @@ impl LinkLayer<'_> {
             return;
         }
         let idle = self.links.idle(now, self.limits.link_idle);
-        let asked = idle.into_iter().filter_map(|node| {
-            let incarnation = self
-                .incarnation_if_unused(node)
-                .filter(|_| !has_pending_acks(node))?;
-            Some((node, incarnation))
-        });
-        for (node, to) in asked.take(surplus).collect::<Vec<_>>() {
-            let from = self.me.epoch;
-            if let Some(link) = self.links.direct(node) {
-                self.send_control_over(link, &Control::Idle { from, to });
-                self.links.note_close_request(now, node);
-            }
+        let is_unused =
+            |&node: &NodeId| self.incarnation_if_unused(node).is_some() && !has_pending_acks(node);
+        let asked = idle.into_iter().filter(is_unused);
+        for node in asked.take(surplus).collect::<Vec<_>>() {
+            self.ask_to_close(now, node);
         }
+    }
+
+    /// Asks a peer to close the link or route, if this node has no use for it.
+    pub(super) fn ask_to_close(&mut self, now: Time, node: NodeId) {
+        let Some(to) = self.incarnation_if_unused(node) else {
+            return;
+        };
+        let idle = Control::Idle {
+            from: self.me.epoch,
+            to,
+        };
+        match self.links.direct(node) {
+            Some(link) => self.send_control_over(link, &idle),
+            None => self.send_control(node, &idle),
+        }
+        self.links.note_close_request(now, node);
     }
 
     /// Handles a peer's request to close an idle link. This node closes the link if it has no use for it either.
@@ -313,14 +389,19 @@ impl LinkLayer<'_> {
         (from, to): (Epoch, Epoch),
         has_pending_acks: bool,
     ) {
-        let Carrier::Link(link) = carrier else {
-            return;
+        let link = match carrier {
+            Carrier::Link(link) if self.links.direct(node) != Some(link) => return,
+            Carrier::Link(link) => Some(link),
+            Carrier::Route(..) if !self.links.is_indirect(node) => return,
+            Carrier::Route(..) => None,
         };
-        let agreed = self.links.direct(node) == Some(link)
-            && to == self.me.epoch
+        let agreed = to == self.me.epoch
             && !has_pending_acks
             && self.incarnation_if_unused(node) == Some(from)
             && self.links.is_quiet(now, node, self.limits.link_idle / 2);
+        let Some(link) = link else {
+            return self.on_route_close_request(now, node, agreed);
+        };
         if agreed && self.links.mark_idle_closed(now, node).is_some() {
             let reason = CloseReason::Idle;
             self.out.push_back(Output::Close { link, reason });
@@ -330,8 +411,8 @@ impl LinkLayer<'_> {
 
     /// Handles a link that has become idle-closed.
     pub(super) fn on_idle_closed(&mut self, now: Time, node: NodeId) {
-        self.membership
-            .handle(now, MembershipInput::LinkIdleClosed(node));
+        let input = self.idle_input(node);
+        self.membership.handle(now, input);
         self.lose_routes_over(now, node);
         // Frames may have been queued since this node asked to close the link.
         self.links.pump(self.me.epoch, node, self.out);
@@ -345,8 +426,8 @@ impl LinkLayer<'_> {
         self.on_link_lost(now, node);
         // A peer whose link was being reopened is already being dialled.
         let member = self.membership.member(node).filter(|_| waking.is_none());
-        if let Some(addr) = member.map(|member| member.record.identity.addr) {
-            self.links.want(node, addr, now);
+        if let Some(identity) = member.map(|member| member.record.identity) {
+            self.keep_in_touch(now, identity, now);
         }
     }
 
@@ -357,15 +438,17 @@ impl LinkLayer<'_> {
         }
     }
 
-    /// The incarnation of a peer, if this node has no use for the link to it: nothing is in flight, no acknowledgement is due, and no route starts with the link.
+    /// The incarnation of a peer, if this node has no use for the link to it: nothing is in flight, no acknowledgement is due, no route starts with the link, and it does not join a process to its daemon.
     fn incarnation_if_unused(&self, node: NodeId) -> Option<Epoch> {
         let incarnation = self.links.idle_incarnation(node)?;
         let member = self.membership.member(node)?;
         let well =
             member.liveness == Liveness::Alive && member.record.identity.epoch == incarnation;
+        let is_attachment = member.record.daemon() == Some(self.me.id)
+            || self.membership.record().daemon() == Some(node);
         let reported_unreachable = self.membership.record().unreachable.contains(&node);
         let passes_on = self.links.routes().any(|(_, route)| route.relay() == node);
-        (well && !reported_unreachable && !passes_on && !self.lifecycle.draining)
+        (well && !is_attachment && !reported_unreachable && !passes_on && !self.lifecycle.draining)
             .then_some(incarnation)
     }
 }

@@ -34,6 +34,8 @@ pub(crate) struct Route {
     keep_alive_at: Time,
     /// How many frames of each stream were sent over the route.
     sent: [u64; 3],
+    /// The bytes of session frames that were sent since `tend_indirect` last looked.
+    pub(super) unsampled_bytes: usize,
 }
 
 impl Route {
@@ -45,6 +47,7 @@ impl Route {
             opened_at: now,
             keep_alive_at: now,
             sent: [0; 3],
+            unsampled_bytes: 0,
         }
     }
 
@@ -69,6 +72,7 @@ impl Route {
         out: &mut VecDeque<Output>,
     ) -> usize {
         let bytes = frame.0.len() + frame.1.len();
+        self.unsampled_bytes = self.unsampled_bytes.saturating_add(bytes);
         let ahead = u32::try_from(bytes).unwrap_or(u32::MAX);
         let sign = (bytes > LONG_BYTES)
             .then(|| self.put(incarnation, stream_kind, ahead, Default::default()));
@@ -349,7 +353,7 @@ impl Peer {
         }
     }
 
-    fn route_mut(&mut self) -> Option<&mut Route> {
+    pub(super) fn route_mut(&mut self) -> Option<&mut Route> {
         match &mut self.link {
             Some(Link {
                 path: Path::Over(route),
@@ -367,6 +371,12 @@ impl Peer {
     pub(super) fn direct_since(&self) -> Option<Time> {
         let direct = matches!(&self.link, Some(link) if matches!(link.path, Path::Direct(_)));
         self.linked_at.filter(|_| direct)
+    }
+
+    /// Whether an indirect peer has a link on trial that can replace the route at once: it was dialled for that, and its links have not flapped.
+    pub(super) fn skips_trial(&self) -> bool {
+        let is_fresh = |trial: &Trial| Some(trial.since) == self.linked_at;
+        self.is_indirect() && self.losses <= 1 && self.trial.as_deref().is_some_and(is_fresh)
     }
 
     /// Whether earlier routes have failed, so that giving up this one delays the next.
@@ -520,11 +530,14 @@ impl Links {
     ) -> Result<(), RelayError> {
         let room = self.link_bytes_max;
         if self.get(next).is_some_and(Peer::is_idle_closed) {
-            self.reopen(next, false);
+            match self.is_indirect(next) {
+                true => self.reopen_by_dialling(next),
+                false => self.reopen(next, false),
+            }
             return Err(RelayError::IdleClosed);
         }
         let link = self.direct(next).ok_or(RelayError::NoLink)?;
-        self.on_used(next);
+        self.on_busy(next);
         let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
         let entry = self.get_mut(next).and_then(|peer| peer.link.as_mut());
         let waiting = &mut entry.ok_or(RelayError::NoLink)?.stream_mut(stream).waiting;
@@ -572,9 +585,19 @@ impl Links {
         let mut link = Link::new(Path::Over(route.into()));
         // The peer does not repeat its hello on an inbound route that is still alive.
         link.hello = peer.inbound_route_incarnation(now);
-        peer.reachable_at = Some(now);
+        // An indirect peer that was idle-closed has been reachable all along.
+        let is_reopened = peer.is_idle_closed();
+        if !is_reopened {
+            peer.reachable_at = Some(now);
+            peer.unlinked_since.get_or_insert(now);
+        }
+        if peer.is_indirect() {
+            peer.activity.reopened = is_reopened;
+            (peer.activity.at, peer.activity.asked_at) = (now, None);
+        }
         peer.link = Some(link);
-        peer.unlinked_since.get_or_insert(now);
+        self.idle_closed_peers.remove(&node);
+        self.reopening.remove(&node);
         self.count_routed_peers();
     }
 
@@ -612,6 +635,10 @@ impl Links {
             peer.failed_routes += 1;
         }
         peer.link = None;
+        if peer.is_indirect() {
+            peer.unlinked_since.get_or_insert(now);
+            self.dial_soon(node);
+        }
         self.count_routed_peers();
         true
     }
@@ -661,11 +688,15 @@ impl Links {
         peer.unlinked_since = None;
         peer.failed_routes = 0;
         peer.next_route_at = Time::ZERO;
+        if peer.is_indirect() {
+            // A request to close the route does not apply to the link.
+            peer.activity.asked_at = None;
+        }
         self.count_routed_peers();
         Some(trial.id)
     }
 
-    fn count_routed_peers(&mut self) {
+    pub(super) fn count_routed_peers(&mut self) {
         let detoured = |(_, peer): &(NodeId, &Peer)| peer.is_routed() || peer.trial.is_some();
         self.routed_peers = self.iter().filter(detoured).count();
     }
@@ -727,7 +758,9 @@ impl Links {
             true => !peer.is_steady(now),
             false => peer.is_unlinked(now) && counts(node),
         };
+        // No route counts on a link between indirect members.
         self.iter()
+            .filter(|(_, peer)| !peer.is_indirect())
             .filter(out_of_reach)
             .map(|(node, _)| node)
             .collect()

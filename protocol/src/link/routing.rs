@@ -49,7 +49,7 @@ impl Avoided {
         self.0.is_empty()
     }
 
-    fn has(&self, from: NodeId, to: NodeId) -> bool {
+    pub(super) fn has(&self, from: NodeId, to: NodeId) -> bool {
         self.0.contains_key(&(from, to))
     }
 }
@@ -61,6 +61,10 @@ pub(crate) struct Topology<'a> {
     pub(crate) linked: BTreeSet<NodeId>,
     /// For every other live member, the members that it reports as unreachable.
     pub(crate) members: BTreeMap<NodeId, &'a BTreeSet<NodeId>>,
+    /// The attached members that count as linked to their daemons alone, each with its daemon.
+    pub(crate) daemons: BTreeMap<NodeId, NodeId>,
+    /// The members that are restricted to some roles, and so may not relay.
+    pub(crate) restricted: BTreeSet<NodeId>,
 }
 
 /// The result of one search: the shortest routes from this node to all members that have one.
@@ -115,8 +119,15 @@ impl<'a> Topology<'a> {
         let denies = |one: NodeId, other: NodeId| {
             let reported = self.members.get(&one);
             reported.is_some_and(|unreachable| unreachable.contains(&other))
+                || self
+                    .daemons
+                    .get(&one)
+                    .is_some_and(|daemon| *daemon != other)
         };
-        !denies(from, to) && !denies(to, from) && !avoided.has(from, to)
+        !denies(from, to)
+            && !denies(to, from)
+            && !avoided.has(from, to)
+            && !self.restricted.contains(&from)
     }
 }
 
@@ -196,6 +207,10 @@ impl LinkLayer<'_> {
     ) -> Result<Option<Routed>, &'static str> {
         head.check(peer, self.me.id, stream, body)?;
         self.links.on_heard(peer);
+        // A restricted peer could otherwise send in any node's name.
+        if head.source() != peer && !self.membership.may(peer).is_all() {
+            return Ok(None);
+        }
         let Some(next) = head.next() else {
             return Ok(self.on_relay_at_destination(now, &head, body));
         };
@@ -238,7 +253,7 @@ impl LinkLayer<'_> {
         let _ = self.links.forward(next, envelope, self.out);
     }
 
-    fn on_relay_at_destination(
+    pub(crate) fn on_relay_at_destination(
         &mut self,
         now: Time,
         head: &RelayHead,
@@ -251,18 +266,23 @@ impl LinkLayer<'_> {
             // Two nodes that have declared each other down may have no link, and only relayed datagrams to find out that both are alive.
             // The source has to be a known incarnation, so that an unknown node cannot join over a route.
             Relayed::Datagram if self.membership.knows_incarnation(source, head.incarnation) => {
-                if member.is_none() {
-                    self.links.non_member_source = Some((source, head.route_back()));
-                }
                 let (from, bytes) = (source, body.clone());
-                self.membership
-                    .handle(now, MembershipInput::Datagram { from, bytes });
+                let input = if member.is_some() {
+                    MembershipInput::Datagram { from, bytes }
+                } else {
+                    self.links.non_member_source = Some((source, head.route_back()));
+                    MembershipInput::DatagramOfStranger { from, bytes }
+                };
+                self.membership.handle(now, input);
             }
             // Only the member's current incarnation is accepted: a route with a higher epoch would supersede all later routes of the peer.
             Relayed::Frame(frame) if incarnation == Some(head.incarnation) => {
                 return self
                     .on_route_frame(now, head, *frame)
                     .filter(|_| !body.is_empty());
+            }
+            Relayed::Frame(_) if incarnation < Some(head.incarnation) => {
+                self.links.keep_early_frame(now, head, body);
             }
             Relayed::Failed(failed) if incarnation.is_some() => {
                 self.on_route_failed(now, source, *failed);
@@ -316,6 +336,12 @@ impl LinkLayer<'_> {
 
     /// Handles a route that a peer has opened to this node. The peer has no link, so this node makes sure that it has a route back.
     fn answer_route(&mut self, now: Time, node: NodeId, answers: u64) {
+        let is_idle = |peer: &Peer| peer.is_indirect() && peer.is_idle_closed();
+        if self.links.get(node).is_some_and(is_idle)
+            && let Some(back) = self.links.route_back(now, node)
+        {
+            return self.start_route(now, node, Some(back));
+        }
         // The peer needs a link and has none, so an idle-closed link counts as lost.
         self.end_idle(now, node);
         let Some(peer) = self.links.get(node) else {
@@ -326,8 +352,10 @@ impl LinkLayer<'_> {
             (Some(_), _) if answers > 0 => return,
             // Both routes were opened at the same time, and each carries the frames of its source.
             // After earlier failures, two ends that gave up their routes would back off equally long and cross again.
+            // Indirect peers cross often, and would dial each other if they gave up.
             (Some(route), _)
-                if peer.has_failed_routes() && now.since(route.opened_at) < CROSSING =>
+                if (peer.has_failed_routes() || peer.is_indirect())
+                    && now.since(route.opened_at) < CROSSING =>
             {
                 return;
             }
@@ -411,7 +439,7 @@ impl LinkLayer<'_> {
         }
     }
 
-    fn start_route(&mut self, now: Time, node: NodeId, hops: Option<Vec<NodeId>>) {
+    pub(super) fn start_route(&mut self, now: Time, node: NodeId, hops: Option<Vec<NodeId>>) {
         if let Some(hops) = hops {
             self.links.open_route(now, node, hops);
             self.send_hello(node);
@@ -438,8 +466,13 @@ impl LinkLayer<'_> {
         let linked = self.links.linked().map(|(node, _)| node);
         let members = self.membership.members();
         let members = members.map(|m| (m.record.identity.id, &m.record.unreachable));
-        let map = Topology {
+        let mut map = Topology {
             me: self.me.id,
+            daemons: self.working_daemons(),
+            restricted: (self.membership.members())
+                .filter(|member| !member.record.may().is_all())
+                .map(|member| member.record.identity.id)
+                .collect(),
             linked: linked
                 .filter(|&node| self.links.direct(node).is_some())
                 .collect(),
@@ -455,8 +488,10 @@ impl LinkLayer<'_> {
             .iter()
             .filter_map(|&node| found(&routes, node))
             .collect();
-        if all_hops.len() < nodes.len() && !self.links.avoided.is_empty() {
-            // Avoided links are tried again when there is no other route.
+        let has_left_out = !self.links.avoided.is_empty() || !map.daemons.is_empty();
+        if all_hops.len() < nodes.len() && has_left_out {
+            // Avoided links are tried again when there is no other route, and attached members may have further links.
+            map.daemons.clear();
             let untried = Avoided::default();
             let routes = map.search(&untried);
             for &node in nodes {
@@ -468,8 +503,23 @@ impl LinkLayer<'_> {
         all_hops
     }
 
+    /// The attached members whose daemons are members and reach them, each with its daemon.
+    fn working_daemons(&self) -> BTreeMap<NodeId, NodeId> {
+        let attached = self.membership.members().filter_map(|member| {
+            let (id, daemon) = (member.record.identity.id, member.record.daemon()?);
+            let record = match daemon == self.me.id {
+                true => self.membership.record(),
+                false => &self.membership.member(daemon)?.record,
+            };
+            let is_cut =
+                record.unreachable.contains(&id) || member.record.unreachable.contains(&daemon);
+            (!is_cut).then_some((id, daemon))
+        });
+        attached.collect()
+    }
+
     /// Closes the route to a peer, and falls back to the link on trial if there is one.
-    fn lose_route(&mut self, now: Time, node: NodeId, failed: bool) {
+    pub(super) fn lose_route(&mut self, now: Time, node: NodeId, failed: bool) {
         if self.links.close_route(now, node, failed) {
             self.on_link_lost(now, node);
             self.switch_to_trial_link(now, node);
@@ -669,6 +719,8 @@ mod tests {
         }
         let map = Topology {
             me: id(0),
+            daemons: BTreeMap::new(),
+            restricted: BTreeSet::new(),
             linked: (1..nodes).filter(|&node| linked(0, node)).map(id).collect(),
             members: (1..nodes)
                 .map(|node| (id(node), &unreachable[&node]))
@@ -751,6 +803,8 @@ mod tests {
             linked.remove(&node(0));
             let map = Topology {
                 me: node(0),
+                daemons: BTreeMap::new(),
+                restricted: BTreeSet::new(),
                 linked,
                 members,
             };

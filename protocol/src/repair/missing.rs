@@ -70,8 +70,9 @@ fn may_arrive(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bo
     let is_awaited = alive.any(|Identity { id, .. }| {
         // The destination set of the last messages is not always known here, so any node may have them.
         // A node that is reachable only over a route, or over a link that is broken in one direction, may report its messages too late.
-        let idle_closed = cx.links.get(id).is_some_and(Peer::awaits_reopening);
-        let out_of_reach = cx.links.direct(id).is_none() && !idle_closed;
+        let is_as_linked = |peer: &Peer| peer.awaits_reopening() || peer.is_on_daemon_route();
+        let out_of_reach =
+            cx.links.direct(id).is_none() && !cx.links.get(id).is_some_and(is_as_linked);
         // Wait for a node that has reported the messages: the answer to a pull may take long even over a working link.
         let unheard = || keeps && is_silent(cx, flow, id);
         id != origin && (out_of_reach || unheard() || flow.is_offered_by(id))
@@ -214,7 +215,7 @@ pub(crate) fn is_silent(cx: &Context, flow: &FlowIn, node: NodeId) -> bool {
     let Some((peer, since)) = cx.links.get(node).zip(flow.waits_since()) else {
         return false;
     };
-    let linked = peer.direct().is_some() && !peer.awaits_reopening();
+    let linked = peer.direct().is_some() && !peer.awaits_reopening() || peer.is_on_daemon_route();
     // One sign of life in the second half of the wait is enough; among many peers, some would always have been silent recently.
     linked && peer.heard_at() < since + cx.limits.gap_after / 2
 }

@@ -66,6 +66,11 @@ impl Scenario {
             seed,
             nodes,
             starts_us,
+            attached: if family.attached {
+                draw_attached(&mut stream, nodes)
+            } else {
+                Vec::new()
+            },
             profile,
             limits,
             network,
@@ -80,6 +85,12 @@ impl Scenario {
             false => scenario,
         }
     }
+}
+
+/// Attaches most places to a daemon at one of the first two.
+fn draw_attached(stream: &mut Stream, nodes: Slot) -> Vec<(Slot, Slot)> {
+    let daemon = |place| stream.percent(85).then(|| (place, *stream.pick(&[0, 1])));
+    (2..nodes).filter_map(daemon).collect()
 }
 
 /// Draws the limits of all engines, tightened if the family asks for that.

@@ -33,6 +33,8 @@ pub struct Family {
     pub(super) tight: bool,
     /// Whether links die, a node restarts, and all nodes call each other once the mesh has settled; this replaces the recipe and the style.
     pub(super) dead_links: bool,
+    /// Whether most nodes are attached to daemons.
+    pub(super) attached: bool,
     /// The percentage of seeds that end with a core that works while the rest stays broken for good.
     pub(super) core_percent: u32,
     /// The family's relative weight among the seeds that name no family.
@@ -102,12 +104,13 @@ const BASE: Family = Family {
     lasting: false,
     tight: false,
     dead_links: false,
+    attached: false,
     core_percent: 0,
     weight: 2,
 };
 
 /// All families, those that a seed draws most often first.
-pub const FAMILIES: [Family; 21] = [
+pub const FAMILIES: [Family; 22] = [
     Family {
         name: "swarm",
         about: "Any traffic, any faults: each seed draws which kinds are on.",
@@ -388,6 +391,14 @@ pub const FAMILIES: [Family; 21] = [
         style: Style::Idle,
         nodes: &[3, 3, 4, 4, 5],
         dead_links: true,
+        weight: 0,
+        ..BASE
+    },
+    Family {
+        name: "attached",
+        about: "Two daemons with attached processes, and everything that can break.",
+        nodes: &[4, 4, 5, 5, 6, 7],
+        attached: true,
         weight: 0,
         ..BASE
     },

@@ -121,6 +121,7 @@ impl Exhaust {
             plan,
             workload: self.workload(),
             core: None,
+            attached: Vec::new(),
             bound_us: 60_000_000,
             canary: None,
         }

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use rolecast_membership::{Epoch, Identity, NodeId, Record, Time};
+use rolecast_membership::{Attached, Epoch, Identity, May, NodeId, Record, Time};
 use rolecast_protocol::{Config, Engine};
 
 use super::{Happening, World};
@@ -134,6 +134,15 @@ impl World<'_> {
         let limits = self.scenario.limits.clone();
         let mut record = Record::new(identity);
         record.site = self.scenario.workload.first_site(slot);
+        let attached = self.scenario.attached.iter().find(|(at, _)| *at == slot);
+        record.attached = attached.and_then(|&(_, daemon)| {
+            let keys = self.places.get(usize::from(daemon))?.keys;
+            Some(Box::new(Attached {
+                daemon: node_id(self.scenario.seed, daemon, keys),
+                is_dialable: true,
+                may: May::ALL,
+            }))
+        });
         let config = Config::new(record, self.seeds(), self.scenario.profile, limits);
         #[cfg(feature = "canaries")]
         let config = Config {

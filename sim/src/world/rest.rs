@@ -80,6 +80,7 @@ impl World<'_> {
         self.wrong_view(now)
             .or_else(|| self.still_relayed(now))
             .or_else(|| self.too_many_links(now))
+            .or_else(|| self.linked_past_daemons(now))
     }
 
     /// A process that has not finished its work.
@@ -154,7 +155,10 @@ impl World<'_> {
             let mut others = engine.others().map(|member| member.record.identity.id);
             let told = &engine.record().unreachable;
             let around = |&node: &NodeId| {
-                let linked = matches!(engine.reach(node), Reach::Direct(_) | Reach::IdleClosed);
+                let linked = matches!(
+                    engine.reach(node),
+                    Reach::Direct(_) | Reach::Daemon(_) | Reach::IdleClosed
+                );
                 !linked || told.contains(&node)
             };
             let who = others.find(around)?.to_string();
@@ -168,12 +172,7 @@ impl World<'_> {
         if limits.links_max == usize::MAX {
             return None;
         }
-        // A node that retains messages for others keeps sending digests, which uses links.
-        let keeps = |process: ProcessId| {
-            let engine = &self.processes[process.0 as usize].engine;
-            engine.usage().retained_bytes_max > 0
-        };
-        if self.running().any(keeps) {
+        if self.is_retaining() {
             return None;
         }
         let probes = match self.scenario.profile {
@@ -196,6 +195,41 @@ impl World<'_> {
                 most,
             };
             (links > most).then(|| self.violation(now, process, what))
+        })
+    }
+
+    /// An attached process with a link to another node than its daemon, although the daemons of both ends run.
+    fn linked_past_daemons(&self, now: Time) -> Option<Violation> {
+        // An idle-closed link between two daemons is no route either.
+        let is_whole = self.scenario.core.is_none() && self.scenario.limits.links_max == usize::MAX;
+        if self.scenario.attached.is_empty() || !is_whole || self.is_retaining() {
+            return None;
+        }
+        let late_s = now.since(self.scenario.healed_at()).as_secs();
+        self.running().find_map(|process| {
+            let engine = &self.processes[process.0 as usize].engine;
+            let runs = |daemon: &NodeId| engine.other(*daemon).is_some();
+            let own = engine.record().daemon().filter(runs)?;
+            let others = engine.others().map(|member| &member.record);
+            let others = others.filter(|record| record.daemon().as_ref().is_none_or(runs));
+            let others = others.map(|record| record.identity.id);
+            let links = others
+                .filter(|&id| id == own || engine.link_of(id).is_some())
+                .count();
+            let what = Broken::Links {
+                late_s,
+                links,
+                most: 1,
+            };
+            (links > 1).then(|| self.violation(now, process, what))
+        })
+    }
+
+    /// Whether a node retains messages for others: it then keeps sending digests, which uses links.
+    fn is_retaining(&self) -> bool {
+        self.running().any(|process| {
+            let engine = &self.processes[process.0 as usize].engine;
+            engine.usage().retained_bytes_max > 0
         })
     }
 

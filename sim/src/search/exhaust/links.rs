@@ -197,6 +197,7 @@ impl LinkCuts {
             },
             workload: workload(nodes),
             core: None,
+            attached: Vec::new(),
             bound_us: 30_000_000,
             canary: None,
         }

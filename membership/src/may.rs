@@ -1,0 +1,195 @@
+//! The roles to which a process is restricted, and how far other nodes believe such a process.
+//!
+//! The restriction is in the process's certificate, which only its direct peers see.
+//! The process repeats it in its record, and every record passes a direct peer first, which compares the two.
+//! Other nodes go by the record, and accept none from the process that widens it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use crate::{Membership, NodeId, Record, RoleName};
+
+/// The roles that a process may hold and send to; by default all.
+///
+/// ```
+/// # use rolecast_membership::{May, RoleName};
+/// let may = May::parse(["resize", "log:*"])?;
+/// assert!(may.send_to(&RoleName::new("log:errors")?));
+/// assert!(!may.hold(&RoleName::new("db")?));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct May(Option<Arc<[RoleName]>>);
+
+impl May {
+    /// No restriction.
+    pub const ALL: May = May(None);
+
+    /// Reads roles and patterns such as `log:*`; `*` alone allows everything.
+    ///
+    /// # Errors
+    /// A sentence that names the entry at fault.
+    pub fn parse<T: AsRef<str>>(entries: impl IntoIterator<Item = T>) -> Result<Self, String> {
+        let read = |entry: T| {
+            let entry = entry.as_ref();
+            RoleName::address(entry).map_err(|why| format!("{entry:?}: {why}"))
+        };
+        let roles: Vec<RoleName> = entries.into_iter().map(read).collect::<Result<_, _>>()?;
+        if roles.len() > ENTRIES_MAX {
+            return Err(format!(
+                "there are more than {ENTRIES_MAX} roles: use patterns such as \"log:*\""
+            ));
+        }
+        let is_all = roles.contains(&RoleName::everyone());
+        Ok(May((!is_all).then(|| roles.into())))
+    }
+
+    /// A restriction to no role at all.
+    #[must_use]
+    pub fn nothing() -> Self {
+        May(Some(Arc::new([])))
+    }
+
+    /// The roles and patterns; `None` if there is no restriction.
+    #[must_use]
+    pub fn entries(&self) -> Option<&[RoleName]> {
+        self.0.as_deref()
+    }
+
+    /// Whether there is no restriction.
+    #[must_use]
+    pub fn is_all(&self) -> bool {
+        self.0.is_none()
+    }
+
+    /// Whether the process may send to a role. Every process may query the electors, which check what it asks for.
+    #[must_use]
+    pub fn send_to(&self, role: &RoleName) -> bool {
+        self.covers(role) || role.as_str().starts_with(ELECTOR_PREFIX)
+    }
+
+    /// Whether the process may hold a role. Every process receives broadcasts.
+    #[must_use]
+    pub fn hold(&self, role: &RoleName) -> bool {
+        self.covers(role) || role.base() == RoleName::everyone()
+    }
+
+    /// Whether `other` allows all that this allows.
+    #[must_use]
+    pub fn is_within(&self, other: &May) -> bool {
+        let each = |roles: &[RoleName]| roles.iter().all(|role| other.covers(role));
+        other.is_all() || self.entries().is_some_and(each)
+    }
+
+    /// A scoped role counts as its base, and the library's roles for a queue or an on-demand start count as the name that they end with.
+    fn covers(&self, role: &RoleName) -> bool {
+        let Some(entries) = self.entries() else {
+            return true;
+        };
+        let base = role.base();
+        let mut inner = SERVING_PREFIXES.iter();
+        let inner = inner.find_map(|prefix| base.as_str().strip_prefix(prefix));
+        let name = inner.unwrap_or(base.as_str());
+        entries.iter().any(|entry| match entry.prefix() {
+            Some(prefix) => name.starts_with(prefix),
+            None => name == entry.as_str(),
+        })
+    }
+}
+
+impl fmt::Display for May {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.entries() {
+            None => f.write_str("*"),
+            Some([]) => f.write_str("no role"),
+            Some(roles) => {
+                let names: Vec<&str> = roles.iter().map(RoleName::as_str).collect();
+                f.write_str(&names.join(", "))
+            }
+        }
+    }
+}
+
+impl Membership {
+    /// Records what the certificate of a direct peer allows, before its link is used. [`May::ALL`] removes the entry.
+    pub fn certify(&mut self, node: NodeId, may: May) {
+        match may.is_all() {
+            true => self.certified.remove(&node),
+            false => self.certified.insert(node, may),
+        };
+    }
+
+    /// What another node may do: by its certificate if there is a link, and otherwise by its record.
+    #[must_use]
+    pub fn may(&self, node: NodeId) -> &May {
+        let published = || self.member(node).map(|member| member.record.may());
+        let known = self.certified.get(&node).or_else(published);
+        known.unwrap_or(&UNRESTRICTED)
+    }
+
+    /// Whether a record from this peer is accepted.
+    pub(crate) fn believes(&self, from: NodeId, record: &Record) -> bool {
+        if self.may(from).is_all() {
+            return true;
+        }
+        // A restricted peer cannot introduce a node that may do more than itself.
+        let id = record.identity.id;
+        let bound = self.may(if self.member(id).is_some() { id } else { from });
+        let may = record.may();
+        may.is_within(bound) && record.roles.keys().all(|role| may.hold(role))
+    }
+}
+
+pub(crate) static UNRESTRICTED: May = May::ALL;
+/// The list is in a certificate and in a record.
+const ENTRIES_MAX: usize = 64;
+const ELECTOR_PREFIX: &str = "rolecast:elector:";
+const SERVING_PREFIXES: [&str; 3] = [
+    "rolecast:worker:",
+    "rolecast:dispatcher:",
+    "rolecast:start:",
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_restriction_covers_its_roles_their_scopes_and_their_queues() {
+        let may = May::parse(["resize", "log:*"]).unwrap();
+        for (role, hold, send) in [
+            ("resize", true, true),
+            ("resize [site=ams]", true, true),
+            ("resizer", false, false),
+            ("log:errors", true, true),
+            ("log:e*", true, true),
+            ("lo*", false, false),
+            ("rolecast:worker:resize", true, true),
+            ("rolecast:dispatcher:db", false, false),
+            ("rolecast:start:db", false, false),
+            ("rolecast:elector:1", false, true),
+            ("rolecast:host", false, false),
+            ("*", true, false),
+            ("*service", false, false),
+        ] {
+            let name = RoleName::parse_any(role).unwrap();
+            assert_eq!(
+                (may.hold(&name), may.send_to(&name)),
+                (hold, send),
+                "{role}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_restriction_is_within_wider_ones_only() {
+        let may = |entries: &[&str]| May::parse(entries).unwrap();
+        assert!(may(&["log:a*", "db"]).is_within(&may(&["db", "log:*"])));
+        assert!(!may(&["log:*"]).is_within(&may(&["log:a*"])));
+        assert!(!May::ALL.is_within(&may(&["db"])));
+        assert_eq!(may(&["db", "*"]), May::ALL);
+        assert!(May::parse(["two words"]).unwrap_err().contains("two words"));
+    }
+}

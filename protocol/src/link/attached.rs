@@ -1,0 +1,303 @@
+//! Attached processes: each keeps one link, to its daemon, and the route between two of them is known from their records.
+//!
+//! Two members are *indirect* if one of them is attached and the other is not its daemon.
+//! They begin as if their link were idle-closed, and return to that state when they are idle.
+//! Where an idle-closed link would be dialled, they open the known route: process, daemon, daemon, process.
+//! SWIM's datagrams take that route one by one, and need no state.
+//!
+//! Indirect members dial each other if the known route fails or is in doubt, if the program asks for it, or if the route carries much.
+//! From there on they are like any two members, until the known route works and they are idle.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::{
+    Epoch, Identity, Input as MembershipInput, Liveness, NodeId, Record, RoleName, Time,
+};
+
+use crate::canary::planted;
+use crate::link::route::Envelope;
+use crate::link::{LinkLayer, Links, Peer};
+use crate::wire::Control;
+use crate::wire::relay::{RelayHead, Relayed};
+
+/// Whether this node keeps a link to a peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Pairing {
+    /// It does: neither is attached, or one is the daemon of the other.
+    #[default]
+    Linked,
+    /// The two talk over the daemons, and dial each other when they need to.
+    Indirect,
+    /// The two talk over other nodes only, because one of them takes no links but its daemon's.
+    Undialable,
+}
+
+impl Pairing {
+    fn of(one: &Record, other: &Record) -> Self {
+        let ends = [(one, other), (other, one)];
+        let attached = ends.map(|(end, _)| end.attached.as_deref());
+        let is_its_daemon =
+            |(end, peer): &(&Record, &Record)| end.daemon() == Some(peer.identity.id);
+        if attached == [None, None] || ends.iter().any(is_its_daemon) {
+            return Pairing::Linked;
+        }
+        match attached.into_iter().flatten().all(|end| end.is_dialable) {
+            true => Pairing::Indirect,
+            false => Pairing::Undialable,
+        }
+    }
+}
+
+/// What a node keeps for its indirect peers.
+#[derive(Debug, Default)]
+pub(crate) struct Indirect {
+    /// Whether there may be such a peer.
+    any: bool,
+    /// The idle-closed peers for which something is to be sent.
+    pub(super) needed: Vec<NodeId>,
+    /// The roles whose holders the program wants links to, each with the number of its channels.
+    direct_roles: BTreeMap<RoleName, usize>,
+    /// The first frames of routes whose sources are not members yet: a process may send before its record has spread.
+    early: BTreeMap<NodeId, (Time, Vec<(RelayHead, Bytes)>)>,
+    /// When the traffic on routes was last sampled.
+    sampled_at: Time,
+}
+
+impl Peer {
+    /// Whether this node keeps no link to the peer.
+    pub(crate) fn is_indirect(&self) -> bool {
+        self.pairing != Pairing::Linked
+    }
+
+    /// Whether the peer is indirect and has answered over a route, which is then as good as a link.
+    pub(crate) fn is_on_daemon_route(&self) -> bool {
+        self.is_indirect() && self.is_routed() && self.is_linked()
+    }
+}
+
+impl Links {
+    /// Whether a tick has to look after indirect peers.
+    pub(crate) fn has_indirect_peers(&self) -> bool {
+        self.indirect.any
+    }
+
+    /// Whether `reopen_indirect` has work to do.
+    pub(crate) fn needs_indirect_peers(&self) -> bool {
+        !self.indirect.needed.is_empty()
+    }
+
+    pub(super) fn is_indirect(&self, node: NodeId) -> bool {
+        self.indirect.any && self.get(node).is_some_and(Peer::is_indirect)
+    }
+
+    /// Counts one more or one less channel that wants links to the holders of a role.
+    pub(crate) fn count_direct_channel(&mut self, role: RoleName, is_added: bool) {
+        let roles = &mut self.indirect.direct_roles;
+        let channels = roles.remove(&role).unwrap_or(0);
+        match channels.saturating_add_signed(if is_added { 1 } else { -1 }) {
+            0 => {}
+            channels => _ = roles.insert(role, channels),
+        }
+    }
+
+    /// Keeps a short frame from a node that is not a member, for a moment.
+    pub(super) fn keep_early_frame(&mut self, now: Time, head: &RelayHead, body: &Bytes) {
+        let early = &mut self.indirect.early;
+        if early.len() >= EARLY_SOURCES_MAX {
+            early.retain(|_, (since, _)| now.since(*since) < EARLY_FOR);
+        }
+        if body.len() > EARLY_BYTES_MAX || early.len() >= EARLY_SOURCES_MAX {
+            return;
+        }
+        let (since, frames) = early.entry(head.source()).or_default();
+        if frames.is_empty() || now.since(*since) >= EARLY_FOR {
+            (*since, *frames) = (now, Vec::new());
+        }
+        if frames.len() < EARLY_FRAMES_MAX {
+            // A copy does not keep the transport's buffer alive.
+            frames.push((head.clone(), Bytes::copy_from_slice(body)));
+        }
+    }
+
+    /// The frames that an indirect peer sent just before it became a member.
+    pub(crate) fn take_early_frames(&mut self, now: Time, node: NodeId) -> Vec<(RelayHead, Bytes)> {
+        match self.indirect.early.remove(&node) {
+            Some((since, frames)) if now.since(since) < EARLY_FOR && self.is_indirect(node) => {
+                frames
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+impl LinkLayer<'_> {
+    /// Makes a member reachable: dials it no later than `at`, or treats its link as idle-closed if it is indirect.
+    pub(crate) fn keep_in_touch(&mut self, now: Time, identity: Identity, at: Time) {
+        let Identity { id, epoch, addr } = identity;
+        let own = self.membership.record();
+        let member = self.membership.member(id);
+        let pairing = member.map_or(Pairing::Linked, |member| Pairing::of(own, &member.record));
+        let peer = self.links.get_or_create(id);
+        let before = std::mem::replace(&mut peer.pairing, pairing);
+        if pairing == Pairing::Linked {
+            if before != Pairing::Linked {
+                self.end_idle(now, id);
+            }
+            return self.links.want(id, addr, at);
+        }
+        let is_former = |hello: Option<Epoch>| hello.is_some_and(|hello| hello < epoch);
+        let is_stale = peer.is_routed() && is_former(peer.link.as_ref().and_then(|l| l.hello));
+        self.links.indirect.any = true;
+        if is_stale {
+            self.lose_route(now, id, false);
+        }
+        if self.links.begin_idle_closed(now, identity) {
+            self.on_idle_closed(now, id);
+        }
+    }
+
+    /// The route to an indirect member over the daemons of both ends, unless some part of it is in doubt.
+    pub(super) fn known_route(&self, now: Time, node: NodeId) -> Option<Vec<NodeId>> {
+        let (own, member) = (self.membership.record(), self.membership.member(node)?);
+        let between = [own.daemon(), member.record.daemon()].into_iter().flatten();
+        let mut hops: Vec<NodeId> = [self.me.id].into_iter().chain(between).collect();
+        hops.dedup();
+        hops.push(node);
+        // A daemon that is attached itself could make a circle.
+        let relays = &hops[1..hops.len() - 1];
+        if relays.is_empty() || relays.contains(&self.me.id) || relays.contains(&node) {
+            return None;
+        }
+        self.links.direct(relays[0])?;
+        // An end without another path has nothing to gain from doubt.
+        if self.links.get(node)?.pairing == Pairing::Undialable {
+            return Some(hops);
+        }
+        // All of SWIM's traffic comes over the own daemon, so its silence shows a failure before any suspicion does.
+        let is_silent = |daemon| {
+            let heard_at = self.links.get(daemon).map_or(Time::ZERO, Peer::heard_at);
+            now.since(heard_at) > self.membership.silence()
+        };
+        let works = |link: &[NodeId]| self.is_sound(link[0], link[1]);
+        let is_sound = !own.daemon().is_some_and(is_silent) && hops.windows(2).all(works);
+        is_sound.then_some(hops)
+    }
+
+    /// Whether `to` answers probes, and nothing is known against the link from `from` to it.
+    fn is_sound(&self, from: NodeId, to: NodeId) -> bool {
+        let Some(next) = self.membership.member(to) else {
+            return false;
+        };
+        let relay = self.membership.member(from).map(|member| &member.record);
+        let relays = |relay: &Record| relay.may().is_all() && !relay.unreachable.contains(&to);
+        next.liveness == Liveness::Alive
+            && !next.record.unreachable.contains(&from)
+            && relay.is_none_or(relays)
+            && !self.links.avoided.has(from, to)
+    }
+
+    /// Whether the program has a channel that wants a link to this member.
+    fn wants_link(&self, node: NodeId) -> bool {
+        let dialable = |peer: &Peer| peer.pairing == Pairing::Indirect;
+        let member = self.membership.member(node);
+        let member = member.filter(|_| self.links.get(node).is_some_and(dialable));
+        let holds = |record: &Record, role: &RoleName| match role.is_pattern() {
+            true => role.place().holds(record) && record.roles.keys().any(|r| role.matches(r)),
+            false => record.registration(role).is_some(),
+        };
+        let mut roles = self.links.indirect.direct_roles.keys();
+        member.is_some_and(|member| roles.any(|role| holds(&member.record, role)))
+    }
+
+    /// Opens the known route to each indirect peer that is needed, or dials the peer.
+    pub(crate) fn reopen_indirect(&mut self, now: Time) {
+        for node in std::mem::take(&mut self.links.indirect.needed) {
+            if !self.links.get(node).is_some_and(Peer::is_idle_closed) {
+                continue;
+            }
+            match self.known_route(now, node) {
+                Some(hops) if !self.wants_link(node) => self.start_route(now, node, Some(hops)),
+                _ => self.links.dial_soon(node),
+            }
+        }
+    }
+
+    /// Sends one of SWIM's packets to an indirect peer over the known route; returns whether there is one.
+    pub(super) fn send_over_daemons(&mut self, now: Time, node: NodeId, bytes: &Bytes) -> bool {
+        let Some(hops) = self.known_route(now, node) else {
+            self.links.reopen_by_dialling(node);
+            return false;
+        };
+        let next = hops[1];
+        let parts = (Bytes::new(), bytes.clone());
+        let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, parts);
+        // SWIM copes with a lost packet.
+        let _ = self.links.forward(next, envelope, self.out);
+        true
+    }
+
+    /// Dials the indirect peers whose routes should give way to links, and asks the idle ones to close.
+    pub(crate) fn tend_indirect(&mut self, now: Time, has_pending_acks: impl Fn(NodeId) -> bool) {
+        if !self.links.indirect.any {
+            return;
+        }
+        let since = std::mem::replace(&mut self.links.indirect.sampled_at, now);
+        let bytes_max = now.since(since).as_millis() * ROUTE_BYTES_PER_MS_MAX;
+        let indirect = || self.links.iter().filter(|(_, peer)| peer.is_indirect());
+        let open = indirect().filter(|(_, peer)| peer.link.is_some() && !peer.is_idle_closed());
+        let open: BTreeSet<NodeId> = open.map(|(node, _)| node).collect();
+        let any = indirect().next().is_some();
+        self.links.indirect.any = any;
+        for node in open {
+            let is_sound = self.known_route(now, node).is_some();
+            let route = self.links.get_mut(node).and_then(Peer::route_mut);
+            if let Some(bytes) = route.map(|route| std::mem::take(&mut route.unsampled_bytes))
+                && (!is_sound || bytes as u128 > bytes_max || self.wants_link(node))
+            {
+                self.links.dial_soon(node);
+            }
+            if self.links.is_long_idle(now, node, self.limits.link_idle)
+                && is_sound
+                && !has_pending_acks(node)
+                && !planted!(IndirectLinkKept)
+            {
+                self.ask_to_close(now, node);
+            }
+        }
+    }
+
+    /// Handles `Idle` over a route. It is a request, or the answer to this node's own.
+    ///
+    /// A route has no close that the other end would notice, so the node that closes sends `Idle` back first.
+    pub(super) fn on_route_close_request(&mut self, now: Time, node: NodeId, is_agreed: bool) {
+        let peer = self.links.get(node).filter(|peer| peer.trial.is_none());
+        let peer = peer.filter(|peer| peer.is_on_daemon_route());
+        let closes = peer.filter(|peer| is_agreed || peer.awaits_idle_close(now));
+        let Some(to) = closes.and_then(|_| self.links.incarnation_of_link(node)) else {
+            return;
+        };
+        let from = self.me.epoch;
+        self.send_control(node, &Control::Idle { from, to });
+        self.links.mark_route_idle_closed(now, node);
+        self.on_idle_closed(now, node);
+    }
+
+    /// What the membership is told of a peer whose link is idle-closed.
+    pub(super) fn idle_input(&self, node: NodeId) -> MembershipInput {
+        match self.links.is_indirect(node) {
+            true => MembershipInput::PeerIndirect(node),
+            false => MembershipInput::LinkIdleClosed(node),
+        }
+    }
+}
+
+/// A route that carries more than this, a megabyte a second, gives way to a link.
+const ROUTE_BYTES_PER_MS_MAX: u128 = 1_000;
+/// How long early frames are kept. The source gives its route up soon after.
+const EARLY_FOR: Duration = Duration::from_secs(3);
+/// A source sends only a hello and keep-alives until it is answered.
+const EARLY_FRAMES_MAX: usize = 6;
+const EARLY_BYTES_MAX: usize = 256;
+const EARLY_SOURCES_MAX: usize = 256;
