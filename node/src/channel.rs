@@ -21,6 +21,7 @@ use crate::mesh::holders::WaitForHolders;
 use crate::multicast::slow::SlowReceivers;
 use crate::multicast::{Multicast, Outbox};
 use crate::node::Node;
+use crate::node::behind::Direct;
 
 /// A sender's handle on a role: a message goes to the nodes that hold the role when it is sent.
 ///
@@ -56,6 +57,7 @@ pub struct Channel {
     pub(crate) slow: SlowReceivers,
     /// The place whose holders calls prefer.
     pub(crate) near: Option<Place>,
+    direct: Option<Arc<Direct>>,
 }
 
 impl Channel {
@@ -67,6 +69,7 @@ impl Channel {
             pick: Pick::default(),
             slow: SlowReceivers::default(),
             near: None,
+            direct: None,
         }
     }
 
@@ -233,6 +236,30 @@ impl Channel {
     #[must_use]
     pub fn pick(self, pick: Pick) -> Self {
         Channel { pick, ..self }
+    }
+
+    /// The same channel with links between this process and the holders, where messages would go over the daemons of [attached](Node::attach) processes.
+    ///
+    /// A link is dialled when there is something to send, and closes when it is idle.
+    /// It applies while this channel or a clone exists, and all traffic between the two processes uses it.
+    /// If a holder cannot be dialled, messages go over the daemons after a second.
+    /// Nodes that are not attached have such links anyway.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// # let _inbox = node.register("films").await?;
+    /// let films = node.channel("films").direct();
+    /// films.multicast("the first scene").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn direct(self) -> Self {
+        let direct = self.role().map(|role| Direct::new(&self.shared, role));
+        Channel { direct, ..self }
     }
 
     /// Sends to every holder.
@@ -661,7 +688,11 @@ impl Channel {
             let role = outbox.role.name.narrowed(place)?;
             Ok(shared.outbox(role, outbox.mode, outbox.policy))
         });
-        Channel { outbox, ..self }
+        let scoped = Channel { outbox, ..self };
+        match scoped.direct {
+            Some(_) => scoped.direct(),
+            None => scoped,
+        }
     }
 }
 

@@ -18,6 +18,7 @@
 //! | `links.rs` | the boundary to the transport |
 //! | `mesh.rs` | membership events |
 //! | `observers.rs` | metrics, and the simulator's witness |
+//! | `work.rs` | how much work the program has, for its daemon |
 //! | `shutdown.rs` | the phases of a shutdown |
 
 mod calls;
@@ -30,6 +31,7 @@ mod mesh;
 mod observers;
 pub(crate) mod shared;
 mod shutdown;
+mod work;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -54,6 +56,7 @@ use crate::driver::mesh::Endings;
 use crate::driver::observers::Counters;
 use crate::driver::shared::{Shared, Work};
 use crate::driver::shutdown::Phase;
+use crate::driver::work::WorkCount;
 use crate::error::ClosedReason;
 use crate::mesh::members::WatchQueue;
 use crate::mesh::role::Role;
@@ -88,6 +91,7 @@ pub(crate) struct Driver {
     dials: Dials,
     watchers: Vec<Arc<WatchQueue>>,
     counters: Counters,
+    work: WorkCount,
     phase: Phase,
     /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
     departed: Option<(NodeId, HolderOutcome)>,
@@ -151,6 +155,7 @@ impl Driver {
             dials: Dials::default(),
             watchers: Vec::new(),
             counters,
+            work: WorkCount::default(),
             phase: Phase::Running,
             departed: None,
             patterns_changed: Vec::new(),

@@ -165,6 +165,9 @@ pub enum RegisterError {
     /// No node of the mesh is an elector, so the role cannot be granted.
     #[error("{NO_ELECTORS}")]
     NoElectors,
+    /// The process is restricted to other roles.
+    #[error(transparent)]
+    Forbidden(#[from] Forbidden),
     /// The node would hold too many roles.
     #[error(transparent)]
     Record(#[from] RecordError),
@@ -349,6 +352,32 @@ pub enum ReplyError {
     /// The node is closed.
     #[error(transparent)]
     Closed(#[from] ClosedReason),
+}
+
+/// The daemon has restricted this process to other roles, with `may` in its configuration.
+///
+/// ```
+/// use rolecast::{NotSent, SendError};
+///
+/// /// The role that the configuration has to allow.
+/// fn lacking(error: &SendError) -> Option<&str> {
+///     match error {
+///         SendError::NotSent(NotSent::Forbidden(forbidden)) => Some(&forbidden.role),
+///         _ => None,
+///     }
+/// }
+/// assert_eq!(lacking(&NotSent::Full.into()), None);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "this process may use only {may}, and not {role}: add it to `may` in the daemon's configuration"
+)]
+#[non_exhaustive]
+pub struct Forbidden {
+    /// The role that it wanted to hold or send to.
+    pub role: String,
+    /// The roles that it may use.
+    pub may: String,
 }
 
 fn refusal_text(refusal: Refusal) -> &'static str {

@@ -41,7 +41,8 @@ use rolecast_queue::{Answer, Query, WAIT_FOR};
 
 use crate::channel::Channel;
 use crate::driver::shared::Shared;
-use crate::runtime::clock::pause;
+use crate::mesh::on_demand::request_start;
+use crate::runtime::clock::{deadline_in, pause};
 use crate::runtime::{decode, encode};
 
 pub(crate) use backlog::Backlogs;
@@ -53,7 +54,7 @@ pub use submit::{Queue, Submit, Ticket, TicketState};
 pub use worker::{Job, StartWorker, Worker};
 
 /// The prefix of a worker's role; the name of the queue follows.
-const WORKER_PREFIX: &str = "rolecast:worker:";
+pub(crate) const WORKER_PREFIX: &str = "rolecast:worker:";
 /// The same for dispatchers.
 const DISPATCHER_PREFIX: &str = "rolecast:dispatcher:";
 
@@ -66,6 +67,18 @@ fn workers(shared: &Arc<Shared>, queue: &RoleName) -> Channel {
 fn dispatcher(shared: &Arc<Shared>, queue: &RoleName) -> Channel {
     let channel = Channel::new(Arc::clone(shared), role(DISPATCHER_PREFIX, queue));
     channel.pick(Pick::Sticky("dispatcher".into()))
+}
+
+/// Queries a dispatcher as a client, after asking a daemon for a worker if the queue has none.
+async fn ask_as_client(dispatcher: &Channel, queue: &RoleName, query: &Query) -> Option<Answer> {
+    let shared = &dispatcher.shared;
+    if shared.startable.has(queue) {
+        let workers = workers(shared, queue).holders().await;
+        if workers.is_ok_and(|workers| workers.is_empty()) {
+            request_start(shared, queue, deadline_in(WAIT_FOR)).await;
+        }
+    }
+    ask(dispatcher, query, WAIT_FOR).await
 }
 
 /// Queries a dispatcher. Returns `None` if there is none or it does not answer in time; the caller may then retry at once.

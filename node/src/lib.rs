@@ -92,8 +92,8 @@ pub use electors::total_order::{
 };
 pub use electors::unique::{Lost, LostReason, Owner, Ownership, RegisterUnique, UniqueRole};
 pub use error::{
-    ClosedReason, CutShort, NoAnswer, NotSent, NotStable, RegisterError, ReplyError, SendError,
-    StartError, Unknown, WaitError,
+    ClosedReason, CutShort, Forbidden, NoAnswer, NotSent, NotStable, RegisterError, ReplyError,
+    SendError, StartError, Unknown, WaitError,
 };
 pub use inbox::message::{Message, MessageId};
 pub use inbox::register::Register;

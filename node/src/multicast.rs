@@ -44,6 +44,7 @@ use crate::driver::shared::Shared;
 use crate::error::{ClosedReason, NotSent, SendError};
 use crate::large::stream::MulticastStream;
 use crate::large::upload::{Announcement, Upload};
+use crate::mesh::on_demand::start_holder;
 use crate::mesh::role::Role;
 use crate::multicast::receipt::Receipt;
 use crate::multicast::settlement::Settlement;
@@ -237,7 +238,7 @@ impl<'a> Multicasting<'a> {
         }
         let room = match &mut self.room {
             Some(room) => ready!(room.as_mut().poll(cx))?,
-            None => match reserve_at_once(outbox, self.multicast.room_bytes())? {
+            None => match reserve_at_once(outbox, self.multicast.room_bytes()) {
                 Some(room) => room,
                 None => ready!(self.poll_wait(cx, outbox))?,
             },
@@ -295,17 +296,13 @@ impl<'a> Multicasting<'a> {
     }
 }
 
-/// Reserves room without waiting, if the outbox is open and has some; an error if the role has too few holders.
+/// Reserves room without waiting, if the outbox is open and has some, and the role has enough holders.
 #[inline]
-fn reserve_at_once<'a>(
-    outbox: &'a Outbox,
-    bytes: usize,
-) -> Result<Option<SemaphorePermit<'a>>, NotSent> {
-    if !outbox.is_open() {
-        return Ok(None);
+fn reserve_at_once(outbox: &Outbox, bytes: usize) -> Option<SemaphorePermit<'_>> {
+    if !outbox.is_open() || check_holders(outbox).is_err() {
+        return None;
     }
-    check_holders(outbox)?;
-    Ok(outbox.try_reserve(bytes))
+    outbox.try_reserve(bytes)
 }
 
 /// Opens the outbox if need be, and waits for room in it.
@@ -318,6 +315,9 @@ pub(crate) async fn reserve<'a>(
     let reserve = async {
         if !outbox.is_open() {
             open(shared, outbox).await?;
+        }
+        if outbox.role.holders() == Some(0) && shared.startable.has(&outbox.role.name) {
+            Box::pin(start_holder(shared, &outbox.role, deadline)).await;
         }
         check_holders(outbox)?;
         outbox.reserve(bytes).await

@@ -7,6 +7,7 @@
 //! | `builder.rs` | the settings of a node |
 //! | `start.rs` | from a builder to a running node, optionally on its own thread |
 //! | `attach.rs` | joining through the daemon of this machine |
+//! | `behind.rs` | a node with one link, and when it has others |
 //! | `state_dir.rs` | the key and the epoch on disk |
 //! | `own_address.rs` | the addresses to listen at and to advertise |
 //! | `seeds.rs`, `resolve.rs` | the seeds, and resolving their names |
@@ -15,6 +16,7 @@
 
 #[cfg(unix)]
 mod attach;
+pub(crate) mod behind;
 pub(crate) mod builder;
 pub(crate) mod describe;
 pub(crate) mod joining;

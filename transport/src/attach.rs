@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
+use rolecast_membership::{May, NodeId};
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 
 /// What a process says.
@@ -19,6 +20,15 @@ pub enum ToDaemon {
     Attach {
         /// The public key.
         key: [u8; 32],
+    },
+    /// It has credentials of its own, with this id, and wants the rest of an admission.
+    Announce(NodeId),
+    /// How much its program has been given to do; sent when that changes, at most once in [`WORK_PERIOD`].
+    Work {
+        /// A count of deliveries that only rises.
+        delivered: u64,
+        /// The requests and jobs that are unanswered.
+        open: usize,
     },
     /// It has claimed these unique roles, whether or not it owns them.
     Claims(Vec<String>),
@@ -42,8 +52,14 @@ pub enum ToProcess {
 /// What a process needs to join the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Admission {
-    /// The certificate of the mesh's authority, in DER.
-    pub ca: Vec<u8>,
+    /// The daemon.
+    pub daemon: Option<NodeId>,
+    /// Whether only the daemon accepts the certificate, so that the process can have no other link.
+    pub is_vouched: bool,
+    /// The restriction in the certificate.
+    pub may: May,
+    /// The certificates of the authorities that the process trusts, in DER.
+    pub cas: Vec<Vec<u8>>,
     /// The certificate for the process's key, in DER.
     pub certificate: Vec<u8>,
     /// The daemon's address, then its seeds.
@@ -61,6 +77,9 @@ pub struct Admission {
     /// The failure detection of the mesh: `lan`, `wan`, `local` or `fast`.
     pub profile: String,
 }
+
+/// How often a process looks at how much work it has.
+pub const WORK_PERIOD: Duration = Duration::from_secs(1);
 
 /// The environment variable that names the daemon's socket.
 pub const SOCKET_VARIABLE: &str = "ROLECAST_ATTACH";
@@ -117,6 +136,14 @@ impl ToDaemon {
     pub fn encode(&self) -> String {
         match self {
             ToDaemon::Attach { key } => encode("attach", [("key", HEXLOWER.encode(key))]),
+            ToDaemon::Announce(node) => encode("announce", [("node", node.to_hex())]),
+            ToDaemon::Work { delivered, open } => encode(
+                "work",
+                [
+                    ("delivered", delivered.to_string()),
+                    ("open", open.to_string()),
+                ],
+            ),
             ToDaemon::Claims(roles) => encode("claims", roles.iter().map(|r| ("role", r.clone()))),
             ToDaemon::Control(json) => encode("control", [("json", json.clone())]),
         }
@@ -129,6 +156,11 @@ impl ToDaemon {
         match fields.verb() {
             "attach" => Some(ToDaemon::Attach {
                 key: fields.bytes("key")?.try_into().ok()?,
+            }),
+            "announce" => fields.parsed("node").map(ToDaemon::Announce),
+            "work" => Some(ToDaemon::Work {
+                delivered: fields.parsed("delivered")?,
+                open: fields.parsed("open")?,
             }),
             "claims" => Some(ToDaemon::Claims(fields.all("role").collect())),
             "control" => fields.one("json").map(ToDaemon::Control),
@@ -144,7 +176,7 @@ impl ToProcess {
         match self {
             ToProcess::Admitted(admission) => {
                 let fields = [
-                    ("ca", HEXLOWER.encode(&admission.ca)),
+                    ("vouched", admission.is_vouched.to_string()),
                     ("certificate", HEXLOWER.encode(&admission.certificate)),
                     ("listen", admission.listen.clone()),
                     ("site", admission.site.clone()),
@@ -154,7 +186,14 @@ impl ToProcess {
                     ("profile", admission.profile.clone()),
                 ];
                 let seeds = admission.seeds.iter().map(|seed| ("seed", seed.clone()));
-                encode("admitted", fields.into_iter().chain(seeds))
+                let cas = admission.cas.iter().map(|ca| ("ca", HEXLOWER.encode(ca)));
+                let daemon = admission.daemon.map(|daemon| ("daemon", daemon.to_hex()));
+                let may = admission.may.entries().map(|roles| {
+                    let roles: Vec<&str> = roles.iter().map(AsRef::as_ref).collect();
+                    ("may", roles.join(" "))
+                });
+                let optional = daemon.into_iter().chain(may);
+                encode("admitted", cas.chain(fields).chain(seeds).chain(optional))
             }
             ToProcess::Refused(why) => encode("refused", [("why", why.clone())]),
             ToProcess::Leave(within) => encode("leave", [("ms", within.as_millis().to_string())]),
@@ -168,7 +207,16 @@ impl ToProcess {
         let fields = Fields(line);
         match fields.verb() {
             "admitted" => Some(ToProcess::Admitted(Box::new(Admission {
-                ca: fields.bytes("ca")?,
+                daemon: fields.parsed("daemon"),
+                is_vouched: fields.parsed("vouched").unwrap_or(false),
+                may: match fields.one("may") {
+                    Some(roles) => May::parse(roles.split_whitespace()).ok()?,
+                    None => May::ALL,
+                },
+                cas: fields
+                    .all("ca")
+                    .map(|ca| HEXLOWER.decode(ca.as_bytes()).ok())
+                    .collect::<Option<_>>()?,
                 certificate: fields.bytes("certificate")?,
                 seeds: fields.all("seed").collect(),
                 listen: fields.one("listen")?,
@@ -220,6 +268,10 @@ impl Fields<'_> {
 
     fn one(&self, key: &str) -> Option<String> {
         self.all(key).next()
+    }
+
+    fn parsed<T: std::str::FromStr>(&self, key: &str) -> Option<T> {
+        self.one(key)?.parse().ok()
     }
 
     fn bytes(&self, key: &str) -> Option<Vec<u8>> {

@@ -79,6 +79,12 @@ impl NodeKey {
             .expect("an Ed25519 key has 32 bytes")
     }
 
+    /// The Ed25519 signature of a message.
+    #[must_use]
+    pub fn sign(&self, message: &[u8]) -> Vec<u8> {
+        rcgen::SigningKey::sign(&self.pair(), message).expect("Ed25519 signs any message")
+    }
+
     /// The private key, in the form that TLS and certificate making take.
     pub(crate) fn der(&self) -> PrivatePkcs8KeyDer<'static> {
         PrivatePkcs8KeyDer::from(self.pkcs8.clone())

@@ -10,6 +10,7 @@
 //! Time comes from tokio's clock, entropy from one module, and nothing depends on hash order, so that the simulator can run whole nodes, QUIC and TLS included, on sockets in memory.
 
 pub mod attach;
+mod authority;
 mod config;
 mod counters;
 mod dials;
@@ -45,6 +46,7 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
+pub use authority::Authority;
 pub use config::{BindError, Limits, Socket, TransportConfig};
 pub use counters::Counters;
 pub use endpoint::Transport;
@@ -55,4 +57,4 @@ pub use link::{CloseCode, Link, LinkStats};
 pub use qlog::Qlog;
 pub use secret::{MeshSecret, ParseSecretError};
 pub use shared::Tasks;
-pub use trust::{Authority, Trust, TrustError};
+pub use trust::{Trust, TrustError};

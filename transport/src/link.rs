@@ -10,8 +10,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{Connection, SendDatagramError, SendStream, VarInt};
-use rolecast_membership::NodeId;
+use rolecast_membership::{May, NodeId};
+use rustls::pki_types::CertificateDer;
 
+use crate::authority::may_of;
 use crate::counters::Tally;
 use crate::event::{LinkEnd, StreamKind};
 use crate::peers::Alive;
@@ -142,6 +144,15 @@ impl Link {
     #[must_use]
     pub fn peer(&self) -> NodeId {
         self.0.peer
+    }
+
+    /// The roles to which the peer's certificate restricts it.
+    #[must_use]
+    pub fn may(&self) -> May {
+        let chain = self.0.connection.peer_identity();
+        let chain = chain.and_then(|chain| chain.downcast::<Vec<CertificateDer<'static>>>().ok());
+        let certificate = chain.as_ref().and_then(|chain| chain.first());
+        certificate.map_or_else(May::nothing, may_of)
     }
 
     /// The peer's address.

@@ -1,26 +1,16 @@
 //! This node's credentials, and the CAs that it trusts.
-//!
-//! A mesh that is based on a shared secret has a CA of its own.
-//! The CA's key is derived from the secret (HKDF-SHA256, RFC 5869, to an Ed25519 seed), and Ed25519 signatures are deterministic (RFC 8032, section 5.1.6), so every node that has the secret makes the very same CA certificate, byte for byte, and signs its own certificate with it.
-//! The CA's name holds a fingerprint of its public key, so that a certificate of another mesh is known by its issuer.
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::SystemTime;
 
-use data_encoding::HEXLOWER;
-use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
-    date_time_ymd,
-};
-use ring::{digest, hkdf};
+use ring::digest;
 use rolecast_membership::NodeId;
 use rustls::RootCertStore;
 use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 use crate::attach::Admission;
+use crate::authority::Authority;
 use crate::key::NodeKey;
 use crate::secret::MeshSecret;
 use crate::tls;
@@ -96,13 +86,16 @@ impl Trust {
     /// Names in certificates do not matter: a node is its key.
     pub fn from_pem(ca_pem: &str, cert_chain_pem: &str, key_pem: &str) -> Result<Self, TrustError> {
         let now = UnixTime::now();
-        let (roots, left_out) = authorities(ca_pem, now)?;
+        let (mut roots, left_out) = authorities(ca_pem, now)?;
         let chain = certificates(
             cert_chain_pem,
             "the certificate file",
             TrustError::NoCertificate,
         )?;
         let key = private_key::<PrivateKeyDer<'_>>(key_pem, "the private key")?;
+        roots
+            .add(Authority::of_key(&key).certificate())
+            .expect("a certificate made here can be read here");
         let trust = Trust::assemble(chain, key, roots)?;
         match (tls::check_own_chain(&trust, now), left_out) {
             (Err(TrustError::NotTrusted(why)), Some(left_out)) => {
@@ -118,11 +111,14 @@ impl Trust {
     /// The certificates are malformed, or not for this key.
     pub fn from_admission(admission: &Admission, key: &NodeKey) -> Result<Self, TrustError> {
         let mut roots = RootCertStore::empty();
-        let added = roots.add(admission.ca.clone().into());
-        added.map_err(|why| TrustError::Unusable {
-            what: "the daemon's CA certificate",
-            why: why.to_string(),
-        })?;
+        for ca in &admission.cas {
+            roots
+                .add(ca.clone().into())
+                .map_err(|why| TrustError::Unusable {
+                    what: "the daemon's CA certificate",
+                    why: why.to_string(),
+                })?;
+        }
         Trust::assemble(
             vec![admission.certificate.clone().into()],
             key.der().into(),
@@ -239,7 +235,7 @@ fn authorities(pem: &str, now: UnixTime) -> Result<(RootCertStore, Option<String
     }
 }
 
-fn certificates(
+pub(crate) fn certificates(
     pem: &str,
     what: &'static str,
     none: TrustError,
@@ -270,129 +266,6 @@ fn damaged(what: &'static str) -> TrustError {
         what,
         why: "its PEM is damaged, or was cut off".to_owned(),
     }
-}
-
-/// The CA of a mesh.
-pub struct Authority {
-    certificate: Certificate,
-    issuer: Issuer<'static, KeyPair>,
-}
-
-impl Authority {
-    /// The CA that follows from this secret.
-    #[must_use]
-    pub fn derive(secret: &MeshSecret) -> Self {
-        let pair = NodeKey::from_seed(&ca_seed(secret)).pair();
-        let fingerprint = digest::digest(&digest::SHA256, pair.public_key_raw());
-        let mut params = validity(CertificateParams::default());
-        params.distinguished_name.push(
-            DnType::CommonName,
-            format!(
-                "rolecast mesh {}",
-                HEXLOWER.encode(&fingerprint.as_ref()[..8])
-            ),
-        );
-        params.serial_number = Some(SerialNumber::from(1));
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
-        params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-        let certificate = params
-            .self_signed(&pair)
-            .expect("fixed parameters and an Ed25519 key always make a certificate");
-        Authority {
-            certificate,
-            issuer: Issuer::new(params, pair),
-        }
-    }
-
-    /// The CA's own certificate, the same on every node.
-    pub(crate) fn certificate(&self) -> CertificateDer<'static> {
-        self.certificate.der().clone()
-    }
-
-    /// A certificate for the node with this key.
-    pub(crate) fn issue(&self, key: &NodeKey) -> CertificateDer<'static> {
-        self.sign(&key.pair(), validity(CertificateParams::default()))
-    }
-
-    /// Signs a certificate that ends at `until` for the key of an attached process; also returns the process's node id.
-    #[must_use]
-    pub fn admit(&self, key: [u8; 32], until: SystemTime) -> (NodeId, Admission) {
-        let mut params = validity(CertificateParams::default());
-        params.not_after = until.into();
-        let certificate = self.sign(&PublicKey(key), params);
-        let id = node_id_of(&certificate).expect("a certificate made here can be read here");
-        let (ca, certificate) = (self.certificate().to_vec(), certificate.to_vec());
-        (
-            id,
-            Admission {
-                ca,
-                certificate,
-                ..Admission::default()
-            },
-        )
-    }
-
-    fn sign(
-        &self,
-        key: &impl PublicKeyData,
-        mut params: CertificateParams,
-    ) -> CertificateDer<'static> {
-        params
-            .distinguished_name
-            .push(DnType::CommonName, "rolecast node");
-        params.subject_alt_names = vec![SanType::DnsName(
-            "rolecast".try_into().expect("the name is ASCII"),
-        )];
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ClientAuth,
-            ExtendedKeyUsagePurpose::ServerAuth,
-        ];
-        params
-            .signed_by(key, &self.issuer)
-            .expect("fixed parameters and an Ed25519 key always make a certificate")
-            .der()
-            .clone()
-    }
-}
-
-impl fmt::Debug for Authority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Authority(hidden)")
-    }
-}
-
-/// The Ed25519 key of another process.
-struct PublicKey([u8; 32]);
-
-impl PublicKeyData for PublicKey {
-    fn der_bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        &rcgen::PKCS_ED25519
-    }
-}
-
-/// The seed of the CA's key.
-fn ca_seed(secret: &MeshSecret) -> [u8; 32] {
-    let mut seed = [0; 32];
-    hkdf::Salt::new(hkdf::HKDF_SHA256, b"rolecast mesh secret, version 1")
-        .extract(secret.as_bytes())
-        .expand(&[b"certificate authority, ed25519"], hkdf::HKDF_SHA256)
-        .and_then(|okm| okm.fill(&mut seed))
-        .expect("32 bytes are within what HKDF gives");
-    seed
-}
-
-/// A mesh lasts as long as its secret, so certificates never expire (9999 is "no expiry", RFC 5280, section 4.1.2.5).
-/// They are valid from 1970, so that a machine without a real-time clock can join.
-fn validity(mut params: CertificateParams) -> CertificateParams {
-    params.not_before = date_time_ymd(1970, 1, 1);
-    params.not_after = date_time_ymd(9999, 12, 31);
-    params.distinguished_name = rcgen::DistinguishedName::new();
-    params
 }
 
 #[cfg(test)]

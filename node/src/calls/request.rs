@@ -20,6 +20,7 @@ use crate::driver::shared::Shared;
 use crate::electors::{seat_of, wait_for_owner};
 use crate::error::{NotSent, SendError, Unknown};
 use crate::inbox::message::MessageId;
+use crate::mesh::on_demand::await_start;
 use crate::mesh::role::Role;
 use crate::runtime::clock::{deadline_in, timeout_at};
 
@@ -552,11 +553,12 @@ impl<'a> OneCall<'a> {
         ended.map_err(|error| shared.explain(error))
     }
 
-    /// Makes the call, and repeats it if it is idempotent and its holder died, or if a unique role gets its next owner in time.
+    /// Makes the call, and repeats it if it is idempotent and its holder died, or if the role gets a holder in time.
     async fn run_with_retries(self, kind: CallKind) -> Result<(Origin, EngineAnswer), SendError> {
         let shared = &self.channel.shared;
         let outbox = self.channel.outbox.as_ref();
         let role = &outbox.map_err(|error| NotSent::from(error.clone()))?.role;
+        shared.restrictions.check_sending(&role.name)?;
         let target = self.target(role.name.clone())?;
         let payload = self.payload?;
         shared.check_payload(payload.len())?;
@@ -573,17 +575,31 @@ impl<'a> OneCall<'a> {
                 false => call.make().await,
                 true => call.repeat(role).await,
             };
-            // No holder took the call. If the role is unique, its next owner will.
-            let is_safe = ended.as_ref().is_err_and(is_for_want_of_holders);
-            let may_have_owner = !shared.electors().is_empty() && seat_of(&role.name).is_none();
-            if !is_safe
-                || !may_have_owner
-                || !wait_for_owner(shared, &role.name, call.deadline).await
+            if !ended.as_ref().is_err_and(is_for_want_of_holders)
+                || !await_holder(shared, role, self.node, call.deadline).await
             {
                 return ended;
             }
         }
     }
+}
+
+/// Waits after no holder took a call, if a daemon can start one or the role is unique. Returns whether to try again.
+///
+/// The future is boxed, because starting a holder is a call too, and so that calls stay small.
+fn await_holder<'a>(
+    shared: &'a Arc<Shared>,
+    role: &'a Arc<Role>,
+    node: Option<NodeId>,
+    deadline: Instant,
+) -> Pin<Box<dyn Future<Output = bool> + Send + 'a>> {
+    Box::pin(async move {
+        if node.is_none() && shared.startable.has(&role.name) {
+            return await_start(shared, role, deadline).await;
+        }
+        let may_have_owner = !shared.electors().is_empty() && seat_of(&role.name).is_none();
+        may_have_owner && wait_for_owner(shared, &role.name, deadline).await
+    })
 }
 
 /// A validated call.

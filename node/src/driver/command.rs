@@ -90,6 +90,12 @@ pub(crate) enum Command {
     },
     /// Look for the mesh at these addresses.
     Seeds { addrs: Vec<SocketAddr> },
+    /// This node is the daemon from here on.
+    Daemon { node: NodeId },
+    /// A channel that wants direct links to the holders of a role was made or dropped.
+    Direct { role: RoleName, is_added: bool },
+    /// Report the number of deliveries and of unanswered requests.
+    Work { done: oneshot::Sender<(u64, usize)> },
     /// List the members.
     Members {
         done: oneshot::Sender<Vec<MemberInfo>>,
@@ -178,16 +184,7 @@ impl Driver {
             Command::Matching { pattern, done } => {
                 drop(done.send(self.engine.matching(&pattern)));
             }
-            Command::Describe { change, done } => {
-                let mut description = Description::of(self.engine.record());
-                change.apply(&mut description);
-                self.witnessed.saw(&self.engine, || Sight::Asks);
-                let described = self.engine.describe(self.now, description);
-                self.witnessed.saw(&self.engine, || Sight::Described);
-                // The caller's next send must see the changed description.
-                self.carry_out();
-                drop(done.send(described));
-            }
+            Command::Describe { change, done } => drop(done.send(self.describe(change))),
             Command::Open { outbox, done } => self.open_flow(&outbox, done),
             Command::AwaitLarge { outbox } => {
                 if let Some(flow) = outbox.flow() {
@@ -202,6 +199,9 @@ impl Driver {
                 self.forget_dials();
                 self.engine.set_seeds(self.now, addrs);
             }
+            Command::Daemon { node } => self.engine.set_daemon(self.now, node),
+            Command::Direct { role, is_added } => self.engine.count_direct_channel(role, is_added),
+            Command::Work { done } => _ = done.send(self.work.sample(&self.engine)),
             Command::Members { done } => {
                 // The caller may have gone.
                 let _ = done.send(self.members());
@@ -214,5 +214,16 @@ impl Driver {
             Command::LookWhetherToStop => {}
             Command::Shutdown { reason, patience } => self.begin_shutdown(reason, patience),
         }
+    }
+
+    fn describe(&mut self, change: DescriptionChange) -> Result<(), RecordError> {
+        let mut description = Description::of(self.engine.record());
+        change.apply(&mut description);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
+        let described = self.engine.describe(self.now, description);
+        self.witnessed.saw(&self.engine, || Sight::Described);
+        // The caller's next send must see the changed description.
+        self.carry_out();
+        described
     }
 }

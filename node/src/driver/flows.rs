@@ -241,6 +241,11 @@ impl Driver {
     /// Opens the flow of an outbox, and signals `done`.
     pub(super) fn open_flow(&mut self, outbox: &Arc<Outbox>, done: oneshot::Sender<()>) {
         let role = &outbox.role;
+        if let Err(forbidden) = self.shared.restrictions.check_sending(&role.name) {
+            outbox.refuse(forbidden);
+            let _ = done.send(());
+            return;
+        }
         let name = role.name.clone();
         self.witnessed.saw(&self.engine, || Sight::Asks);
         match self

@@ -45,6 +45,7 @@ impl Driver {
             delivery: &delivery,
         };
         self.witnessed.saw(&self.engine, sight);
+        self.work.on_delivered(&self.engine, inbox, &delivery);
         let arrival = match delivery {
             Delivery::Chunk {
                 origin,
@@ -142,6 +143,10 @@ impl Driver {
             // The caller has gone, so the role stays free for the next one.
             return;
         }
+        if let Err(forbidden) = self.shared.restrictions.check_holding(&role) {
+            drop(done.send(Err(forbidden.into())));
+            return;
+        }
         if role == RoleName::service() && self.engine.record().service.name.is_empty() {
             drop(done.send(Err(RegisterError::NoService)));
             return;
@@ -158,6 +163,7 @@ impl Driver {
                 self.witnessed.saw(&self.engine, sight);
                 let queue = Arc::new(Queue::new());
                 self.inboxes.queues.insert(id, Arc::clone(&queue));
+                self.work.on_registered(id, &role);
                 Ok(Inbox::new(Arc::clone(&self.shared), id, role, queue))
             }
             Err(TakeUpError::Held) => Err(RegisterError::Held {
@@ -181,6 +187,7 @@ impl Driver {
             // Broadcasts continue to arrive, and are refused.
             if inbox != self.inboxes.everyone {
                 self.downloads.close(inbox);
+                self.work.on_unregistered(inbox);
                 self.witnessed.saw(&self.engine, || Sight::Drops { inbox });
                 self.engine.drop_role(self.now, inbox);
             }

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, SEEDS_MAX, Time};
+use rolecast_membership::{Epoch, May, NodeId, SEEDS_MAX, Time};
 use rolecast_protocol::{CloseReason, Input, LinkId, StreamKind};
 use rolecast_transport::{
     CloseCode, DialError, Link, LinkEnd, StreamKind as TransportStream, TransportEvent,
@@ -73,6 +73,7 @@ impl Driver {
     fn on_link_up(&mut self, link: Link, peer: NodeId, addr: SocketAddr, dialled: bool) -> Input {
         tracing::debug!(%peer, %addr, dialled, "a link is up");
         let id = LinkId(link.id());
+        self.certify(peer, link.may());
         self.links.insert(id, link);
         self.counters.links.set(self.links.len() as f64);
         self.tell_watchers(&MeshEvent::LinkUp(peer));
@@ -90,9 +91,24 @@ impl Driver {
         }
         tracing::debug!(%peer, %why, "a link is gone");
         self.links.remove(&LinkId(id));
+        let is_restricted = !self.engine.may(peer).is_all();
+        if is_restricted && self.links.values().all(|link| link.peer() != peer) {
+            // From here on the peer's record says what it may do.
+            self.certify(peer, May::ALL);
+        }
         self.counters.links.set(self.links.len() as f64);
         self.tell_watchers(&MeshEvent::LinkDown(peer));
         Input::LinkDown { link: LinkId(id) }
+    }
+
+    fn certify(&mut self, peer: NodeId, may: May) {
+        self.engine.certify(peer, may);
+        self.note_restriction(peer);
+    }
+
+    /// Tells the rest of the library what the engine allows a peer.
+    pub(super) fn note_restriction(&self, peer: NodeId) {
+        self.shared.restrictions.set(peer, self.engine.may(peer));
     }
 
     fn on_dial_failed(&mut self, addr: SocketAddr, why: DialError) -> Input {

@@ -33,6 +33,16 @@ pub(super) fn departed(event: &Event) -> Option<(NodeId, HolderOutcome)> {
 
 impl Driver {
     pub(super) fn on_membership(&mut self, event: Event) {
+        if let Event::Joined(Record { identity, .. })
+        | Event::Replaced {
+            after: Record { identity, .. },
+            ..
+        }
+        | Event::Left(identity)
+        | Event::Down(identity) = &event
+        {
+            self.note_restriction(identity.id);
+        }
         let event = match event {
             Event::Joined(record) => {
                 let identity = record.identity;
@@ -100,6 +110,8 @@ impl Driver {
             let is_taken = !self.engine.holders(role).is_empty();
             self.shared.set_elector(seat, is_taken);
         }
+        let is_held = || !self.engine.holders(role).is_empty();
+        self.shared.startable.on_holders(role, is_held);
         for role in self.shared.roles_in_use(role) {
             if !role.name.is_pattern() {
                 self.refresh_holders(&role);
@@ -184,6 +196,7 @@ impl Driver {
                     })
             }
             Reach::Over(relay) => LinkState::Via(relay),
+            Reach::Daemon(daemon) => LinkState::Daemon(daemon),
             Reach::IdleClosed => LinkState::Resting,
             Reach::Unreachable => LinkState::Down,
         }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::task::{Context, Poll, Waker};
 
-use rolecast_membership::{Epoch, Identity, NodeId, RoleName};
+use rolecast_membership::{Epoch, NodeId, Record, RoleName};
 use rolecast_protocol::{CallId, Limits, Mode, SlowMembers, Ticket};
 use rolecast_transport::Tasks;
 use tokio::runtime::Handle;
@@ -21,6 +21,8 @@ use crate::electors::AgentCommand;
 use crate::error::{ClosedReason, NotSent};
 use crate::jobs::Backlogs;
 use crate::large::upload::Upload;
+use crate::mesh::may::Restrictions;
+use crate::mesh::on_demand::Startable;
 use crate::mesh::role::Role;
 use crate::multicast::Outbox;
 use crate::node::joining::Joining;
@@ -74,6 +76,8 @@ pub(crate) struct Shared {
     tasks: OnceLock<Place>,
     /// The jobs that wait for workers.
     pub(crate) backlogs: Backlogs,
+    pub(crate) restrictions: Restrictions,
+    pub(crate) startable: Startable,
     /// The unique roles that the program has claimed, for the daemon to which the node is attached.
     pub(crate) claims: tokio::sync::watch::Sender<Vec<RoleName>>,
 }
@@ -120,11 +124,12 @@ struct Names {
 impl Shared {
     /// `agent` is the channel to the node's [`Agent`](crate::electors::Agent).
     pub(crate) fn new(
-        identity: Identity,
+        record: &Record,
         limits: Limits,
         clock: Clock,
         agent: mpsc::UnboundedSender<AgentCommand>,
     ) -> Arc<Self> {
+        let identity = record.identity;
         Arc::new_cyclic(|me| Shared {
             id: identity.id,
             addr: identity.addr,
@@ -155,6 +160,8 @@ impl Shared {
             me: Weak::clone(me),
             tasks: OnceLock::new(),
             backlogs: Backlogs::default(),
+            restrictions: Restrictions::new(record.may().clone()),
+            startable: Startable::default(),
             claims: tokio::sync::watch::Sender::default(),
         })
     }

@@ -113,6 +113,7 @@ impl TotalOrder {
     /// The channel's role, if its messages can be totally ordered.
     fn ordered_role(&self) -> Result<RoleName, NotSent> {
         let role = self.role.clone()?;
+        self.shared.restrictions.check_sending(&role)?;
         let is_plain = !role.is_pattern() && !role.is_narrowed();
         match is_plain && role != RoleName::everyone() && role != RoleName::service() {
             true => Ok(role),

@@ -113,6 +113,7 @@ impl RegisterUnique<'_> {
     async fn run(self) -> Result<UniqueRole, RegisterError> {
         let shared = self.node.shared();
         let mut role = self.role?;
+        shared.restrictions.check_holding(&role)?;
         let members = self.node.members().await;
         let own = members.into_iter().find(|member| member.id == shared.id);
         let own = own.ok_or_else(|| RegisterError::Closed(shared.closed_reason()))?;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_quorum::{Elector, Mail, Output, Query, QueryId, SEATS_MAX};
+use rolecast_membership::May;
+use rolecast_quorum::{Action, Elector, Mail, Output, Query, QueryId, SEATS_MAX};
 use tokio::time::sleep_until;
 
 use super::elector_role;
@@ -151,16 +152,17 @@ impl Voting {
             return;
         };
         let now = self.shared.clock.now_with_sleep();
+        let may = self.shared.restrictions.of(message.origin());
         let (payload, responder) = message.into_parts();
         let Some(responder) = responder else {
-            let mail: Option<Vec<Mail>> = decode(&payload);
+            let mail: Option<Vec<Mail>> = decode(&payload).filter(|_| may.is_all());
             for mail in mail.into_iter().flatten() {
                 self.elector.handle_mail(now, mail);
             }
             return;
         };
-        // A malformed query is refused when its responder is dropped.
-        if let Some(query) = decode::<Query>(&payload) {
+        // A malformed or forbidden query is refused when its responder is dropped.
+        if let Some(query) = decode(&payload).filter(|query| allows(&may, query)) {
             self.queries += 1;
             let id = QueryId(self.queries);
             self.askers.insert(id, responder);
@@ -198,5 +200,17 @@ impl Voting {
             let _ = channel.anycast(letters).timeout(LETTERS_WITHIN).await;
             seat
         });
+    }
+}
+
+/// Whether a process with this restriction may ask that.
+fn allows(may: &May, query: &Query) -> bool {
+    match query {
+        Query::Do { action, .. } => match action {
+            Action::Claim(role) | Action::Release(role) => may.hold(role),
+            Action::Append { channel, .. } => may.send_to(channel),
+        },
+        Query::Listen(listen) => listen.channels.iter().all(|(role, _)| may.hold(role)),
+        Query::Begin { .. } | Query::Renew(_) | Query::Owner(_) | Query::Status => true,
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use rolecast_membership::{NodeId, RoleNameError};
 use rolecast_protocol::{CallError, MulticastError, Refusal};
 
-use super::{ClosedReason, refusal_text};
+use super::{ClosedReason, Forbidden, refusal_text};
 use crate::electors::NO_ELECTORS;
 use crate::node::joining::JoinError;
 
@@ -204,6 +204,9 @@ pub enum NotSent {
         /// The bound.
         max: usize,
     },
+    /// The process is restricted to other roles.
+    #[error(transparent)]
+    Forbidden(Box<Forbidden>),
     /// There is no link to the holder.
     #[error("there is no link to the holder")]
     NoLink,
@@ -233,6 +236,12 @@ pub enum NotSent {
     /// The node is closed.
     #[error(transparent)]
     Closed(#[from] ClosedReason),
+}
+
+impl From<Forbidden> for NotSent {
+    fn from(forbidden: Forbidden) -> Self {
+        NotSent::Forbidden(Box::new(forbidden))
+    }
 }
 
 impl NotSent {

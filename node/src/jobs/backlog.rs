@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Answer, Demand, Grants, HEADS_MAX, Head, Query, WAIT_FOR};
+use rolecast_queue::{Answer, Demand, Grants, HEADS_MAX, Head, Query};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
@@ -277,7 +277,7 @@ async fn serve(backlog: Arc<Backlog>, shared: Arc<Shared>, mut served: Served) {
                 returned: std::mem::take(&mut returned),
                 ..demand
             };
-            asked.push(ask(dispatcher.clone(), demand));
+            asked.push(ask(dispatcher.clone(), backlog.queue.clone(), demand));
             open += 1;
         }
         // The next query is due when there is an answer, or a job that is more urgent.
@@ -341,8 +341,8 @@ impl Backlog {
 }
 
 /// Asks the dispatcher for workers; waits for one if there is none.
-async fn ask(dispatcher: Channel, demand: Demand) -> Answered {
-    match super::ask(&dispatcher, &Query::Demand(demand), WAIT_FOR).await {
+async fn ask(dispatcher: Channel, queue: RoleName, demand: Demand) -> Answered {
+    match super::ask_as_client(&dispatcher, &queue, &Query::Demand(demand)).await {
         Some(Answer::Grants(grants)) => Some(grants),
         _ => None,
     }

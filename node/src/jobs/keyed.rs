@@ -11,7 +11,7 @@ use std::{fmt, io};
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::canary::{Canary, is_planted};
-use rolecast_queue::{Answer, Head, JobKey, KEY_BYTES_MAX, Place, Placed, Query, RunId, WAIT_FOR};
+use rolecast_queue::{Answer, Head, JobKey, KEY_BYTES_MAX, Place, Placed, Query, RunId};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -21,7 +21,7 @@ use super::outcome::{JobError, JobResult};
 use super::packet::{Attend, REASON_BYTES_MAX, shorten};
 use super::participation::{End, Participation};
 use super::submit::{ATTEMPTS, Queue, closed, pause_after};
-use super::{ask, dispatcher, workers};
+use super::{dispatcher, workers};
 use crate::error::NotSent;
 use crate::runtime::clock::pause;
 
@@ -512,7 +512,8 @@ impl KeyedJob {
             without: without.map(|without| without.run),
             asks_for_end: without.is_some_and(|without| without.asks_for_end),
         });
-        let answer = ask(&dispatcher(shared, self.name()?), &query, WAIT_FOR).await;
+        let name = self.name()?;
+        let answer = super::ask_as_client(&dispatcher(shared, name), name, &query).await;
         if *shared.watch_closed().borrow() {
             return Err(closed(shared));
         }
@@ -549,7 +550,9 @@ impl KeyedJob {
 
     fn name(&self) -> Result<&RoleName, NotSent> {
         let name = self.queue.name.as_ref();
-        name.map_err(|error| NotSent::from(error.clone()))
+        let name = name.map_err(|error| NotSent::from(error.clone()))?;
+        self.queue.shared.restrictions.check_sending(name)?;
+        Ok(name)
     }
 }
 

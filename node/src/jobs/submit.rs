@@ -338,6 +338,7 @@ impl Submit {
     fn check(&self) -> Result<&RoleName, JobError> {
         let name = self.queue.name.as_ref();
         let name = name.map_err(|error| NotSent::from(error.clone()))?;
+        self.queue.shared.restrictions.check_sending(name)?;
         self.queue
             .shared
             .check_payload(self.payload.len() + HEAD_BYTES_MAX)?;

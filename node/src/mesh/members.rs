@@ -103,6 +103,8 @@ pub enum LinkState {
     },
     /// Over a route through other members, because no direct link works. This member is the first hop.
     Via(NodeId),
+    /// Over this daemon, because this node or the member is [attached](crate::Node::attach) to it.
+    Daemon(NodeId),
     /// Over a direct link that was closed while idle, and opens again when there is something to send; see [`Limits::links_max`](crate::Limits::links_max).
     Resting,
     /// There is neither a link nor a route through other members at this moment; messages wait for one.

@@ -1,7 +1,7 @@
 //! Joining the mesh through the daemon of this machine, without secret, seed or port.
 //!
 //! The node keeps its connection to the daemon's socket.
-//! Over it, it renews its certificate, reports the unique roles that it waits for, and is told when to leave.
+//! Over it, it renews its certificate, reports the unique roles that it waits for and how much work it has, and is told when to leave.
 //! The node does not depend on that connection: if the daemon restarts, the node attaches again with the same key.
 
 use std::io;
@@ -14,11 +14,12 @@ use rolecast_membership::Profile;
 use rolecast_transport::attach::{self, Admission, ToDaemon, ToProcess};
 use rolecast_transport::{NodeKey, Trust};
 use tokio::io::{AsyncWriteExt as _, BufReader};
-use tokio::net::UnixStream;
-use tokio::time::{interval, sleep, timeout};
+use tokio::net::{UnixStream, lookup_host};
+use tokio::sync::oneshot;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::Node;
-use super::builder::{DEFAULT_PORT, Listen, NodeBuilder, TrustSource};
+use super::builder::{DEFAULT_PORT, Listen, NodeBuilder};
 use crate::driver::command::Command;
 use crate::driver::shared::Shared;
 use crate::error::{ClosedReason, StartError};
@@ -27,6 +28,7 @@ impl Node {
     /// Joins the mesh through the `rolecast node` of this machine, which hands out all that a node needs.
     ///
     /// The daemon's socket is named by `ROLECAST_ATTACH`, which the daemon sets for its programs, or is at its usual place.
+    /// The node keeps one link, to the daemon, and its messages go over the daemons of both ends; see [`Channel::direct`](crate::Channel::direct).
     /// When the daemon replaces or stops the program, the node [shuts down](Node::shutdown): its inboxes end, and the program should exit.
     ///
     /// Cancel safe: dropped, it starts no node.
@@ -52,9 +54,10 @@ impl Node {
 }
 
 impl NodeBuilder {
-    /// Joins the mesh through the daemon at this socket, instead of with a secret or certificates: [`Node::attach`] with settings.
+    /// Joins the mesh through the daemon at this socket: [`Node::attach`] with settings.
     ///
     /// The daemon provides seeds and the profile, and the address, site, host and service unless they are set here.
+    /// It provides a certificate unless the builder has a secret or certificates.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -67,7 +70,7 @@ impl NodeBuilder {
     /// ```
     pub fn attach_to(self, socket: impl Into<PathBuf>) -> Self {
         NodeBuilder {
-            trust: TrustSource::Daemon(socket.into()),
+            daemon_socket: Some(socket.into()),
             ..self
         }
     }
@@ -76,11 +79,22 @@ impl NodeBuilder {
 /// A node's place at its daemon.
 pub(super) struct Attachment {
     socket: PathBuf,
-    key: NodeKey,
+    /// What the node says to be admitted.
+    request: ToDaemon,
     trust: Trust,
+    /// The daemon's address and its seeds, at which the node looks for the mesh while the daemon is away.
+    seeds: Vec<String>,
     connection: Connection,
-    /// The seeds of a daemon that has restarted, and how often they are still to be dialled.
+    /// The address of a daemon that has restarted, and how often it is still to be dialled.
     redial: (Vec<SocketAddr>, u32),
+}
+
+/// How an attached node proves that it belongs to the mesh.
+pub(super) enum Credentials {
+    /// With a certificate from the daemon for this key.
+    Key(NodeKey),
+    /// With its own secret or certificate.
+    Own(Trust),
 }
 
 struct Connection {
@@ -89,23 +103,34 @@ struct Connection {
 }
 
 impl Attachment {
-    /// Gets a certificate for the key, and completes the builder with what the daemon says.
+    /// Asks to be admitted, and completes the builder with what the daemon says.
     pub(super) async fn open(
         socket: PathBuf,
-        key: NodeKey,
+        credentials: Credentials,
         builder: &mut NodeBuilder,
     ) -> Result<Self, StartError> {
-        let attached = timeout(ANSWER_WITHIN, Connection::attach(&socket, &key)).await;
+        let request = match &credentials {
+            Credentials::Key(key) => ToDaemon::Attach {
+                key: key.public_key(),
+            },
+            Credentials::Own(trust) => ToDaemon::Announce(trust.node_id()),
+        };
+        let attached = timeout(ANSWER_WITHIN, Connection::attach(&socket, &request)).await;
         let attached = attached.unwrap_or_else(|_| Err("the daemon does not answer".to_owned()));
         let (connection, admission) = attached.map_err(|problem| StartError::Attach {
             socket: socket.clone(),
             problem,
         })?;
-        let trust = Trust::from_admission(&admission, &key)?;
+        let trust = match credentials {
+            Credentials::Key(key) => Trust::from_admission(&admission, &key)?,
+            Credentials::Own(trust) => trust,
+        };
+        let seeds = admission.seeds.clone();
         complete(builder, admission);
         Ok(Attachment {
             socket,
-            key,
+            request,
+            seeds,
             trust,
             connection,
             redial: (Vec::new(), 0),
@@ -123,7 +148,8 @@ impl Attachment {
             loop {
                 let Err(error) = self.serve(&shared).await;
                 tracing::info!(%error, "the daemon is gone: the node goes on, and attaches again when it is back");
-                self.reconnect().await;
+                self.fall_back(&shared).await;
+                self.reconnect(&shared).await;
             }
         };
         tokio::select! {
@@ -139,6 +165,8 @@ impl Attachment {
         let mut renewal = interval(RENEW_EVERY);
         renewal.reset();
         let mut redial = interval(REDIAL_EVERY);
+        let (mut sampling, mut reported) = (interval(attach::WORK_PERIOD), (0, 0));
+        sampling.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let message = tokio::select! {
                 biased;
@@ -156,9 +184,17 @@ impl Attachment {
                     }
                     continue;
                 }
+                _ = sampling.tick() => {
+                    let (done, work) = oneshot::channel();
+                    let _ = shared.submit(Command::Work { done });
+                    let (delivered, open) = work.await.unwrap_or(reported);
+                    if std::mem::replace(&mut reported, (delivered, open)) != (delivered, open) {
+                        self.connection.send(&ToDaemon::Work { delivered, open }).await?;
+                    }
+                    continue;
+                }
                 _ = renewal.tick() => {
-                    let key = self.key.public_key();
-                    self.connection.send(&ToDaemon::Attach { key }).await?;
+                    self.connection.send(&self.request).await?;
                     continue;
                 }
             };
@@ -175,22 +211,42 @@ impl Attachment {
         }
     }
 
-    async fn reconnect(&mut self) {
+    /// Makes the daemon's seeds this node's own.
+    async fn fall_back(&mut self, shared: &Shared) {
+        let mut addrs = Vec::new();
+        for seed in &self.seeds {
+            let found = timeout(LOOK_UP_WITHIN, lookup_host(seed)).await;
+            addrs.extend(found.into_iter().flatten().flatten());
+        }
+        // A closed node needs no seeds.
+        let _ = shared.submit(Command::Seeds { addrs });
+    }
+
+    async fn reconnect(&mut self, shared: &Shared) {
         loop {
             sleep(RETRY_AFTER).await;
-            let attached =
-                timeout(ANSWER_WITHIN, Connection::attach(&self.socket, &self.key)).await;
+            let attached = timeout(
+                ANSWER_WITHIN,
+                Connection::attach(&self.socket, &self.request),
+            )
+            .await;
             if let Ok(Ok((connection, admission))) = attached {
                 self.connection = connection;
-                let seeds = admission.seeds.iter().filter_map(|seed| seed.parse().ok());
-                self.redial = (seeds.collect(), REDIALS);
+                self.seeds.clone_from(&admission.seeds);
+                let daemon = self.seeds.first().and_then(|seed| seed.parse().ok());
+                self.redial = (daemon.into_iter().collect(), REDIALS);
+                if let Some(node) = admission.daemon {
+                    let _ = shared.submit(Command::Daemon { node });
+                }
                 return self.renew(&admission);
             }
         }
     }
 
     fn renew(&self, admission: &Admission) {
-        if let Err(error) = self.trust.renew(admission) {
+        if matches!(self.request, ToDaemon::Attach { .. })
+            && let Err(error) = self.trust.renew(admission)
+        {
             tracing::warn!(%error, "the daemon's certificate cannot be used: restart this program if the mesh secret has changed");
         }
     }
@@ -198,7 +254,7 @@ impl Attachment {
 
 impl Connection {
     /// An error is the end of a sentence.
-    async fn attach(socket: &Path, key: &NodeKey) -> Result<(Self, Admission), String> {
+    async fn attach(socket: &Path, request: &ToDaemon) -> Result<(Self, Admission), String> {
         let stream = UnixStream::connect(socket).await.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
                 "no daemon runs there; start `rolecast node --config FILE` with `attach` or a program in the file".to_owned()
@@ -209,9 +265,8 @@ impl Connection {
             stream: BufReader::new(stream),
             line: Vec::new(),
         };
-        let key = key.public_key();
         // A daemon that refuses says why and closes, so its answer counts even if this fails.
-        let _ = connection.send(&ToDaemon::Attach { key }).await;
+        let _ = connection.send(request).await;
         loop {
             match connection.next().await.map_err(|error| error.to_string())? {
                 ToProcess::Admitted(admission) => return Ok((connection, *admission)),
@@ -240,7 +295,10 @@ impl Connection {
 
 /// Fills in what the program has left open.
 fn complete(builder: &mut NodeBuilder, admission: Admission) {
-    builder.seeds.extend(admission.seeds);
+    builder.seeds.extend(admission.seeds.into_iter().take(1));
+    builder.daemon = admission.daemon;
+    builder.has_direct_links &= !admission.is_vouched;
+    builder.may = admission.may;
     // The usual port is the daemon's.
     if matches!(
         builder.listen,
@@ -279,4 +337,6 @@ const RENEW_EVERY: Duration = Duration::from_secs(3_600);
 /// A seed is not dialled while a member has its address, as the former daemon has until it is declared down; so the node tries for a while.
 const REDIALS: u32 = 60;
 const REDIAL_EVERY: Duration = Duration::from_millis(500);
-const LINE_BYTES_MAX: usize = 64 << 10;
+const LOOK_UP_WITHIN: Duration = Duration::from_millis(500);
+/// An admission has all certificates of a CA file.
+const LINE_BYTES_MAX: usize = 4 << 20;

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
 
-use rolecast_membership::{Profile, Service};
+use rolecast_membership::{May, NodeId, Profile, Service};
 use rolecast_protocol::Limits;
 use rolecast_transport::{MeshSecret, ParseSecretError};
 
@@ -56,6 +56,12 @@ pub struct NodeBuilder {
     pub(crate) limits: Limits,
     pub(crate) own_thread: bool,
     pub(crate) elector: Option<(u8, u8)>,
+    /// The socket of the daemon to attach to.
+    pub(crate) daemon_socket: Option<PathBuf>,
+    /// The node to which this one keeps its one link.
+    pub(crate) daemon: Option<NodeId>,
+    pub(crate) has_direct_links: bool,
+    pub(crate) may: May,
     pub(crate) surroundings: Surroundings,
 }
 
@@ -87,6 +93,10 @@ impl NodeBuilder {
             limits: Limits::default(),
             own_thread: false,
             elector: None,
+            daemon_socket: None,
+            daemon: None,
+            has_direct_links: true,
+            may: May::ALL,
             surroundings: Surroundings::default(),
         }
     }
@@ -367,7 +377,7 @@ impl NodeBuilder {
     /// # Errors
     /// [`StartError`] says what is wrong and what to do; nothing was sent.
     pub async fn start(self) -> Result<Node, StartError> {
-        let seedless = self.seeds.is_empty() && !matches!(self.trust, TrustSource::Daemon(_));
+        let seedless = self.seeds.is_empty() && self.daemon_socket.is_none();
         let node = match self.own_thread && !self.surroundings.are_simulated() {
             true => start_apart(self).await?,
             false => start(self).await?,
@@ -569,8 +579,6 @@ impl IntoSeeds<OneSeed> for SocketAddr {
 #[derive(Debug)]
 pub(crate) enum TrustSource {
     None,
-    /// The socket of the daemon that signs a certificate.
-    Daemon(PathBuf),
     /// What the daemon has signed.
     Attached(rolecast_transport::Trust),
     Secret(Result<MeshSecret, ParseSecretError>),

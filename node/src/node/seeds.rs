@@ -356,7 +356,12 @@ mod tests {
             addr: addr(1),
         };
         let (agent, _) = tokio::sync::mpsc::unbounded_channel();
-        Shared::new(identity, Limits::default(), Clock::start(None), agent)
+        Shared::new(
+            &rolecast_membership::Record::new(identity),
+            Limits::default(),
+            Clock::start(None),
+            agent,
+        )
     }
 
     /// What the driver is told next.

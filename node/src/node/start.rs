@@ -10,7 +10,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{io, thread};
 
-use rolecast_membership::{Epoch, Identity, NodeId, Record};
+use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record};
 use rolecast_protocol::{Config, Engine, Limits};
 use rolecast_transport::{NodeKey, Transport, TransportConfig, Trust};
 use tokio::runtime::{Builder, Handle};
@@ -20,7 +20,7 @@ use tracing::{Instrument as _, dispatcher};
 
 use super::Node;
 #[cfg(unix)]
-use super::attach::Attachment;
+use super::attach::{Attachment, Credentials};
 use super::builder::{NodeBuilder, TrustSource};
 use super::own_address::OwnAddress;
 use super::resolve::Resolver;
@@ -69,7 +69,7 @@ pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> 
     let clock = Clock::start(own_clock);
     let (agent, agent_commands) = mpsc::unbounded_channel();
     let limits = builder.limits.clone();
-    let shared = Shared::new(record.identity, limits, clock.clone(), agent);
+    let shared = Shared::new(&record, limits, clock.clone(), agent);
     shared.set_unknown_seeds(seeds.unknown());
     let config = Config::new(record, seeds.addrs(), builder.profile, builder.limits);
     #[cfg(feature = "canaries")]
@@ -111,15 +111,21 @@ async fn attach(
     builder: &mut NodeBuilder,
     surroundings: &mut Surroundings,
 ) -> Result<Option<Attachment>, StartError> {
-    let TrustSource::Daemon(socket) = &builder.trust else {
+    let Some(socket) = builder.daemon_socket.take() else {
         return Ok(None);
     };
-    let socket = socket.clone();
-    let key = match surroundings.state_dir(builder.state_dir.clone()) {
-        Some(dir) => beside_the_runtime(move || StateDir::open(dir)?.key()).await?,
-        None => surroundings.key(),
+    let state_dir = surroundings.state_dir(builder.state_dir.clone());
+    let credentials = match (
+        std::mem::replace(&mut builder.trust, TrustSource::None),
+        state_dir,
+    ) {
+        (TrustSource::None, None) => Credentials::Key(surroundings.key()),
+        (TrustSource::None, Some(dir)) => {
+            Credentials::Key(beside_the_runtime(move || StateDir::open(dir)?.key()).await?)
+        }
+        (own, dir) => Credentials::Own(identity(own, dir, surroundings.key()).await?.1),
     };
-    let attachment = Attachment::open(socket, key, builder).await?;
+    let attachment = Attachment::open(socket, credentials, builder).await?;
     builder.trust = TrustSource::Attached(attachment.trust());
     Ok(Some(attachment))
 }
@@ -194,7 +200,7 @@ fn trust(
     fresh: &NodeKey,
 ) -> Result<Trust, StartError> {
     match source {
-        TrustSource::None | TrustSource::Daemon(_) => Err(StartError::NoTrust),
+        TrustSource::None => Err(StartError::NoTrust),
         TrustSource::Attached(trust) => Ok(trust.clone()),
         TrustSource::Secret(secret) => {
             let secret = secret.as_ref().map_err(Clone::clone)?;
@@ -227,6 +233,13 @@ fn record(builder: &NodeBuilder, id: NodeId, addr: SocketAddr) -> Record {
         host: builder.host.clone(),
         service: builder.service.clone(),
         labels: builder.labels.clone(),
+        attached: builder.daemon.map(|daemon| {
+            Box::new(Attached {
+                daemon,
+                is_dialable: builder.has_direct_links,
+                may: builder.may.clone(),
+            })
+        }),
         ..Record::new(Identity { id, epoch, addr })
     }
 }

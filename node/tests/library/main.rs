@@ -12,6 +12,7 @@ mod jobs;
 mod keyed;
 mod large;
 mod lifecycle;
+mod may;
 mod mesh;
 mod misuse;
 mod multicast;

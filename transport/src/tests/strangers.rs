@@ -324,7 +324,7 @@ async fn an_attached_process_is_refused_when_its_certificate_has_ended_and_gets_
         std::time::SystemTime::now(),
         std::time::Duration::from_secs(3_600),
     );
-    let (id, ended) = authority.admit(key.public_key(), now - hour);
+    let (id, ended) = authority.admit(key.public_key(), now - hour, &rolecast_membership::May::ALL);
     let trust = Trust::from_admission(&ended, &key).unwrap();
     let (mut attached, mut member) = (Node::with_trust(trust.clone()), Node::start());
     assert_eq!(attached.id(), id);
@@ -334,20 +334,32 @@ async fn an_attached_process_is_refused_when_its_certificate_has_ended_and_gets_
     let of_another_mesh = crate::Authority::derive(&MeshSecret::generate());
     assert!(
         trust
-            .renew(&of_another_mesh.admit(key.public_key(), now + hour).1)
+            .renew(
+                &of_another_mesh
+                    .admit(key.public_key(), now + hour, &rolecast_membership::May::ALL)
+                    .1
+            )
             .is_err()
     );
     assert!(
         trust
             .renew(
                 &authority
-                    .admit(NodeKey::generate().public_key(), now + hour)
+                    .admit(
+                        NodeKey::generate().public_key(),
+                        now + hour,
+                        &rolecast_membership::May::ALL
+                    )
                     .1
             )
             .is_err()
     );
     trust
-        .renew(&authority.admit(key.public_key(), now + hour).1)
+        .renew(
+            &authority
+                .admit(key.public_key(), now + hour, &rolecast_membership::May::ALL)
+                .1,
+        )
         .unwrap();
     attached.dial(&member);
     attached.link_up().await;

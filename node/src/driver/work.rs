@@ -1,0 +1,61 @@
+//! How much work the program has been given, from which its daemon tells whether it is idle.
+
+use std::collections::BTreeSet;
+
+use rolecast_membership::RoleName;
+use rolecast_protocol::{Delivery, Engine, InboxId, ReplyTo};
+
+use crate::jobs::WORKER_PREFIX;
+
+/// Counts deliveries to the program's own roles, once the daemon has asked.
+#[derive(Default)]
+pub(super) struct WorkCount {
+    is_wanted: bool,
+    /// The inboxes of the program's roles and queues, without those that the library has for itself.
+    inboxes: BTreeSet<InboxId>,
+    delivered: u64,
+    /// The requests and jobs that may be unanswered.
+    open: Vec<ReplyTo>,
+    prune_above: usize,
+}
+
+impl WorkCount {
+    pub(super) fn on_registered(&mut self, inbox: InboxId, role: &RoleName) {
+        let role = role.as_str();
+        if !role.starts_with("rolecast:") || role.starts_with(WORKER_PREFIX) {
+            self.inboxes.insert(inbox);
+        }
+    }
+
+    pub(super) fn on_unregistered(&mut self, inbox: InboxId) {
+        self.inboxes.remove(&inbox);
+    }
+
+    #[inline]
+    pub(super) fn on_delivered(&mut self, engine: &Engine, inbox: InboxId, delivery: &Delivery) {
+        if !self.is_wanted || !self.inboxes.contains(&inbox) {
+            return;
+        }
+        self.delivered += 1;
+        if let Delivery::Call { from, .. } = delivery {
+            self.open.push(*from);
+            if self.open.len() > self.prune_above {
+                self.prune(engine);
+            }
+        }
+    }
+
+    /// The deliveries since the first call, and the requests and jobs that are unanswered.
+    pub(super) fn sample(&mut self, engine: &Engine) -> (u64, usize) {
+        self.is_wanted = true;
+        self.prune(engine);
+        (self.delivered, self.open.len())
+    }
+
+    fn prune(&mut self, engine: &Engine) {
+        self.open.retain(|to| engine.is_awaited(*to));
+        self.prune_above = 2 * self.open.len() + PRUNE_ABOVE_MIN;
+    }
+}
+
+const PRUNE_ABOVE_MIN: usize = 64;

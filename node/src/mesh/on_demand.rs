@@ -1,0 +1,109 @@
+//! Asking a daemon to start a program for a role that has no holder.
+//!
+//! A daemon holds `rolecast:start:ROLE` for each role of its on-demand programs, and starts the program at any message there.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::{Place, RoleName};
+use tokio::time::Instant;
+
+use crate::channel::Channel;
+use crate::driver::shared::Shared;
+use crate::error::{NotSent, SendError};
+use crate::mesh::role::Role;
+use crate::runtime::clock::{deadline_in, timeout_at};
+
+/// The roles for which some daemon would start a program.
+#[derive(Debug, Default)]
+pub(crate) struct Startable(Mutex<BTreeSet<String>>);
+
+impl Startable {
+    /// The driver reports that the holders of a role have changed.
+    pub(crate) fn on_holders(&self, role: &RoleName, is_held: impl FnOnce() -> bool) {
+        if let Some(started) = role.as_str().strip_prefix(START_PREFIX) {
+            match is_held() {
+                true => self.roles().insert(started.to_owned()),
+                false => self.roles().remove(started),
+            };
+        }
+    }
+
+    /// Whether a daemon would start a holder of this role, in some place.
+    pub(crate) fn has(&self, role: &RoleName) -> bool {
+        self.roles().contains(role.base().as_str())
+    }
+
+    fn roles(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        // A panic while the lock is held leaves a set that is still well-formed.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Asks a daemon in the role's site and host to start its program; returns whether there is such a daemon.
+pub(crate) async fn request_start(
+    shared: &Arc<Shared>,
+    role: &RoleName,
+    deadline: Instant,
+) -> bool {
+    let Place { site, host, .. } = role.place();
+    let place = Place {
+        site,
+        host,
+        ..Place::default()
+    };
+    // A node or a service that is named cannot be started.
+    if place != role.place() || !shared.startable.has(role) {
+        return false;
+    }
+    let starter = RoleName::new(&format!("{START_PREFIX}{}", role.base()));
+    let channel = Channel::new(Arc::clone(shared), starter.and_then(|s| s.narrowed(&place)));
+    let within = deadline.saturating_duration_since(Instant::now());
+    // All senders choose the same daemon, so that one program starts.
+    let asked = channel
+        .anycast(Bytes::new())
+        .sticky(role.base().to_string());
+    !matches!(
+        asked.timeout(within.min(ASK_AGAIN_AFTER)).await,
+        Err(SendError::NotSent(
+            NotSent::NoHolder { .. } | NotSent::Closed(_)
+        ))
+    )
+}
+
+/// Has a holder started, and waits until the holders change or it is time to ask again.
+///
+/// Returns whether the sender should try again. A holder that is leaving is still listed, so one being there is not enough.
+pub(crate) async fn await_start(shared: &Arc<Shared>, role: &Arc<Role>, deadline: Instant) -> bool {
+    let Ok(mut holders) = role.follow(shared) else {
+        return false;
+    };
+    let was_held = role.holders().is_some_and(|holders| holders > 0);
+    holders.mark_unchanged();
+    if Instant::now() >= deadline || !request_start(shared, &role.name, deadline).await {
+        return false;
+    }
+    if was_held || role.holders().is_none_or(|holders| holders == 0) {
+        let until = deadline.min(deadline_in(ASK_AGAIN_AFTER));
+        let _ = timeout_at(shared, until, holders.changed()).await;
+    }
+    Instant::now() < deadline
+}
+
+/// Has a holder started, and waits until there is one.
+pub(crate) async fn start_holder(
+    shared: &Arc<Shared>,
+    role: &Arc<Role>,
+    deadline: Option<Instant>,
+) {
+    let deadline = deadline.unwrap_or_else(|| deadline_in(START_WITHIN));
+    while role.holders() == Some(0) && await_start(shared, role, deadline).await {}
+}
+
+/// How long a sender without a timeout waits for a program to start: as long as a daemon does by default.
+const START_WITHIN: Duration = Duration::from_secs(30);
+const START_PREFIX: &str = "rolecast:start:";
+/// The daemon that was asked may have died, or its program may have failed.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);

@@ -1,0 +1,80 @@
+//! A node that keeps one link, to its daemon, and when it has others.
+
+use std::sync::Arc;
+
+use rolecast_membership::{NodeId, RoleName};
+
+use super::builder::NodeBuilder;
+use crate::driver::command::Command;
+use crate::driver::shared::Shared;
+
+impl NodeBuilder {
+    /// Keeps one link, to this member, and sends over it as an [attached](crate::Node::attach) process does over its daemon.
+    ///
+    /// This is for nodes that have their own secret and seeds, and for tests in the simulator, which has no daemons.
+    /// While that member is gone, the node dials the others.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// use rolecast::{MeshSecret, Node};
+    ///
+    /// let secret = MeshSecret::generate();
+    /// let builder = || Node::builder().secret(secret.clone()).listen("127.0.0.1:0");
+    /// let hub = builder().start().await?;
+    /// let leaf = builder().seeds(hub.addr()).behind(hub.id()).start().await?;
+    /// leaf.channel("*").wait_for_holders(2).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn behind(self, daemon: NodeId) -> Self {
+        NodeBuilder {
+            daemon: Some(daemon),
+            ..self
+        }
+    }
+
+    /// Keeps all messages of an attached node on the route over the daemons, as where a firewall lets only the daemons' ports through.
+    ///
+    /// The node dials no member but its daemon and is dialled by none, so it is cut off while the daemon is away.
+    /// This has no effect on a node that is not attached.
+    ///
+    /// ```
+    /// # use rolecast::Node;
+    /// let builder = Node::builder().attach_to("/run/rolecast/host.sock").without_direct_links();
+    /// # drop(builder);
+    /// ```
+    pub fn without_direct_links(self) -> Self {
+        NodeBuilder {
+            has_direct_links: false,
+            ..self
+        }
+    }
+}
+
+/// Has the engine dial the holders of a role, until this is dropped.
+pub(crate) struct Direct {
+    shared: Arc<Shared>,
+    role: RoleName,
+}
+
+impl Direct {
+    pub(crate) fn new(shared: &Arc<Shared>, role: &RoleName) -> Arc<Self> {
+        let (shared, role) = (Arc::clone(shared), role.clone());
+        let direct = Direct { shared, role };
+        direct.count(true);
+        Arc::new(direct)
+    }
+
+    fn count(&self, is_added: bool) {
+        let role = self.role.clone();
+        // A closed node has no links.
+        let _ = self.shared.submit(Command::Direct { role, is_added });
+    }
+}
+
+impl Drop for Direct {
+    fn drop(&mut self) {
+        self.count(false);
+    }
+}
