@@ -50,7 +50,9 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
             let connection = accept(&endpoint).await?;
             subscriber(&connection, job, desk).await
         }
-        Part::Peer | Part::Joiner | Part::Sender => Err(Failure::failed("only nodes form a mesh")),
+        Part::Peer | Part::Joiner | Part::Sender | Part::Daemon => {
+            Err(Failure::failed("only nodes form a mesh"))
+        }
     }
 }
 

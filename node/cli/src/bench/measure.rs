@@ -19,14 +19,16 @@ pub(crate) async fn measure(plan: Plan, progress: &Progress) -> Result<Measured,
     if let Scenario::Mesh { secs, .. } = plan.scenario {
         return all_to_all(plan, secs, progress).await;
     }
-    let access = match plan.system {
-        System::Rolecast => Access::Secret(MeshSecret::generate().to_string()),
-        System::Ceiling => ceiling::access()?,
-    };
     progress.note("starting the processes");
+    let both = |access: Access| (Vec::new(), [access.clone(), access]);
+    let (daemons, [access, publishers]) = match plan.system {
+        System::Rolecast => both(Access::Secret(MeshSecret::generate().to_string())),
+        System::Attached | System::Direct => start_daemons(plan).await?,
+        System::Ceiling => both(ceiling::access()?),
+    };
     let (mut subscribers, addrs) =
         start_found(plan, Part::Subscriber, plan.subs(), &access).await?;
-    let mut publisher = start(plan, Part::Publisher, &access, addrs).await?;
+    let mut publisher = start(plan, Part::Publisher, &publishers, addrs).await?;
 
     progress.note("warming up");
     let warm = |word| matches!(word, Word::Warm).then_some(());
@@ -54,10 +56,37 @@ pub(crate) async fn measure(plan: Plan, progress: &Progress) -> Result<Measured,
             *publisher.await_word(done).await?
         }
     };
-    for process in subscribers.into_iter().chain([publisher]) {
+    for process in subscribers.into_iter().chain([publisher]).chain(daemons) {
         process.end().await;
     }
     Ok(Measured::new(plan, &sent, &received).over(traffic))
+}
+
+/// Starts a daemon for the subscribers and one for the publisher; returns them, and how processes join behind each.
+async fn start_daemons(plan: Plan) -> Result<(Vec<Process>, [Access; 2]), Failure> {
+    if plan.apart.is_some() {
+        return Err(Failure::usage(
+            "daemons are measured on loopback only: leave out --apart",
+        ));
+    }
+    let secret = MeshSecret::generate().to_string();
+    let (mut daemons, mut addrs) = (Vec::new(), Vec::new());
+    let mut accesses = [
+        Access::Secret(secret.clone()),
+        Access::Secret(secret.clone()),
+    ];
+    for access in &mut accesses {
+        let mut daemon = start(plan, Part::Daemon, access, addrs.clone()).await?;
+        let relaying = |word| match word {
+            Word::Relaying(addr, id) => Some((addr, id)),
+            _ => None,
+        };
+        let (addr, id) = daemon.await_word(relaying).await?;
+        *access = Access::Behind(secret.clone(), addr, id);
+        addrs.push(addr);
+        daemons.push(daemon);
+    }
+    Ok((daemons, accesses))
 }
 
 /// The same where every node sends to all nodes.

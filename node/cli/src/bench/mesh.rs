@@ -9,7 +9,7 @@ use rolecast::{Channel, Inbox, InboxItem, Node, Profile, Receipt};
 use crate::bench::ends::{Caller, Replier, Sink, Source};
 use crate::bench::part::Desk;
 use crate::bench::payload::Stray;
-use crate::bench::plan::{Crowd, Plan, Scenario};
+use crate::bench::plan::{Crowd, Plan, Scenario, System};
 use crate::bench::words::{Access, Job, Part, Word};
 use crate::bench::{jobs, join, peer, publish, roundtrip, senders, stream, subscribe};
 use crate::failure::Failure;
@@ -36,6 +36,16 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
             };
             let channel = find_all(&node, job.plan.subs()).await?;
             senders::send(channel, crowd, &job.plan, desk).await?;
+            std::future::pending().await
+        }
+        Part::Daemon => {
+            let met = node
+                .channel("*")
+                .wait_for_holders(job.peers.len() + 1)
+                .timeout(FOUND_WITHIN)
+                .await;
+            met.map_err(|error| Failure::failed(error.to_string()))?;
+            desk.say(&Word::Relaying(node.addr(), node.id().to_hex()))?;
             std::future::pending().await
         }
         Part::Joiner => {
@@ -76,10 +86,19 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
 }
 
 async fn start(job: &Job) -> Result<Node, Failure> {
-    let Access::Secret(secret) = &job.access else {
-        return Err(Failure::failed("a node needs a mesh secret"));
+    let (secret, mut builder) = match &job.access {
+        Access::Secret(secret) => (secret, Node::builder().seeds(&job.peers)),
+        Access::Behind(secret, addr, daemon) => {
+            let daemon = daemon
+                .parse()
+                .map_err(|_| Failure::failed("a daemon has no id"))?;
+            (secret, Node::builder().seeds(*addr).behind(daemon))
+        }
+        _ => return Err(Failure::failed("a node needs a mesh secret")),
     };
-    let mut builder = Node::builder();
+    if job.plan.system == System::Attached {
+        builder = builder.without_direct_links();
+    }
     if let (Part::Sender, Scenario::Order(crowd)) = (job.part, job.plan.scenario) {
         let electors = Crowd::electors(crowd.senders);
         if job.number < electors.into() {
@@ -88,7 +107,6 @@ async fn start(job: &Job) -> Result<Node, Failure> {
     }
     let started = builder
         .secret(secret.as_str())
-        .seeds(&job.peers)
         .listen(SocketAddr::new(job.plan.addr_of(job.part), 0).to_string())
         .profile(Profile::Local)
         .start();
@@ -111,7 +129,10 @@ async fn publisher(node: &Node, plan: &Plan, desk: &mut Desk) -> Result<(), Fail
     if let Scenario::Queue(jobs) = plan.scenario {
         return jobs::submit(node, jobs, plan, desk).await;
     }
-    let channel = find_all(node, plan.subs()).await?;
+    let mut channel = find_all(node, plan.subs()).await?;
+    if plan.system == System::Direct {
+        channel = channel.direct();
+    }
     if let Scenario::Reqrep { inflight, .. } = plan.scenario {
         let mut callers = vec![channel; inflight];
         return roundtrip::ask(&mut callers, plan, desk).await;

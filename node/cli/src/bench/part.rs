@@ -23,7 +23,9 @@ pub(crate) fn run() -> Result<(), Failure> {
     let mut desk = Desk { orders };
     runtime(job.plan.threads)?.block_on(async {
         let worked = match job.plan.system {
-            System::Rolecast => mesh::run(&job, &mut desk).await,
+            System::Rolecast | System::Attached | System::Direct => {
+                mesh::run(&job, &mut desk).await
+            }
             System::Ceiling => ceiling::run(&job, &mut desk).await,
         };
         if let Err(failure) = worked {

@@ -58,6 +58,10 @@ impl Apart {
 pub(crate) enum System {
     /// Nodes of a mesh
     Rolecast,
+    /// Processes behind two daemons, which relay all messages
+    Attached,
+    /// Processes behind two daemons, with direct links between them
+    Direct,
     /// Bare QUIC connections with the same settings, and nothing above them: what the machine can do at most
     Ceiling,
 }
@@ -166,7 +170,9 @@ impl Plan {
         };
         match part {
             Part::Publisher => apart.publisher,
-            Part::Subscriber | Part::Peer | Part::Joiner | Part::Sender => apart.subscribers,
+            Part::Subscriber | Part::Peer | Part::Joiner | Part::Sender | Part::Daemon => {
+                apart.subscribers
+            }
         }
     }
 
@@ -174,6 +180,8 @@ impl Plan {
     pub(crate) fn system_name(&self) -> &'static str {
         match self.system {
             System::Rolecast => "rolecast",
+            System::Attached => "attached",
+            System::Direct => "direct",
             System::Ceiling => "quinn",
         }
     }
@@ -186,10 +194,12 @@ impl Plan {
         {
             return "total order, kept by a majority of the electors, encrypted".to_owned();
         }
-        let (System::Rolecast, Some(promise)) = (self.system, self.promise()) else {
+        let (System::Rolecast | System::Attached | System::Direct, Some(promise)) =
+            (self.system, self.promise())
+        else {
             return match self.system {
                 System::Ceiling => "bare QUIC streams, fifo, encrypted",
-                System::Rolecast => "request/reply, encrypted",
+                _ => "request/reply, encrypted",
             }
             .to_owned();
         };

@@ -42,6 +42,8 @@ pub(crate) enum Part {
     Subscriber,
     /// Sends to all and receives from all.
     Peer,
+    /// Relays for the processes behind it.
+    Daemon,
     /// Finds all others.
     Joiner,
     /// Sends to the subscribers as one of several.
@@ -53,6 +55,8 @@ pub(crate) enum Part {
 pub(crate) enum Access {
     /// A mesh secret.
     Secret(String),
+    /// The secret of a mesh, and the address and id of the daemon behind which the process is.
+    Behind(String, SocketAddr, String),
     /// A certificate and its private key, in DER.
     Certificate { certificate: Vec<u8>, key: Vec<u8> },
 }
@@ -68,6 +72,8 @@ impl std::fmt::Debug for Access {
 pub(crate) enum Word {
     /// It listens here.
     Listening(SocketAddr),
+    /// It is a daemon that listens here, with this id, and has met the daemons before it.
+    Relaying(SocketAddr, String),
     /// It has sent or received all of the warm-up.
     Warm,
     /// It has noted what it used before the measurement.
