@@ -118,6 +118,15 @@ impl Address {
         }
     }
 
+    /// Whether a member is a daemon in the address's place that would start a holder on demand.
+    pub(crate) fn is_started_by(&self, member: &MemberInfo) -> bool {
+        let starter = Address {
+            name: format!("{}{}", rolecast_host::START_PREFIX, self.name),
+            place: self.place.clone(),
+        };
+        !self.place.of_service && !self.is_pattern() && starter.means(member)
+    }
+
     /// Whether the address matches a member.
     pub(crate) fn means(&self, member: &MemberInfo) -> bool {
         let place = &self.place;

@@ -8,8 +8,9 @@ use crate::electors::ElectorsArgs;
 use crate::listen::ListenArgs;
 use crate::members::MembersArgs;
 use crate::node::NodeArgs;
+use crate::operator::OperatorArgs;
 use crate::program_logs::LogsArgs;
-use crate::programs::{DaemonOptions, DeployArgs, ProgramArgs, ProgramsArgs};
+use crate::programs::{DeployArgs, HostOptions, ProgramArgs, ProgramsArgs};
 use crate::queues::QueuesArgs;
 use crate::request::RequestArgs;
 use crate::secret::SecretArgs;
@@ -75,7 +76,9 @@ pub(crate) enum Command {
     /// Go back to the version of a program before the last deploy
     Revert(ProgramArgs),
     /// Have the daemon read its programs from the configuration file again
-    Reload(DaemonOptions),
+    Reload(HostOptions),
+    /// Make the key with which programs are changed from other machines
+    Operator(OperatorArgs),
     /// Make the secret of a new mesh
     Secret(SecretArgs),
     /// Measure how fast messages and requests go between processes on this machine

@@ -57,6 +57,8 @@ pub(crate) struct ConfigFile {
     pub(crate) attach: Option<PathBuf>,
     /// Further users that may attach.
     pub(crate) attach_users: Vec<String>,
+    /// Who may change programs from other machines.
+    pub(crate) operators: Vec<rolecast_host::Operator>,
     /// The programs that `rolecast node` runs.
     pub(crate) programs: BTreeMap<String, Program>,
 }
@@ -157,6 +159,11 @@ impl ConfigFile {
             "http-key" => self.http.key = Some(typed(key, value, TEXT)?),
             "attach" => self.attach = Some(typed(key, value, TEXT)?),
             "attach-users" => self.attach_users = typed(key, value, TEXTS)?,
+            "operators" => {
+                let keys = typed::<Vec<String>>(key, value, TEXTS)?;
+                let keys: Result<_, _> = keys.iter().map(|key| key.parse()).collect();
+                self.operators = keys.map_err(|problem| format!("`{key}`: {problem}"))?;
+            }
             unknown => return Err(unknown_key(unknown, KEYS)),
         }
         Ok(())
@@ -233,7 +240,7 @@ const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
 pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 24] = [
+pub(crate) const KEYS: [&str; 25] = [
     "advertise",
     "attach",
     "attach-users",
@@ -250,6 +257,7 @@ pub(crate) const KEYS: [&str; 24] = [
     "labels",
     "links-max",
     "listen",
+    "operators",
     "profile",
     "program",
     "roles",
@@ -305,6 +313,7 @@ mod tests {
             http-key = "http.key"
             attach = "host.sock"
             attach-users = ["www-data"]
+            operators = ["d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a"]
             program.resize.command = ["resize"]
         "#;
         let file = ConfigFile::parse(text).unwrap();

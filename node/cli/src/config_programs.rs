@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rolecast::RoleName;
-use rolecast_host::{Check, Program};
+use rolecast_host::{Check, May, Program, START_PREFIX};
 use toml::de::DeValue;
 
 use crate::config_file::{TEXT, TEXTS, Value, number, texts_by_key, typed, unknown_key};
@@ -31,25 +31,56 @@ pub(crate) fn programs(text: &str, table: Value<'_>) -> Result<BTreeMap<String, 
                 _ => set(&mut program, text, &key, value).map_err(|problem| (at, problem))?,
             }
         }
-        if program.command.first().is_none_or(String::is_empty) {
-            return Err((
-                at,
-                format!(
-                    "the program `{name}` needs a `command`, such as [\"/opt/resize\", \"--fast\"]"
-                ),
-            ));
-        }
-        if program.check.is_some() && program.roles.is_empty() {
-            return Err((
-                at,
-                format!(
-                    "the program `{name}` has a `check`, which is a request to its role, and no `roles`"
-                ),
-            ));
-        }
+        check_whole(&program).map_err(|problem| (at, format!("the program `{name}` {problem}")))?;
         programs.insert(name, program);
     }
     Ok(programs)
+}
+
+/// Checks that a program's keys fit together.
+fn check_whole(program: &Program) -> Result<(), String> {
+    let (roles, may_grow) = (&program.roles, program.instances < program.instances_max());
+    let is_too_long = |role: &&RoleName| RoleName::new(&format!("{START_PREFIX}{role}")).is_err();
+    Err(if program.command.first().is_none_or(String::is_empty) {
+        "needs a `command`, such as [\"/opt/resize\", \"--fast\"]".to_owned()
+    } else if roles.is_empty() && program.check.is_some() {
+        "has a `check`, which is a request to its role, and no `roles`".to_owned()
+    } else if roles.is_empty() && program.is_on_demand {
+        "starts when a message is sent to one of its `roles`, and has none".to_owned()
+    } else if roles.is_empty() && may_grow {
+        "gets more instances while jobs wait in the queues that its `roles` name, and has none"
+            .to_owned()
+    } else if program.idle_stop.is_some() && !program.is_on_demand && !may_grow {
+        "has `idle-stop`, which needs `start = \"on-demand\"` or `instances = [1, 8]`".to_owned()
+    } else if let Some(role) = roles.iter().find(|role| !program.may.hold(role)) {
+        format!("is ready when it holds the role {role}, which its `may` does not allow")
+    } else if let Some(role) = roles
+        .iter()
+        .find(is_too_long)
+        .filter(|_| program.is_on_demand)
+    {
+        format!("starts on demand, for which its role {role} has too long a name")
+    } else {
+        return Ok(());
+    })
+}
+
+/// Reads a number, or the least and the most.
+fn instances(key: &str, value: Value<'_>) -> Result<(u32, Option<u32>), String> {
+    let wanted = "a number, such as 4, or the least and the most, such as [1, 8]";
+    let (least, most) = match value.get_ref() {
+        DeValue::Array(_) => match typed::<Vec<u32>>(key, value, wanted)?[..] {
+            [least, most] if least <= most => (least, Some(most)),
+            _ => return Err(format!("`{key}` should be {wanted}")),
+        },
+        _ => (number(key, value, wanted)?, None),
+    };
+    match least > 0 && most.unwrap_or(least) <= INSTANCES_MAX {
+        true => Ok((least, most)),
+        false => Err(format!(
+            "`instances` should be from 1 to {INSTANCES_MAX}; with `start = \"on-demand\"` none runs while the program is idle"
+        )),
+    }
 }
 
 fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result<(), String> {
@@ -60,10 +91,11 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
                 _ => typed(key, value, COMMAND)?,
             };
         }
-        "instances" => match number(key, value, "a number, such as 4")? {
-            instances @ 1..=INSTANCES_MAX => program.instances = instances,
-            _ => return Err(format!("`instances` should be from 1 to {INSTANCES_MAX}")),
-        },
+        "instances" => (program.instances, program.instances_up_to) = instances(key, value)?,
+        "may" => {
+            let may = May::parse(typed::<Vec<String>>(key, value, TEXTS)?);
+            program.may = may.map_err(|problem| format!("`may`: {problem}"))?;
+        }
         "roles" => {
             let roles = typed::<Vec<String>>(key, value, TEXTS)?.into_iter();
             let roles: Result<_, _> = roles.map(|role| RoleName::new(&role)).collect();
@@ -71,13 +103,15 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
         }
         "after" => program.after = typed(key, value, TEXTS)?,
         "start" => {
-            if value.get_ref().as_str() != Some("always") {
-                return Err(
-                    "`start` should be \"always\": this version starts no program on demand"
-                        .to_owned(),
-                );
-            }
+            let text = value.get_ref().as_str().unwrap_or_default();
+            program.is_on_demand = match text.to_ascii_lowercase().replace([' ', '_'], "-").as_str()
+            {
+                "always" => false,
+                "on-demand" => true,
+                _ => return Err("`start` should be \"always\" or \"on-demand\"".to_owned()),
+            };
         }
+        "idle-stop" => program.idle_stop = Some(duration(key, value)?),
         "ready-within" => program.ready_within = duration(key, value)?,
         "stop-within" => program.stop_within = duration(key, value)?,
         "env" => {
@@ -156,12 +190,14 @@ const INSTANCES_MAX: u32 = 256;
 const NAME_BYTES_MAX: usize = 63;
 
 /// Every key of a program, for suggestions.
-pub(crate) const PROGRAM_KEYS: [&str; 10] = [
+pub(crate) const PROGRAM_KEYS: [&str; 12] = [
     "after",
     "check",
     "command",
     "env",
+    "idle-stop",
     "instances",
+    "may",
     "ready-within",
     "roles",
     "start",

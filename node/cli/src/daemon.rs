@@ -1,8 +1,11 @@
 //! `rolecast node` as the daemon of its machine: it runs the programs of the configuration file, and shows what becomes of them.
 
 use std::path::{Path, PathBuf, absolute};
+use std::sync::Arc;
 
 use rolecast::Node;
+use rolecast_gateway::AskDaemon;
+use rolecast_host::control::{self, Request};
 use rolecast_host::{Daemon, Event, Mesh, Settings, default_directory, default_socket};
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -77,6 +80,7 @@ impl DaemonConfig {
                 .map_or_else(|| default_directory(&self.file), |dir| dir.join("programs")),
             working_dir: self.file.parent().unwrap_or(Path::new("/")).to_owned(),
             users: file.attach_users,
+            operators: file.operators,
             programs: file.programs,
         })
     }
@@ -93,7 +97,16 @@ pub(crate) fn show(event: &Event, output: &Output) -> Result<(), Failure> {
             process,
             exit,
         } => ("failed", program, process, Some(exit)),
-        Event::Warning(sentence) => {
+        Event::Ordered(sentence) | Event::Refused(sentence) if output.is_json() => {
+            let what = if matches!(event, Event::Ordered(_)) {
+                "order"
+            } else {
+                "order-refused"
+            };
+            return output.object(&json!({ "event": what, "detail": sentence }));
+        }
+        Event::Ordered(sentence) => return output.line(human::text(sentence)),
+        Event::Refused(sentence) | Event::Warning(sentence) => {
             output.warn(human::text(sentence));
             return Ok(());
         }
@@ -114,6 +127,24 @@ pub(crate) fn show(event: &Event, output: &Output) -> Result<(), Failure> {
     output.line(format_args!(
         "{DIM}{time}{DIM:#} {NAME}{program}{NAME:#} {instance} {DIM}(version {version}{pid}){DIM:#} {style}{what}{style:#}{why}"
     ))
+}
+
+/// Lets the gateway ask the daemon at this socket.
+pub(crate) fn for_gateway(socket: PathBuf) -> AskDaemon {
+    Arc::new(move |change| {
+        let socket = socket.clone();
+        Box::pin(async move {
+            let request = match change {
+                None => Request::Programs,
+                Some((name, action)) => {
+                    let action = serde_json::from_value(json!(action));
+                    Request::Change(name, action.map_err(|error| error.to_string())?)
+                }
+            };
+            let programs = control::ask(&socket, &request).await?;
+            Ok(programs.iter().map(|program| json!(program)).collect())
+        })
+    })
 }
 
 /// The daemon has another working directory than a command, and its programs have a third.

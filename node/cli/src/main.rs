@@ -35,7 +35,9 @@ mod nearest;
 mod node;
 mod node_options;
 mod obstacles;
+mod operator;
 mod orphans;
+mod other_hosts;
 mod output;
 mod own_key;
 mod parse;
@@ -100,6 +102,7 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
         Command::Deploy(args) => programs::deploy(&args, output),
         Command::Revert(args) => programs::change(&args, Action::Revert, output),
         Command::Reload(daemon) => programs::reload(&daemon, output),
+        Command::Operator(args) => operator::run(args, output),
         Command::Secret(args) => secret::run(args, output),
         Command::Bench(args) => bench::run(args, output),
     }

@@ -156,6 +156,7 @@ fn row(member: &MemberInfo) -> Vec<Cell> {
             let via = format!("via {relay}");
             (Cell::styled(via, WARNING), "-".to_owned())
         }
+        LinkState::Daemon(_) => (Cell::plain("daemon"), "-".to_owned()),
         LinkState::Resting => (Cell::styled("resting", DIM), "-".to_owned()),
         _ => (Cell::styled("unreachable", BAD), "-".to_owned()),
     };

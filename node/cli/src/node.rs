@@ -86,7 +86,7 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         orphans::leave_to_daemon();
     }
     with_node(settings, OnInterrupt::Done, output, async |node, end| {
-        let gateway = match &http {
+        let mut gateway = match &http {
             Some(settings) => Some(open(settings).await?),
             None => None,
         };
@@ -101,6 +101,9 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
             None => None,
         }
         .unzip();
+        if let Some((gateway, socket)) = gateway.as_mut().zip(socket.clone()) {
+            gateway.show_programs(daemon::for_gateway(socket));
+        }
         banner.show(node, (gateway.as_ref().map(Gateway::url), socket), output)?;
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(node.clone()));
@@ -262,9 +265,10 @@ const EXAMPLES: &str = "Examples:
         command = [\"/opt/resize/resize\", \"--fast\"]
         roles = [\"resize\"]
       (further keys of a program: instances, after, check, ready-within,
-      stop-within, env, user, start; `rolecast programs` shows them).
+      stop-within, env, user, start, idle-stop, may; `rolecast programs` shows them).
       They, and other processes of its user or of attach-users, join the mesh
       without seed or secret, over the socket that the key attach names.
+      The keys in operators may change them from other machines.
 
 What is sent to its roles is shown; requests are refused, since nobody answers them here.";
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
 use rolecast::{Limits, Node, NodeBuilder, Profile, StartError};
-use rolecast_host::{Mesh, find_socket};
+use rolecast_host::{Mesh, Signer, find_socket};
 use serde::Deserialize;
 
 use crate::config_file::ConfigFile;
@@ -115,6 +115,23 @@ pub(crate) struct Settings {
 }
 
 impl NodeOptions {
+    /// The options of a command that only has to get into the mesh.
+    pub(crate) fn to_visit(
+        seeds: Vec<String>,
+        (secret_file, certificates): (Option<PathBuf>, CertificateFiles),
+        config: Option<PathBuf>,
+        profile: Option<MeshProfile>,
+    ) -> Self {
+        NodeOptions {
+            seeds,
+            secret_file,
+            certificates,
+            config,
+            profile,
+            ..NodeOptions::default()
+        }
+    }
+
     /// Joins flags, environment and configuration file; whatever can be checked before anything runs is checked here.
     pub(crate) fn settings(&self, part: Part, output: &Output) -> Result<Settings, Failure> {
         let file = match &self.config {
@@ -125,7 +142,17 @@ impl NodeOptions {
             return self.settings_with(file, part, |name| std::env::var(name).ok(), output);
         };
         let seeds = vec![format!("the daemon at {}", socket.display())];
-        let settings = self.assemble(file, part, (Vec::new(), Trust::Daemon(socket)), output)?;
+        let trust = match self.certificates.is_any() {
+            true => self.choose_trust(&file, part, |_| None)?,
+            false => Trust::Daemon(socket.clone()),
+        };
+        let mut settings = self.assemble(file, part, (Vec::new(), trust), output)?;
+        settings.builder = settings.builder.attach_to(socket);
+        if matches!(part, Part::Companion(_)) && std::env::var_os("ROLECAST_PROGRAM").is_some() {
+            // The daemon names the service after its program, unless a flag does.
+            let name = self.service.clone().unwrap_or_default();
+            settings.builder = settings.builder.service(name, self.instance.unwrap_or(0));
+        }
         Ok(Settings { seeds, ..settings })
     }
 
@@ -136,11 +163,10 @@ impl NodeOptions {
             .transpose()
     }
 
-    /// The socket to attach at, if neither flags nor environment say how to join.
+    /// The socket to attach at, if neither flags nor environment name a seed or a secret.
     fn daemon_socket(&self, file: &ConfigFile, part: Part) -> Option<PathBuf> {
         let is_set = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-        let by_flags =
-            !self.seeds.is_empty() || self.secret_file.is_some() || self.certificates.is_any();
+        let by_flags = !self.seeds.is_empty() || self.secret_file.is_some();
         if part == Part::Daemon
             || by_flags
             || [SEED_VARIABLE, SECRET_VARIABLE, SECRET_FILE_VARIABLE]
@@ -184,11 +210,10 @@ impl NodeOptions {
         let (roles, http) = (file.roles.clone(), file.http.clone());
         let has_socket = file.socket().is_some();
         let mut own = self.own_description(file, part);
-        if matches!((&trust, part), (Trust::Daemon(_), Part::Companion(_)))
-            && std::env::var_os("ROLECAST_PROGRAM").is_some()
-        {
-            // The daemon names the service after its program.
-            own.service.clone_from(&self.service);
+        if has_socket && part == Part::Daemon && own.host.is_none() {
+            // Operators name a daemon by its host.
+            let name = std::fs::read_to_string("/proc/sys/kernel/hostname");
+            own.host = name.ok().map(|name| name.trim().to_owned());
         }
         let profile = own.profile.unwrap_or(MeshProfile::Lan);
 
@@ -330,16 +355,25 @@ impl Settings {
 
     /// What a daemon with these settings tells the processes that attach.
     pub(crate) fn mesh(&self) -> Result<Mesh, Failure> {
-        let secret = match &self.trust {
-            Trust::Secret(source) => Some(source.read()?.secret),
-            Trust::Certificates { .. } | Trust::Daemon(_) => None,
+        let read = |path: &PathBuf| {
+            let unread = |error| Failure::usage(format!("cannot read {}: {error}", path.display()));
+            std::fs::read_to_string(path).map_err(unread)
+        };
+        let signer = match &self.trust {
+            Trust::Secret(source) => Signer::of_secret(&source.read()?.secret),
+            Trust::Certificates { ca, key, .. } => {
+                Signer::of_certificates(&read(ca)?, &read(key)?).map_err(Failure::usage)?
+            }
+            Trust::Daemon(_) => {
+                return Err(Failure::usage("a daemon cannot attach to another one"));
+            }
         };
         let profile = self
             .profile
             .to_possible_value()
             .map(|value| value.get_name().to_owned());
         Ok(Mesh {
-            secret,
+            signer,
             seeds: self.seeds.clone(),
             profile: profile.unwrap_or_default(),
         })

@@ -1,7 +1,7 @@
-//! The commands that ask the daemon of this machine: `programs`, `start`, `stop`, `restart`, `deploy`, `revert` and `reload`.
+//! The commands that ask a daemon: `programs`, `start`, `stop`, `restart`, `deploy`, `revert` and `reload`.
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
@@ -15,8 +15,9 @@ use crate::daemon::whole_path;
 use crate::failure::Failure;
 use crate::human;
 use crate::interrupt::Interrupt;
+use crate::other_hosts::{Host, OtherHosts};
 use crate::output::Output;
-use crate::session::in_runtime;
+use crate::session::{OnInterrupt, in_runtime};
 use crate::style::{BAD, DIM, GOOD, NAME, WARNING};
 use crate::table::{Cell, Table};
 
@@ -28,6 +29,18 @@ pub(crate) struct DaemonOptions {
     config: Option<PathBuf>,
 }
 
+/// Which daemons are asked, of this machine or of others.
+#[derive(Debug, Args)]
+pub(crate) struct HostOptions {
+    #[command(flatten)]
+    local: DaemonOptions,
+    #[command(flatten)]
+    others: OtherHosts,
+}
+
+/// The programs of one daemon, with its host if that is another machine.
+type Listed = (Option<String>, Vec<Status>);
+
 /// What `rolecast programs` is told.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -36,7 +49,7 @@ pub(crate) struct ProgramsArgs {
     #[arg(long)]
     watch: bool,
     #[command(flatten)]
-    daemon: DaemonOptions,
+    daemon: HostOptions,
 }
 
 /// What `rolecast start`, `stop`, `restart` and `revert` are told.
@@ -46,7 +59,7 @@ pub(crate) struct ProgramArgs {
     /// The program's name in the daemon's configuration
     name: String,
     #[command(flatten)]
-    daemon: DaemonOptions,
+    daemon: HostOptions,
 }
 
 /// What `rolecast deploy` is told.
@@ -81,28 +94,53 @@ impl DaemonOptions {
 
 /// Shows the programs.
 pub(crate) fn run(args: &ProgramsArgs, output: &Output) -> Result<(), Failure> {
-    let watch = async {
-        let in_place = args.watch && !output.is_json() && output.takes_codes();
-        let mut shown = None;
-        loop {
-            let programs = args.daemon.programs().await?;
-            if in_place {
-                output.text(&format!(
-                    "{CLEAR}{}{DIM}Ctrl-C ends{DIM:#}\n",
-                    render(&programs)
-                ))?;
-            } else if shown.as_ref() != Some(&programs) {
-                show(&programs, output)?;
-            }
-            shown = Some(programs);
-            output.check_read()?;
-            if !args.watch {
-                return Ok(());
-            }
-            sleep(REFRESH).await;
+    let HostOptions { local, others } = &args.daemon;
+    if !others.is_any() {
+        let list = async || Ok(vec![(None, local.programs().await?)]);
+        return until_interrupted(watch(args.watch, list, output), Ok(()));
+    }
+    others.visit(
+        (local.config.clone(), OnInterrupt::Finishes),
+        output,
+        async |hosts| {
+            let list = async || {
+                let mut listed = Vec::new();
+                for host in &hosts {
+                    listed.push((
+                        Some(host.name.clone()),
+                        host.ask(&Request::Programs, None).await?,
+                    ));
+                }
+                Ok(listed)
+            };
+            watch(args.watch, list, output).await
+        },
+    )
+}
+
+/// Shows what `list` gives, once or whenever it changes.
+async fn watch(
+    goes_on: bool,
+    list: impl AsyncFn() -> Result<Vec<Listed>, Failure>,
+    output: &Output,
+) -> Result<(), Failure> {
+    let in_place = goes_on && !output.is_json() && output.takes_codes();
+    let mut shown = None;
+    loop {
+        let listed = list().await?;
+        if in_place {
+            let tables: String = listed.iter().map(render_listed).collect();
+            output.text(&format!("{CLEAR}{tables}{DIM}Ctrl-C ends{DIM:#}\n"))?;
+        } else if shown.as_ref() != Some(&listed) {
+            listed.iter().try_for_each(|listed| show(listed, output))?;
         }
-    };
-    until_interrupted(watch, Ok(()))
+        shown = Some(listed);
+        output.check_read()?;
+        if !goes_on {
+            return Ok(());
+        }
+        sleep(REFRESH).await;
+    }
 }
 
 /// Changes one program, and waits until the change is complete.
@@ -116,25 +154,24 @@ pub(crate) fn change(args: &ProgramArgs, action: Action, output: &Output) -> Res
             format!("trying the version beside the one of {name} that runs")
         }
     });
-    let changed = ask_for_change(&args.daemon, &Request::Change(name.clone(), action))?;
-    show(&changed, output)
+    ask_for_change(&args.daemon, &Request::Change(name.clone(), action), output)
 }
 
 /// Swaps in a further version of a program.
 pub(crate) fn deploy(args: &DeployArgs, output: &Output) -> Result<(), Failure> {
     let file = args.path.as_deref().map(whole_path).transpose()?;
+    if args.program.daemon.others.is_any() && args.data.as_deref().is_some_and(Path::is_relative) {
+        return Err(Failure::usage(
+            "--data names a directory on the other machine, and is not copied: give its absolute path",
+        ));
+    }
     let data = args.data.as_deref().map(whole_path).transpose()?;
     change(&args.program, Action::Deploy { file, data }, output)
 }
 
 /// Has the daemon read its configuration again.
-pub(crate) fn reload(daemon: &DaemonOptions, output: &Output) -> Result<(), Failure> {
-    let changed = ask_for_change(daemon, &Request::Reload)?;
-    if changed.is_empty() {
-        output.note("no program has changed");
-        return Ok(());
-    }
-    show(&changed, output)
+pub(crate) fn reload(daemon: &HostOptions, output: &Output) -> Result<(), Failure> {
+    ask_for_change(daemon, &Request::Reload, output)
 }
 
 /// Runs `work`, or ends with `interrupted` at Ctrl-C.
@@ -152,21 +189,76 @@ pub(crate) fn until_interrupted<T>(
     })
 }
 
-fn ask_for_change(daemon: &DaemonOptions, request: &Request) -> Result<Vec<Status>, Failure> {
-    let interrupted = "interrupted: the daemon goes on with the change, and `rolecast programs` shows how it ends";
-    until_interrupted(daemon.ask(request), Err(Failure::failed(interrupted)))
+fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> Result<(), Failure> {
+    let HostOptions { local, others } = daemon;
+    let show_change = |listed: &Listed| match listed.1.is_empty() {
+        true => {
+            output.note("no program has changed");
+            Ok(())
+        }
+        false => show(listed, output),
+    };
+    if !others.is_any() {
+        let interrupted = "interrupted: the daemon goes on with the change, and `rolecast programs` shows how it ends";
+        let changed = until_interrupted(local.ask(request), Err(Failure::failed(interrupted)))?;
+        return show_change(&(None, changed));
+    }
+    let key = others.key()?;
+    others.visit(
+        (local.config.clone(), OnInterrupt::Incomplete),
+        output,
+        async |mut hosts| {
+            if let Request::Change(name, _) = request
+                && others.is_site()
+            {
+                hosts = with_program(hosts, name).await?;
+            }
+            for host in hosts {
+                let changed = host.ask(request, key.as_ref()).await?;
+                show_change(&(Some(host.name), changed))?;
+            }
+            Ok(())
+        },
+    )
 }
 
-fn show(programs: &[Status], output: &Output) -> Result<(), Failure> {
-    if !output.is_json() {
-        return output.text(&render(programs));
+/// Those of the hosts that have this program; there must be one.
+async fn with_program(hosts: Vec<Host>, name: &str) -> Result<Vec<Host>, Failure> {
+    let mut found = Vec::new();
+    for host in hosts {
+        let programs = host.ask(&Request::Programs, None).await?;
+        if programs.iter().any(|program| program.program == name) {
+            found.push(host);
+        }
     }
+    match found.is_empty() {
+        true => Err(Failure::failed(format!(
+            "no daemon of that site has a program {name}"
+        ))),
+        false => Ok(found),
+    }
+}
+
+fn show(listed: &Listed, output: &Output) -> Result<(), Failure> {
+    if !output.is_json() {
+        return output.text(&render_listed(listed));
+    }
+    let (host, programs) = listed;
     for program in programs {
         let mut object = serde_json::to_value(program).unwrap_or_default();
         object["event"] = Value::from("program");
+        if let Some(host) = host {
+            object["host"] = Value::from(host.as_str());
+        }
         output.object(&object)?;
     }
     Ok(())
+}
+
+fn render_listed((host, programs): &Listed) -> String {
+    let host = host.as_deref().map(human::text);
+    let title = host.map(|host| format!("on {NAME}{host}{NAME:#}\n"));
+    title.unwrap_or_default() + &render(programs)
 }
 
 fn render(programs: &[Status]) -> String {
@@ -188,6 +280,7 @@ fn render(programs: &[Status]) -> String {
             State::Ready => ("ready", GOOD),
             State::Failing => ("failing", BAD),
             State::Stopped => ("stopped", DIM),
+            State::Idle => ("idle", DIM),
             State::Waiting => ("waiting", WARNING),
             State::Starting => ("starting", WARNING),
             State::Replacing => ("replacing", WARNING),
@@ -260,4 +353,6 @@ pub(crate) const EXAMPLES: &str =
   rolecast stop resize; rolecast start resize; rolecast restart resize
       each waits until it is done; a stopped program stays so when the daemon restarts
   rolecast reload
-      reads node.toml again, and touches only the programs that differ";
+      reads node.toml again, and touches only the programs that differ
+  rolecast programs --on rack-7; rolecast deploy resize ./resize-2 --site ams
+      the same on other machines; a change there needs a key from `rolecast operator new`";

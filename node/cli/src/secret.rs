@@ -54,7 +54,8 @@ pub(crate) fn run(args: SecretArgs, output: &Output) -> Result<(), Failure> {
     }
 }
 
-fn write_new(path: &Path, secret: &MeshSecret) -> io::Result<()> {
+/// Writes a line to a new file that only its owner can read.
+pub(crate) fn write_new(path: &Path, secret: impl std::fmt::Display) -> io::Result<()> {
     let mut file = OpenOptions::new()
         .write(true)
         .create_new(true)

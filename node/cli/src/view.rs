@@ -152,7 +152,8 @@ pub(crate) async fn find_holders(
     seeds: &[String],
     patience: Duration,
 ) -> Result<Vec<MemberInfo>, Failure> {
-    let holds = |members: &[MemberInfo]| members.iter().any(|member| address.means(member));
+    let is_enough = |member: &MemberInfo| address.means(member) || address.is_started_by(member);
+    let holds = |members: &[MemberInfo]| members.iter().any(is_enough);
     let members = view.settle(Instant::now() + patience, holds).await;
     if members.is_empty() {
         return Err(view.no_mesh(seeds, patience));

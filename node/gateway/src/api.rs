@@ -24,6 +24,7 @@ use crate::jobs::{ALIVE_FOR, End, Handed, Jobs};
 use crate::page::page;
 use crate::payloads::{self, Payloads};
 use crate::problem::Problem;
+use crate::programs::Programs;
 use crate::query::{Query, decode};
 use crate::readers::Readers;
 use crate::requests::Requests;
@@ -59,11 +60,12 @@ pub(crate) struct Api {
     room: Room,
     payloads: Arc<Payloads>,
     jobs: Arc<Jobs>,
+    programs: Programs,
     pub(crate) counts: Counts,
 }
 
 impl Api {
-    pub(crate) fn new(node: Node, expects_others: bool) -> Self {
+    pub(crate) fn new(node: Node, expects_others: bool, programs: Programs) -> Self {
         let (requests, room) = (Arc::new(Requests::new()), Room::new());
         let payloads = Arc::new(Payloads::new());
         let kept = (Arc::clone(&requests), Arc::clone(&payloads));
@@ -76,6 +78,7 @@ impl Api {
             requests,
             node,
             expects_others,
+            programs,
             counts: Counts::default(),
         }
     }
@@ -85,7 +88,19 @@ impl Api {
         self.readers.tidy();
     }
 
+    /// Requests to roles are the most frequent, so they skip the general path: its future is large, and it allocates for the address.
     pub(crate) async fn answer(&self, parts: &Parts, body: Incoming) -> Result<Answer, Problem> {
+        let role = parts.uri.path().strip_prefix("/v1/roles/");
+        let role = role.and_then(|rest| rest.strip_suffix("/requests"));
+        match role
+            .filter(|role| parts.method == Method::POST && !role.is_empty() && !role.contains('/'))
+        {
+            Some(role) => Ok((self.ask(parts, &decode(role)?, body).await?, None)),
+            None => Box::pin(self.answer_any(parts, body)).await,
+        }
+    }
+
+    async fn answer_any(&self, parts: &Parts, body: Incoming) -> Result<Answer, Problem> {
         let segments = parts.uri.path().split('/').filter(|part| !part.is_empty());
         let segments: Vec<Cow<'_, str>> = segments.map(decode).collect::<Result<_, _>>()?;
         let path: Vec<&str> = segments.iter().map(AsRef::as_ref).collect();
@@ -118,11 +133,7 @@ impl Api {
                 let read = self.readers.read(role_name(role)?, is_unique, last_id);
                 events(read.await?)
             }
-            ["v1", "roles", role, "requests"] => {
-                let query = query(&["to", "timeout"])?;
-                self.ask(&parts.headers, role_name(role)?, &query, body)
-                    .await?
-            }
+            ["v1", "roles", role, "requests"] => self.ask(parts, role, body).await?,
             ["v1", "requests", number, "reply"] => {
                 query(&[])?;
                 self.reply(self::number(number)?, body).await?
@@ -142,6 +153,10 @@ impl Api {
                 query(&[])?;
                 self.end_job(self::number(job)?, end, body).await?
             }
+            ["v1", "programs", name, action] => {
+                query(&[])?;
+                object(&self.programs.change(name, action).await?)
+            }
             _ => {
                 query(&[])?;
                 self.look(&path).await?
@@ -159,7 +174,8 @@ impl Api {
             ["metrics"] => {
                 let readers = self.readers.count();
                 let waiting = self.requests.count();
-                text(figures::text(&self.node, &self.counts, [readers, waiting]).await)
+                let programs = self.programs.all().await.unwrap_or_default();
+                text(figures::text(&self.node, &self.counts, [readers, waiting], &programs).await)
             }
             ["v1", "openapi.json"] => typed("application/json", DESCRIPTION),
             ["v1", "node"] => object(&json!({
@@ -205,6 +221,8 @@ impl Api {
                 });
                 object(&json!({ "electors": electors.collect::<Vec<_>>() }))
             }
+            ["v1", "programs"] => object(&self.programs.list().await?),
+            ["v1", "programs", name] => object(&self.programs.one(name).await?),
             ["v1", "events"] => events(mesh_events(&self.node)),
             _ => return Err(Problem::not_found("there is nothing here")),
         })
@@ -301,22 +319,30 @@ impl Api {
 
     async fn ask(
         &self,
-        headers: &HeaderMap,
-        role: RoleName,
-        query: &Query,
+        parts: &Parts,
+        role: &str,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
+        let query = Query::parse(parts.uri.query(), &["to", "timeout"])?;
+        let channel = self.node.channel(role);
+        if channel.role().is_none_or(RoleName::is_pattern) {
+            role_name(role)?;
+        }
         let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT);
         let to = query.text("to").filter(|to| *to != "one");
         let to = to.map(node_id).transpose()?;
         let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
-        let channel = self.node.channel(role.as_str());
         let mut request = channel.request(payload).timeout(timeout);
         if let Some(node) = to {
             request = request.to(node);
         }
         let reply = request.await?;
-        Ok(payload_of(headers, reply.payload, reply.node, json!({})))
+        Ok(payload_of(
+            &parts.headers,
+            reply.payload,
+            reply.node,
+            json!({}),
+        ))
     }
 
     async fn reply(&self, number: u64, body: Incoming) -> Result<Response<Body>, Problem> {
@@ -423,14 +449,16 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         [] | ["healthz" | "readyz" | "metrics"] => "GET, HEAD",
         [
             "v1",
-            "openapi.json" | "node" | "members" | "roles" | "queues" | "electors" | "events",
+            "openapi.json" | "node" | "members" | "roles" | "queues" | "electors" | "events"
+            | "programs",
         ]
-        | ["v1", "roles" | "queues", _] => "GET, HEAD",
+        | ["v1", "roles" | "queues" | "programs", _] => "GET, HEAD",
         ["v1", "payloads", _] => "GET",
         ["v1", "roles", _, "messages"] => "GET, POST",
         ["v1", "roles", _, "requests"]
         | ["v1", "requests", _, "reply"]
         | ["v1", "queues", _, "jobs" | "take"]
+        | ["v1", "programs", _, "start" | "stop" | "restart" | "revert"]
         | ["v1", "jobs", _, "done" | "failed" | "back" | "alive"] => "POST",
         _ => return None,
     })
@@ -498,7 +526,8 @@ fn mesh_event(event: MeshEvent) -> Option<(&'static str, Value)> {
 fn accepts(headers: &HeaderMap, kind: &str) -> bool {
     let accepted = headers.get_all(ACCEPT).iter();
     let mut accepted = accepted.filter_map(|value| value.to_str().ok());
-    accepted.any(|value| value.to_ascii_lowercase().contains(kind))
+    let is_kind = |part: &[u8]| part.eq_ignore_ascii_case(kind.as_bytes());
+    accepted.any(|value| value.as_bytes().windows(kind.len()).any(is_kind))
 }
 
 /// A payload from a node, as its bytes or in an object.
@@ -517,7 +546,7 @@ fn payload_of(
         }
         false => typed("application/octet-stream", payload),
     };
-    let node = HeaderValue::from_str(&node).expect("it has hexadecimal digits");
+    let node = HeaderValue::try_from(node).expect("it has hexadecimal digits");
     response.headers_mut().insert(NODE, node);
     response
 }

@@ -33,10 +33,11 @@ pub fn member(member: &MemberInfo) -> Value {
         LinkState::Myself => ("self", None),
         LinkState::Direct { rtt } => ("direct", Some(rtt)),
         LinkState::Via(_) => ("via", None),
+        LinkState::Daemon(_) => ("daemon", None),
         LinkState::Resting => ("resting", None),
         _ => ("unreachable", None),
     };
-    if let LinkState::Via(relay) = member.link {
+    if let LinkState::Via(relay) | LinkState::Daemon(relay) = member.link {
         object["via"] = json!(relay.to_hex());
     }
     object["event"] = json!("member");

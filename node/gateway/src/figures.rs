@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rolecast::{ElectorState, Node};
+use serde_json::Value;
 
 /// The node's metrics, once they are collected.
 static COLLECTED: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
@@ -35,7 +36,12 @@ impl Counts {
 }
 
 /// All figures as text.
-pub(crate) async fn text(node: &Node, counts: &Counts, [readers, waiting]: [usize; 2]) -> String {
+pub(crate) async fn text(
+    node: &Node,
+    counts: &Counts,
+    [readers, waiting]: [usize; 2],
+    programs: &[Value],
+) -> String {
     let mut text = String::new();
     if let Some(Some(handle)) = COLLECTED.get() {
         handle.run_upkeep();
@@ -48,6 +54,7 @@ pub(crate) async fn text(node: &Node, counts: &Counts, [readers, waiting]: [usiz
         node: me,
     };
     add_queues(&mut figures, &queues);
+    add_programs(&mut figures, programs);
     let electors = node.electors().await;
     let votes = |state| matches!(state, ElectorState::Leads | ElectorState::Votes);
     let states = electors.iter().map(|elector| {
@@ -79,6 +86,32 @@ pub(crate) async fn text(node: &Node, counts: &Counts, [readers, waiting]: [usiz
     let waiting = [(vec![], waiting as f64)];
     figures.add("rolecast_http_requests_waiting", GAUGE, waiting);
     text
+}
+
+/// Adds the figures of the daemon's programs.
+fn add_programs(figures: &mut Figures<'_, impl Display>, programs: &[Value]) {
+    let label = |program: &Value, key| (key, program[key].as_str().unwrap_or_default().to_owned());
+    for (name, kind, field) in [
+        ("rolecast_program_instances", GAUGE, "instances"),
+        ("rolecast_program_ready", GAUGE, "ready"),
+        ("rolecast_program_version", GAUGE, "version"),
+        ("rolecast_program_restarts_total", COUNTER, "restarts"),
+    ] {
+        let row = |program: &Value| {
+            (
+                vec![label(program, "program")],
+                program[field].as_f64().unwrap_or_default(),
+            )
+        };
+        figures.add(name, kind, programs.iter().map(row));
+    }
+    let state = |program| {
+        (
+            vec![label(program, "program"), label(program, "state")],
+            1.0,
+        )
+    };
+    figures.add("rolecast_program_state", GAUGE, programs.iter().map(state));
 }
 
 /// Adds the figures of the queues.

@@ -15,6 +15,7 @@ mod jobs;
 mod page;
 mod payloads;
 mod problem;
+mod programs;
 mod query;
 mod readers;
 mod requests;
@@ -23,4 +24,5 @@ mod server;
 mod takers;
 
 pub use figures::collect_metrics;
+pub use programs::AskDaemon;
 pub use server::{Gateway, OpenError, Settings};

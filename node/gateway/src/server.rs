@@ -29,6 +29,7 @@ use crate::body::Body;
 use crate::connection::{Delivery, Patient};
 use crate::guard::Guard;
 use crate::problem::Problem;
+use crate::programs::{AskDaemon, Programs};
 
 /// So many connections at once; more are refused.
 const CONNECTIONS_MAX: usize = 4_096;
@@ -90,6 +91,7 @@ pub struct Gateway {
     guard: Guard,
     tls: Option<TlsAcceptor>,
     expects_others: bool,
+    programs: Programs,
 }
 
 impl Gateway {
@@ -121,7 +123,16 @@ impl Gateway {
             guard: Guard::new(token.as_deref()),
             tls,
             expects_others: *expects_others,
+            programs: Programs {
+                daemon: None,
+                is_guarded: token.is_some(),
+            },
         })
+    }
+
+    /// Shows the programs of this node's daemon, and changes them if requests need a token.
+    pub fn show_programs(&mut self, daemon: AskDaemon) {
+        self.programs.daemon = Some(daemon);
     }
 
     /// Where its page is.
@@ -133,7 +144,11 @@ impl Gateway {
 
     /// Answers for a node until that is closed.
     pub async fn serve(self, node: Node) {
-        let api = Arc::new(Api::new(node.clone(), self.expects_others));
+        let api = Arc::new(Api::new(
+            node.clone(),
+            self.expects_others,
+            self.programs.clone(),
+        ));
         let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         let mut tidying = interval(TIDY_EVERY);
         let closed = node.closed();

@@ -87,6 +87,8 @@ pub enum State {
     Failing,
     /// It was asked to end.
     Stopping,
+    /// It starts when a message is sent to one of its roles.
+    Idle,
     /// It stays off until it is started.
     Stopped,
 }
@@ -115,6 +117,21 @@ pub struct Exit {
     pub output: String,
     /// When, in milliseconds since 1970.
     pub at_ms: u64,
+}
+
+impl std::fmt::Display for Request {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (name, verb) = match self {
+            Request::Programs => return f.write_str("list the programs"),
+            Request::Reload => return f.write_str("reload"),
+            Request::Change(name, Action::Start) => (name, "start"),
+            Request::Change(name, Action::Stop) => (name, "stop"),
+            Request::Change(name, Action::Restart) => (name, "restart"),
+            Request::Change(name, Action::Deploy { .. }) => (name, "deploy"),
+            Request::Change(name, Action::Revert) => (name, "revert"),
+        };
+        write!(f, "{verb} {name:.80}")
+    }
 }
 
 impl std::fmt::Display for Exit {

@@ -4,26 +4,29 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
-use std::net::SocketAddr;
+
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::geteuid;
-use rolecast::{MeshEvent, MeshSecret, Node};
-use rolecast_transport::Authority;
-use rolecast_transport::attach::{Admission, ToDaemon, ToProcess};
+use rolecast::{MeshEvent, Node, RoleName};
+use rolecast_transport::attach::{ToDaemon, ToProcess};
 use tokio::net::UnixListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
+use crate::admission::{Admissions, Applicant, Mesh, users_of};
 use crate::control::{Action, Answer, Exit, ProcessStatus, Request, State};
+use crate::demand::Demand;
 use crate::instance::{Attached, Attachments, Probe};
+use crate::operator::Operator;
 use crate::process;
 use crate::program::{Step, Supervised};
-use crate::settings::{Program, Settings};
+use crate::remote::serve::Server;
+use crate::settings::Settings;
 use crate::socket::{self, Peer};
 use crate::store::Store;
 
@@ -36,17 +39,6 @@ pub struct Daemon {
     listener: UnixListener,
     children: Signal,
     lock: Flock<File>,
-}
-
-/// What the daemon tells the processes that attach.
-#[derive(Debug)]
-pub struct Mesh {
-    /// It signs their certificates; a daemon with own certificates has none, and lets no process attach.
-    pub secret: Option<MeshSecret>,
-    /// The daemon's seeds.
-    pub seeds: Vec<String>,
-    /// The name of its profile.
-    pub profile: String,
 }
 
 /// What happens on this machine.
@@ -74,6 +66,10 @@ pub enum Event {
         process: ProcessStatus,
         exit: Exit,
     },
+    /// An operator has ordered a change from another machine: who and what, as a sentence.
+    Ordered(String),
+    /// Another machine has asked for a change in vain: who, what and why, as a sentence.
+    Refused(String),
     /// A sentence for the operator.
     Warning(String),
 }
@@ -84,6 +80,16 @@ pub(crate) enum Input {
     Connected(Peer),
     Message(Peer, ToDaemon),
     Disconnected(u64),
+    /// A message waits for a holder of this role.
+    Demanded(RoleName),
+    /// In these queues jobs wait for a worker.
+    Backlogs(BTreeSet<String>),
+    /// A request from another machine that is to be carried out.
+    Request(Request, oneshot::Sender<Answer>),
+    /// For [`Event::Ordered`].
+    Ordered(String),
+    /// For [`Event::Refused`].
+    Refused(String),
     Checked {
         mark: String,
         outcome: Result<(), String>,
@@ -103,16 +109,16 @@ struct Running<R> {
     settings: Settings,
     read_settings: R,
     programs: BTreeMap<String, Supervised>,
-    /// The users that may attach, but for those of programs.
-    users: BTreeSet<u32>,
-    authority: Option<Authority>,
-    /// What every attached process is told, but for its certificate and service.
-    admission: Admission,
+    admissions: Admissions,
+    operators: watch::Sender<Vec<Operator>>,
+    demand: Demand,
+    /// The queues in which jobs waited, until the next step.
+    backlogs: BTreeSet<String>,
     attached: Attachments,
     inputs: mpsc::Sender<Input>,
     events: Vec<Event>,
     tasks: JoinSet<()>,
-    /// Until when further refusals are not reported.
+    /// When the refusals so far would all have been reported at the fixed rate.
     quiet_until: Instant,
 }
 
@@ -178,14 +184,23 @@ impl Daemon {
         let _lock = self.lock;
         let (inputs, mut next_input) = mpsc::channel(INPUTS_MAX);
         let mut mesh_events = node.watch();
+        let (operators, known) = watch::channel(self.settings.operators.clone());
+        let server = Server::new(
+            node.clone(),
+            known,
+            inputs.clone(),
+            &self.settings.directory,
+        );
         let mut running = Running {
-            admission: admission(&node, &mesh).await,
-            authority: mesh.secret.as_ref().map(Authority::derive),
+            admissions: Admissions::new(&node, mesh, self.users).await,
+            operators,
+            demand: Demand::default(),
+            backlogs: BTreeSet::new(),
             node,
             settings: self.settings,
             read_settings,
             programs: self.programs,
-            users: self.users,
+
             attached: Attachments::new(),
             inputs: inputs.clone(),
             events: Vec::new(),
@@ -193,6 +208,7 @@ impl Daemon {
             quiet_until: Instant::now(),
         };
         running.tasks.spawn(socket::serve(self.listener, inputs));
+        running.tasks.spawn(server.run());
         loop {
             running.step();
             for event in running.events.drain(..) {
@@ -221,6 +237,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             now: Instant::now(),
             settings: &self.settings,
             attached: &self.attached,
+            backlogs: &std::mem::take(&mut self.backlogs),
             events: &mut self.events,
             probes: &mut probes,
         };
@@ -252,12 +269,36 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             self.tasks
                 .spawn(check(self.node.clone(), probe, self.inputs.clone()));
         }
+        self.follow_demand();
+    }
+
+    /// Starts the on-demand programs that others wait for, and listens for what the mesh wants.
+    fn follow_demand(&mut self) {
+        let waiting = self
+            .programs
+            .values()
+            .filter(|program| program.is_waiting());
+        let needed: Vec<String> = waiting
+            .flat_map(|program| program.program().after.clone())
+            .collect();
+        for name in needed {
+            if let Some(program) = self.programs.get_mut(&name) {
+                program.wake(Instant::now());
+            }
+        }
+        let mesh = (&self.node, &self.inputs);
+        let roles = self.programs.values().flat_map(Supervised::offered_roles);
+        self.demand.offer(roles.collect(), mesh, &mut self.tasks);
+        if self.programs.values().any(Supervised::may_grow) {
+            self.demand.look_at_queues(mesh, &mut self.tasks);
+        }
     }
 
     /// How long it may sleep when nothing happens.
     fn tick(&self) -> Duration {
-        let is_calm =
-            |program: &Supervised| matches!(program.state(), State::Ready | State::Stopped);
+        let is_calm = |program: &Supervised| {
+            matches!(program.state(), State::Ready | State::Idle | State::Stopped)
+        };
         if self.programs.values().all(is_calm) {
             TICK_CALM
         } else {
@@ -294,7 +335,9 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
 
     async fn on_input(&mut self, input: Input) {
         match input {
-            Input::Connected(peer) | Input::Message(peer, _) if !self.admits(peer.uid) => {
+            Input::Connected(peer) | Input::Message(peer, _)
+                if !self.admissions.admits(peer.uid, &self.programs) =>
+            {
                 let why = format!(
                     "the user {} may not use this daemon: add it to `attach-users` in the daemon's configuration",
                     peer.uid
@@ -302,7 +345,15 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
                 self.refuse(&peer, why);
             }
             Input::Connected(_) => {}
-            Input::Message(peer, ToDaemon::Attach { key }) => self.admit(&peer, key).await,
+            Input::Message(peer, ToDaemon::Attach { key }) => {
+                self.admit(&peer, Applicant::Key(key)).await
+            }
+            Input::Message(peer, ToDaemon::Announce(node)) => {
+                self.admit(&peer, Applicant::Node(node)).await
+            }
+            Input::Message(peer, ToDaemon::Work { delivered, open }) => {
+                self.on_work(&peer, delivered, open)
+            }
             Input::Message(peer, ToDaemon::Claims(claims)) => {
                 if let Some(attached) = self.attached.get_mut(&peer.connection) {
                     attached.claims = claims;
@@ -310,6 +361,18 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             }
             Input::Message(peer, ToDaemon::Control(json)) => self.on_request(&peer, &json),
             Input::Disconnected(connection) => drop(self.attached.remove(&connection)),
+            Input::Demanded(role) => {
+                let mut programs = self.programs.values_mut();
+                if let Some(program) =
+                    programs.find(|program| program.offered_roles().contains(&role))
+                {
+                    program.wake(Instant::now());
+                }
+            }
+            Input::Backlogs(queues) => self.backlogs = queues,
+            Input::Request(request, answer) => self.carry_out(request, answer),
+            Input::Ordered(sentence) => self.events.push(Event::Ordered(sentence)),
+            Input::Refused(sentence) => self.log_refusal(Event::Refused(sentence)),
             Input::Checked { mark, outcome } => {
                 for program in self.programs.values_mut() {
                     program.on_checked(Instant::now(), &mark, &outcome);
@@ -328,41 +391,20 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         }
     }
 
-    /// Whether a user may use the socket. A program's user that does not exist is that program's failure alone.
-    fn admits(&self, uid: u32) -> bool {
-        let is_it = |name| process::find_user(name).is_ok_and(|user| user.uid.as_raw() == uid);
-        let of_programs =
-            || -> BTreeSet<&str> { self.programs.values().flat_map(Supervised::users).collect() };
-        self.users.contains(&uid) || of_programs().into_iter().any(is_it)
-    }
-
-    /// Signs a certificate for a process, and notes which instance it belongs to.
-    async fn admit(&mut self, peer: &Peer, key: [u8; 32]) {
-        let Some(authority) = &self.authority else {
-            let why = "the daemon has certificate files instead of a mesh secret, and so cannot sign a certificate: give the process files of its own";
-            return self.refuse(peer, why.to_owned());
-        };
-        let (node, signed) = authority.admit(key, SystemTime::now() + CERTIFICATE_VALID);
-        let (group, mark) = (process::group_of(peer.pid), process::mark_of(peer.pid));
-        let mut programs = self.programs.iter();
-        let run = programs
-            .find_map(|(name, program)| Some((name, program.run_of(group, mark.as_deref())?)));
-        let admission = Admission {
-            ca: signed.ca,
-            certificate: signed.certificate,
-            service: run.map(|(name, _)| name.clone()).unwrap_or_default(),
-            instance: run.map_or(0, |(_, run)| run.instance),
-            ..self.admission.clone()
-        };
+    /// Admits a process, and notes which instance it belongs to.
+    async fn admit(&mut self, peer: &Peer, applicant: Applicant) {
+        let (node, admission, mark) = self.admissions.admit(peer, applicant, &self.programs);
         // A process that reads nothing is disconnected.
         let _ = peer
             .to_process
             .try_send(ToProcess::Admitted(Box::new(admission)));
         let attached = Attached {
             node,
-            mark: run.map(|(_, run)| run.mark.clone()),
+            mark,
             roles: Vec::new(),
             claims: Vec::new(),
+            delivered: 0,
+            open: 0,
             to_process: peer.to_process.clone(),
         };
         self.attached.entry(peer.connection).or_insert(attached);
@@ -370,15 +412,34 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         self.look_up_roles().await;
     }
 
-    fn refuse(&mut self, peer: &Peer, why: String) {
-        if self.quiet_until <= Instant::now() {
-            self.quiet_until = Instant::now() + REFUSALS_APART;
-            self.events.push(Event::Warning(format!(
-                "the process {} was refused: {why}",
-                peer.pid
-            )));
+    fn on_work(&mut self, peer: &Peer, delivered: u64, open: usize) {
+        let Some(attached) = self.attached.get_mut(&peer.connection) else {
+            return;
+        };
+        let deliveries = delivered.saturating_sub(attached.delivered);
+        (attached.delivered, attached.open) = (delivered, open);
+        if let Some(mark) = &attached.mark {
+            for program in self.programs.values_mut() {
+                program.on_delivered(mark, deliveries);
+            }
         }
+    }
+
+    fn refuse(&mut self, peer: &Peer, why: String) {
+        self.log_refusal(Event::Warning(format!(
+            "the process {} was refused: {why}",
+            peer.pid
+        )));
         let _ = peer.to_process.try_send(ToProcess::Refused(why));
+    }
+
+    fn log_refusal(&mut self, event: Event) {
+        // The generic cell rate algorithm: a burst is logged whole, and a flood at a fixed rate.
+        let now = Instant::now();
+        if self.quiet_until <= now + REFUSALS_AT_ONCE * REFUSALS_APART {
+            self.quiet_until = self.quiet_until.max(now) + REFUSALS_APART;
+            self.events.push(event);
+        }
     }
 
     fn on_request(&mut self, peer: &Peer, json: &str) {
@@ -396,13 +457,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             return self.refuse(peer, why);
         }
         let (answer, answered) = oneshot::channel();
-        match request {
-            Request::Programs => {
-                drop(answer.send(Ok(self.programs.values().map(Supervised::status).collect())));
-            }
-            Request::Reload => self.reload(answer),
-            Request::Change(name, action) => self.change(name, action, answer),
-        }
+        self.carry_out(request, answer);
         let to_process = peer.to_process.clone();
         self.tasks.spawn(async move {
             let answer = answered
@@ -412,6 +467,16 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             // A change goes on if its command is interrupted.
             let _ = to_process.send(ToProcess::Control(json)).await;
         });
+    }
+
+    fn carry_out(&mut self, request: Request, answer: oneshot::Sender<Answer>) {
+        match request {
+            Request::Programs => {
+                drop(answer.send(Ok(self.programs.values().map(Supervised::status).collect())));
+            }
+            Request::Reload => self.reload(answer),
+            Request::Change(name, action) => self.change(name, action, answer),
+        }
     }
 
     fn change(&mut self, name: String, action: Action, answer: oneshot::Sender<Answer>) {
@@ -506,10 +571,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         {
             return Err(refusal);
         }
-        let without_instances = |program: &Program| Program {
-            instances: 0,
-            ..program.clone()
-        };
+
         let mut added = Vec::new();
         for (name, program) in settings
             .programs
@@ -518,59 +580,24 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         {
             added.push((
                 name.clone(),
-                Supervised::open(name, without_instances(program), &settings.directory)?,
+                Supervised::open(name, program.without_instances(), &settings.directory)?,
             ));
         }
         self.programs.extend(added);
         let mut changes = Vec::new();
         for (name, running) in &mut self.programs {
             let program = settings.programs.get(name).cloned();
-            let program = program.unwrap_or_else(|| without_instances(running.program()));
+            let program = program.unwrap_or_else(|| running.program().without_instances());
             if program != *running.program() {
                 let (answer, answered) = oneshot::channel();
                 running.reconfigure(program, answer);
                 changes.push(answered);
             }
         }
-        (self.settings, self.users) = (settings, users);
+        self.operators.send_replace(settings.operators.clone());
+        (self.settings, self.admissions.users) = (settings, users);
         Ok(changes)
     }
-}
-
-/// What every attached process is told.
-async fn admission(node: &Node, mesh: &Mesh) -> Admission {
-    let own = node
-        .members()
-        .await
-        .into_iter()
-        .find(|member| member.id == node.id());
-    let (site, host) = own.map(|own| (own.site, own.host)).unwrap_or_default();
-    // An address that is advertised and is not this machine's, as behind NAT, cannot be listened at.
-    let addr = SocketAddr::new(node.addr().ip(), 0);
-    let listen = match std::net::UdpSocket::bind(addr) {
-        Ok(_) => addr.to_string(),
-        Err(_) if addr.is_ipv6() => "[::]:0".to_owned(),
-        Err(_) => "0.0.0.0:0".to_owned(),
-    };
-    let seeds = std::iter::once(node.addr().to_string()).chain(mesh.seeds.iter().cloned());
-    Admission {
-        seeds: seeds.collect(),
-        listen,
-        site,
-        host,
-        profile: mesh.profile.clone(),
-        ..Admission::default()
-    }
-}
-
-/// The users that may attach, but for those of programs.
-fn users_of(settings: &Settings) -> Result<BTreeSet<u32>, String> {
-    let mut users = BTreeSet::from([0, geteuid().as_raw()]);
-    for name in &settings.users {
-        let user = process::find_user(name).map_err(|why| format!("`attach-users`: {why}"))?;
-        users.insert(user.uid.as_raw());
-    }
-    Ok(users)
 }
 
 async fn check(
@@ -593,7 +620,6 @@ async fn check(
     let _ = inputs.send(Input::Checked { mark, outcome }).await;
 }
 
-const CERTIFICATE_VALID: Duration = Duration::from_secs(24 * 3_600);
 /// The tick while some program starts, fails or stops.
 const TICK: Duration = Duration::from_millis(50);
 /// The tick otherwise, for checks, logs, and processes that are not this one's children.
@@ -601,3 +627,4 @@ const TICK_CALM: Duration = Duration::from_millis(250);
 const INPUTS_MAX: usize = 64;
 /// A process that is refused again and again does not fill the log.
 const REFUSALS_APART: Duration = Duration::from_millis(100);
+const REFUSALS_AT_ONCE: u32 = 10;

@@ -34,6 +34,8 @@ pub(crate) struct Instance {
     attaches_until: Option<Instant>,
     /// The connections of the nodes that were told to leave.
     leaving: Vec<u64>,
+    /// Whether it was given work since the last step.
+    pub(crate) has_worked: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +66,8 @@ struct Checks {
     /// How many have failed in a row.
     failures: u32,
     last_error: String,
+    /// How many were sent and are not among the deliveries that the instance has reported.
+    unreported: u64,
 }
 
 /// A node that is attached to the daemon.
@@ -76,6 +80,10 @@ pub(crate) struct Attached {
     pub(crate) roles: Vec<RoleName>,
     /// The unique roles that it has claimed, as it says itself.
     pub(crate) claims: Vec<String>,
+    /// Its count of deliveries, as it last reported it.
+    pub(crate) delivered: u64,
+    /// The requests and jobs that it has not answered.
+    pub(crate) open: usize,
     pub(crate) to_process: mpsc::Sender<ToProcess>,
 }
 
@@ -105,6 +113,7 @@ impl Instance {
             checks: Checks::default(),
             attaches_until: (!is_child).then(|| now + ATTACH_AGAIN_WITHIN),
             leaving: Vec::new(),
+            has_worked: false,
         }
     }
 
@@ -193,6 +202,21 @@ impl Instance {
         self.advance(now, program, attached);
     }
 
+    /// Takes in that a node of the instance has had further deliveries. The daemon's checks are no work.
+    pub(crate) fn on_delivered(&mut self, deliveries: u64) {
+        self.has_worked |= deliveries > self.checks.unreported;
+        self.checks.unreported = self.checks.unreported.saturating_sub(deliveries);
+    }
+
+    /// Whether it has a request or a job to answer.
+    pub(crate) fn is_busy(&self, attached: &Attachments) -> bool {
+        let open = self
+            .nodes(attached)
+            .map(|node| node.open)
+            .fold(0, usize::saturating_add);
+        open > usize::from(self.checks.is_pending)
+    }
+
     /// Takes in the outcome of a check.
     pub(crate) fn on_checked(&mut self, now: Instant, check: &Check, outcome: Result<(), String>) {
         let checks = &mut self.checks;
@@ -204,6 +228,8 @@ impl Instance {
             }
             Err(error) => {
                 (checks.last_error, checks.failures) = (error, checks.failures + 1);
+                // It may not have arrived.
+                checks.unreported = 0;
                 checks.due = Some(now + check.every.min(CHECK_AGAIN_AFTER));
             }
         }
@@ -259,6 +285,7 @@ impl Instance {
         let is_due = !self.checks.is_pending && self.checks.due.is_none_or(|due| due <= now);
         let probe = probe.filter(|_| is_due && missing.is_none())?;
         self.checks.is_pending = true;
+        self.checks.unreported += 1;
         Some(probe)
     }
 

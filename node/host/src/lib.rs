@@ -5,21 +5,34 @@
 //! | `settings` | what the configuration file says |
 //! | `daemon` | the one task that owns all state; begin here |
 //! | `program` | brings the instances of one program to the wanted number and version |
+//! | `scale`, `demand` | how many instances should run, and what the mesh asks for |
 //! | `instance` | the phases of one process: starting, ready, stopping |
 //! | `process` | starts, recognises and signals processes |
 //! | `store` | what outlasts the daemon: versions, running processes, logs |
 //! | `socket` | the Unix socket, for processes that attach and for commands |
+//! | `admission` | which processes may attach, and what they are told |
+//! | `remote`, `operator` | signed orders from other machines |
 //! | [`control`] | what commands ask, and the answers |
 
+mod admission;
 pub mod control;
 mod daemon;
+mod demand;
 mod instance;
+mod operator;
 mod process;
 mod program;
+mod remote;
+mod scale;
 mod settings;
 mod socket;
 mod store;
 
-pub use daemon::{Daemon, Event, Mesh};
+pub use admission::{Mesh, Signer};
+pub use daemon::{Daemon, Event};
+pub use demand::START_PREFIX;
+pub use operator::{Operator, OperatorKey};
+pub use remote::{HOST_ROLE, Remote};
+pub use rolecast_membership::May;
 pub use rolecast_transport::attach::find_socket;
 pub use settings::{Check, Program, Settings, check_order, default_directory, default_socket};

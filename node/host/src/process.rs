@@ -14,6 +14,7 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::{Pid, Uid, User, geteuid};
+use rolecast_membership::May;
 use serde::{Deserialize, Serialize};
 
 /// One process, which no later one with the same id is taken for.
@@ -34,6 +35,9 @@ pub(crate) struct Launch {
     pub(crate) version: u32,
     /// Rises with each `restart`.
     pub(crate) generation: u32,
+    /// The roles to which it is restricted.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) may: Option<Vec<String>>,
 }
 
 /// The variable with an instance's mark.
@@ -48,6 +52,14 @@ const WITHHELD: [&str; 4] = [
 ];
 
 impl Launch {
+    /// The restriction for the process's certificate.
+    pub(crate) fn may(&self) -> May {
+        let roles = self.may.as_ref();
+        roles.map_or(May::ALL, |roles| {
+            May::parse(roles).unwrap_or_else(|_| May::nothing())
+        })
+    }
+
     /// Starts the process, with further variables and with its output appended to `log`. An error is a sentence.
     pub(crate) fn spawn(&self, variables: &[(&str, String)], log: File) -> Result<Process, String> {
         let (file, arguments) = self.command.split_first().expect("a command has a file");

@@ -4,11 +4,12 @@
 //! An instance that runs anything else is replaced, one after the other: its successor starts beside it, and it stops when that one is ready.
 //! If a successor fails, what should run is set back, and the same rule brings back the instances that were replaced already.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::Signal;
+use rolecast::RoleName;
 use rolecast_transport::attach::SOCKET_VARIABLE;
 use tokio::sync::oneshot;
 
@@ -16,6 +17,7 @@ use crate::control::{Action, Answer, Exit, State, Status};
 use crate::daemon::Event;
 use crate::instance::{Attachments, Instance, Probe};
 use crate::process::{self, Launch, MARK_VARIABLE};
+use crate::scale::{Load, Scale};
 use crate::settings::{Program, Settings};
 use crate::store::{FORMAT, Release, Run, Saved, Store, Version};
 
@@ -26,6 +28,7 @@ pub(crate) struct Supervised {
     store: Store,
     wanted: Wanted,
     stopped: bool,
+    scale: Scale,
     last_version: u32,
     instances: Vec<Instance>,
     /// For the instances that have failed lately, by number.
@@ -71,6 +74,8 @@ pub(crate) struct Step<'a> {
     pub(crate) now: Instant,
     pub(crate) settings: &'a Settings,
     pub(crate) attached: &'a Attachments,
+    /// The queues in which jobs wait for a worker.
+    pub(crate) backlogs: &'a BTreeSet<String>,
     pub(crate) events: &'a mut Vec<Event>,
     pub(crate) probes: &'a mut Vec<Probe>,
 }
@@ -96,6 +101,7 @@ impl Supervised {
                 release,
             },
             stopped: false,
+            scale: Scale::new(Instant::now(), 0),
             last_version: 1,
             instances: Vec::new(),
             backoffs: BTreeMap::new(),
@@ -116,6 +122,12 @@ impl Supervised {
             this.instances = runs
                 .map(|run| Instance::new(run, false, Instant::now()))
                 .collect();
+            let runs = this.instances.iter().map(|instance| &instance.run);
+            let running = runs
+                .filter(|run| !run.is_stopping)
+                .map(|run| run.instance)
+                .max();
+            this.scale = Scale::new(Instant::now(), running.unwrap_or(0));
         }
         Ok(this)
     }
@@ -152,6 +164,37 @@ impl Supervised {
         self.count() > 0 && (1..=self.count()).all(has)
     }
 
+    /// The roles for which it would be started. A program that fails leaves that to other machines.
+    pub(crate) fn offered_roles(&self) -> &[RoleName] {
+        let program = &self.wanted.program;
+        match program.is_on_demand && !self.stopped && self.state() != State::Failing {
+            true => &program.roles,
+            false => &[],
+        }
+    }
+
+    /// Whether an instance waits for a program that it needs.
+    pub(crate) fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    /// Whether it would get another instance if jobs waited.
+    pub(crate) fn may_grow(&self) -> bool {
+        self.count() > 0 && self.wanted.program.instances < self.wanted.program.instances_max()
+    }
+
+    /// Starts it if it runs on demand.
+    pub(crate) fn wake(&mut self, now: Instant) {
+        self.scale.wake(now);
+    }
+
+    /// Takes in further deliveries to the instance with this mark, if it is one of this program.
+    pub(crate) fn on_delivered(&mut self, mark: &str, deliveries: u64) {
+        if let Some(instance) = self.instances.iter_mut().find(|i| i.run.mark == mark) {
+            instance.on_delivered(deliveries);
+        }
+    }
+
     /// Whether nothing runs and no command waits.
     pub(crate) fn is_idle(&self) -> bool {
         self.instances.is_empty() && self.change.is_none()
@@ -180,10 +223,11 @@ impl Supervised {
     pub(crate) fn status(&self) -> Status {
         let program = &self.wanted.program;
         let ready = self.instances.iter().filter(|instance| instance.is_ready());
+        let instances = program.instances.max(self.count());
         Status {
             program: self.name.clone(),
             state: self.state.0,
-            instances: program.instances,
+            instances,
             ready: u32::try_from(ready.count()).expect("instances are few"),
             version: self.committed().release.present().number,
             since_ms: self.state.1,
@@ -191,7 +235,7 @@ impl Supervised {
             last_exit: self.last_exit.clone(),
             roles: program.roles.iter().map(ToString::to_string).collect(),
             processes: self.instances.iter().map(Instance::status).collect(),
-            logs: (1..=program.instances)
+            logs: (1..=program.instances_max())
                 .map(|number| self.store.log_path(number))
                 .collect(),
         }
@@ -239,6 +283,8 @@ impl Supervised {
         let overlaps = matches!(action, Action::Deploy { .. } | Action::Revert);
         self.await_change(overlaps, answer);
         self.stopped = action == Action::Stop;
+        // A version is tried even if the program is idle.
+        self.scale.wake(Instant::now());
         let release = &mut self.wanted.release;
         match action {
             Action::Start | Action::Stop => {}
@@ -301,6 +347,7 @@ impl Supervised {
                 "it ended, and only the daemon that started it could have known how",
             );
         }
+        self.follow_load(step);
         self.advance_instances(step);
         let waited_since = self.waiting.take().map(|(since, _)| since);
         let mut is_done = true;
@@ -316,6 +363,29 @@ impl Supervised {
         }
         is_done &= self.instances.len() == self.count() as usize;
         self.conclude(step, is_done);
+    }
+
+    fn follow_load(&mut self, step: &Step<'_>) {
+        let (count, program) = (self.count(), &self.wanted.program);
+        let mut load = Load {
+            is_steady: self.state() == State::Ready && self.change.is_none(),
+            has_backlog: program
+                .roles
+                .iter()
+                .any(|role| step.backlogs.contains(role.as_str())),
+            has_work: self.change.is_some(),
+            are_all_busy: true,
+            is_last_busy: false,
+        };
+        for instance in &mut self.instances {
+            let is_busy = instance.is_busy(step.attached);
+            load.has_work |= std::mem::take(&mut instance.has_worked) || is_busy;
+            load.are_all_busy &= is_busy;
+            load.is_last_busy |= is_busy && instance.run.instance == count;
+        }
+        self.scale.follow(step.now, program, load);
+        let count = self.count();
+        self.backoffs.retain(|number, _| *number <= count);
     }
 
     fn advance_instances(&mut self, step: &mut Step<'_>) {
@@ -532,6 +602,7 @@ impl Supervised {
         let launch = self.launch(step.settings);
         let is_outdated = |instance: &Instance| instance.run.launch != launch;
         let state = match self.count() {
+            0 if is_done && self.wanted.program.is_on_demand && !self.stopped => State::Idle,
             0 if is_done => State::Stopped,
             0 => State::Stopping,
             _ if is_done => State::Ready,
@@ -623,7 +694,7 @@ impl Supervised {
         if self.stopped {
             0
         } else {
-            self.wanted.program.instances
+            self.scale.count(&self.wanted.program)
         }
     }
 
@@ -638,6 +709,10 @@ impl Supervised {
             working_dir: settings.working_dir.clone(),
             version: version.number,
             generation: release.generation,
+            may: program
+                .may
+                .entries()
+                .map(|roles| roles.iter().map(ToString::to_string).collect()),
         };
         if let Some(file) = &version.file {
             launch.command[0] = text(file);

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use nix::unistd::geteuid;
 use rolecast::RoleName;
+use rolecast_membership::May;
 use rolecast_transport::attach::{SYSTEM_SOCKET, user_socket};
+
+use crate::operator::Operator;
 
 /// The daemon's part of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,6 +18,8 @@ pub struct Settings {
     pub socket: PathBuf,
     /// The users that may attach, besides root, the daemon's own and those of its programs.
     pub users: Vec<String>,
+    /// Whose signed orders from other machines are carried out.
+    pub operators: Vec<Operator>,
     /// Where versions, logs and the list of running processes are kept.
     pub directory: PathBuf,
     /// The directory in which programs run.
@@ -28,8 +33,16 @@ pub struct Settings {
 pub struct Program {
     /// The file and its arguments; never empty.
     pub command: Vec<String>,
-    /// How many processes run.
+    /// How many processes run, at least.
     pub instances: u32,
+    /// How many run while jobs wait for a worker, if that is more.
+    pub instances_up_to: Option<u32>,
+    /// Whether it runs only after a message was sent to one of its roles that had no holder.
+    pub is_on_demand: bool,
+    /// After how long without work it stops, or has one instance less.
+    pub idle_stop: Option<Duration>,
+    /// The roles that it may hold and send to.
+    pub may: May,
     /// An instance is ready when it holds these roles, works for these queues, or has claimed them as unique roles.
     pub roles: Vec<RoleName>,
     /// The programs that must be ready before an instance starts.
@@ -57,11 +70,33 @@ pub struct Check {
     pub within: Duration,
 }
 
+impl Program {
+    /// How many processes run at most.
+    #[must_use]
+    pub fn instances_max(&self) -> u32 {
+        self.instances_up_to.unwrap_or(0).max(self.instances)
+    }
+
+    /// The same program, of which nothing should run.
+    pub(crate) fn without_instances(&self) -> Self {
+        Program {
+            instances: 0,
+            instances_up_to: None,
+            is_on_demand: false,
+            ..self.clone()
+        }
+    }
+}
+
 impl Default for Program {
     fn default() -> Self {
         Program {
             command: Vec::new(),
             instances: 1,
+            instances_up_to: None,
+            is_on_demand: false,
+            idle_stop: None,
+            may: May::ALL,
             roles: Vec::new(),
             after: Vec::new(),
             check: None,

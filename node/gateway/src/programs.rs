@@ -1,0 +1,76 @@
+//! The programs of this node's machine, if the node is their daemon.
+//!
+//! The gateway knows them as JSON only, and asks through a function that the command gives it.
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use hyper::StatusCode;
+use serde_json::{Value, json};
+
+use crate::problem::Problem;
+
+/// Asks the daemon to do an action, such as `stop`, to a program, or with `None` for the state of all.
+///
+/// The answer has the programs as `rolecast programs --json` shows them, or is a sentence.
+pub type AskDaemon = Arc<
+    dyn Fn(Option<(String, String)>) -> BoxFuture<'static, Result<Vec<Value>, String>>
+        + Send
+        + Sync,
+>;
+
+/// What the gateway may do with programs.
+#[derive(Clone, Default)]
+pub(crate) struct Programs {
+    pub(crate) daemon: Option<AskDaemon>,
+    /// Whether requests have shown a token; without one nothing is changed.
+    pub(crate) is_guarded: bool,
+}
+
+impl Programs {
+    /// The state of all programs; none if the node is no daemon.
+    pub(crate) async fn all(&self) -> Result<Vec<Value>, Problem> {
+        let Some(ask) = &self.daemon else {
+            return Ok(Vec::new());
+        };
+        let unavailable = |why| Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", why);
+        ask(None).await.map_err(unavailable)
+    }
+
+    /// The resource `/v1/programs`.
+    pub(crate) async fn list(&self) -> Result<Value, Problem> {
+        let may_change = self.is_guarded && self.daemon.is_some();
+        Ok(json!({ "programs": self.all().await?, "may_change": may_change }))
+    }
+
+    pub(crate) async fn one(&self, name: &str) -> Result<Value, Problem> {
+        let mut programs = self.all().await?.into_iter();
+        let missing = || Problem::not_found(format!("this node runs no program {name}"));
+        programs
+            .find(|program| program["program"] == name)
+            .ok_or_else(missing)
+    }
+
+    /// Changes a program, and answers when the change is complete.
+    pub(crate) async fn change(&self, name: &str, action: &str) -> Result<Value, Problem> {
+        if !self.is_guarded {
+            let detail = "programs are changed over HTTP only with a token: name its file with `http-token-file` in the daemon's configuration";
+            return Err(Problem::new(StatusCode::FORBIDDEN, "no-token", detail));
+        }
+        let before = self.one(name).await?;
+        let Some(ask) = &self.daemon else {
+            return Ok(before);
+        };
+        let changed = ask(Some((name.to_owned(), action.to_owned()))).await;
+        let mut changed =
+            changed.map_err(|why| Problem::new(StatusCode::CONFLICT, "not-changed", why))?;
+        Ok(changed.pop().unwrap_or(before))
+    }
+}
+
+impl fmt::Debug for Programs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Programs").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,189 @@
+//! Which processes may attach, and what they are told.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use nix::unistd::geteuid;
+use rolecast::{MeshSecret, Node, NodeId};
+use rolecast_membership::May;
+use rolecast_transport::Authority;
+use rolecast_transport::attach::Admission;
+
+use crate::process;
+use crate::program::Supervised;
+use crate::settings::Settings;
+use crate::socket::Peer;
+use crate::store::Run;
+
+/// What the daemon tells the processes that attach.
+#[derive(Debug)]
+pub struct Mesh {
+    /// What signs their certificates.
+    pub signer: Signer,
+    /// The daemon's seeds.
+    pub seeds: Vec<String>,
+    /// The name of its profile.
+    pub profile: String,
+}
+
+/// The authority that signs the certificates of attached processes.
+#[derive(Debug)]
+pub struct Signer(Authority);
+
+impl Signer {
+    /// The authority of the mesh, whose certificates every node accepts.
+    #[must_use]
+    pub fn of_secret(secret: &MeshSecret) -> Self {
+        Signer(Authority::derive(secret))
+    }
+
+    /// An authority whose certificates only the daemon with these files accepts.
+    ///
+    /// # Errors
+    /// What is wrong with a text.
+    pub fn of_certificates(ca_pem: &str, key_pem: &str) -> Result<Self, String> {
+        let authority = Authority::vouching(ca_pem, key_pem);
+        authority.map(Signer).map_err(|error| error.to_string())
+    }
+}
+
+/// How a process names its node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Applicant {
+    /// By a key, for which it wants a certificate.
+    Key([u8; 32]),
+    /// By the id in its own certificate.
+    Node(NodeId),
+}
+
+/// The daemon's means of admitting processes.
+#[derive(Debug)]
+pub(crate) struct Admissions {
+    authority: Authority,
+    /// What every attached process is told, but for its certificate and service.
+    common: Admission,
+    /// The users that may attach, but for those of programs.
+    pub(crate) users: BTreeSet<u32>,
+}
+
+type Programs = BTreeMap<String, Supervised>;
+
+impl Admissions {
+    pub(crate) async fn new(node: &Node, mesh: Mesh, users: BTreeSet<u32>) -> Self {
+        let mut members = node.members().await.into_iter();
+        let own = members.find(|member| member.id == node.id());
+        let (site, host) = own.map(|own| (own.site, own.host)).unwrap_or_default();
+        // An address that is advertised and is not this machine's, as behind NAT, cannot be listened at.
+        let addr = SocketAddr::new(node.addr().ip(), 0);
+        let listen = match std::net::UdpSocket::bind(addr) {
+            Ok(_) => addr.to_string(),
+            Err(_) if addr.is_ipv6() => "[::]:0".to_owned(),
+            Err(_) => "0.0.0.0:0".to_owned(),
+        };
+        let seeds = std::iter::once(node.addr().to_string()).chain(mesh.seeds);
+        let common = Admission {
+            daemon: Some(node.id()),
+            seeds: seeds.collect(),
+            listen,
+            site,
+            host,
+            profile: mesh.profile,
+            ..Admission::default()
+        };
+        Admissions {
+            authority: mesh.signer.0,
+            common,
+            users,
+        }
+    }
+
+    /// Whether a user may use the socket.
+    pub(crate) fn admits(&self, uid: u32, programs: &Programs) -> bool {
+        let of_programs =
+            || -> BTreeSet<&str> { programs.values().flat_map(Supervised::users).collect() };
+        self.users.contains(&uid) || of_programs().into_iter().any(|name| is_user(name, uid))
+    }
+
+    /// What a process is told, with its node and the mark of the instance that it belongs to.
+    pub(crate) fn admit(
+        &self,
+        peer: &Peer,
+        applicant: Applicant,
+        programs: &Programs,
+    ) -> (NodeId, Admission, Option<String>) {
+        let (group, mark) = (process::group_of(peer.pid), process::mark_of(peer.pid));
+        // A process chooses its own environment and group, but not its user.
+        let is_own = |run: &Run| {
+            let user = run.launch.user.as_deref();
+            self.users.contains(&peer.uid) || user.is_some_and(|name| is_user(name, peer.uid))
+        };
+        let run = programs.iter().find_map(|(name, program)| {
+            Some((
+                name,
+                program
+                    .run_of(group, mark.as_deref())
+                    .filter(|run| is_own(run))?,
+            ))
+        });
+        let may = match run {
+            Some((_, run)) => run.launch.may(),
+            None if self.users.contains(&peer.uid) => May::ALL,
+            None => may_of_user(peer.uid, programs),
+        };
+        let (node, signed) = match applicant {
+            Applicant::Key(key) => {
+                self.authority
+                    .admit(key, SystemTime::now() + CERTIFICATE_VALID, &may)
+            }
+            Applicant::Node(node) => (node, Admission::default()),
+        };
+        let mut admission = Admission {
+            cas: signed.cas,
+            certificate: signed.certificate,
+            is_vouched: signed.is_vouched,
+            may,
+            service: run.map(|(name, _)| name.clone()).unwrap_or_default(),
+            instance: run.map_or(0, |(_, run)| run.instance),
+            ..self.common.clone()
+        };
+        if admission.is_vouched {
+            // No other node would let it in.
+            admission.seeds.truncate(1);
+        }
+        (node, admission, run.map(|(_, run)| run.mark.clone()))
+    }
+}
+
+/// What a process may do that belongs to no instance, and is admitted only because programs run as its user.
+fn may_of_user(uid: u32, programs: &Programs) -> May {
+    let programs = programs.values().map(Supervised::program);
+    let own = programs.filter(|program| {
+        program
+            .user
+            .as_deref()
+            .is_some_and(|name| is_user(name, uid))
+    });
+    // Processes of one user can act for each other anyway.
+    let widest = own
+        .map(|program| &program.may)
+        .max_by_key(|may| may.is_all());
+    widest.cloned().unwrap_or_else(May::nothing)
+}
+
+/// A program's user that does not exist is that program's failure alone.
+fn is_user(name: &str, uid: u32) -> bool {
+    process::find_user(name).is_ok_and(|user| user.uid.as_raw() == uid)
+}
+
+/// The users that may attach, but for those of programs.
+pub(crate) fn users_of(settings: &Settings) -> Result<BTreeSet<u32>, String> {
+    let mut users = BTreeSet::from([0, geteuid().as_raw()]);
+    for name in &settings.users {
+        let user = process::find_user(name).map_err(|why| format!("`attach-users`: {why}"))?;
+        users.insert(user.uid.as_raw());
+    }
+    Ok(users)
+}
+
+const CERTIFICATE_VALID: Duration = Duration::from_secs(24 * 3_600);

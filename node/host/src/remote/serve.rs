@@ -1,0 +1,358 @@
+//! The daemon's side of requests from other machines: it checks orders, receives their files, and hands them to the daemon's task.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
+use ring::rand::{SecureRandom as _, SystemRandom};
+use rolecast::{InboxItem, Node, NodeId, Responder};
+use tokio::fs::{self, File};
+use tokio::io::AsyncWriteExt as _;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::{Announced, Asked, HOST_ROLE, OTHER_VERSION, Order, Said};
+use crate::control::{Action, Request};
+use crate::daemon::Input;
+use crate::operator::Operator;
+
+/// The state of the task that holds [`HOST_ROLE`].
+pub(crate) struct Server {
+    node: Node,
+    operators: watch::Receiver<Vec<Operator>>,
+    inputs: mpsc::Sender<Input>,
+    /// Where files are received.
+    directory: PathBuf,
+    challenge: Option<(String, Instant)>,
+    /// The files that are being received, by their senders. Only an operator's order begins one.
+    uploads: BTreeMap<NodeId, Upload>,
+    uploads_begun: u64,
+}
+
+struct Upload {
+    request: Request,
+    announced: Announced,
+    file: File,
+    path: Temporary,
+    digest: Context,
+    bytes: u64,
+    heard_at: Instant,
+}
+
+/// A file in a directory of its own, which is removed with this.
+struct Temporary(PathBuf);
+
+/// What becomes of a request that is not refused.
+enum Outcome {
+    Say(Said),
+    /// The daemon's task answers.
+    Do(Request, Option<Temporary>),
+}
+
+impl Server {
+    pub(crate) fn new(
+        node: Node,
+        operators: watch::Receiver<Vec<Operator>>,
+        inputs: mpsc::Sender<Input>,
+        programs_directory: &Path,
+    ) -> Self {
+        Server {
+            node,
+            operators,
+            inputs,
+            directory: programs_directory.join(".uploads"),
+            challenge: None,
+            uploads: BTreeMap::new(),
+            uploads_begun: 0,
+        }
+    }
+
+    /// Answers until the node is closed.
+    pub(crate) async fn run(mut self) {
+        // An earlier daemon may have left files.
+        let _ = fs::remove_dir_all(&self.directory).await;
+        let Ok(mut inbox) = self.node.register(HOST_ROLE).await else {
+            return;
+        };
+        while let Some(item) = inbox.next().await {
+            let InboxItem::Message(message) = item else {
+                continue;
+            };
+            let from = message.origin();
+            let (payload, Some(responder)) = message.into_parts() else {
+                continue;
+            };
+            self.uploads
+                .retain(|_, upload| upload.heard_at.elapsed() < SILENT_MAX);
+            match self.take(from, &payload).await {
+                Ok(Outcome::Do(request, file)) => self.hand_on(request, file, responder).await,
+                Ok(Outcome::Say(said)) => reply(responder, &Ok(said)),
+                Err(why) => reply(responder, &Err(why)),
+            }
+        }
+    }
+
+    async fn take(&mut self, from: NodeId, payload: &[u8]) -> Result<Outcome, String> {
+        let line = payload
+            .iter()
+            .take(LINE_BYTES_MAX)
+            .position(|byte| *byte == b'\n');
+        let (line, rest) = payload.split_at(line.ok_or(OTHER_VERSION)? + 1);
+        match serde_json::from_slice(line).map_err(|_| OTHER_VERSION)? {
+            Asked::Programs => Ok(Outcome::Do(Request::Programs, None)),
+            Asked::Challenge => Ok(Outcome::Say(Said::Challenge(self.challenge()?))),
+            Asked::Order {
+                order,
+                operator,
+                signature,
+            } => {
+                let parsed: Order = serde_json::from_str(&order).map_err(|_| OTHER_VERSION)?;
+                let checked = self.check(&order, &operator, &signature);
+                if checked.is_ok() && parsed.challenge != self.challenge()? {
+                    return Ok(Outcome::Say(Said::Stale));
+                }
+                self.report(from, &parsed.request, &checked).await;
+                checked?;
+                self.challenge = None;
+                self.begin(from, parsed).await
+            }
+            Asked::Piece => self.take_piece(from, rest).await,
+        }
+    }
+
+    fn challenge(&mut self) -> Result<String, String> {
+        self.challenge
+            .take_if(|(_, since)| since.elapsed() > SILENT_MAX);
+        let mut random = [0; 16];
+        SystemRandom::new()
+            .fill(&mut random)
+            .map_err(|_| "the system has no randomness")?;
+        let fresh = || {
+            (
+                self.node.id().to_hex() + &HEXLOWER.encode(&random),
+                Instant::now(),
+            )
+        };
+        Ok(self.challenge.get_or_insert_with(fresh).0.clone())
+    }
+
+    /// The operator who has signed an order, or why it is refused.
+    fn check(&self, order: &str, operator: &str, signature: &str) -> Result<Operator, String> {
+        let operators = self.operators.borrow();
+        match operator.parse::<Operator>() {
+            _ if operators.is_empty() => Err(
+                "the daemon's configuration has no `operators`, so its programs are changed on its own machine only".to_owned(),
+            ),
+            Err(_) => Err(
+                "the order is not signed: make a key with `rolecast operator new`, or name one with --operator-key".to_owned(),
+            ),
+            Ok(operator) if !operators.contains(&operator) => Err(format!(
+                "the key {operator} is not among the `operators` of the daemon's configuration"
+            )),
+            Ok(operator) if !operator.has_signed(order, signature) => {
+                Err(format!("the signature is not that of the key {operator}"))
+            }
+            Ok(operator) => Ok(operator),
+        }
+    }
+
+    /// Logs who has asked for what.
+    async fn report(&self, from: NodeId, request: &Request, checked: &Result<Operator, String>) {
+        let members = self.node.members().await;
+        let member = members.iter().find(|member| member.id == from);
+        let at = member.map(|member| format!(" at {}", member.addr));
+        let who = format!(
+            "the node {from}{} asked to {request}",
+            at.unwrap_or_default()
+        );
+        let input = match checked {
+            Ok(operator) => Input::Ordered(format!("{who}, signed by the operator {operator}")),
+            Err(why) => Input::Refused(format!("{who}, and was refused: {why}")),
+        };
+        let _ = self.inputs.send(input).await;
+    }
+
+    async fn begin(&mut self, from: NodeId, order: Order) -> Result<Outcome, String> {
+        let Some(announced) = order.file else {
+            return Ok(Outcome::Do(order.request, None));
+        };
+        if announced.bytes > FILE_BYTES_MAX {
+            return Err(format!("a file has at most {} GiB", FILE_BYTES_MAX >> 30));
+        }
+        self.uploads_begun += 1;
+        let directory = self.directory.join(self.uploads_begun.to_string());
+        let name = Path::new(&announced.name).file_name();
+        let path = Temporary(directory.join(name.unwrap_or("program".as_ref())));
+        fs::create_dir_all(&directory).await.map_err(unwritten)?;
+        let upload = Upload {
+            request: order.request,
+            announced,
+            file: File::create(&path.0).await.map_err(unwritten)?,
+            path,
+            digest: Context::new(&SHA256),
+            bytes: 0,
+            heard_at: Instant::now(),
+        };
+        self.uploads.insert(from, upload);
+        Ok(Outcome::Say(Said::More))
+    }
+
+    async fn take_piece(&mut self, from: NodeId, piece: &[u8]) -> Result<Outcome, String> {
+        let upload = self.uploads.remove(&from);
+        let mut upload = upload.ok_or("the daemon expects no file from this node")?;
+        upload.bytes += piece.len() as u64;
+        if upload.bytes > upload.announced.bytes {
+            return Err(NOT_AS_SIGNED.to_owned());
+        }
+        if !piece.is_empty() {
+            upload.file.write_all(piece).await.map_err(unwritten)?;
+            upload.digest.update(piece);
+            upload.heard_at = Instant::now();
+            self.uploads.insert(from, upload);
+            return Ok(Outcome::Say(Said::More));
+        }
+        if HEXLOWER.encode(upload.digest.finish().as_ref()) != upload.announced.sha256 {
+            return Err(NOT_AS_SIGNED.to_owned());
+        }
+        upload.file.flush().await.map_err(unwritten)?;
+        if let Request::Change(_, Action::Deploy { file, .. }) = &mut upload.request {
+            *file = Some(upload.path.0.clone());
+        }
+        Ok(Outcome::Do(upload.request, Some(upload.path)))
+    }
+
+    async fn hand_on(&self, request: Request, file: Option<Temporary>, responder: Responder) {
+        let (answer, answered) = oneshot::channel();
+        let _ = self.inputs.send(Input::Request(request, answer)).await;
+        tokio::spawn(async move {
+            let answer = answered.await;
+            drop(file);
+            let answer = answer.unwrap_or_else(|_| Err("the daemon has ended".to_owned()));
+            reply(responder, &answer.map(Said::Programs));
+        });
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        // The next daemon removes what stays.
+        let _ = self.0.parent().map(std::fs::remove_dir_all);
+    }
+}
+
+fn reply(responder: Responder, said: &Result<Said, String>) {
+    let json = serde_json::to_vec(said).expect("an answer is plain data");
+    // A change goes on if its command is interrupted.
+    let _ = responder.send_reply(json);
+}
+
+#[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
+fn unwritten(error: io::Error) -> String {
+    format!("the daemon cannot write the file: {error}")
+}
+
+const NOT_AS_SIGNED: &str =
+    "the file is not the one that was signed: has it changed while it was sent?";
+/// A challenge expires after this time, and so does a file of which no piece comes.
+const SILENT_MAX: Duration = Duration::from_secs(60);
+const LINE_BYTES_MAX: usize = 16 << 10;
+const FILE_BYTES_MAX: u64 = 4 << 30;
+
+#[cfg(test)]
+mod tests {
+    use rolecast::MeshSecret;
+
+    use super::*;
+    use crate::operator::OperatorKey;
+
+    async fn server(key: &OperatorKey, directory: &Path) -> Server {
+        let node = Node::builder()
+            .secret(MeshSecret::generate())
+            .listen("127.0.0.1:0");
+        let (_, operators) = watch::channel(vec![key.operator()]);
+        Server::new(
+            node.start().await.unwrap(),
+            operators,
+            mpsc::channel(1).0,
+            directory,
+        )
+    }
+
+    fn signed(server: &mut Server, key: &OperatorKey, file: Option<Announced>) -> Vec<u8> {
+        let action = Action::Deploy {
+            file: None,
+            data: None,
+        };
+        let request = Request::Change("db".to_owned(), action);
+        let order = Order {
+            challenge: server.challenge().unwrap(),
+            request,
+            file,
+        };
+        let order = serde_json::to_string(&order).unwrap();
+        let (operator, signature) = (key.operator().to_string(), key.sign(&order));
+        line(
+            &Asked::Order {
+                order,
+                operator,
+                signature,
+            },
+            b"",
+        )
+    }
+
+    fn line(asked: &Asked, rest: &[u8]) -> Vec<u8> {
+        [&serde_json::to_vec(asked).unwrap(), &b"\n"[..], rest].concat()
+    }
+
+    #[tokio::test]
+    async fn an_order_counts_once_and_only_as_it_was_signed() {
+        let (key, directory) = (OperatorKey::generate(), tempfile::tempdir().unwrap());
+        let mut server = server(&key, directory.path()).await;
+        let from = server.node.id();
+        let order = signed(&mut server, &key, None);
+        let altered = String::from_utf8(order.clone())
+            .unwrap()
+            .replace(r#"\"db\""#, r#"\"web\""#);
+        let refusal = server.take(from, altered.as_bytes()).await.err().unwrap();
+        assert!(refusal.contains("signature"), "{refusal}");
+        assert!(matches!(
+            server.take(from, &order).await,
+            Ok(Outcome::Do(..))
+        ));
+        assert!(matches!(
+            server.take(from, &order).await,
+            Ok(Outcome::Say(Said::Stale))
+        ));
+    }
+
+    #[tokio::test]
+    async fn a_file_counts_only_with_the_digest_that_was_signed() {
+        let (key, directory) = (OperatorKey::generate(), tempfile::tempdir().unwrap());
+        let mut server = server(&key, directory.path()).await;
+        let from = server.node.id();
+        for (sent, is_taken) in [(b"evil", false), (b"good", true)] {
+            let sha256 = HEXLOWER.encode(ring::digest::digest(&SHA256, b"good").as_ref());
+            let file = Announced {
+                name: "../../db".to_owned(),
+                bytes: 4,
+                sha256,
+            };
+            let order = signed(&mut server, &key, Some(file));
+            assert!(server.take(from, &order).await.is_ok());
+            assert!(server.take(from, &line(&Asked::Piece, sent)).await.is_ok());
+            match server.take(from, &line(&Asked::Piece, b"")).await {
+                Ok(Outcome::Do(_, Some(file))) => {
+                    assert!(is_taken);
+                    assert_eq!(file.0, directory.path().join(".uploads/2/db"));
+                }
+                other => assert_eq!(
+                    (other.err().as_deref(), is_taken),
+                    (Some(NOT_AS_SIGNED), false)
+                ),
+            }
+        }
+    }
+}
