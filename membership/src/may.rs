@@ -21,6 +21,7 @@ use crate::{Membership, NodeId, Record, RoleName};
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Option<Vec<String>>", into = "Option<Vec<String>>")]
 pub struct May(Option<Arc<[RoleName]>>);
 
 impl May {
@@ -99,6 +100,20 @@ impl May {
     }
 }
 
+impl TryFrom<Option<Vec<String>>> for May {
+    type Error = String;
+
+    fn try_from(entries: Option<Vec<String>>) -> Result<Self, String> {
+        entries.map_or(Ok(May::ALL), May::parse)
+    }
+}
+
+impl From<May> for Option<Vec<String>> {
+    fn from(may: May) -> Self {
+        Some(may.entries()?.iter().map(ToString::to_string).collect())
+    }
+}
+
 impl fmt::Display for May {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.entries() {
@@ -129,16 +144,13 @@ impl Membership {
         known.unwrap_or(&UNRESTRICTED)
     }
 
-    /// Whether a record from this peer is accepted.
+    /// Whether a record from this peer is accepted. Of a restricted peer only its own is, and only within its restriction.
     pub(crate) fn believes(&self, from: NodeId, record: &Record) -> bool {
-        if self.may(from).is_all() {
-            return true;
-        }
-        // A restricted peer cannot introduce a node that may do more than itself.
-        let id = record.identity.id;
-        let bound = self.may(if self.member(id).is_some() { id } else { from });
-        let may = record.may();
-        may.is_within(bound) && record.roles.keys().all(|role| may.hold(role))
+        let (bound, may) = (self.may(from), record.may());
+        bound.is_all()
+            || record.identity.id == from
+                && may.is_within(bound)
+                && record.roles.keys().all(|role| may.hold(role))
     }
 }
 
@@ -174,7 +186,9 @@ mod tests {
             ("*", true, false),
             ("*service", false, false),
         ] {
-            let name = RoleName::parse_any(role).unwrap();
+            let name = RoleName::parse_any(role)
+                .or(RoleName::address(role))
+                .unwrap();
             assert_eq!(
                 (may.hold(&name), may.send_to(&name)),
                 (hold, send),

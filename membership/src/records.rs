@@ -45,10 +45,16 @@ impl Membership {
             self.tombs.doubt(self.now, from, incarnation);
             return;
         }
-        let record = Record::decode(encoded);
-        let Some(record) = record.filter(|record| self.believes(from, record)) else {
+        let Some(record) = Record::decode(encoded) else {
             return;
         };
+        if !self.believes(from, &record) {
+            if entry.id != from {
+                // The record is fetched from another peer.
+                self.on_hint(entry.id, entry, news);
+            }
+            return;
+        }
         if self.live_epoch(entry.id) != Some(identity.epoch) {
             // The record itself announces the member, so SWIM need not gossip it too.
             self.swim.admit(self.now, SwimId(identity));

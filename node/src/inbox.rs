@@ -514,6 +514,10 @@ impl Inbox {
 
     /// Starts on a totally ordered batch, skipping its first `known` messages.
     fn open_ordered(&mut self, ordered: &Ordered, known: u32, waiting_bytes: Arc<WaitingBytes>) {
+        self.shared
+            .other_work
+            .ordered
+            .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let origin = Origin {
             node: ordered.client.node,
             epoch: ordered.batch.epoch,

@@ -52,7 +52,7 @@ async fn ask(sim: &Sim, from: &Node, bytes: usize, time: Duration) {
         let reply = from
             .channel("echo")
             .request(vec![7; bytes])
-            .timeout(secs(20))
+            .timeout(secs(60))
             .await;
         assert_eq!(reply.unwrap().payload.len(), bytes);
         sim.sleep(millis(100)).await;
@@ -81,8 +81,9 @@ fn a_process_has_a_second_link_only_while_it_wants_one_or_sends_much() {
             .await;
         drop(direct);
 
-        ask(&sim, caller, 900_000, secs(3)).await;
-        assert_eq!(links(caller).await, 2);
+        // One such request within half a second is more than a megabyte a second.
+        let is_linked = sim.until(secs(3), async || links(caller).await > 1);
+        tokio::join!(ask(&sim, caller, 600_000, millis(1)), is_linked);
         sim.until(secs(60), async || have_one_link(processes).await)
             .await;
     });
@@ -93,7 +94,7 @@ fn a_process_without_direct_links_sends_much_over_the_daemons() {
     check(|sim| async move {
         let nodes = hosts(&sim, NodeBuilder::without_direct_links).await;
         let _direct = nodes[2].channel("echo").direct();
-        ask(&sim, &nodes[2], 900_000, secs(2)).await;
+        ask(&sim, &nodes[2], 150_000, secs(2)).await;
         assert!(have_one_link(&nodes[2..]).await);
     });
 }

@@ -348,6 +348,34 @@ def check_killed(browser: Browser, process: Process, node: str) -> None:
     passed("the page names the roles that a killed node has left without a holder")
 
 
+def check_programs(browser: Browser, mesh: Mesh) -> None:
+    token = "sixteen-letters-or-more"
+    (mesh.directory / "token").write_text(token)
+    # The program ends by itself, since programs outlive their daemon.
+    failing = json.dumps(["sh", "-c", f"echo {shlex.quote(MARKUP)}; exit 1"])
+    config = mesh.directory / "node.toml"
+    config.write_text(
+        "attach = 'host.sock'\nstate-dir = 'state'\nhttp-token-file = 'token'\n"
+        f"[program.broken]\ncommand = {failing}\n"
+    )
+    http = ("--http", "127.0.0.1:0")
+    _, served = mesh.start("daemon", "node", "--config", str(config), *http)
+    browser.open(served["http"])
+    browser.run("sessionStorage.setItem('rolecast-token', arguments[0])", token)
+    browser.open(served["http"])
+
+    def shows(what: str, text: str) -> None:
+        soon(what, lambda: browser.text("#program-table"), lambda all: text in all)
+
+    shows("a program's last line is there as text", MARKUP)
+    browser.click("[aria-label='Stop broken']")
+    browser.call("POST", "/alert/accept", {})
+    shows("the program is stopped", "stopped")
+    browser.click("[aria-label='Start broken']")
+    shows("the page says why the start failed", "broken is not ready")
+    passed("the page shows a program, stops it and starts it")
+
+
 def check_console(browser: Browser) -> None:
     if complaints := browser.complaints():
         raise Failure("the console says: " + "; ".join(complaints))
@@ -386,6 +414,7 @@ def check_page(
     check_address(browser, started["node"])
     check_killed(browser, database, started["node"])
     check_console(browser)
+    check_programs(browser, mesh)
 
 
 def main() -> int:

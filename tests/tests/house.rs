@@ -124,7 +124,10 @@ fn crates_depend_on_each_other_one_way() {
             ],
         ),
         ("rolecast-gateway", &["rolecast"]),
-        ("rolecast-host", &["rolecast", "rolecast-transport"]),
+        (
+            "rolecast-host",
+            &["rolecast", "rolecast-membership", "rolecast-transport"],
+        ),
         (
             "rolecast-cli",
             &["rolecast", "rolecast-gateway", "rolecast-host"],

@@ -157,6 +157,7 @@ impl ConfigFile {
             "http-token-file" => self.http.token_file = Some(typed(key, value, TEXT)?),
             "http-cert" => self.http.cert = Some(typed(key, value, TEXT)?),
             "http-key" => self.http.key = Some(typed(key, value, TEXT)?),
+            "http-control" => self.http.control = typed(key, value, "true or false")?,
             "attach" => self.attach = Some(typed(key, value, TEXT)?),
             "attach-users" => self.attach_users = typed(key, value, TEXTS)?,
             "operators" => {
@@ -240,7 +241,7 @@ const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
 pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 25] = [
+pub(crate) const KEYS: [&str; 26] = [
     "advertise",
     "attach",
     "attach-users",
@@ -250,6 +251,7 @@ pub(crate) const KEYS: [&str; 25] = [
     "host",
     "http",
     "http-cert",
+    "http-control",
     "http-key",
     "http-token-file",
     "instance",
@@ -311,6 +313,7 @@ mod tests {
             http-token-file = "http.token"
             http-cert = "http.pem"
             http-key = "http.key"
+            http-control = false
             attach = "host.sock"
             attach-users = ["www-data"]
             operators = ["d75a980182b10ab7d54bfed3c964073a0ee172f3daa62325af021a68f707511a"]

@@ -50,7 +50,7 @@ fn check_whole(program: &Program) -> Result<(), String> {
     } else if roles.is_empty() && may_grow {
         "gets more instances while jobs wait in the queues that its `roles` name, and has none"
             .to_owned()
-    } else if program.idle_stop.is_some() && !program.is_on_demand && !may_grow {
+    } else if program.idle_stop.is_some() && !program.is_elastic() {
         "has `idle-stop`, which needs `start = \"on-demand\"` or `instances = [1, 8]`".to_owned()
     } else if let Some(role) = roles.iter().find(|role| !program.may.hold(role)) {
         format!("is ready when it holds the role {role}, which its `may` does not allow")

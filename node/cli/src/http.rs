@@ -24,6 +24,9 @@ pub(crate) struct HttpOptions {
     /// The key of that certificate, in PEM
     #[arg(id = "http_key", long = "http-key", value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
+    /// Whether clients on other machines may change the daemon's programs; only the file says so.
+    #[arg(skip)]
+    pub(crate) control: bool,
 }
 
 impl HttpOptions {
@@ -38,6 +41,7 @@ impl HttpOptions {
             token_file: self.token_file.or(file.token_file),
             cert: certificates.0,
             key: certificates.1,
+            control: file.control,
         }
     }
 

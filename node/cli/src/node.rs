@@ -81,7 +81,7 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         Some(config) => Some((config, settings.mesh()?)),
         None => None,
     };
-    let runs_programs = daemon.is_some();
+    let (runs_programs, http_control) = (daemon.is_some(), settings.http.control);
     if runs_programs {
         orphans::leave_to_daemon();
     }
@@ -102,7 +102,7 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         }
         .unzip();
         if let Some((gateway, socket)) = gateway.as_mut().zip(socket.clone()) {
-            gateway.show_programs(daemon::for_gateway(socket));
+            gateway.show_programs(daemon::for_gateway(socket), http_control);
         }
         banner.show(node, (gateway.as_ref().map(Gateway::url), socket), output)?;
         if let Some(gateway) = gateway {
@@ -268,7 +268,8 @@ const EXAMPLES: &str = "Examples:
       stop-within, env, user, start, idle-stop, may; `rolecast programs` shows them).
       They, and other processes of its user or of attach-users, join the mesh
       without seed or secret, over the socket that the key attach names.
-      The keys in operators may change them from other machines.
+      The keys in operators may change them from other machines, and with
+      http-control = true so may HTTP clients that have the token.
 
 What is sent to its roles is shown; requests are refused, since nobody answers them here.";
 

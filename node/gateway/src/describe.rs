@@ -40,6 +40,9 @@ pub fn member(member: &MemberInfo) -> Value {
     if let LinkState::Via(relay) | LinkState::Daemon(relay) = member.link {
         object["via"] = json!(relay.to_hex());
     }
+    if let Some(daemon) = member.daemon {
+        object["daemon"] = json!(daemon.to_hex());
+    }
     object["event"] = json!("member");
     object["state"] = json!(liveness(member.liveness));
     object["link"] = json!(link);

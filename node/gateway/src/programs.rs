@@ -25,7 +25,9 @@ pub type AskDaemon = Arc<
 pub(crate) struct Programs {
     pub(crate) daemon: Option<AskDaemon>,
     /// Whether requests have shown a token; without one nothing is changed.
-    pub(crate) is_guarded: bool,
+    pub(crate) has_token: bool,
+    /// Whether the clients that reach the gateway are allowed to change programs.
+    pub(crate) is_allowed: bool,
 }
 
 impl Programs {
@@ -40,7 +42,7 @@ impl Programs {
 
     /// The resource `/v1/programs`.
     pub(crate) async fn list(&self) -> Result<Value, Problem> {
-        let may_change = self.is_guarded && self.daemon.is_some();
+        let may_change = self.has_token && self.is_allowed;
         Ok(json!({ "programs": self.all().await?, "may_change": may_change }))
     }
 
@@ -54,11 +56,15 @@ impl Programs {
 
     /// Changes a program, and answers when the change is complete.
     pub(crate) async fn change(&self, name: &str, action: &str) -> Result<Value, Problem> {
-        if !self.is_guarded {
+        if !self.has_token {
             let detail = "programs are changed over HTTP only with a token: name its file with `http-token-file` in the daemon's configuration";
             return Err(Problem::new(StatusCode::FORBIDDEN, "no-token", detail));
         }
         let before = self.one(name).await?;
+        if !self.is_allowed {
+            let detail = "other machines reach this address, so programs are changed here only with `http-control = true` in the daemon's configuration";
+            return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
+        }
         let Some(ask) = &self.daemon else {
             return Ok(before);
         };

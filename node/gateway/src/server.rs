@@ -125,14 +125,18 @@ impl Gateway {
             expects_others: *expects_others,
             programs: Programs {
                 daemon: None,
-                is_guarded: token.is_some(),
+                has_token: token.is_some(),
+                is_allowed: false,
             },
         })
     }
 
-    /// Shows the programs of this node's daemon, and changes them if requests need a token.
-    pub fn show_programs(&mut self, daemon: AskDaemon) {
+    /// Shows the programs of this node's daemon.
+    ///
+    /// They can be changed if requests need a token, and if only this machine reaches the gateway or `from_afar` allows it.
+    pub fn show_programs(&mut self, daemon: AskDaemon, from_afar: bool) {
         self.programs.daemon = Some(daemon);
+        self.programs.is_allowed = from_afar || self.address.ip().is_loopback();
     }
 
     /// Where its page is.

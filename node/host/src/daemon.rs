@@ -25,6 +25,7 @@ use crate::instance::{Attached, Attachments, Probe};
 use crate::operator::Operator;
 use crate::process;
 use crate::program::{Step, Supervised};
+use crate::refusals::Refusals;
 use crate::remote::serve::Server;
 use crate::settings::Settings;
 use crate::socket::{self, Peer};
@@ -118,8 +119,10 @@ struct Running<R> {
     inputs: mpsc::Sender<Input>,
     events: Vec<Event>,
     tasks: JoinSet<()>,
-    /// When the refusals so far would all have been reported at the fixed rate.
-    quiet_until: Instant,
+    /// Refusals at the socket.
+    refused_here: Refusals,
+    /// Refusals of orders from other machines.
+    refused_afar: Refusals,
 }
 
 impl Daemon {
@@ -205,7 +208,8 @@ impl Daemon {
             inputs: inputs.clone(),
             events: Vec::new(),
             tasks: JoinSet::new(),
-            quiet_until: Instant::now(),
+            refused_here: Refusals::default(),
+            refused_afar: Refusals::default(),
         };
         running.tasks.spawn(socket::serve(self.listener, inputs));
         running.tasks.spawn(server.run());
@@ -372,7 +376,9 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             Input::Backlogs(queues) => self.backlogs = queues,
             Input::Request(request, answer) => self.carry_out(request, answer),
             Input::Ordered(sentence) => self.events.push(Event::Ordered(sentence)),
-            Input::Refused(sentence) => self.log_refusal(Event::Refused(sentence)),
+            Input::Refused(sentence) => self
+                .events
+                .extend(self.refused_afar.note(sentence).map(Event::Refused)),
             Input::Checked { mark, outcome } => {
                 for program in self.programs.values_mut() {
                     program.on_checked(Instant::now(), &mark, &outcome);
@@ -417,29 +423,18 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             return;
         };
         let deliveries = delivered.saturating_sub(attached.delivered);
-        (attached.delivered, attached.open) = (delivered, open);
-        if let Some(mark) = &attached.mark {
-            for program in self.programs.values_mut() {
-                program.on_delivered(mark, deliveries);
-            }
-        }
+        let mut programs = self.programs.values_mut();
+        let instance = programs.find_map(|program| program.instance_mut(attached.mark.as_ref()?));
+        let has_check =
+            instance.is_some_and(|instance| instance.on_delivered(Instant::now(), deliveries));
+        (attached.delivered, attached.open) = (delivered, open.saturating_sub(has_check.into()));
     }
 
     fn refuse(&mut self, peer: &Peer, why: String) {
-        self.log_refusal(Event::Warning(format!(
-            "the process {} was refused: {why}",
-            peer.pid
-        )));
+        let sentence = format!("the process {} was refused: {why}", peer.pid);
+        self.events
+            .extend(self.refused_here.note(sentence).map(Event::Warning));
         let _ = peer.to_process.try_send(ToProcess::Refused(why));
-    }
-
-    fn log_refusal(&mut self, event: Event) {
-        // The generic cell rate algorithm: a burst is logged whole, and a flood at a fixed rate.
-        let now = Instant::now();
-        if self.quiet_until <= now + REFUSALS_AT_ONCE * REFUSALS_APART {
-            self.quiet_until = self.quiet_until.max(now) + REFUSALS_APART;
-            self.events.push(event);
-        }
     }
 
     fn on_request(&mut self, peer: &Peer, json: &str) {
@@ -625,6 +620,3 @@ const TICK: Duration = Duration::from_millis(50);
 /// The tick otherwise, for checks, logs, and processes that are not this one's children.
 const TICK_CALM: Duration = Duration::from_millis(250);
 const INPUTS_MAX: usize = 64;
-/// A process that is refused again and again does not fill the log.
-const REFUSALS_APART: Duration = Duration::from_millis(100);
-const REFUSALS_AT_ONCE: u32 = 10;

@@ -36,6 +36,8 @@ pub(crate) struct Instance {
     leaving: Vec<u64>,
     /// Whether it was given work since the last step.
     pub(crate) has_worked: bool,
+    /// Whether it is stopped only because it seemed idle. It may then finish what it has taken, however long that is.
+    pub(crate) is_spare: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,6 +70,7 @@ struct Checks {
     last_error: String,
     /// How many were sent and are not among the deliveries that the instance has reported.
     unreported: u64,
+    answered_at: Option<Instant>,
 }
 
 /// A node that is attached to the daemon.
@@ -82,7 +85,7 @@ pub(crate) struct Attached {
     pub(crate) claims: Vec<String>,
     /// Its count of deliveries, as it last reported it.
     pub(crate) delivered: u64,
-    /// The requests and jobs that it has not answered.
+    /// The requests and jobs that it has not answered, without the daemon's check.
     pub(crate) open: usize,
     pub(crate) to_process: mpsc::Sender<ToProcess>,
 }
@@ -114,6 +117,7 @@ impl Instance {
             attaches_until: (!is_child).then(|| now + ATTACH_AGAIN_WITHIN),
             leaving: Vec::new(),
             has_worked: false,
+            is_spare: false,
         }
     }
 
@@ -148,6 +152,11 @@ impl Instance {
         program: &Program,
         attached: &Attachments,
     ) -> Option<Probe> {
+        if let Phase::Leaving { until } = &mut self.phase
+            && !self.is_spare
+        {
+            *until = (*until).min(now + program.stop_within);
+        }
         match self.phase {
             Phase::Starting { .. } | Phase::Ready { .. } if self.run.is_stopping => {}
             Phase::Starting { .. } | Phase::Ready { .. } => {
@@ -158,7 +167,9 @@ impl Instance {
             {
                 self.signal(Signal::SIGTERM);
                 self.phase = Phase::Terminating {
-                    until: until.max(now + TERMINATE_WITHIN_MIN),
+                    until: until
+                        .min(now + program.stop_within)
+                        .max(now + TERMINATE_WITHIN_MIN),
                 };
             }
             Phase::Terminating { until } if until <= now => {
@@ -180,6 +191,7 @@ impl Instance {
         // An instance that has failed would not finish what it has taken.
         let within = match self.failure {
             Some(_) => program.stop_within.min(FAILED_STOP_WITHIN),
+            None if self.is_spare => SPARE_STOP_WITHIN,
             None => program.stop_within,
         };
         self.run.is_stopping = true;
@@ -202,25 +214,25 @@ impl Instance {
         self.advance(now, program, attached);
     }
 
-    /// Takes in that a node of the instance has had further deliveries. The daemon's checks are no work.
-    pub(crate) fn on_delivered(&mut self, deliveries: u64) {
-        self.has_worked |= deliveries > self.checks.unreported;
-        self.checks.unreported = self.checks.unreported.saturating_sub(deliveries);
+    /// Takes in that a node of the instance has had further deliveries; returns whether a check may be among its open requests.
+    ///
+    /// The daemon's checks are no work.
+    pub(crate) fn on_delivered(&mut self, now: Instant, deliveries: u64) -> bool {
+        let checks = &mut self.checks;
+        self.has_worked |= deliveries > checks.unreported;
+        checks.unreported = checks.unreported.saturating_sub(deliveries);
+        checks.is_pending || checks.answered_at.is_some_and(|at| now < at + REPORT_LAG)
     }
 
     /// Whether it has a request or a job to answer.
     pub(crate) fn is_busy(&self, attached: &Attachments) -> bool {
-        let open = self
-            .nodes(attached)
-            .map(|node| node.open)
-            .fold(0, usize::saturating_add);
-        open > usize::from(self.checks.is_pending)
+        self.nodes(attached).any(|node| node.open > 0)
     }
 
     /// Takes in the outcome of a check.
     pub(crate) fn on_checked(&mut self, now: Instant, check: &Check, outcome: Result<(), String>) {
         let checks = &mut self.checks;
-        checks.is_pending = false;
+        (checks.is_pending, checks.answered_at) = (false, Some(now));
         match outcome {
             Ok(()) => {
                 (checks.has_passed, checks.failures) = (true, 0);
@@ -339,5 +351,8 @@ const PROVEN_AFTER: Duration = Duration::from_secs(10);
 const CHECK_FAILURES_MAX: u32 = 3;
 const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(1);
 const FAILED_STOP_WITHIN: Duration = Duration::from_secs(2);
+const SPARE_STOP_WITHIN: Duration = Duration::from_secs(24 * 3_600);
+/// A report of work that comes this soon after the answer to a check may still count that check as open.
+const REPORT_LAG: Duration = Duration::from_millis(100);
 /// SIGTERM gets this long even if leaving took all the time.
 const TERMINATE_WITHIN_MIN: Duration = Duration::from_secs(1);

@@ -22,6 +22,7 @@ mod instance;
 mod operator;
 mod process;
 mod program;
+mod refusals;
 mod remote;
 mod scale;
 mod settings;

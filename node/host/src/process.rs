@@ -54,10 +54,7 @@ const WITHHELD: [&str; 4] = [
 impl Launch {
     /// The restriction for the process's certificate.
     pub(crate) fn may(&self) -> May {
-        let roles = self.may.as_ref();
-        roles.map_or(May::ALL, |roles| {
-            May::parse(roles).unwrap_or_else(|_| May::nothing())
-        })
+        May::try_from(self.may.clone()).unwrap_or_else(|_| May::nothing())
     }
 
     /// Starts the process, with further variables and with its output appended to `log`. An error is a sentence.

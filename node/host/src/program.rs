@@ -154,20 +154,27 @@ impl Supervised {
         self.state.0
     }
 
-    /// Whether other programs can rely on it: all its instances are ready, of whichever version.
+    /// Whether other programs can rely on it: its least number of instances are ready, of whichever version.
     pub(crate) fn is_serving(&self) -> bool {
         let has = |number| {
             self.instances
                 .iter()
                 .any(|i| i.run.instance == number && i.is_ready())
         };
-        self.count() > 0 && (1..=self.count()).all(has)
+        self.count() > 0 && (1..=self.wanted.program.instances).all(has)
     }
 
-    /// The roles for which it would be started. A program that fails leaves that to other machines.
+    /// The roles for which it would be started. A program that keeps failing or waiting leaves that to other machines.
     pub(crate) fn offered_roles(&self) -> &[RoleName] {
         let program = &self.wanted.program;
-        match program.is_on_demand && !self.stopped && self.state() != State::Failing {
+        let is_long = |(since, _): &(Instant, String)| since.elapsed() > program.ready_within;
+        let keeps_failing = self
+            .backoffs
+            .values()
+            .any(|backoff| backoff.pause >= PAUSE_LONG);
+        let is_stuck = self.state() == State::Failing && keeps_failing
+            || self.waiting.as_ref().is_some_and(is_long);
+        match program.is_on_demand && !self.stopped && !is_stuck {
             true => &program.roles,
             false => &[],
         }
@@ -188,11 +195,11 @@ impl Supervised {
         self.scale.wake(now);
     }
 
-    /// Takes in further deliveries to the instance with this mark, if it is one of this program.
-    pub(crate) fn on_delivered(&mut self, mark: &str, deliveries: u64) {
-        if let Some(instance) = self.instances.iter_mut().find(|i| i.run.mark == mark) {
-            instance.on_delivered(deliveries);
-        }
+    /// The instance with this mark, if it is one of this program.
+    pub(crate) fn instance_mut(&mut self, mark: &str) -> Option<&mut Instance> {
+        self.instances
+            .iter_mut()
+            .find(|instance| instance.run.mark == mark)
     }
 
     /// Whether nothing runs and no command waits.
@@ -312,6 +319,9 @@ impl Supervised {
         if (&before.roles, &before.check) != (&program.roles, &program.check) {
             self.wanted.release.generation += 1;
         }
+        if before.instances > 0 {
+            self.scale.wake(Instant::now());
+        }
         self.configure(program);
     }
 
@@ -373,14 +383,14 @@ impl Supervised {
                 .roles
                 .iter()
                 .any(|role| step.backlogs.contains(role.as_str())),
-            has_work: self.change.is_some(),
+            has_work: self.change.is_some() || self.state() == State::Starting,
             are_all_busy: true,
             is_last_busy: false,
         };
         for instance in &mut self.instances {
             let is_busy = instance.is_busy(step.attached);
             load.has_work |= std::mem::take(&mut instance.has_worked) || is_busy;
-            load.are_all_busy &= is_busy;
+            load.are_all_busy &= is_busy || self.change.is_some();
             load.is_last_busy |= is_busy && instance.run.instance == count;
         }
         self.scale.follow(step.now, program, load);
@@ -391,6 +401,8 @@ impl Supervised {
     fn advance_instances(&mut self, step: &mut Step<'_>) {
         let (count, wanted) = (self.count(), self.launch(step.settings));
         let before = self.committed().program.clone();
+        let follows_load =
+            self.change.is_none() && !self.stopped && self.wanted.program.is_elastic();
         for instance in &mut self.instances {
             // An instance that is about to be replaced is judged by the settings with which it was started.
             let program = if instance.run.launch == wanted {
@@ -398,6 +410,8 @@ impl Supervised {
             } else {
                 &before
             };
+            let is_surplus = instance.run.instance > count && !instance.run.is_stopping;
+            instance.is_spare = follows_load && (instance.is_spare || is_surplus);
             if instance.run.instance > count || instance.run.is_stopping {
                 instance.stop(step.now, program, step.attached);
             }
@@ -451,6 +465,8 @@ impl Supervised {
             .backoffs
             .get(&number)
             .is_some_and(|backoff| step.now < backoff.until);
+        // A spare instance has left its roles, or is about to, so a message must not wait for its end.
+        others.retain(|other| !other.is_spare);
         let is_stopping = others.iter().any(|other| other.run.is_stopping);
         if is_paused || is_stopping || !others.is_empty() && !is_turn {
             return false;
@@ -709,10 +725,7 @@ impl Supervised {
             working_dir: settings.working_dir.clone(),
             version: version.number,
             generation: release.generation,
-            may: program
-                .may
-                .entries()
-                .map(|roles| roles.iter().map(ToString::to_string).collect()),
+            may: program.may.clone().into(),
         };
         if let Some(file) = &version.file {
             launch.command[0] = text(file);
@@ -748,4 +761,6 @@ fn unix_ms() -> u64 {
 const VERSIONS_KEPT: usize = 3;
 /// The pause before a failed instance starts again; it doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The pause after the fourth failure in a row.
+const PAUSE_LONG: Duration = Duration::from_millis(800);
 const PAUSE_MAX: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ pub(crate) struct Scale {
     count: u32,
     /// When the program was last asked for, or had work.
     needed_at: Instant,
-    /// When all its instances were last needed, or their number changed.
+    /// When all its instances were last needed, or one was stopped.
     full_at: Instant,
 }
 
@@ -25,7 +25,7 @@ pub(crate) struct Load {
     pub(crate) has_backlog: bool,
     /// Whether an instance has been given work since the last step, or has some.
     pub(crate) has_work: bool,
-    /// Whether every instance has a request or a job.
+    /// Whether every instance has a request or a job, or a command changes them.
     pub(crate) are_all_busy: bool,
     /// Whether the instance that would be stopped has one.
     pub(crate) is_last_busy: bool,
@@ -61,7 +61,7 @@ impl Scale {
         if load.has_work || load.has_backlog {
             self.needed_at = now;
         }
-        if load.has_backlog || load.are_all_busy || !load.is_steady {
+        if load.has_backlog || load.are_all_busy {
             self.full_at = now;
         }
         // Work is reported this much later.

@@ -77,6 +77,12 @@ impl Program {
         self.instances_up_to.unwrap_or(0).max(self.instances)
     }
 
+    /// Whether the number of its processes follows the load.
+    #[must_use]
+    pub fn is_elastic(&self) -> bool {
+        self.is_on_demand || self.instances < self.instances_max()
+    }
+
     /// The same program, of which nothing should run.
     pub(crate) fn without_instances(&self) -> Self {
         Program {

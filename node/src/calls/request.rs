@@ -681,6 +681,14 @@ impl Call<'_> {
                 return Err(error);
             }
             // No holder took this attempt, but the holder that died may have acted on an earlier one.
+            let may_start =
+                !matches!(self.target, Target::Node(..)) && self.shared.startable.has(&role.name);
+            if may_start
+                && is_for_want_of_holders(&error)
+                && await_holder(self.shared, role, None, self.deadline).await
+            {
+                continue;
+            }
             let comes = async {
                 tokio::select! {
                     biased;

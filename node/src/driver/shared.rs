@@ -17,6 +17,7 @@ use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tracing::{Instrument as _, Span};
 
 use super::command::Command;
+use super::work::OtherWork;
 use crate::electors::AgentCommand;
 use crate::error::{ClosedReason, NotSent};
 use crate::jobs::Backlogs;
@@ -78,6 +79,7 @@ pub(crate) struct Shared {
     pub(crate) backlogs: Backlogs,
     pub(crate) restrictions: Restrictions,
     pub(crate) startable: Startable,
+    pub(crate) other_work: OtherWork,
     /// The unique roles that the program has claimed, for the daemon to which the node is attached.
     pub(crate) claims: tokio::sync::watch::Sender<Vec<RoleName>>,
 }
@@ -162,6 +164,7 @@ impl Shared {
             backlogs: Backlogs::default(),
             restrictions: Restrictions::new(record.may().clone()),
             startable: Startable::default(),
+            other_work: OtherWork::default(),
             claims: tokio::sync::watch::Sender::default(),
         })
     }

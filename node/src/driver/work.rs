@@ -1,11 +1,21 @@
 //! How much work the program has been given, from which its daemon tells whether it is idle.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use rolecast_membership::RoleName;
 use rolecast_protocol::{Delivery, Engine, InboxId, ReplyTo};
 
 use crate::jobs::WORKER_PREFIX;
+
+/// Work of the program that the driver does not see.
+#[derive(Default)]
+pub(crate) struct OtherWork {
+    /// How many batches in total order the program has taken.
+    pub(crate) ordered: AtomicU64,
+    /// How many jobs it has at this moment. A job whose client does not await the result is no open request.
+    pub(crate) jobs: AtomicUsize,
+}
 
 /// Counts deliveries to the program's own roles, once the daemon has asked.
 #[derive(Default)]
@@ -46,10 +56,14 @@ impl WorkCount {
     }
 
     /// The deliveries since the first call, and the requests and jobs that are unanswered.
-    pub(super) fn sample(&mut self, engine: &Engine) -> (u64, usize) {
+    pub(super) fn sample(&mut self, engine: &Engine, other: &OtherWork) -> (u64, usize) {
         self.is_wanted = true;
         self.prune(engine);
-        (self.delivered, self.open.len())
+        let delivered = self.delivered + other.ordered.load(Ordering::Relaxed);
+        (
+            delivered,
+            self.open.len().max(other.jobs.load(Ordering::Relaxed)),
+        )
     }
 
     fn prune(&mut self, engine: &Engine) {

@@ -16,6 +16,7 @@ use super::{AgentCommand, Order, Stage, find_electors};
 use crate::channel::Channel;
 use crate::driver::shared::Shared;
 use crate::error::{NotSent, SendError, Unknown};
+use crate::mesh::on_demand::ensure_holder;
 use crate::runtime::clock::{deadline_in, timeout_at};
 
 impl Channel {
@@ -186,7 +187,8 @@ impl<'a> OrderedMulticast<'a> {
         let is_usual = self.timeout.is_none()
             && shared.has_had_electors()
             && self.payload.len() <= MESSAGE_BYTES_MAX;
-        let role = self.channel.ordered_role().ok().filter(|_| is_usual);
+        let role = self.channel.ordered_role().ok();
+        let role = role.filter(|role| is_usual && !shared.startable.has(role));
         if let Some(channel) = role
             && let Some(cost) = shared.try_reserve_order(self.payload.len())
         {
@@ -213,7 +215,12 @@ impl<'a> OrderedMulticast<'a> {
             return Err(NotSent::TooLarge { bytes, max }.into());
         }
         let stage = Arc::new(Stage::default());
-        let send = send_if_possible(shared, role, self.payload, &stage);
+        let send = async {
+            if shared.startable.has(&role) {
+                Box::pin(ensure_holder(shared, role.clone())).await;
+            }
+            send_if_possible(shared, role, self.payload, &stage).await
+        };
         let position = match self.timeout {
             None => send.await,
             Some(timeout) => {

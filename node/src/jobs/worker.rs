@@ -4,6 +4,7 @@ use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
@@ -274,6 +275,7 @@ impl Job {
         desk: Arc<Desk>,
         awaited: Awaited,
     ) -> Self {
+        desk.shared.other_work.jobs.fetch_add(1, Ordering::Relaxed);
         Job {
             head,
             payload,
@@ -554,6 +556,11 @@ impl Job {
 
 impl Drop for Job {
     fn drop(&mut self) {
+        self.desk
+            .shared
+            .other_work
+            .jobs
+            .fetch_sub(1, Ordering::Relaxed);
         let ended = || Ended::Failed("the program has dropped it".to_owned());
         match self.awaited.take() {
             Some(Awaited::Together(assembly)) => {

@@ -64,6 +64,8 @@ pub struct MemberInfo {
     pub roles: Vec<RoleName>,
     /// Whether it receives messages to its service ([`Node::register_service`]).
     pub takes_service: bool,
+    /// The daemon to which it is [attached](Node::attach), if it is.
+    pub daemon: Option<NodeId>,
     /// Whether it answers.
     pub liveness: Liveness,
     /// How this node reaches it.
@@ -123,6 +125,7 @@ impl MemberInfo {
         let (everyone, service) = (RoleName::everyone(), RoleName::service());
         MemberInfo {
             takes_service: record.roles.contains_key(&service),
+            daemon: record.daemon(),
             id: record.identity.id,
             addr: record.identity.addr,
             epoch: record.identity.epoch,

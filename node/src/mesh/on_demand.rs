@@ -3,6 +3,7 @@
 //! A daemon holds `rolecast:start:ROLE` for each role of its on-demand programs, and starts the program at any message there.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -18,12 +19,17 @@ use crate::runtime::clock::{deadline_in, timeout_at};
 
 /// The roles for which some daemon would start a program.
 #[derive(Debug, Default)]
-pub(crate) struct Startable(Mutex<BTreeSet<String>>);
+pub(crate) struct Startable {
+    roles: Mutex<BTreeSet<String>>,
+    /// Whether there has ever been one; most meshes need no lock.
+    any: AtomicBool,
+}
 
 impl Startable {
     /// The driver reports that the holders of a role have changed.
     pub(crate) fn on_holders(&self, role: &RoleName, is_held: impl FnOnce() -> bool) {
         if let Some(started) = role.as_str().strip_prefix(START_PREFIX) {
+            self.any.store(true, Ordering::Release);
             match is_held() {
                 true => self.roles().insert(started.to_owned()),
                 false => self.roles().remove(started),
@@ -33,12 +39,12 @@ impl Startable {
 
     /// Whether a daemon would start a holder of this role, in some place.
     pub(crate) fn has(&self, role: &RoleName) -> bool {
-        self.roles().contains(role.base().as_str())
+        self.any.load(Ordering::Acquire) && self.roles().contains(role.base().as_str())
     }
 
     fn roles(&self) -> MutexGuard<'_, BTreeSet<String>> {
         // A panic while the lock is held leaves a set that is still well-formed.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.roles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -86,7 +92,13 @@ pub(crate) async fn await_start(shared: &Arc<Shared>, role: &Arc<Role>, deadline
         return false;
     }
     if was_held || role.holders().is_none_or(|holders| holders == 0) {
-        let until = deadline.min(deadline_in(ASK_AGAIN_AFTER));
+        // A listed holder may be one that has come since the sender's attempt.
+        let pause = if was_held {
+            TRY_AGAIN_AFTER
+        } else {
+            ASK_AGAIN_AFTER
+        };
+        let until = deadline.min(deadline_in(pause));
         let _ = timeout_at(shared, until, holders.changed()).await;
     }
     Instant::now() < deadline
@@ -102,8 +114,29 @@ pub(crate) async fn start_holder(
     while role.holders() == Some(0) && await_start(shared, role, deadline).await {}
 }
 
+/// As [`start_holder`], for a role whose holders may not be followed yet. It does not wait while the role is known to have one.
+pub(crate) async fn ensure_holder(shared: &Arc<Shared>, role: RoleName) {
+    let channel = Channel::new(Arc::clone(shared), Ok(role));
+    let Ok(outbox) = &channel.outbox else { return };
+    if outbox.role.holders().is_some() || channel.holders().await.is_ok() {
+        start_holder(shared, &outbox.role, None).await;
+    }
+}
+
+/// Has a holder started for a sender that does not wait, unless that is under way.
+pub(crate) fn start_holder_soon(shared: &Arc<Shared>, role: &Arc<Role>) {
+    if shared.startable.has(&role.name) && !role.is_starting.swap(true, Ordering::AcqRel) {
+        let (node, role) = (Arc::clone(shared), Arc::clone(role));
+        shared.spawn(async move {
+            await_start(&node, &role, deadline_in(ASK_AGAIN_AFTER)).await;
+            role.is_starting.store(false, Ordering::Release);
+        });
+    }
+}
+
 /// How long a sender without a timeout waits for a program to start: as long as a daemon does by default.
 const START_WITHIN: Duration = Duration::from_secs(30);
 const START_PREFIX: &str = "rolecast:start:";
 /// The daemon that was asked may have died, or its program may have failed.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const TRY_AGAIN_AFTER: Duration = Duration::from_millis(20);

@@ -1,7 +1,7 @@
 //! What is known of one role.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Holder;
@@ -16,6 +16,8 @@ pub(crate) struct Role {
     pub(crate) name: RoleName,
     /// The number of holders, readable without a lock.
     holders: AtomicUsize,
+    /// Whether a task is asking a daemon to start a holder.
+    pub(crate) is_starting: AtomicBool,
     list: watch::Sender<Option<Stays>>,
 }
 
@@ -67,6 +69,7 @@ impl Role {
         Role {
             name,
             holders: AtomicUsize::new(NOT_FOLLOWED),
+            is_starting: AtomicBool::new(false),
             list: watch::Sender::new(None),
         }
     }

@@ -11,6 +11,7 @@ use super::slow::TrySendError;
 use super::{check_holders, check_key, open_soon, reserve};
 use crate::channel::Channel;
 use crate::error::{NotSent, SendError};
+use crate::mesh::on_demand::start_holder_soon;
 use crate::runtime::clock::deadline_in;
 
 /// Room for one multicast, from [`Channel::reserve`].
@@ -248,6 +249,9 @@ impl Channel {
         if !outbox.is_open() {
             open_soon(&self.shared, outbox).map_err(not_sent)?;
             return Err(TrySendError::NotReady { payload });
+        }
+        if outbox.role.holders() == Some(0) {
+            start_holder_soon(&self.shared, &outbox.role);
         }
         check_holders(outbox).map_err(not_sent)?;
         let Some(room) = outbox.try_reserve(payload.len() + key.len()) else {

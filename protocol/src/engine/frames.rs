@@ -16,7 +16,7 @@ use crate::link::stream::{Cargo, StreamName};
 use crate::receiver::receive::{Acceptance, BatchNumbers, WINDOW_EXCEEDED};
 use crate::repair;
 use crate::repair::digest::DEDUP_THRESHOLD;
-use crate::wire::digest::{FlowDigest, Span, WEIGHT_MAX};
+use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
 use crate::wire::{Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_control, decode_data};
 
 impl Engine {
@@ -83,8 +83,12 @@ impl Engine {
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         let control = decode_control(frame).ok_or("a malformed control frame")?;
-        if matches!(&control, Control::Pull(pull) if !self.may_pull(node, pull.key)) {
-            return Err(FORBIDDEN);
+        if let Control::Pull(pull) = control
+            && !self.may_pull(node, pull.key)
+        {
+            // In causal order, a holder asks for what a message depends on, which may have gone to another role.
+            repair::fetch::send_gone(&mut self.cx, node, pull, GoneReason::NotAddressed);
+            return Ok(());
         }
         let Engine {
             cx,

@@ -32,12 +32,11 @@ impl Engine {
             true => may.send_to(role),
             false => may.hold(role),
         };
+        let allows_flow = |key| self.role_of(key).is_none_or(|role| allows(key, role));
         match head {
             DataHead::Call { role, .. } => may.send_to(role),
-            DataHead::DestSet(set) => allows(set.key, &set.role),
-            DataHead::Batch { key, .. } | DataHead::GivenUp { key, .. } => {
-                self.role_of(*key).is_none_or(|role| allows(*key, role))
-            }
+            DataHead::DestSet(set) => allows(set.key, &set.role) && allows_flow(set.key),
+            DataHead::Batch { key, .. } | DataHead::GivenUp { key, .. } => allows_flow(*key),
             _ => true,
         }
     }

@@ -219,8 +219,23 @@ impl LinkLayer<'_> {
             }
             match self.known_route(now, node) {
                 Some(hops) if !self.wants_link(node) => self.start_route(now, node, Some(hops)),
-                _ => self.links.dial_soon(node),
+                Some(_) => self.links.dial_soon(node),
+                None => {
+                    self.links.dial_soon(node);
+                    self.reopen_link_to_daemon(node);
+                }
             }
+        }
+    }
+
+    /// Reopens this node's link to a member's daemon, which `Limits::links_max` may have closed.
+    fn reopen_link_to_daemon(&mut self, node: NodeId) {
+        let daemon = self
+            .membership
+            .member(node)
+            .and_then(|member| member.record.daemon());
+        if let Some(daemon) = daemon.filter(|daemon| !self.links.is_indirect(*daemon)) {
+            self.links.reopen(daemon, false);
         }
     }
 
@@ -228,6 +243,7 @@ impl LinkLayer<'_> {
     pub(super) fn send_over_daemons(&mut self, now: Time, node: NodeId, bytes: &Bytes) -> bool {
         let Some(hops) = self.known_route(now, node) else {
             self.links.reopen_by_dialling(node);
+            self.reopen_link_to_daemon(node);
             return false;
         };
         let next = hops[1];

@@ -204,6 +204,10 @@ impl Waiting {
     }
 
     fn add(&mut self, relayed: bool, bytes: usize) {
+        if bytes == 0 {
+            // The transport would never report an empty run as accepted, and the link would never be idle.
+            return;
+        }
         *self.count_mut(relayed) += bytes;
         match self.runs.back_mut() {
             Some((kind, run)) if *kind == relayed => *run += bytes,

@@ -387,7 +387,7 @@ fn send_pull(
 }
 
 /// Tells a peer that this node has none of the requested messages, so that the peer asks another member.
-pub(super) fn send_gone(cx: &mut Context, node: NodeId, pull: Pull, why: GoneReason) {
+pub(crate) fn send_gone(cx: &mut Context, node: NodeId, pull: Pull, why: GoneReason) {
     cx.send_control_to(node, &Control::Gone(Gone { pull, why }));
 }
 

@@ -323,9 +323,17 @@ fn a_program_without_file_descriptors_fails_alone() {
 fn http_shows_programs_and_changes_them_with_a_token_only() {
     let mut machine = Machine::new();
     machine.place.write("token", "sixteen-letters-or-more\n");
-    for (token_file, changed) in [("", "403"), ("http-token-file = 'token'\n", "200")] {
+    for (http, changed) in [
+        ("'127.0.0.1:0'", "403"),
+        ("'0.0.0.0:0'\nhttp-token-file = 'token'", "403"),
+        (
+            "'0.0.0.0:0'\nhttp-token-file = 'token'\nhttp-control = true",
+            "200",
+        ),
+    ] {
         machine.daemon = None;
-        machine.start(&format!("http = '127.0.0.1:0'\n{token_file}{ANSWER}"));
+        machine.start(&format!("http = {http}\n{ANSWER}"));
+        machine.page = machine.page.replace("0.0.0.0", "127.0.0.1");
         machine.await_ready("answer");
         let curl = |method: &str, path: &str| {
             let mut curl = std::process::Command::new("curl");

@@ -111,15 +111,36 @@ impl Server {
                 let parsed: Order = serde_json::from_str(&order).map_err(|_| OTHER_VERSION)?;
                 let checked = self.check(&order, &operator, &signature);
                 if checked.is_ok() && parsed.challenge != self.challenge()? {
+                    let why = Err("the order has been used before, or is too old".to_owned());
+                    self.report(from, &parsed.request, &why).await;
                     return Ok(Outcome::Say(Said::Stale));
                 }
                 self.report(from, &parsed.request, &checked).await;
                 checked?;
                 self.challenge = None;
-                self.begin(from, parsed).await
+                let request = parsed.request.clone();
+                let begun = self.begin(from, parsed).await;
+                self.report_failure(from, Some(request), begun).await
             }
-            Asked::Piece => self.take_piece(from, rest).await,
+            Asked::Piece => {
+                let request = self.uploads.get(&from).map(|upload| upload.request.clone());
+                let taken = self.take_piece(from, rest).await;
+                self.report_failure(from, request, taken).await
+            }
         }
+    }
+
+    /// Logs it if the file of an order is refused.
+    async fn report_failure(
+        &self,
+        from: NodeId,
+        request: Option<Request>,
+        outcome: Result<Outcome, String>,
+    ) -> Result<Outcome, String> {
+        if let (Some(request), Err(why)) = (request, &outcome) {
+            self.report(from, &request, &Err(why.clone())).await;
+        }
+        outcome
     }
 
     fn challenge(&mut self) -> Result<String, String> {
