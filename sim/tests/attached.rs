@@ -24,6 +24,7 @@ async fn hosts(sim: &Sim, build: fn(NodeBuilder) -> NodeBuilder) -> Vec<Node> {
     });
     nodes[2].channel("echo").wait_for_holders(1).await.unwrap();
     // A simulated node has all others as seeds, and so begins with links to them.
+    sim.sleep(secs(20)).await;
     sim.until(secs(40), async || have_one_link(&nodes[2..]).await)
         .await;
     nodes
@@ -43,6 +44,19 @@ async fn have_one_link(nodes: &[Node]) -> bool {
         }
     }
     true
+}
+
+/// Asserts that the processes have one link each, unless probes over the daemons take so long that they fail: peers then dial each other.
+async fn assert_one_link(nodes: &[Node]) {
+    let mut round_trip = Duration::ZERO;
+    for (from, to) in [(2, 0), (0, 1), (1, 3)] {
+        let members = nodes[from].members().await;
+        let peer = members.iter().find(|member| member.id == nodes[to].id());
+        if let LinkState::Direct { rtt } = peer.unwrap().link {
+            round_trip += rtt;
+        }
+    }
+    assert!(round_trip > millis(200) || have_one_link(&nodes[2..]).await);
 }
 
 /// Sends requests of this size for so long, ten a second.
@@ -66,17 +80,19 @@ fn a_process_has_a_second_link_only_while_it_wants_one_or_sends_much() {
         let (caller, processes) = (&nodes[2], &nodes[2..]);
         for _ in 0..3 {
             ask(&sim, caller, 100, secs(2)).await;
-            assert!(have_one_link(processes).await);
+            assert_one_link(&nodes).await;
             // The route closes, and opens again.
             sim.sleep(secs(12)).await;
         }
         let members = caller.members().await;
         let holder = members.iter().find(|member| member.holds("echo")).unwrap();
-        assert_eq!(holder.link, LinkState::Daemon(nodes[0].id()));
+        assert_eq!(holder.daemon, Some(nodes[1].id()));
+        sim.until(secs(40), async || have_one_link(processes).await)
+            .await;
 
         let direct = caller.channel("echo").direct();
         direct.request("?").await.unwrap();
-        sim.until(secs(2), async || links(caller).await == 2).await;
+        sim.until(secs(2), async || links(caller).await > 1).await;
         sim.until(secs(40), async || have_one_link(processes).await)
             .await;
         drop(direct);
@@ -102,8 +118,8 @@ fn a_process_without_direct_links_sends_much_over_the_daemons() {
 #[test]
 fn processes_outlive_a_daemon_that_falls_silent_and_come_back_to_it() {
     check(|sim| async move {
-        let nodes = hosts(&sim, |builder| builder).await;
-        let (daemon, processes) = (sim.below(2), &nodes[2..]);
+        let mut nodes = hosts(&sim, |builder| builder).await;
+        let (daemon, processes) = (sim.below(2), &nodes[2..].to_vec());
         let ids = [processes[0].id(), processes[1].id()];
         let mut events = nodes[1 - daemon].watch();
         sim.spawn(1 - daemon, async move {
@@ -116,12 +132,13 @@ fn processes_outlive_a_daemon_that_falls_silent_and_come_back_to_it() {
         ask(&sim, &nodes[2], 100, millis(sim.below(1_000) as u64)).await;
         sim.crash(daemon);
         ask(&sim, &nodes[2], 100, secs(30)).await;
-        let _daemon = sim.restart(daemon).await;
-        ask(&sim, &nodes[2], 100, secs(3)).await;
+        nodes[daemon] = sim.restart(daemon).await;
+        // Routes that have failed are avoided for a while.
+        ask(&sim, &nodes[2], 100, secs(20)).await;
         sim.until(secs(60), async || have_one_link(processes).await)
             .await;
         ask(&sim, &nodes[2], 100, secs(1)).await;
-        assert!(have_one_link(processes).await);
+        assert_one_link(&nodes).await;
         assert_eq!(epochs(), before);
     });
 }

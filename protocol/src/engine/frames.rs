@@ -105,9 +105,8 @@ impl Engine {
             return Ok(());
         }
         cx.links.on_heard(node);
-        if matches!(control, Control::Digest(_) | Control::Pull(_)) && cx.links.has_indirect_peers()
-        {
-            cx.links.on_busy(node);
+        if matches!(control, Control::Digest(_) | Control::Pull(_)) {
+            cx.links.on_message_control(node);
         }
         match control {
             Control::Hello(hello) => {

@@ -63,6 +63,8 @@ pub(crate) struct Indirect {
     early: BTreeMap<NodeId, (Time, Vec<(RelayHead, Bytes)>)>,
     /// When the traffic on routes was last sampled.
     sampled_at: Time,
+    /// When this node first sent one of SWIM's packets over its daemon after it had last heard from the daemon.
+    unanswered_since: Time,
 }
 
 impl Peer {
@@ -90,6 +92,14 @@ impl Links {
 
     pub(super) fn is_indirect(&self, node: NodeId) -> bool {
         self.indirect.any && self.get(node).is_some_and(Peer::is_indirect)
+    }
+
+    /// Records a control frame about messages. Closing the link soon after could lose it.
+    #[inline]
+    pub(crate) fn on_message_control(&mut self, node: NodeId) {
+        if self.indirect.any {
+            self.on_busy(node);
+        }
     }
 
     /// Counts one more or one less channel that wants links to the holders of a role.
@@ -175,14 +185,19 @@ impl LinkLayer<'_> {
         if self.links.get(node)?.pairing == Pairing::Undialable {
             return Some(hops);
         }
-        // All of SWIM's traffic comes over the own daemon, so its silence shows a failure before any suspicion does.
-        let is_silent = |daemon| {
-            let heard_at = self.links.get(daemon).map_or(Time::ZERO, Peer::heard_at);
-            now.since(heard_at) > self.membership.silence()
-        };
+        // Answers to probes come over the own daemon, so its silence shows a failure before any suspicion does.
+        let is_silent = self.is_daemon_unheard()
+            && now.since(self.links.indirect.unanswered_since) > self.membership.silence();
         let works = |link: &[NodeId]| self.is_sound(link[0], link[1]);
-        let is_sound = !own.daemon().is_some_and(is_silent) && hops.windows(2).all(works);
+        let is_sound = !is_silent && hops.windows(2).all(works);
         is_sound.then_some(hops)
+    }
+
+    /// Whether this node has sent a packet over its daemon since it last heard from it.
+    fn is_daemon_unheard(&self) -> bool {
+        let daemon = self.membership.record().daemon();
+        let daemon = daemon.and_then(|daemon| self.links.get(daemon));
+        daemon.is_some_and(|daemon| daemon.heard_at() < self.links.indirect.unanswered_since)
     }
 
     /// Whether `to` answers probes, and nothing is known against the link from `from` to it.
@@ -246,6 +261,9 @@ impl LinkLayer<'_> {
             self.reopen_link_to_daemon(node);
             return false;
         };
+        if !self.is_daemon_unheard() {
+            self.links.indirect.unanswered_since = now;
+        }
         let next = hops[1];
         let parts = (Bytes::new(), bytes.clone());
         let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, parts);
@@ -267,6 +285,10 @@ impl LinkLayer<'_> {
         let any = indirect().next().is_some();
         self.links.indirect.any = any;
         for node in open {
+            if self.links.is_linked(node) {
+                // Packets that waited for a dial would keep the link or route from being idle.
+                self.send_queued_datagrams(now, node);
+            }
             let is_sound = self.known_route(now, node).is_some();
             let route = self.links.get_mut(node).and_then(Peer::route_mut);
             if let Some(bytes) = route.map(|route| std::mem::take(&mut route.unsampled_bytes))

@@ -217,9 +217,7 @@ impl LinkLayer<'_> {
         };
         self.membership
             .handle(now, MembershipInput::PeerConnected(identity));
-        for datagram in self.links.take_queued_datagrams(now, node) {
-            self.send_datagram(node, datagram);
-        }
+        self.send_queued_datagrams(now, node);
         if self
             .links
             .get(node)
@@ -229,6 +227,13 @@ impl LinkLayer<'_> {
         }
         self.links.pump(self.me.epoch, node, self.out);
         self.notify(Notice::Resumed(node, hello.epoch));
+    }
+
+    /// Sends the datagrams that have waited for a link to a peer.
+    pub(super) fn send_queued_datagrams(&mut self, now: Time, node: NodeId) {
+        for datagram in self.links.take_queued_datagrams(now, node) {
+            self.send_datagram(node, datagram);
+        }
     }
 
     /// Sends a datagram to a linked peer.

@@ -42,6 +42,8 @@ pub(crate) struct Activity {
     pub(super) reopened: bool,
     /// When this node asked the peer to close the link as idle.
     pub(super) asked_at: Option<Time>,
+    /// Whether this node has sent a frame to an indirect peer while it awaited the close. The peer may not have read it.
+    has_crossed_close: bool,
 }
 
 impl Activity {
@@ -141,10 +143,11 @@ impl Links {
     }
 
     /// Records traffic outside the session that keeps the link or route to an indirect peer open too.
-    pub(crate) fn on_busy(&mut self, node: NodeId) {
+    pub(super) fn on_busy(&mut self, node: NodeId) {
         let now = self.now;
         if let Some(peer) = self.get_mut(node) {
             peer.activity.at = now;
+            peer.activity.has_crossed_close |= peer.is_indirect() && peer.awaits_idle_close(now);
         }
     }
 
@@ -199,7 +202,7 @@ impl Links {
     /// Records that this node has asked the peer to close their link as idle.
     fn note_close_request(&mut self, now: Time, node: NodeId) {
         if let Some(peer) = self.get_mut(node) {
-            peer.activity.asked_at = Some(now);
+            (peer.activity.asked_at, peer.activity.has_crossed_close) = (Some(now), false);
         }
     }
 
@@ -416,6 +419,11 @@ impl LinkLayer<'_> {
         self.lose_routes_over(now, node);
         // Frames may have been queued since this node asked to close the link.
         self.links.pump(self.me.epoch, node, self.out);
+        let peer = self.links.get_mut(node);
+        if peer.is_some_and(|peer| std::mem::take(&mut peer.activity.has_crossed_close)) {
+            // Control frames are repeated after a hello.
+            self.links.reopen(node, false);
+        }
     }
 
     /// Treats an idle-closed link as lost, because reopening it failed or the peer's incarnation has ended.

@@ -110,6 +110,9 @@ impl Context {
     pub(crate) fn send_control_to(&mut self, node: NodeId, control: &Control<'_>) -> bool {
         let linked = self.links.is_linked(node);
         if linked {
+            if !matches!(control, Control::Membership(_)) {
+                self.links.on_message_control(node);
+            }
             self.link_layer().send_control(node, control);
         }
         linked
@@ -118,6 +121,7 @@ impl Context {
     /// Sends an encoded control frame to a peer if it is linked. A frame for several peers is thus encoded only once.
     pub(crate) fn send_encoded_to(&mut self, node: NodeId, frame: &Bytes) {
         if self.links.is_linked(node) {
+            self.links.on_message_control(node);
             self.link_layer().send_encoded(node, || frame.clone());
         }
     }
