@@ -185,6 +185,9 @@ struct ReqrepArgs {
     /// Requests in flight at once
     #[arg(long, value_name = "K", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     inflight: u32,
+    /// Ask the holders of this role in the mesh of this machine's daemon; any reply counts, and a lost request fails the run
+    #[arg(long, conflicts_with_all = ["system", "against", "apart"])]
+    role: Option<String>,
     #[command(flatten)]
     run: RunArgs,
 }
@@ -261,10 +264,7 @@ enum Reference {
 /// Runs one benchmark and prints its result.
 pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
     match args.scenario {
-        ScenarioArgs::Pattern(pattern) => {
-            let (plan, run) = pattern.settle();
-            finish(plan, Some(run), output)
-        }
+        ScenarioArgs::Pattern(pattern) => run_pattern(pattern, output),
         ScenarioArgs::Ceiling { pattern } => run_ceiling(pattern, output),
         ScenarioArgs::Part => part::run(),
         ScenarioArgs::Plot { chart } => plot::run(chart, output),
@@ -321,8 +321,25 @@ pub(crate) fn run(args: BenchArgs, output: &Output) -> Result<(), Failure> {
     }
 }
 
+fn run_pattern(pattern: Pattern, output: &Output) -> Result<(), Failure> {
+    let role = pattern.role();
+    let (plan, run) = pattern.settle();
+    let Some(role) = role else {
+        return finish(plan, Some(run), output);
+    };
+    let progress = Progress::new();
+    let measured = runtime(0)?.block_on(measure::of_role(plan, role, &progress))?;
+    drop(progress);
+    show(&measured, output)
+}
+
 /// Runs a pattern over bare QUIC.
 fn run_ceiling(pattern: Pattern, output: &Output) -> Result<(), Failure> {
+    if pattern.role().is_some() {
+        return Err(Failure::usage(
+            "bare QUIC has no roles: leave out `ceiling` or `--role`",
+        ));
+    }
     let beside = matches!(&pattern, Pattern::Latency(args) if args.beside.is_some());
     let (plan, run) = pattern.settle();
     if run.against.is_some() {
@@ -356,6 +373,14 @@ fn run_alone(
 }
 
 impl Pattern {
+    /// The role of a running program that is to be asked.
+    fn role(&self) -> Option<String> {
+        match self {
+            Pattern::Reqrep(args) => args.role.clone(),
+            Pattern::Fanout(_) | Pattern::Latency(_) => None,
+        }
+    }
+
     fn settle(self) -> (Plan, RunArgs) {
         let (scenario, size, run) = match self {
             Pattern::Fanout(FanoutArgs {
@@ -395,6 +420,7 @@ impl Pattern {
                 count,
                 inflight,
                 run,
+                ..
             }) => {
                 let inflight = inflight as usize;
                 (Scenario::Reqrep { count, inflight }, size, run)

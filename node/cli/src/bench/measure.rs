@@ -62,6 +62,22 @@ pub(crate) async fn measure(plan: Plan, progress: &Progress) -> Result<Measured,
     Ok(Measured::new(plan, &sent, &received).over(traffic))
 }
 
+/// Measures requests to a role that a running program holds.
+pub(crate) async fn of_role(
+    plan: Plan,
+    role: String,
+    progress: &Progress,
+) -> Result<Measured, Failure> {
+    let mut publisher = start(plan, Part::Publisher, &Access::Attached(role), Vec::new()).await?;
+    progress.note("warming up");
+    let warm = |word| matches!(word, Word::Warm).then_some(());
+    publisher.await_word(warm).await?;
+    publisher.order(&Order::Begin).await?;
+    let sent = published(&mut publisher, &plan, progress).await?;
+    publisher.end().await;
+    Ok(Measured::new(plan, &sent.unwrap_or_default(), &[]))
+}
+
 /// Starts a daemon for the subscribers and one for the publisher; returns them, and how processes join behind each.
 async fn start_daemons(plan: Plan) -> Result<(Vec<Process>, [Access; 2]), Failure> {
     if plan.apart.is_some() {

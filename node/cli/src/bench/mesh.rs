@@ -16,6 +16,9 @@ use crate::failure::Failure;
 
 /// Takes part as a node.
 pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
+    if let Access::Attached(role) = &job.access {
+        return ask_program(role, &job.plan, desk).await;
+    }
     let node = start(job).await?;
     match job.part {
         Part::Publisher => publisher(&node, &job.plan, desk).await,
@@ -113,6 +116,34 @@ async fn start(job: &Job) -> Result<Node, Failure> {
     started
         .await
         .map_err(|error| Failure::failed(error.to_string()))
+}
+
+/// Sends requests to a program that is no part of the benchmark.
+async fn ask_program(role: &str, plan: &Plan, desk: &mut Desk) -> Result<(), Failure> {
+    let Scenario::Reqrep { inflight, .. } = plan.scenario else {
+        return Err(Failure::failed("only requests are sent to a program"));
+    };
+    let failed = |error: &dyn std::error::Error| Failure::failed(error.to_string());
+    let node = Node::attach().await.map_err(|error| failed(&error))?;
+    let channel = node.channel(role);
+    let found = channel.wait_for_holders(1).timeout(FOUND_WITHIN).await;
+    found.map_err(|error| failed(&error))?;
+    roundtrip::ask(&mut vec![AnyReply(channel); inflight], plan, desk).await?;
+    node.shutdown().await;
+    Ok(())
+}
+
+/// A caller that takes any reply.
+#[derive(Clone)]
+struct AnyReply(Channel);
+
+impl Caller for AnyReply {
+    async fn call(&mut self, payload: Bytes) -> Result<(), Failure> {
+        let reply = self.0.request(payload).await;
+        reply
+            .map(drop)
+            .map_err(|error| Failure::failed(error.to_string()))
+    }
 }
 
 /// Waits until all who receive are found.

@@ -57,6 +57,8 @@ pub(crate) enum Access {
     Secret(String),
     /// The secret of a mesh, and the address and id of the daemon behind which the process is.
     Behind(String, SocketAddr, String),
+    /// The daemon of this machine admits the process, which asks the holders of this role.
+    Attached(String),
     /// A certificate and its private key, in DER.
     Certificate { certificate: Vec<u8>, key: Vec<u8> },
 }
