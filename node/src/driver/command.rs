@@ -202,7 +202,7 @@ impl Driver {
             Command::Daemon { node } => self.engine.set_daemon(self.now, node),
             Command::Direct { role, is_added } => self.engine.count_direct_channel(role, is_added),
             Command::Work { done } => {
-                _ = done.send(self.work.sample(&self.engine, &self.shared.other_work))
+                let _ = done.send(self.work.sample(&self.engine, &self.shared.other_work));
             }
             Command::Members { done } => {
                 // The caller may have gone.
