@@ -350,13 +350,13 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             }
             Input::Connected(_) => {}
             Input::Message(peer, ToDaemon::Attach { key }) => {
-                self.admit(&peer, Applicant::Key(key)).await
+                self.admit(&peer, Applicant::Key(key)).await;
             }
             Input::Message(peer, ToDaemon::Announce(node)) => {
-                self.admit(&peer, Applicant::Node(node)).await
+                self.admit(&peer, Applicant::Node(node)).await;
             }
             Input::Message(peer, ToDaemon::Work { delivered, open }) => {
-                self.on_work(&peer, delivered, open)
+                self.on_work(&peer, delivered, open);
             }
             Input::Message(peer, ToDaemon::Claims(claims)) => {
                 if let Some(attached) = self.attached.get_mut(&peer.connection) {
