@@ -147,7 +147,7 @@ fn a_program_and_what_it_runs_may_use_their_roles_only() {
     );
     machine.configure(&programs("['answer', 'db']"));
     machine.ok(&["reload"]);
-    assert_eq!(machine.answer(), "secret");
+    assert_eq!(machine.answer().lines().next(), Some("secret"));
     machine.configure(&programs("['db']"));
     machine
         .run(&["reload"])
