@@ -3,21 +3,9 @@
 use std::future::IntoFuture as _;
 use std::time::{Duration, Instant};
 
-use rolecast::{JobError, Node};
+use rolecast::JobError;
 
 use crate::mesh::{mesh, within};
-
-/// Works on jobs one after the other, and says what it did in which order.
-async fn work_through(node: &Node, count: usize) -> Vec<String> {
-    let mut jobs = node.worker("resize").await.expect("it is free");
-    let mut done = Vec::new();
-    while done.len() < count {
-        let job = jobs.next().await.expect("the node is up");
-        done.push(String::from_utf8_lossy(job.payload()).into_owned());
-        job.done("small").await.expect("its client waits");
-    }
-    done
-}
 
 #[tokio::test]
 async fn the_most_urgent_job_is_next_and_then_the_oldest() {
@@ -33,13 +21,26 @@ async fn the_most_urgent_job_is_next_and_then_the_oldest() {
         ] {
             let job = mesh[client].queue("resize").submit(name).priority(priority);
             tickets.push(job.later().await.expect("it waits"));
-            tokio::time::sleep(Duration::from_millis(5)).await;
+            // The dispatcher learns a job's age from its client, less the delay of that query.
+            tokio::time::sleep(Duration::from_millis(250)).await;
         }
-        // Both clients have told the dispatcher of theirs once the first job is done.
-        let mut done = work_through(&mesh[0], 5).await;
-        assert_eq!(done.pop().as_deref(), Some("d"));
-        done.sort_unstable();
-        assert_eq!(done, ["a", "b", "c", "e"]);
+        // The first job is that of the client whose query comes first.
+        let mut jobs = mesh[0].worker("resize").await.expect("it is free");
+        let first = jobs.next().await.expect("the node is up");
+        while mesh[0]
+            .queues()
+            .await
+            .first()
+            .is_none_or(|queue| queue.waiting < 4)
+        {}
+        let mut expected = vec!["e", "b", "c", "a", "d"];
+        expected.retain(|name| first.payload() != name);
+        first.done("small").await.expect("its client waits");
+        for name in expected {
+            let job = jobs.next().await.expect("the node is up");
+            assert_eq!(job.payload(), name);
+            job.done("small").await.expect("its client waits");
+        }
         for ticket in tickets {
             assert_eq!(ticket.result().await.expect("it is done").payload, "small");
         }
