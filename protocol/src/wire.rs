@@ -274,7 +274,7 @@ pub(crate) fn encode_head(head: &DataHead) -> Bytes {
         Some(bytes) => Bytes::copy_from_slice(bytes),
         None => {
             let head = encode(head);
-            let mut length = [0; LENGTH_BYTES_MAX];
+            let mut length = [0; VARINT_BYTES_MAX];
             let length = postcard::to_slice(&head.len(), &mut length).expect("it has room");
             [&*length, &head].concat().into()
         }
@@ -338,10 +338,12 @@ fn split_head(frame: &[u8]) -> Option<(&[u8], &[u8])> {
 /// Splits a data frame into head and body; `None` if it is malformed.
 pub(crate) fn decode_data(frame: &Bytes) -> Option<(DataHead, Bytes)> {
     let (head, body) = split_head(frame)?;
-    if control_tag(head)? > RELAY_TAG {
-        return Some((DataHead::Later, Bytes::new()));
-    }
-    let (head, _later_fields) = postcard::take_from_bytes::<DataHead>(head).ok()?;
+    let head = match control_tag(head)? {
+        // What follows the known fields is of later versions.
+        ..RELAY_TAG => postcard::take_from_bytes(head).ok()?.0,
+        RELAY_TAG => DataHead::Relay(RelayHead::decode(head)?),
+        _ => return Some((DataHead::Later, Bytes::new())),
+    };
     Some((head, frame.slice(frame.len() - body.len()..)))
 }
 
@@ -368,8 +370,8 @@ pub(crate) const GONE_TAG: u32 = 5;
 pub(crate) const BATCH_TAG: u32 = 2;
 /// The tag of a [`DataHead::Relay`], which is the highest known tag.
 pub(crate) const RELAY_TAG: u32 = 11;
-/// The maximum size of the varint that precedes a head.
-const LENGTH_BYTES_MAX: usize = 10;
+/// The maximum size of a varint, such as the length that precedes a head.
+const VARINT_BYTES_MAX: usize = 10;
 /// The size of the stack buffer, which fits everything except destination sets and long lists of acknowledgements.
 const STACK_BUFFER_BYTES: usize = 256;
 

@@ -83,7 +83,7 @@ impl Far {
             incarnation: Epoch(1),
             what: Relayed::Datagram,
         };
-        let inner = inner.encode();
+        let inner = inner.encode(&[]);
         // The length of the head comes first.
         let inner = [&[inner[0] + 1, inner[1] | 0x80, 0], &inner[2..]]
             .concat()
@@ -124,7 +124,7 @@ impl Far {
             what,
         };
         let stream_kind = head.stream();
-        (stream_kind, [&head.encode()[..], frame].concat().into())
+        (stream_kind, head.encode(frame))
     }
 }
 

@@ -373,7 +373,7 @@ impl<'a> Script<'a> {
             what,
         };
         let stream_kind = head.stream();
-        (stream_kind, [&head.encode()[..], &inner].concat().into())
+        (stream_kind, head.encode(&inner))
     }
 
     fn payload(&mut self) -> Bytes {

@@ -80,7 +80,7 @@ fn relayed(what: Relayed, body: &[u8]) -> Bytes {
         incarnation: Epoch(1),
         what,
     };
-    [&head.encode()[..], body].concat().into()
+    head.encode(body)
 }
 
 fn failed() -> Relayed {

@@ -11,7 +11,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Time};
 
 use crate::api::{LinkId, Output, StreamKind};
@@ -139,28 +139,21 @@ impl Envelope {
             incarnation,
             what,
         };
-        let stream = head.stream();
-        let outer = head.encode();
-        let head = if inner.is_empty() {
-            outer
-        } else {
-            let mut both = BytesMut::with_capacity(outer.len() + inner.len());
-            both.extend_from_slice(&outer);
-            both.extend_from_slice(&inner);
-            both.freeze()
-        };
-        Envelope { stream, head, body }
+        Envelope {
+            stream: head.stream(),
+            head: head.encode(&inner),
+            body,
+        }
     }
 
     /// An envelope as a relaying node sends it to the next hop.
-    pub(super) fn onward(head: RelayHead, body: Bytes) -> Self {
-        let head = RelayHead {
-            at: head.at + 1,
-            ..head
-        };
+    pub(super) fn onward(head: &mut RelayHead, body: Bytes) -> Self {
+        head.at += 1;
+        let encoded = head.encode(&[]);
+        head.at -= 1;
         Envelope {
             stream: head.stream(),
-            head: head.encode(),
+            head: encoded,
             body,
         }
     }

@@ -221,23 +221,22 @@ impl LinkLayer<'_> {
     }
 
     /// Relays a frame to the next node of its route, or reports the failure to its source.
-    fn relay_to_next_hop(&mut self, head: RelayHead, next: NodeId, body: Bytes) {
-        let (back, to) = (head.route_back(), head.destination());
+    fn relay_to_next_hop(&mut self, mut head: RelayHead, next: NodeId, body: Bytes) {
         let route = match &head.what {
             Relayed::Datagram => Some(0),
             Relayed::Frame(frame) => Some(frame.route),
             // A lost failure report is not reported: the source of the route notices the silence.
             Relayed::Failed(_) => None,
         };
-        let envelope = Envelope::onward(head, body);
+        let envelope = Envelope::onward(&mut head, body);
         let passed = self.links.forward(next, envelope, self.out);
         if let (Some(route), Err(why)) = (route, passed) {
             // A busy link must not be reported as dead.
             let beyond = (why == RelayError::NoLink).then_some(next);
             self.report_failure(
-                back,
+                head.route_back(),
                 Failed {
-                    to,
+                    to: head.destination(),
                     route,
                     unreachable: beyond,
                 },

@@ -8,7 +8,7 @@ use rolecast_membership::{Epoch, NodeId};
 use serde::{Deserialize, Serialize};
 
 use crate::api::StreamKind;
-use crate::wire::{RELAY_TAG, bounded_vec, data_tag};
+use crate::wire::{RELAY_TAG, VARINT_BYTES_MAX, bounded_vec, data_tag};
 
 /// The head of a relayed frame: its route, its position on the route, and the kind of content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,9 +165,43 @@ impl RelayHead {
         }
     }
 
-    /// Encodes the envelope as the head of a data frame.
-    pub(crate) fn encode(self) -> Bytes {
-        crate::wire::encode_head(&crate::wire::DataHead::Relay(self))
+    /// Encodes the envelope as the head of a data frame, and appends `inner`.
+    ///
+    /// The bytes are those of the derived encoding, which would take several times as long: it writes an id byte by byte.
+    pub(crate) fn encode(&self, inner: &[u8]) -> Bytes {
+        let (mut start, mut end) = ([0; 2 * VARINT_BYTES_MAX], [0; END_BYTES_MAX]);
+        let start = postcard::to_slice(&(RELAY_TAG, self.hops.len()), &mut start);
+        let end = postcard::to_slice(&(self.at, self.incarnation, &self.what), &mut end);
+        let (start, end) = (start.expect("it has room"), end.expect("it has room"));
+        let head_bytes = start.len() + self.hops.len() * ID_BYTES + end.len();
+        let mut length = [0; VARINT_BYTES_MAX];
+        let length = postcard::to_slice(&head_bytes, &mut length).expect("it has room");
+        let mut bytes = Vec::with_capacity(length.len() + head_bytes + inner.len());
+        bytes.extend_from_slice(length);
+        bytes.extend_from_slice(start);
+        for hop in &self.hops {
+            bytes.extend_from_slice(hop.as_bytes());
+        }
+        bytes.extend_from_slice(end);
+        bytes.extend_from_slice(inner);
+        bytes.into()
+    }
+
+    /// Decodes a head that has [`RELAY_TAG`], as the derived decoding would; `None` if it is malformed.
+    pub(super) fn decode(head: &[u8]) -> Option<Self> {
+        let ((_tag, count), rest) = postcard::take_from_bytes::<(u32, usize)>(head).ok()?;
+        if count > ROUTE_MAX {
+            return None;
+        }
+        let (ids, rest) = rest.split_at_checked(count * ID_BYTES)?;
+        let ((at, incarnation, what), _later_fields) = postcard::take_from_bytes(rest).ok()?;
+        let hops = ids.as_chunks().0.iter().copied().map(NodeId::from_bytes);
+        Some(RelayHead {
+            hops: hops.collect(),
+            at,
+            incarnation,
+            what,
+        })
     }
 }
 
@@ -175,6 +209,9 @@ impl RelayHead {
 pub(crate) const HOPS_MAX: usize = 4;
 /// The maximum number of nodes in a route, both ends included.
 pub(crate) const ROUTE_MAX: usize = HOPS_MAX + 1;
+const ID_BYTES: usize = size_of::<NodeId>();
+/// More than all that follows the hops in a head can take: two ids and a few numbers.
+const END_BYTES_MAX: usize = 128;
 /// The maximum size of a datagram.
 const DATAGRAM_BYTES_MAX: usize = 1_200;
 
@@ -220,14 +257,47 @@ mod tests {
     #[test]
     fn a_route_that_is_too_long_is_not_even_read() {
         let hops: Vec<u8> = (1..=6).collect();
-        assert_eq!(decode_data(&head(&hops, 1).encode()), None);
+        assert_eq!(decode_data(&head(&hops, 1).encode(&[])), None);
         let hops: Vec<u8> = (1..=5).collect();
-        assert!(decode_data(&head(&hops, 1).encode()).is_some());
+        assert!(decode_data(&head(&hops, 1).encode(&[])).is_some());
+    }
+
+    #[test]
+    fn a_head_has_the_bytes_of_the_derived_encoding() {
+        let frame = RouteFrame {
+            stream_kind: RouteStream::Bulk,
+            route: u64::MAX,
+            answers: u64::MAX,
+            number: u64::MAX,
+            ahead: u32::MAX,
+        };
+        let failed = Failed {
+            to: id(8),
+            route: u64::MAX,
+            unreachable: Some(id(9)),
+        };
+        for what in [
+            Relayed::Datagram,
+            Relayed::Frame(frame),
+            Relayed::Failed(failed),
+        ] {
+            for nodes in 0..=ROUTE_MAX {
+                let head = RelayHead {
+                    what: what.clone(),
+                    incarnation: Epoch(u64::MAX),
+                    ..head(&[1, 2, 3, 4, 5][..nodes], 1)
+                };
+                let (bytes, frame) = (head.encode(&[]), head.encode(b"inner"));
+                let head = DataHead::Relay(head);
+                assert_eq!(bytes, crate::wire::encode_head(&head));
+                assert_eq!(decode_data(&frame), Some((head, "inner".into())));
+            }
+        }
     }
 
     #[test]
     fn relayed_frames_cannot_be_nested() {
-        let inner = head(&[1, 2, 3], 1).encode();
+        let inner = head(&[1, 2, 3], 1).encode(&[]);
         assert_eq!(data_tag(&inner), Some(RELAY_TAG));
         let frame = RouteFrame {
             stream_kind: RouteStream::Data,
