@@ -158,11 +158,13 @@ pub(crate) static UNRESTRICTED: May = May::ALL;
 /// The list is in a certificate and in a record.
 const ENTRIES_MAX: usize = 64;
 const ELECTOR_PREFIX: &str = "rolecast:elector:";
-const SERVING_PREFIXES: [&str; 3] = [
-    "rolecast:worker:",
-    "rolecast:dispatcher:",
-    "rolecast:start:",
-];
+/// The prefix of a worker's role; the name of the queue follows.
+pub const WORKER_PREFIX: &str = "rolecast:worker:";
+/// The prefix of a dispatcher's role; the name of the queue follows.
+pub const DISPATCHER_PREFIX: &str = "rolecast:dispatcher:";
+/// The prefix of the role that a daemon holds for a role whose program it would start; that role follows.
+pub const START_PREFIX: &str = "rolecast:start:";
+const SERVING_PREFIXES: [&str; 3] = [WORKER_PREFIX, DISPATCHER_PREFIX, START_PREFIX];
 
 #[cfg(test)]
 mod tests {

@@ -35,7 +35,7 @@ mod worker;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{RoleName, RoleNameError};
+use rolecast_membership::{DISPATCHER_PREFIX, RoleName, RoleNameError, WORKER_PREFIX};
 use rolecast_protocol::Pick;
 use rolecast_queue::{Answer, Query, WAIT_FOR};
 
@@ -52,11 +52,6 @@ pub use outcome::{JobError, JobResult};
 pub use parts::{Part, Parts};
 pub use submit::{Queue, Submit, Ticket, TicketState};
 pub use worker::{Job, StartWorker, Worker};
-
-/// The prefix of a worker's role; the name of the queue follows.
-pub(crate) const WORKER_PREFIX: &str = "rolecast:worker:";
-/// The same for dispatchers.
-const DISPATCHER_PREFIX: &str = "rolecast:dispatcher:";
 
 /// The channel to the workers of a queue.
 fn workers(shared: &Arc<Shared>, queue: &RoleName) -> Channel {

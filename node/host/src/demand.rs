@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use rolecast::{Node, RoleName};
+use rolecast_membership::START_PREFIX;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
@@ -78,8 +79,6 @@ async fn offer(node: Node, role: RoleName, inputs: mpsc::Sender<Input>) {
     }
 }
 
-/// The role at which a daemon takes requests to start a holder begins so.
-pub const START_PREFIX: &str = "rolecast:start:";
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// A job that waits for less than this is no reason for another worker.
 const WAITS_TOO_LONG: Duration = Duration::from_secs(1);

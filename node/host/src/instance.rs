@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use rolecast::{NodeId, RoleName};
+use rolecast_membership::WORKER_PREFIX;
 use rolecast_transport::attach::ToProcess;
 use tokio::sync::mpsc;
 
@@ -340,8 +341,6 @@ impl Instance {
     }
 }
 
-/// The role that the workers of a queue hold begins so.
-const WORKER_PREFIX: &str = "rolecast:worker:";
 /// An instance is ready when it has held its roles for this long: by then the whole mesh knows of them, and a program that ends at once has ended.
 const SETTLE: Duration = Duration::from_secs(1);
 /// Attached nodes look for their daemon four times a second.

@@ -31,9 +31,9 @@ mod store;
 
 pub use admission::{Mesh, Signer};
 pub use daemon::{Daemon, Event};
-pub use demand::START_PREFIX;
 pub use operator::{Operator, OperatorKey};
 pub use remote::{HOST_ROLE, Remote};
 pub use rolecast_membership::May;
+pub use rolecast_membership::START_PREFIX;
 pub use rolecast_transport::attach::find_socket;
 pub use settings::{Check, Program, Settings, check_order, default_directory, default_socket};

@@ -3,10 +3,8 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-use rolecast_membership::RoleName;
+use rolecast_membership::{RoleName, WORKER_PREFIX};
 use rolecast_protocol::{Delivery, Engine, InboxId, ReplyTo};
-
-use crate::jobs::WORKER_PREFIX;
 
 /// Work of the program that the driver does not see.
 #[derive(Default)]

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Place, RoleName};
+use rolecast_membership::{Place, RoleName, START_PREFIX};
 use tokio::time::Instant;
 
 use crate::channel::Channel;
@@ -136,7 +136,6 @@ pub(crate) fn start_holder_soon(shared: &Arc<Shared>, role: &Arc<Role>) {
 
 /// How long a sender without a timeout waits for a program to start: as long as a daemon does by default.
 const START_WITHIN: Duration = Duration::from_secs(30);
-const START_PREFIX: &str = "rolecast:start:";
 /// The daemon that was asked may have died, or its program may have failed.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(20);
