@@ -1,12 +1,12 @@
 //! `rolecast node` as the daemon of its machine: it runs the programs of the configuration file, and shows what becomes of them.
 
 use std::path::{Path, PathBuf, absolute};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use rolecast::Node;
-use rolecast_gateway::AskDaemon;
+use rolecast_gateway::{AskDaemon, Gateway};
 use rolecast_host::control::{self, Request};
-use rolecast_host::{Daemon, Event, Mesh, Settings, default_directory, default_socket};
+use rolecast_host::{Daemon, Event, Mesh, Refusals, Settings, default_directory, default_socket};
 use serde_json::json;
 use tokio::sync::mpsc;
 
@@ -53,13 +53,13 @@ impl DaemonConfig {
         node: &Node,
         mesh: Mesh,
         mut end: Interrupt,
-    ) -> Result<(PathBuf, mpsc::Receiver<Event>), Failure> {
+    ) -> Result<(Started, mpsc::Receiver<Event>), Failure> {
         let settings = self.read()?;
         let socket = settings.socket.clone();
         let daemon = Daemon::open(settings).await.map_err(Failure::failed)?;
         let (events, happens) = mpsc::channel(EVENTS_MAX);
         let read = move || self.read().map_err(|failure| failure.to_string());
-        let run = daemon.run(node.clone(), mesh, read, events);
+        let run = daemon.run(node.clone(), mesh, read, events.clone());
         tokio::spawn(async move {
             tokio::select! {
                 biased;
@@ -68,7 +68,7 @@ impl DaemonConfig {
                 () = run => {}
             }
         });
-        Ok((socket, happens))
+        Ok((Started { socket, events }, happens))
     }
 
     fn read(&self) -> Result<Settings, Failure> {
@@ -129,8 +129,29 @@ pub(crate) fn show(event: &Event, output: &Output) -> Result<(), Failure> {
     ))
 }
 
+/// A daemon that runs.
+pub(crate) struct Started {
+    pub(crate) socket: PathBuf,
+    events: mpsc::Sender<Event>,
+}
+
+impl Started {
+    /// Has the gateway show the programs, and log refused changes as the daemon does.
+    pub(crate) fn show_in(&self, gateway: &mut Gateway, from_afar: bool) {
+        let (events, refusals) = (self.events.clone(), Mutex::new(Refusals::default()));
+        let log = Arc::new(move |sentence| {
+            let mut refusals = refusals.lock().unwrap_or_else(PoisonError::into_inner);
+            if let Some(sentence) = refusals.note(sentence) {
+                // Requests are not held up by an output that is not read.
+                let _ = events.try_send(Event::Refused(sentence));
+            }
+        });
+        gateway.show_programs(for_gateway(self.socket.clone()), log, from_afar);
+    }
+}
+
 /// Lets the gateway ask the daemon at this socket.
-pub(crate) fn for_gateway(socket: PathBuf) -> AskDaemon {
+fn for_gateway(socket: PathBuf) -> AskDaemon {
     Arc::new(move |change| {
         let socket = socket.clone();
         Box::pin(async move {

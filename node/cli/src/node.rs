@@ -96,14 +96,15 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         for role in roles.iter().filter(|role| **role != RoleName::everyone()) {
             inboxes.push(take_up(node, role, 0).await?);
         }
-        let (socket, programs) = match daemon {
+        let (daemon, programs) = match daemon {
             Some((config, mesh)) => Some(config.start(node, mesh, end.clone()).await?),
             None => None,
         }
         .unzip();
-        if let Some((gateway, socket)) = gateway.as_mut().zip(socket.clone()) {
-            gateway.show_programs(daemon::for_gateway(socket), http_control);
+        if let Some((gateway, daemon)) = gateway.as_mut().zip(daemon.as_ref()) {
+            daemon.show_in(gateway, http_control);
         }
+        let socket = daemon.map(|daemon| daemon.socket);
         banner.show(node, (gateway.as_ref().map(Gateway::url), socket), output)?;
         if let Some(gateway) = gateway {
             tokio::spawn(gateway.serve(node.clone()));

@@ -60,7 +60,7 @@ pub(crate) struct Api {
     room: Room,
     payloads: Arc<Payloads>,
     jobs: Arc<Jobs>,
-    programs: Programs,
+    pub(crate) programs: Programs,
     pub(crate) counts: Counts,
 }
 

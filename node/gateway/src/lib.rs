@@ -24,5 +24,5 @@ mod server;
 mod takers;
 
 pub use figures::collect_metrics;
-pub use programs::AskDaemon;
+pub use programs::{AskDaemon, LogRefusal};
 pub use server::{Gateway, OpenError, Settings};

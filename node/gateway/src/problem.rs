@@ -30,6 +30,15 @@ impl Problem {
         }
     }
 
+    /// Why the client may not do this, if that is the problem.
+    pub(crate) fn refusal(&self) -> Option<&str> {
+        matches!(
+            self.status,
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN
+        )
+        .then_some(&self.detail)
+    }
+
     /// The request makes no sense.
     pub(crate) fn malformed(detail: impl Into<String>) -> Self {
         Problem::new(StatusCode::BAD_REQUEST, "malformed", detail)

@@ -3,13 +3,16 @@
 //! The gateway knows them as JSON only, and asks through a function that the command gives it.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
-use hyper::StatusCode;
+use hyper::http::request::Parts;
+use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 
 use crate::problem::Problem;
+use crate::query::decode;
 
 /// Asks the daemon to do an action, such as `stop`, to a program, or with `None` for the state of all.
 ///
@@ -20,10 +23,14 @@ pub type AskDaemon = Arc<
         + Sync,
 >;
 
+/// Logs a sentence that says whose change of a program was refused, and why.
+pub type LogRefusal = Arc<dyn Fn(String) + Send + Sync>;
+
 /// What the gateway may do with programs.
 #[derive(Clone, Default)]
 pub(crate) struct Programs {
     pub(crate) daemon: Option<AskDaemon>,
+    pub(crate) log_refusal: Option<LogRefusal>,
     /// Whether requests have shown a token; without one nothing is changed.
     pub(crate) has_token: bool,
     /// Whether the clients that reach the gateway are allowed to change programs.
@@ -52,6 +59,31 @@ impl Programs {
         programs
             .find(|program| program["program"] == name)
             .ok_or_else(missing)
+    }
+
+    /// Logs a request that has failed, if it was to change a program and its client may not.
+    pub(crate) fn on_problem(&self, client: SocketAddr, request: &Parts, problem: &Problem) {
+        let Some((log, why)) = self.log_refusal.as_ref().zip(problem.refusal()) else {
+            return;
+        };
+        let segments = request
+            .uri
+            .path()
+            .split('/')
+            .filter(|part| !part.is_empty());
+        let path: Vec<_> = segments
+            .take(4)
+            .map_while(|part| decode(part).ok())
+            .collect();
+        if let [version, programs, name, action] = &path[..]
+            && request.method == Method::POST
+            && version == "v1"
+            && programs == "programs"
+        {
+            log(format!(
+                "refused over HTTP from {client} to {action:.16} {name:.128}: {why}"
+            ));
+        }
     }
 
     /// Changes a program, and answers when the change is complete.

@@ -29,7 +29,7 @@ use crate::body::Body;
 use crate::connection::{Delivery, Patient};
 use crate::guard::Guard;
 use crate::problem::Problem;
-use crate::programs::{AskDaemon, Programs};
+use crate::programs::{AskDaemon, LogRefusal, Programs};
 
 /// So many connections at once; more are refused.
 const CONNECTIONS_MAX: usize = 4_096;
@@ -124,9 +124,8 @@ impl Gateway {
             tls,
             expects_others: *expects_others,
             programs: Programs {
-                daemon: None,
                 has_token: token.is_some(),
-                is_allowed: false,
+                ..Programs::default()
             },
         })
     }
@@ -134,7 +133,8 @@ impl Gateway {
     /// Shows the programs of this node's daemon.
     ///
     /// They can be changed if requests need a token, and if only this machine reaches the gateway or `from_afar` allows it.
-    pub fn show_programs(&mut self, daemon: AskDaemon, from_afar: bool) {
+    pub fn show_programs(&mut self, daemon: AskDaemon, log_refusal: LogRefusal, from_afar: bool) {
+        self.programs.log_refusal = Some(log_refusal);
         self.programs.daemon = Some(daemon);
         self.programs.is_allowed = from_afar || self.address.ip().is_loopback();
     }
@@ -162,7 +162,7 @@ impl Gateway {
                 _ = &mut closed => return,
                 _ = tidying.tick() => api.tidy(),
                 accepted = self.listener.accept() => match accepted {
-                    Ok((stream, _)) => self.take(stream, &api, &room),
+                    Ok((stream, client)) => self.take(stream, client, &api, &room),
                     // There are too many open files, or the client has gone already.
                     Err(_) => sleep(Duration::from_millis(50)).await,
                 },
@@ -170,7 +170,7 @@ impl Gateway {
         }
     }
 
-    fn take(&self, stream: TcpStream, api: &Arc<Api>, room: &Arc<Semaphore>) {
+    fn take(&self, stream: TcpStream, client: SocketAddr, api: &Arc<Api>, room: &Arc<Semaphore>) {
         let Ok(room) = Arc::clone(room).try_acquire_owned() else {
             tokio::spawn(refuse(stream));
             return;
@@ -178,6 +178,7 @@ impl Gateway {
         // Small answers are not to wait for more.
         let _ = stream.set_nodelay(true);
         let visit = Visit {
+            client,
             api: Arc::clone(api),
             guard: self.guard.clone(),
             _room: room,
@@ -213,6 +214,7 @@ async fn refuse(mut stream: TcpStream) {
 
 /// One connection.
 struct Visit {
+    client: SocketAddr,
     api: Arc<Api>,
     guard: Guard,
     _room: OwnedSemaphorePermit,
@@ -248,7 +250,10 @@ impl Visit {
         };
         let (mut response, handed) = match answer {
             Ok(answer) => answer,
-            Err(problem) => (problem.response(), None),
+            Err(problem) => {
+                self.api.programs.on_problem(self.client, &parts, &problem);
+                (problem.response(), None)
+            }
         };
         delivery.expect(handed);
         self.api.counts.note(response.status());

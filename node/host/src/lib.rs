@@ -32,6 +32,7 @@ mod store;
 pub use admission::{Mesh, Signer};
 pub use daemon::{Daemon, Event};
 pub use operator::{Operator, OperatorKey};
+pub use refusals::Refusals;
 pub use remote::{HOST_ROLE, Remote};
 pub use rolecast_membership::May;
 pub use rolecast_membership::START_PREFIX;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 /// Lets a burst of refusals through whole, and a flood at a fixed rate (the generic cell rate algorithm).
 #[derive(Debug, Default)]
-pub(crate) struct Refusals {
+pub struct Refusals {
     /// When the refusals so far would all have been logged at the fixed rate.
     until: Option<Instant>,
     left_out: u64,
@@ -12,7 +12,7 @@ pub(crate) struct Refusals {
 
 impl Refusals {
     /// The sentence for the log, unless there are too many.
-    pub(crate) fn note(&mut self, sentence: String) -> Option<String> {
+    pub fn note(&mut self, sentence: String) -> Option<String> {
         let now = Instant::now();
         let until = self.until.map_or(now, |until| until.max(now));
         if until > now + AT_ONCE * APART {

@@ -155,12 +155,10 @@ fn a_program_and_what_it_runs_may_use_their_roles_only() {
 }
 
 #[test]
-fn only_operators_change_programs_from_other_machines() {
+fn every_member_lists_the_programs_of_other_machines() {
     let mut first = Machine::new();
-    first.node += "site = 'ams'\n";
     first.start(ANSWER);
-    let second = beside(&first, "rack-8", &format!("site = 'ams'\n{ANSWER}"));
-    let desk = beside(&first, "desk", "site = 'ams'\n");
+    let desk = beside(&first, "rack-8", "");
     first.await_ready("answer");
     let listed = desk
         .run(&["programs", "--on", "RACK-7", "--json"])
@@ -171,7 +169,16 @@ fn only_operators_change_programs_from_other_machines() {
     );
     desk.run(&["programs", "--on", "rack-9"])
         .assert_error(1, &["no daemon is called rack-9", "rack-8"]);
+}
 
+#[test]
+fn only_operators_change_programs_from_other_machines() {
+    let mut first = Machine::new();
+    first.node += "site = 'ams'\n";
+    first.start(ANSWER);
+    let second = beside(&first, "rack-8", &format!("site = 'ams'\n{ANSWER}"));
+    let desk = beside(&first, "desk", "site = 'ams'\n");
+    first.await_ready("answer");
     let key = desk.ok(&["operator", "new"]);
     assert_eq!(desk.ok(&["operator", "show"]), key);
     desk.ok(&["operator", "new", "--out", "stranger.key"]);
@@ -353,5 +360,13 @@ fn http_shows_programs_and_changes_them_with_a_token_only() {
         let stopped = curl("POST", "v1/programs/answer/stop");
         assert!(stopped.ends_with(changed), "{stopped}");
         assert_eq!(machine.pids("answer").is_empty(), changed == "200");
+        if changed != "200" {
+            let logged =
+                machine.daemon.as_ref().unwrap().event("order-refused")["detail"].to_string();
+            assert!(
+                logged.contains("from 127.0.0.1:") && logged.contains("stop answer"),
+                "{logged}"
+            );
+        }
     }
 }
