@@ -41,16 +41,7 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
             senders::send(channel, crowd, &job.plan, desk).await?;
             std::future::pending().await
         }
-        Part::Daemon => {
-            let met = node
-                .channel("*")
-                .wait_for_holders(job.peers.len() + 1)
-                .timeout(FOUND_WITHIN)
-                .await;
-            met.map_err(|error| Failure::failed(error.to_string()))?;
-            desk.say(&Word::Relaying(node.addr(), node.id().to_hex()))?;
-            std::future::pending().await
-        }
+        Part::Daemon => relay(&node, job, desk).await,
         Part::Joiner => {
             let end = hold_role(&node).await?;
             desk.say(&Word::Listening(node.addr()))?;
@@ -86,6 +77,18 @@ pub(crate) async fn run(job: &Job, desk: &mut Desk) -> Result<(), Failure> {
             std::future::pending().await
         }
     }
+}
+
+/// Meets the other daemon, and then only relays.
+async fn relay(node: &Node, job: &Job, desk: &mut Desk) -> Result<(), Failure> {
+    let met = node
+        .channel("*")
+        .wait_for_holders(job.peers.len() + 1)
+        .timeout(FOUND_WITHIN)
+        .await;
+    met.map_err(|error| Failure::failed(error.to_string()))?;
+    desk.say(&Word::Relaying(node.addr(), node.id().to_hex()))?;
+    std::future::pending().await
 }
 
 async fn start(job: &Job) -> Result<Node, Failure> {
