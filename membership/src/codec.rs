@@ -99,10 +99,15 @@ pub(crate) fn restore(from: NodeId, own: SwimId, mut short: &[u8]) -> Option<Vec
     Some(packet)
 }
 
+/// Whether a packet only spreads updates, and expects no answer.
+pub(crate) fn is_gossip(mut packet: &[u8]) -> bool {
+    let header = PacketCodec.decode_header(&mut packet);
+    header.is_ok_and(|header| header.message == Message::Gossip)
+}
+
 /// Readdresses a gossip packet, whose content does not depend on the receiver; `None` for any other packet.
 pub(crate) fn gossip_for(packet: &[u8], other: SwimId) -> Option<Vec<u8>> {
-    let header = PacketCodec.decode_header(&mut &packet[..]).ok()?;
-    if header.message != Message::Gossip {
+    if !is_gossip(packet) {
         return None;
     }
     let mut rest = packet;

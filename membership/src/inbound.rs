@@ -69,7 +69,9 @@ impl Membership {
 
     /// A peer is reached over daemons.
     pub(crate) fn on_indirect(&mut self, id: NodeId) {
-        let epoch = self.peers.make_indirect(id);
+        let member = self.registry.member(id);
+        let is_attached = member.is_some_and(|member| member.record.attached.is_some());
+        let epoch = self.peers.make_indirect(id, is_attached);
         self.note_linked(id, epoch);
     }
 
@@ -88,8 +90,13 @@ impl Membership {
                 News::Record(_) => {}
                 News::Hint(entry) => self.on_hint(from, entry, true),
                 News::Doubt(doubt) => {
-                    if let Some(news) = self.swim.on_doubt(self.now, doubt) {
-                        self.spread_doubt(&news);
+                    match self.swim.on_doubt(self.now, doubt) {
+                        // A daemon has gossiped what it tells its processes.
+                        Some(news) if self.peers.daemon == Some(from) => {
+                            self.pass_doubt_down(&news)
+                        }
+                        Some(news) => self.spread_doubt(&news),
+                        None => {}
                     }
                     self.settle();
                 }

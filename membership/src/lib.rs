@@ -18,6 +18,7 @@ pub mod canary;
 #[cfg(not(feature = "canaries"))]
 mod canary;
 mod codec;
+mod daemon;
 mod frame;
 #[cfg(test)]
 mod fuzz;

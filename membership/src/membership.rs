@@ -46,6 +46,8 @@ pub struct Membership {
     pub(crate) swim: Swim,
     pub(crate) registry: Registry,
     pub(crate) gossip: Gossip,
+    /// The version of this node's record that its processes have been sent.
+    pub(crate) passed_down: Option<(Epoch, u64)>,
     pub(crate) peers: Peers,
     /// The direct peers whose certificates restrict them.
     pub(crate) certified: BTreeMap<NodeId, May>,
@@ -97,6 +99,8 @@ impl Membership {
         let tempo = Tempo::of(profile);
         let mut rng = fork(seed, 1);
         let encoded = record.encode();
+        let mut peers = Peers::default();
+        peers.daemon = record.daemon();
         let mut membership = Membership {
             now,
             tempo,
@@ -105,7 +109,8 @@ impl Membership {
             seeds: Seeds::new(now, seeds, record.identity.addr),
             registry: Registry::new(record, encoded),
             gossip: Gossip::new(tempo.gossip_period),
-            peers: Peers::default(),
+            passed_down: None,
+            peers,
             certified: BTreeMap::new(),
             heard: None,
             tombs: Tombs::default(),

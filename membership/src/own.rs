@@ -160,9 +160,15 @@ impl Membership {
         let attached = record.attached.as_mut();
         if let Some(attached) = attached.filter(|attached| attached.daemon != daemon) {
             attached.daemon = daemon;
+            self.peers.daemon = Some(daemon);
             record.version += 1;
             self.publish(now, record);
         }
+    }
+
+    /// Says whether packets may not get through this attached node's daemon. Gossip then goes over the node's other links.
+    pub fn set_daemon_lost(&mut self, is_lost: bool) {
+        self.peers.is_daemon_lost = is_lost;
     }
 
     /// Replaces the own record and spreads it.

@@ -1,6 +1,6 @@
 //! The peers to which there is a link.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use rand::{Rng, RngExt as _};
@@ -24,8 +24,8 @@ enum LinkStatus {
     Linked(Epoch),
     /// The link is closed until it is needed.
     IdleClosed,
-    /// Packets reach the peer over daemons, at no cost of a handshake. Gossip goes there, since a process's only link is to its daemon.
-    Indirect,
+    /// Packets reach the peer over daemons.
+    Indirect { is_attached: bool },
     /// The peer is a member without a link so far; until this time, that does not count as a failure.
     Unmet(Time),
 }
@@ -34,7 +34,7 @@ impl LinkStatus {
     fn linked(self) -> Option<Epoch> {
         match self {
             LinkStatus::Linked(epoch) => Some(epoch),
-            LinkStatus::IdleClosed | LinkStatus::Indirect | LinkStatus::Unmet(_) => None,
+            LinkStatus::IdleClosed | LinkStatus::Indirect { .. } | LinkStatus::Unmet(_) => None,
         }
     }
 }
@@ -43,8 +43,14 @@ impl LinkStatus {
 #[derive(Default)]
 pub(crate) struct Peers {
     peers: BTreeMap<NodeId, LinkStatus>,
-    /// The linked peers in no order, so that one can be drawn in constant time.
+    /// The linked peers other than `processes`, in no order, so that one can be drawn in constant time.
     linked: Vec<NodeId>,
+    /// The members that are attached to this node.
+    processes: BTreeSet<NodeId>,
+    /// This node's daemon, if it is attached.
+    pub(crate) daemon: Option<NodeId>,
+    /// Whether packets may not get through that daemon.
+    pub(crate) is_daemon_lost: bool,
     /// Empty as long as every connected peer is a member.
     hails: BTreeMap<NodeId, Hail>,
     /// When the first hail is due; cached, because it is read for every packet.
@@ -76,9 +82,9 @@ impl Peers {
     }
 
     /// A peer is reached over daemons; returns the epoch of the peer, if it was linked.
-    pub(crate) fn make_indirect(&mut self, id: NodeId) -> Option<Epoch> {
+    pub(crate) fn make_indirect(&mut self, id: NodeId, is_attached: bool) -> Option<Epoch> {
         self.end_hail(id);
-        self.put(id, Some(LinkStatus::Indirect))
+        self.put(id, Some(LinkStatus::Indirect { is_attached }))
     }
 
     /// Replaces the state of a link; returns the epoch of the peer, if it was linked.
@@ -89,6 +95,7 @@ impl Peers {
         };
         let was_linked = before.and_then(LinkStatus::linked);
         match (was_linked, status.and_then(LinkStatus::linked)) {
+            _ if self.processes.contains(&id) => {}
             (None, Some(_)) => self.linked.push(id),
             (Some(_), None) => {
                 let place = self.linked.iter().position(|other| *other == id);
@@ -100,9 +107,50 @@ impl Peers {
         was_linked
     }
 
-    /// Whether gossip should avoid this peer: its link is idle-closed, and other links are open.
+    /// Whether gossip should avoid this peer: it gets the news in another way, or it has no open link while other peers have.
     pub(crate) fn spares(&self, id: NodeId) -> bool {
-        !self.linked.is_empty() && self.peers.get(&id) == Some(&LinkStatus::IdleClosed)
+        if let Some(daemon) = self.working_daemon() {
+            return id != daemon;
+        }
+        let has_links = || self.linked.iter().any(|&peer| Some(peer) != self.daemon);
+        match self.peers.get(&id) {
+            // A process without its daemon needs links to members that take part in the epidemic.
+            Some(LinkStatus::Indirect { is_attached }) => *is_attached && has_links(),
+            Some(LinkStatus::IdleClosed) => has_links(),
+            Some(LinkStatus::Linked(_)) => self.processes.contains(&id),
+            Some(LinkStatus::Unmet(_)) | None => false,
+        }
+    }
+
+    /// This node's daemon, if packets get through it.
+    pub(crate) fn working_daemon(&self) -> Option<NodeId> {
+        self.daemon
+            .filter(|daemon| !self.is_daemon_lost && self.is_connected(*daemon))
+    }
+
+    /// The linked peer that gets gossip in place of one that is spared.
+    pub(crate) fn stand_in(&self, rng: &mut impl Rng) -> Option<NodeId> {
+        self.working_daemon().or_else(|| self.any(rng, self.daemon))
+    }
+
+    /// Records whether a member is attached to this node.
+    pub(crate) fn set_process(&mut self, id: NodeId, is_process: bool) {
+        if self.processes.contains(&id) == is_process {
+            return;
+        }
+        let status = self.peers.get(&id).copied();
+        self.put(id, None);
+        match is_process {
+            true => self.processes.insert(id),
+            false => self.processes.remove(&id),
+        };
+        self.put(id, status);
+    }
+
+    /// The members that are attached to this node and linked.
+    pub(crate) fn linked_processes(&self) -> impl Iterator<Item = NodeId> {
+        let processes = self.processes.iter().copied();
+        processes.filter(|id| self.is_connected(*id))
     }
 
     /// The epoch of a connected peer.
@@ -138,18 +186,18 @@ impl Peers {
         let status = self.peers.get(&id);
         matches!(
             status,
-            Some(LinkStatus::Linked(_) | LinkStatus::IdleClosed | LinkStatus::Indirect)
+            Some(LinkStatus::Linked(_) | LinkStatus::IdleClosed | LinkStatus::Indirect { .. })
         )
     }
 
     /// The linked peers.
     pub(crate) fn ids(&self) -> impl Iterator<Item = NodeId> {
-        self.linked.iter().copied()
+        self.linked.iter().copied().chain(self.linked_processes())
     }
 
-    /// A random linked peer other than `except`.
+    /// A random linked peer other than `except` and this node's processes.
     pub(crate) fn any(&self, rng: &mut impl Rng, except: Option<NodeId>) -> Option<NodeId> {
-        let except = except.filter(|id| self.is_connected(*id));
+        let except = except.filter(|id| self.is_connected(*id) && !self.processes.contains(id));
         let drawn = |place: usize| self.linked.get(place).copied();
         let last = self
             .linked

@@ -3,6 +3,7 @@
 //! *Invariant: a record is kept only while SWIM considers that incarnation of its node alive.*
 
 use bytes::Bytes;
+use rand::RngExt as _;
 
 use crate::antientropy::{self, ALL_IDS};
 use crate::codec::ping_number;
@@ -93,6 +94,8 @@ impl Membership {
         if news || relay {
             self.gossip.push(self.now, entry, &encoded);
         }
+        let is_process = record.daemon() == Some(self.registry.own().identity.id);
+        self.peers.set_process(entry.id, is_process);
         let event = match self.registry.put(record.clone(), encoded) {
             None => Event::Joined(record),
             Some(before) if before.identity.epoch == record.identity.epoch => Event::Updated {
@@ -105,6 +108,7 @@ impl Membership {
             },
         };
         self.tell(event);
+        self.pass_record_down(entry.id);
     }
 
     pub(crate) fn on_hint(&mut self, from: NodeId, entry: Entry, relay: bool) {
@@ -162,6 +166,7 @@ impl Membership {
         if self.phase == Phase::Over || !self.gossip.begin_round(self.now) {
             return;
         }
+        self.pass_own_record_down();
         let limit = transmissions(self.registry.len() + 1);
         let side = self.registry.side();
         let (peers, fanout) = (&self.peers, self.tempo.gossip_fanout);
@@ -211,7 +216,12 @@ impl Membership {
             return;
         }
         self.begin_exchange();
-        if let Some(to) = self.peers.any(&mut self.rng, None) {
+        // A daemon starts no exchange with its processes, and they may have many other peers.
+        let daemon = self
+            .peers
+            .working_daemon()
+            .filter(|_| self.rng.random_bool(0.5));
+        if let Some(to) = daemon.or_else(|| self.peers.any(&mut self.rng, None)) {
             self.send_digest(to);
         }
     }

@@ -43,6 +43,7 @@ impl Membership {
                 self.seeds.restart(self.now, &mut self.rng);
             }
             for (to, bytes) in effects.sends {
+                self.pass_updates_down(&bytes);
                 self.forward(to, &bytes);
             }
         }
@@ -80,6 +81,7 @@ impl Membership {
                 self.on_active(*state.id());
             } else if state.id().id() != self.swim.identity().id() {
                 self.lose(state.id().0, state.incarnation() == LEFT);
+                self.pass_end_down(&state);
             }
         }
     }
@@ -107,6 +109,7 @@ impl Membership {
         let id = identity.id;
         self.wants.remove(id);
         self.gossip.remove(id);
+        self.peers.set_process(id, false);
         if left {
             self.peers.end_hail(id);
         } else {
@@ -126,6 +129,7 @@ impl Membership {
     /// Gossips a suspicion that has one more accuser.
     pub(crate) fn spread_doubt(&mut self, doubt: &Doubt) {
         self.gossip.push_doubt(self.now, doubt);
+        self.pass_doubt_down(doubt);
     }
 
     /// Sends one of SWIM's packets, with news if it goes to a live member.
@@ -149,12 +153,12 @@ impl Membership {
         });
     }
 
-    /// Redirects gossip from a peer whose link is idle-closed to a peer whose link is open.
+    /// Redirects gossip from a peer that is spared to a peer whose link is open.
     fn instead_of_waking(&mut self, to: SwimId, swim: &Bytes) -> Option<(SwimId, Bytes)> {
         if !self.peers.spares(to.id()) {
             return None;
         }
-        let other = self.peers.any(&mut self.rng, None)?;
+        let other = self.peers.stand_in(&mut self.rng)?;
         let other = SwimId(self.registry.member(other)?.record.identity);
         Some((other, Bytes::from(gossip_for(swim, other)?)))
     }

@@ -229,7 +229,7 @@ impl Engine {
             || !self.sender.flows.is_empty()
             || !self.cx.links.are_all_linked()
             || self.cx.links.are_any_reopening()
-            || self.cx.links.has_indirect_peers()
+            || self.cx.links.has_indirect_links()
             || self.cx.links.surplus(self.cx.limits.links_max) > 0
             || !self.receiver.admission.quarantined.is_empty()
             || !self.record().unreachable.is_empty()

@@ -293,11 +293,13 @@ impl Links {
         let blinked = lost_at.is_some_and(|at| now < at + RECONNECT_GRACE);
         peer.doubted_since = None;
         peer.dial.at = None;
-        if peer.is_indirect() {
+        let is_indirect = peer.is_indirect();
+        if is_indirect {
             peer.activity.at = now;
         }
         let before = peer.direct();
         let on_trial = peer.trial.as_ref().map(|trial| trial.id);
+        self.indirect.any_link |= is_indirect;
         for replaced in before.into_iter().chain(on_trial) {
             self.by_link.remove(&replaced);
         }

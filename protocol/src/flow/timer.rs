@@ -152,6 +152,14 @@ impl AntiEntropyTimer {
         lately && self.streams && self.pace == Pace::Calm
     }
 
+    /// Whether the origin sends to every member, and has not had long to announce that all have its last batch.
+    pub(crate) fn awaits_origin(&self, now: Time) -> bool {
+        self.pace == Pace::Calm
+            && self
+                .batch_at
+                .is_some_and(|at| now < at + ORIGIN_AWAITED_FOR)
+    }
+
     /// Whether no batch has arrived for at least `ROUND_DELAY`.
     pub(crate) fn is_quiet(&self, now: Time) -> bool {
         self.batch_at.is_none_or(|last| last + ROUND_DELAY <= now)
@@ -175,7 +183,7 @@ impl AntiEntropyTimer {
 pub(crate) const ROUND_DELAY: Duration = Duration::from_millis(5);
 /// The delay of a round at the calm pace.
 /// It exceeds the time that the origin takes to announce stability ([`CLOSE_AFTER`]), provided that the members are close to each other.
-/// A member pulls a dead origin's messages after the second round, less than 100 ms after the last message.
+/// A member pulls a dead origin's messages after the second round, less than 100 ms after the last message; attached members may add [`ORIGIN_AWAITED_FOR`].
 pub(crate) const CALM_DELAY: Duration = Duration::from_millis(40);
 /// How long after its last batch an origin announces that all members have it.
 pub(crate) const CLOSE_AFTER: Duration = Duration::from_millis(20);
@@ -189,6 +197,9 @@ const PERIOD_MAX: Duration = Duration::from_millis(500);
 const ROUNDS_BEFORE_BACKOFF: u32 = 2;
 /// After this many rounds without a change, the interval has reached `PERIOD_MAX`.
 const ROUNDS_TO_PERIOD_MAX: u32 = 9;
+
+/// How long after a batch members leave it to the origin to reach those that they have no open route to.
+const ORIGIN_AWAITED_FOR: Duration = Duration::from_secs(3);
 
 #[cfg(test)]
 mod tests {

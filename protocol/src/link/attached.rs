@@ -3,7 +3,7 @@
 //! Two members are *indirect* if one of them is attached and the other is not its daemon.
 //! They begin as if their link were idle-closed, and return to that state when they are idle.
 //! Where an idle-closed link would be dialled, they open the known route: process, daemon, daemon, process.
-//! SWIM's datagrams take that route one by one, and need no state.
+//! SWIM's probes take that route one by one, and need no state. Gossip does not: a process gossips with its daemon.
 //!
 //! Indirect members dial each other if the known route fails or is in doubt, if the program asks for it, or if the route carries much.
 //! From there on they are like any two members, until the known route works and they are idle.
@@ -17,6 +17,7 @@ use rolecast_membership::{
 };
 
 use crate::canary::planted;
+use crate::context::TICK;
 use crate::link::route::Envelope;
 use crate::link::{LinkLayer, Links, Peer};
 use crate::wire::Control;
@@ -55,14 +56,14 @@ impl Pairing {
 pub(crate) struct Indirect {
     /// Whether there may be such a peer.
     any: bool,
+    /// Whether there may be a link to such a peer.
+    pub(super) any_link: bool,
     /// The idle-closed peers for which something is to be sent.
     pub(super) needed: Vec<NodeId>,
     /// The roles whose holders the program wants links to, each with the number of its channels.
     direct_roles: BTreeMap<RoleName, usize>,
     /// The first frames of routes whose sources are not members yet: a process may send before its record has spread.
     early: BTreeMap<NodeId, (Time, Vec<(RelayHead, Bytes)>)>,
-    /// When the traffic on routes was last sampled.
-    sampled_at: Time,
     /// When this node first sent one of SWIM's packets over its daemon after it had last heard from the daemon.
     unanswered_since: Time,
 }
@@ -73,6 +74,11 @@ impl Peer {
         self.pairing != Pairing::Linked
     }
 
+    /// Whether the peer is indirect, and a frame to it would open a route.
+    pub(crate) fn lacks_daemon_route(&self) -> bool {
+        self.is_indirect() && self.is_idle_closed()
+    }
+
     /// Whether the peer is indirect and has answered over a route, which is then as good as a link.
     pub(crate) fn is_on_daemon_route(&self) -> bool {
         self.is_indirect() && self.is_routed() && self.is_linked()
@@ -80,9 +86,9 @@ impl Peer {
 }
 
 impl Links {
-    /// Whether a tick has to look after indirect peers.
-    pub(crate) fn has_indirect_peers(&self) -> bool {
-        self.indirect.any
+    /// Whether a tick has to look after links to indirect peers.
+    pub(crate) fn has_indirect_links(&self) -> bool {
+        self.indirect.any_link
     }
 
     /// Whether `reopen_indirect` has work to do.
@@ -163,13 +169,26 @@ impl LinkLayer<'_> {
         if is_stale {
             self.lose_route(now, id, false);
         }
-        if self.links.begin_idle_closed(now, identity) {
-            self.on_idle_closed(now, id);
+        match self.links.begin_idle_closed(now, identity) {
+            true => self.on_idle_closed(now, id),
+            false => self.links.indirect.any_link = true,
         }
     }
 
     /// The route to an indirect member over the daemons of both ends, unless some part of it is in doubt.
     pub(super) fn known_route(&self, now: Time, node: NodeId) -> Option<Vec<NodeId>> {
+        let hops = self.route_over_daemons(node)?;
+        // An end without another path has nothing to gain from doubt.
+        if self.links.get(node)?.pairing == Pairing::Undialable {
+            return Some(hops);
+        }
+        let works = |link: &[NodeId]| self.is_sound(link[0], link[1]);
+        let is_sound = !self.is_daemon_silent(now) && hops.windows(2).all(works);
+        is_sound.then_some(hops)
+    }
+
+    /// The route to an indirect member over the daemons of both ends, if its first link is up.
+    fn route_over_daemons(&self, node: NodeId) -> Option<Vec<NodeId>> {
         let (own, member) = (self.membership.record(), self.membership.member(node)?);
         let between = [own.daemon(), member.record.daemon()].into_iter().flatten();
         let mut hops: Vec<NodeId> = [self.me.id].into_iter().chain(between).collect();
@@ -181,16 +200,23 @@ impl LinkLayer<'_> {
             return None;
         }
         self.links.direct(relays[0])?;
-        // An end without another path has nothing to gain from doubt.
-        if self.links.get(node)?.pairing == Pairing::Undialable {
-            return Some(hops);
+        Some(hops)
+    }
+
+    /// Answers to probes come over the own daemon, so its silence shows a failure before any suspicion does.
+    fn is_daemon_silent(&self, now: Time) -> bool {
+        self.is_daemon_unheard()
+            && now.since(self.links.indirect.unanswered_since) > self.membership.silence()
+    }
+
+    /// Tells the membership whether packets may not get through this node's own daemon.
+    pub(super) fn check_daemon(&mut self, now: Time) {
+        if let Some(daemon) = self.membership.record().daemon() {
+            let is_lost = self.links.direct(daemon).is_none()
+                || self.is_daemon_silent(now)
+                || !self.is_sound(self.me.id, daemon);
+            self.membership.set_daemon_lost(is_lost);
         }
-        // Answers to probes come over the own daemon, so its silence shows a failure before any suspicion does.
-        let is_silent = self.is_daemon_unheard()
-            && now.since(self.links.indirect.unanswered_since) > self.membership.silence();
-        let works = |link: &[NodeId]| self.is_sound(link[0], link[1]);
-        let is_sound = !is_silent && hops.windows(2).all(works);
-        is_sound.then_some(hops)
     }
 
     /// Whether this node has sent a packet over its daemon since it last heard from it.
@@ -277,13 +303,12 @@ impl LinkLayer<'_> {
         if !self.links.indirect.any {
             return;
         }
-        let since = std::mem::replace(&mut self.links.indirect.sampled_at, now);
-        let bytes_max = now.since(since).as_millis() * ROUTE_BYTES_PER_MS_MAX;
+        let bytes_max = TICK.as_millis() * ROUTE_BYTES_PER_MS_MAX;
         let indirect = || self.links.iter().filter(|(_, peer)| peer.is_indirect());
         let open = indirect().filter(|(_, peer)| peer.link.is_some() && !peer.is_idle_closed());
         let open: BTreeSet<NodeId> = open.map(|(node, _)| node).collect();
         let any = indirect().next().is_some();
-        self.links.indirect.any = any;
+        (self.links.indirect.any, self.links.indirect.any_link) = (any, !open.is_empty());
         for node in open {
             if self.links.is_linked(node) {
                 // Packets that waited for a dial would keep the link or route from being idle.

@@ -280,6 +280,7 @@ impl LinkLayer<'_> {
     }
 
     pub(crate) fn on_swim_packet(&mut self, now: Time, to: Identity, bytes: bytes::Bytes) {
+        self.check_daemon(now);
         if self.links.direct(to.id).is_some() {
             self.send_datagram(to.id, bytes);
             return;

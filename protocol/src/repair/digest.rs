@@ -233,12 +233,18 @@ fn put_digests_of(
     let known = flow.newest_dest_set().map(|known| known.set.clone());
     let members = known.as_ref().map_or(&[][..], |set| &set.members);
     let (me, peers, membership) = (cx.me.id, &cx.links, &cx.group.membership);
+    // A route that opens makes further digests due at both ends, so one slow holder would have all attached holders open routes to each other.
+    let opens_routes = waits
+        || cx.lifecycle.stopping
+        || flow.dead_since.is_some()
+        || !flow.retained.timer.awaits_origin(now);
     let reachable = |place: usize| {
         let &DestMember {
             node, epoch, start, ..
         } = &members[place];
         let other = node != me && node != key.origin;
-        let peer = peers.get(node).filter(|peer| other && peer.is_linked())?;
+        let peer = peers.get(node).filter(|peer| other && peer.is_linked());
+        let peer = peer.filter(|peer| opens_routes || !peer.lacks_daemon_route())?;
         (!is_over((peer.dead_epoch, membership), node, epoch)).then_some((node, epoch, start))
     };
     let own = || members.partition_point(|member| member.node < me);
