@@ -131,7 +131,8 @@ impl Sim {
     }
 
     /// How many datagrams were sent so far, and how many bytes.
-    pub(crate) fn sent(&self) -> (u64, u64) {
+    #[must_use]
+    pub fn sent(&self) -> (u64, u64) {
         let trace = self.0.network.trace();
         (trace.datagrams, trace.bytes)
     }
