@@ -93,7 +93,7 @@ impl Membership {
                     match self.swim.on_doubt(self.now, doubt) {
                         // A daemon has gossiped what it tells its processes.
                         Some(news) if self.peers.daemon == Some(from) => {
-                            self.pass_doubt_down(&news)
+                            self.pass_doubt_down(&news);
                         }
                         Some(news) => self.spread_doubt(&news),
                         None => {}
