@@ -379,8 +379,10 @@ impl Record {
             return None;
         }
         let (mut record, rest) = postcard::take_from_bytes::<Record>(bytes).ok()?;
-        if let Ok((attached, _later_fields)) = postcard::take_from_bytes::<Option<Attached>>(rest) {
-            record.attached = attached.map(Box::new);
+        // A part that cannot be read must not count as none: it may hold a restriction.
+        if let [1, attached @ ..] = rest {
+            let (attached, _later_fields) = postcard::take_from_bytes(attached).ok()?;
+            record.attached = Some(attached);
         }
         record.check_parts().is_ok().then_some(record)
     }
@@ -523,10 +525,24 @@ mod tests {
         let mut runner = TestRunner::deterministic();
         let mut hash = 0xcbf2_9ce4_8422_2325_u64;
         for _ in 0..400 {
-            let record = record().new_tree(&mut runner).expect("a record").current();
-            for &byte in &record.encode() {
+            let mut record = record().new_tree(&mut runner).expect("a record").current();
+            let whole = record.encode();
+            let attached = record.attached.take();
+            let bytes = record.encode();
+            for &byte in &bytes {
                 hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
             }
+            let appended = attached.map_or_else(Vec::new, |attached| {
+                let is_dialable = [u8::from(attached.is_dialable)];
+                [
+                    &[1],
+                    &attached.daemon.as_bytes()[..],
+                    &is_dialable,
+                    b"\x01\x01\x05log:*",
+                ]
+                .concat()
+            });
+            assert_eq!(whole, [&bytes[..], &appended].concat());
         }
         assert_eq!(
             hash, 1_593_147_048_217_437_889,
@@ -540,7 +556,9 @@ mod tests {
             let bytes = record.encode();
             prop_assert_eq!(Record::decode(&bytes), Some(record.clone()));
             prop_assert_eq!(Record::peek(&bytes), Some((record.identity, record.version)));
-            let later = [&bytes[..], &[more]].concat();
+            // A 1 in that place begins the part of an attached node.
+            let not_attached = (record.attached.is_none() && more == 1).then_some(0);
+            let later = [&bytes[..], not_attached.as_slice(), &[more]].concat();
             prop_assert_eq!(Record::decode(&later), Some(record.clone()), "a later version says more");
             prop_assert_eq!(Record::decode(&bytes[..bytes.len() - 1]), None);
         }
