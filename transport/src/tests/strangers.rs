@@ -232,7 +232,8 @@ fn an_invalid_authority_vouches_for_no_node() {
             }
         }
         let beside = trust(&bundle, &good.sign(|_| {}));
-        assert_eq!(beside.map(|trust| trust.roots().len()).ok(), Some(1));
+        // The good one, and the one with which the node vouches for its own processes.
+        assert_eq!(beside.map(|trust| trust.roots().len()).ok(), Some(2));
     }
     let silent = CertificateDer::from_pem_slice(VERSION_1.as_bytes()).unwrap();
     assert_eq!(tls::check_authority(&silent, UnixTime::now()), Ok(()));
