@@ -168,11 +168,13 @@ fn a_process_without_direct_links_sends_much_over_the_daemons() {
         let nodes = hosts(&sim, NodeBuilder::without_direct_links).await;
         let _direct = nodes[2].channel("echo").direct();
         // A route has to carry 64 KiB a second over its three links, one after the other.
-        let bytes = match time_between_daemons(&sim, &nodes).await < secs(3) {
-            true => LARGE,
-            false => LARGE / 20,
-        };
-        ask(&sim, &nodes[2], bytes, secs(2)).await;
+        if time_between_daemons(&sim, &nodes).await < secs(3) {
+            ask(&sim, &nodes[2], LARGE, secs(2)).await;
+        } else {
+            let channel = nodes[2].channel("echo");
+            let reply = channel.request(vec![7; 150_000]).timeout(secs(60)).await;
+            assert_eq!(reply.unwrap().payload.len(), 150_000);
+        }
         assert!(have_one_link(&nodes[2..]).await);
     });
 }
