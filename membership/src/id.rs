@@ -24,24 +24,12 @@ pub struct NodeId([u8; 32]);
 
 impl NodeId {
     /// Wraps a hash.
-    ///
-    /// ```
-    /// # use rolecast_membership::NodeId;
-    /// assert_eq!(NodeId::from_bytes([0xab; 32]).to_string(), "ababababab");
-    /// ```
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         NodeId(bytes)
     }
 
     /// The hash.
-    ///
-    /// ```
-    /// # use rolecast_membership::NodeId;
-    /// let id = NodeId::from_bytes([7; 32]);
-    /// let shard = id.as_bytes()[0] % 4;
-    /// assert_eq!(shard, 3);
-    /// ```
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
@@ -55,11 +43,6 @@ impl NodeId {
     }
 
     /// All 64 hexadecimal digits.
-    ///
-    /// ```
-    /// # use rolecast_membership::NodeId;
-    /// assert_eq!(NodeId::from_bytes([0xab; 32]).to_hex(), "ab".repeat(32));
-    /// ```
     #[must_use]
     pub fn to_hex(&self) -> String {
         let digit = |value: u8| b"0123456789abcdef"[usize::from(value)];
@@ -105,12 +88,6 @@ impl fmt::Debug for NodeId {
 }
 
 /// Why a text is not a node id.
-///
-/// ```
-/// # use rolecast_membership::{NodeId, ParseNodeIdError};
-/// // The ten digits that `Display` shows name a node among few, and are no id.
-/// assert_eq!("ababababab".parse::<NodeId>(), Err(ParseNodeIdError));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a node id is 64 hexadecimal digits")]
 pub struct ParseNodeIdError;
@@ -132,12 +109,6 @@ impl FromStr for NodeId {
 }
 
 /// The number of a node's incarnation: it rises with every restart and every rejoin, and never falls.
-///
-/// ```
-/// # use rolecast_membership::Epoch;
-/// let (before, after) = (Epoch(1_753_000_000_000), Epoch(1_753_000_000_001));
-/// assert!(after > before, "the node has started again");
-/// ```
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]

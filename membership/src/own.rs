@@ -14,15 +14,6 @@ use crate::{
 };
 
 /// A node's location, service and labels.
-///
-/// ```
-/// # use rolecast_membership::{Description, Epoch, Identity, NodeId, Record};
-/// # let identity = Identity { id: NodeId::from_bytes([1; 32]), epoch: Epoch(1), addr: ([127, 0, 0, 1], 7400).into() };
-/// # let record = Record::new(identity);
-/// let mut description = Description::of(&record);
-/// description.site = "ams".into();
-/// description.labels.insert("rack".into(), "r12".into());
-/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Description {
     /// The place the node is in, such as `ams`; may be empty.

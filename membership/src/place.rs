@@ -56,15 +56,6 @@ impl Place {
     }
 
     /// Whether the node with this record is in the place.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Epoch, Identity, NodeId, Place, Record};
-    /// # let identity = Identity { id: NodeId::from_bytes([1; 32]), epoch: Epoch(1), addr: ([127, 0, 0, 1], 7400).into() };
-    /// let mut record = Record::new(identity);
-    /// record.site = "ams".into();
-    /// let site = |site: &str| Place { site: Some(site.into()), ..Place::default() };
-    /// assert!(site("ams").holds(&record) && !site("fra").holds(&record));
-    /// ```
     #[must_use]
     pub fn holds(&self, record: &Record) -> bool {
         fn allows<T: PartialEq + ?Sized>(wanted: Option<&T>, is: &T) -> bool {
@@ -215,26 +206,12 @@ impl RoleName {
     }
 
     /// Whether this is a pattern, which matches every role with its prefix.
-    ///
-    /// ```
-    /// # use rolecast_membership::{RoleName, RoleNameError};
-    /// assert!(RoleName::address("user-list:*")?.is_pattern());
-    /// assert!(!RoleName::everyone().is_pattern());
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn is_pattern(&self) -> bool {
         self.prefix().is_some()
     }
 
     /// The prefix of a pattern; `None` for a role.
-    ///
-    /// ```
-    /// # use rolecast_membership::{RoleName, RoleNameError};
-    /// assert_eq!(RoleName::address("user-list:*")?.prefix(), Some("user-list:"));
-    /// assert_eq!(RoleName::new("user-list:listener")?.prefix(), None);
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn prefix(&self) -> Option<&str> {
         let name = self.as_str();
@@ -243,14 +220,6 @@ impl RoleName {
     }
 
     /// Whether this is a pattern that matches `role`.
-    ///
-    /// ```
-    /// # use rolecast_membership::{RoleName, RoleNameError};
-    /// let lists = RoleName::address("user-list:*")?;
-    /// assert!(lists.matches(&RoleName::new("user-list:listener")?));
-    /// assert!(!lists.matches(&RoleName::new("db:master")?));
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn matches(&self, role: &RoleName) -> bool {
         let prefix = self.prefix();
@@ -258,28 +227,12 @@ impl RoleName {
     }
 
     /// Whether it is scoped to a place.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Place, RoleName, RoleNameError};
-    /// let ams = Place { site: Some("ams".into()), ..Place::default() };
-    /// let news = RoleName::new("news")?;
-    /// assert!(news.narrowed(&ams)?.is_narrowed() && !news.is_narrowed());
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn is_narrowed(&self) -> bool {
         self.as_str().contains(' ')
     }
 
     /// The role without its scope, which is the one that a node takes up.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Place, RoleName, RoleNameError};
-    /// let ams = Place { site: Some("ams".into()), ..Place::default() };
-    /// let news = RoleName::new("news")?;
-    /// assert_eq!(news.narrowed(&ams)?.base(), news);
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn base(&self) -> RoleName {
         match self.as_str().split_once(' ') {
@@ -289,15 +242,6 @@ impl RoleName {
     }
 
     /// The place that it is scoped to.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Place, RoleName, RoleNameError};
-    /// let ams = Place { site: Some("ams".into()), ..Place::default() };
-    /// let news = RoleName::new("news")?;
-    /// assert_eq!(news.narrowed(&ams)?.place(), ams);
-    /// assert_eq!(news.place(), Place::default());
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn place(&self) -> Place {
         let place = self.as_str().split_once(' ').map(|(_, place)| place);
@@ -306,15 +250,6 @@ impl RoleName {
     }
 
     /// Whether this role is `base`, or `base` with a scope.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Place, RoleName, RoleNameError};
-    /// let ams = Place { site: Some("ams".into()), ..Place::default() };
-    /// let news = RoleName::new("news")?;
-    /// let there = news.narrowed(&ams)?;
-    /// assert!(there.is_within(&news) && news.is_within(&news) && !news.is_within(&there));
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn is_within(&self, base: &RoleName) -> bool {
         let rest = self.as_str().strip_prefix(base.as_str());

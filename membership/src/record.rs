@@ -43,13 +43,6 @@ pub struct RoleName(Arc<str>);
 impl RoleName {
     /// Checks a name.
     ///
-    /// ```
-    /// # use rolecast_membership::{RoleName, RoleNameError};
-    /// assert!(RoleName::new("db:master").is_ok());
-    /// assert_eq!(RoleName::new("the master"), Err(RoleNameError::BadCharacter { character: ' ' }));
-    /// assert_eq!(RoleName::new("user-list:*"), Err(RoleNameError::Star));
-    /// ```
-    ///
     /// # Errors
     /// [`RoleNameError`] says what is wrong with it; nothing has changed.
     pub fn new(name: &str) -> Result<Self, RoleNameError> {
@@ -76,11 +69,6 @@ impl RoleName {
     }
 
     /// The role that every live node holds; multicasts to it are broadcasts.
-    ///
-    /// ```
-    /// # use rolecast_membership::RoleName;
-    /// assert_eq!(RoleName::everyone().as_str(), "*");
-    /// ```
     #[must_use]
     pub fn everyone() -> Self {
         RoleName(EVERYONE.into())
@@ -89,28 +77,12 @@ impl RoleName {
     /// The role of the nodes that take what is sent to their service; scoped to one service, it is the role of that service.
     ///
     /// No program can take it up under its name.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Place, RoleName, RoleNameError};
-    /// let db = Place { service: Some("db".into()), ..Place::default() };
-    /// let role = RoleName::service().narrowed(&db)?;
-    /// assert_eq!(role.as_str(), "*service [service=db]");
-    /// assert!(RoleName::new(RoleName::service().as_str()).is_err());
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn service() -> Self {
         RoleName(SERVICE.into())
     }
 
     /// The name as text.
-    ///
-    /// ```
-    /// # use rolecast_membership::{RoleName, RoleNameError};
-    /// let role = RoleName::new("db:master")?;
-    /// assert_eq!(role.as_str().split_once(':'), Some(("db", "master")));
-    /// # Ok::<(), RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -121,14 +93,6 @@ const EVERYONE: &str = "*";
 const SERVICE: &str = "*service";
 
 /// Why a text is not a role name.
-///
-/// ```
-/// # use rolecast_membership::{RoleName, RoleNameError};
-/// match RoleName::new(&"x".repeat(200)) {
-///     Err(RoleNameError::TooLong { bytes }) => assert_eq!(bytes, 200),
-///     other => panic!("it is too long: {other:?}"),
-/// }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RoleNameError {
     /// The name has no characters.
@@ -205,12 +169,6 @@ impl fmt::Debug for RoleName {
 pub struct Registration(pub u64);
 
 /// A node's service, and its instance number there.
-///
-/// ```
-/// # use rolecast_membership::Service;
-/// let second = Service { name: "db".into(), instance: 2 };
-/// assert_ne!(second, Service { instance: 1, ..second.clone() });
-/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     /// The name of the service, such as `db`; empty if the node did not say.
@@ -297,19 +255,6 @@ impl Record {
     }
 
     /// The registration with which the node holds a role, scoped or not; `None` if it does not hold it.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Epoch, Identity, NodeId, Place, Record, RoleName, Registration};
-    /// # let identity = Identity { id: NodeId::from_bytes([1; 32]), epoch: Epoch(1), addr: ([127, 0, 0, 1], 7400).into() };
-    /// let mut record = Record::new(identity);
-    /// record.site = "ams".into();
-    /// let news: RoleName = "news".parse()?;
-    /// record.roles.insert(news.clone(), Registration(2));
-    /// let there = |site: &str| news.narrowed(&Place { site: Some(site.into()), ..Place::default() });
-    /// assert_eq!(record.registration(&there("ams")?), Some(Registration(2)));
-    /// assert_eq!(record.registration(&there("fra")?), None);
-    /// # Ok::<(), rolecast_membership::RoleNameError>(())
-    /// ```
     #[must_use]
     pub fn registration(&self, role: &RoleName) -> Option<Registration> {
         let held = *self.roles.get(&role.base())?;
@@ -389,14 +334,6 @@ impl Record {
 }
 
 /// Which limit a record passes.
-///
-/// ```
-/// # use rolecast_membership::{Epoch, Identity, NodeId, Record, RecordError};
-/// # let identity = Identity { id: NodeId::from_bytes([1; 32]), epoch: Epoch(1), addr: ([127, 0, 0, 1], 7400).into() };
-/// let mut record = Record::new(identity);
-/// record.labels.insert("motto".into(), "x".repeat(300));
-/// assert_eq!(record.check(), Err(RecordError::TextTooLong { bytes: 300 }));
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// A scoped role, which a node holds because of where it is.

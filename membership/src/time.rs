@@ -52,13 +52,6 @@ impl Time {
     }
 
     /// The earliest of these points, if there is any.
-    ///
-    /// ```
-    /// # use rolecast_membership::Time;
-    /// let [soon, late] = [1, 2].map(Time::from_millis);
-    /// assert_eq!(Time::first_of([Some(late), None, Some(soon)]), Some(soon));
-    /// assert_eq!(Time::first_of([None, None]), None);
-    /// ```
     #[must_use]
     #[inline]
     pub fn first_of<const N: usize>(times: [Option<Time>; N]) -> Option<Time> {

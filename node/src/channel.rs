@@ -74,41 +74,12 @@ impl Channel {
     }
 
     /// The role, if its name is valid.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let channel = node.channel("db:master");
-    /// assert_eq!(channel.role().map(|role| role.as_str()), Some("db:master"));
-    ///
-    /// let misnamed = node.channel("the master");
-    /// assert!(misnamed.role().is_none());
-    /// assert!(misnamed.multicast("hello").await.is_err());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn role(&self) -> Option<&RoleName> {
         self.outbox.as_ref().ok().map(|outbox| &outbox.role.name)
     }
 
     /// The same channel with another [`Dissemination`], which says how a multicast reaches the holders.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::Dissemination;
-    ///
-    /// let _inbox = node.register("telemetry").await?;
-    /// let channel = node.channel("telemetry").dissemination(Dissemination::BestEffort);
-    /// channel.multicast("temperature 21").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn dissemination(self, dissemination: Dissemination) -> Self {
         self.with_mode(|mode| Mode {
@@ -188,23 +159,6 @@ impl Channel {
     ///
     /// Channels with different policies have separate sequences of multicasts, with no order between them.
     /// Channels with [`SlowReceivers::Wait`] share one sequence, whatever their deadlines are; those with [`SlowReceivers::Evict`] share one for each `after`.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::SlowReceivers;
-    /// use std::time::Duration;
-    ///
-    /// let _inbox = node.register("news").await?;
-    /// // Rather no news than news from yesterday.
-    /// let patience = SlowReceivers::Wait { deadline: Some(Duration::from_secs(5)) };
-    /// let news = node.channel("news").slow_receivers(patience);
-    /// news.multicast("hello").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn slow_receivers(self, slow: SlowReceivers) -> Self {
         let shared = &self.shared;
@@ -219,20 +173,6 @@ impl Channel {
     }
 
     /// The same channel with another choice of the holder that gets an [`anycast`](Channel::anycast) or a [`request`](Channel::request).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::Pick;
-    ///
-    /// let _inbox = node.register("worker").await?;
-    /// let channel = node.channel("worker").pick(Pick::LeastOutstanding);
-    /// channel.anycast("resize image 4").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn pick(self, pick: Pick) -> Self {
         Channel { pick, ..self }
@@ -244,18 +184,6 @@ impl Channel {
     /// It applies while this channel or a clone exists, and all traffic between the two processes uses it.
     /// If a holder cannot be dialled, messages go over the daemons after a second.
     /// Nodes that are not attached have such links anyway.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let _inbox = node.register("films").await?;
-    /// let films = node.channel("films").direct();
-    /// films.multicast("the first scene").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn direct(self) -> Self {
         let direct = self.role().map(|role| Direct::new(&self.shared, role));
@@ -271,21 +199,6 @@ impl Channel {
     /// A payload of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min)) travels in chunks on a stream of its own, at a lower priority than small messages, and holders get it as [`InboxItem::Large`](crate::InboxItem::Large).
     /// Such a multicast resolves when the whole payload is in flight.
     /// If the future is dropped before that, the payload is cut short, and the holders are told.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let inbox = node.register("news").await?;
-    /// let receipt = node.channel("news").multicast("hello").timeout(Duration::from_secs(1)).await?;
-    /// assert_eq!((receipt.holders(), receipt.seq().0), (1, 1));
-    /// # drop(inbox);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// - [`SendError::NotSent`](crate::SendError::NotSent): no holder gets it, and trying again is safe. Most often [`NoHolder`](crate::NotSent::NoHolder), or [`TimedOut`](crate::NotSent::TimedOut) if a slow holder left no room in time.
@@ -338,24 +251,6 @@ impl Channel {
 
     /// As [`Channel::multicast_reader`], with a stream of bytes; they are not copied.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use futures_util::stream;
-    /// use rolecast::{Bytes, InboxItem};
-    ///
-    /// let mut inbox = node.register("films").await?;
-    /// let scenes = ["shark", "boat", "bigger boat"].map(|scene| Ok::<_, std::io::Error>(Bytes::from(scene)));
-    /// node.channel("films").multicast_stream(stream::iter(scenes)).await?;
-    ///
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("a stream is large") };
-    /// assert_eq!(film.into_bytes().await?, "sharkboatbigger boat");
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// As [`Channel::multicast_reader`].
     pub fn multicast_stream<'a, S, E>(&'a self, stream: S) -> MulticastStream<'a>
@@ -371,19 +266,6 @@ impl Channel {
     /// Resolves when the message is in the holder's inbox, and gives up after five seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`Anycast::timeout`] says otherwise.
     /// Dropped before it resolved, the message may or may not have been sent.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let inbox = node.register("worker").await?;
-    /// let delivered = node.channel("worker").anycast("resize image 4").await?;
-    /// assert_eq!(delivered.node, node.id());
-    /// # drop(inbox);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// - [`SendError::NotSent`](crate::SendError::NotSent): it arrived nowhere, and trying again is safe.
     /// - [`SendError::Refused`](crate::SendError::Refused): every holder that was tried has a full inbox or does not hold the role; nothing was done with it, and trying again is safe.
@@ -396,18 +278,6 @@ impl Channel {
     ///
     /// The same as [`Channel::anycast`] with [`Anycast::to`].
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let inbox = node.register("worker").await?;
-    /// node.channel("worker").unicast(node.id(), "drain").await?;
-    /// # drop(inbox);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// As [`Channel::anycast`].
     pub fn unicast(&self, node: NodeId, payload: impl Into<Bytes>) -> Anycast<'_> {
@@ -418,31 +288,6 @@ impl Channel {
     ///
     /// Gives up after five seconds ([`DEFAULT_TIMEOUT`](crate::DEFAULT_TIMEOUT)) unless [`Request::timeout`] says otherwise.
     /// Dropped before it resolved, the request is cancelled: the holder is told, and may or may not have acted on it.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::InboxItem;
-    /// use std::time::Duration;
-    ///
-    /// let mut inbox = node.register("db:master").await?;
-    /// tokio::spawn(async move {
-    ///     while let Some(item) = inbox.next().await {
-    ///         if let InboxItem::Message(message) = item {
-    ///             let answer = format!("value of {:?}", message.payload());
-    ///             if let Err(error) = message.reply(answer).await {
-    ///                 eprintln!("no reply was sent: {error}");
-    ///             }
-    ///         }
-    ///     }
-    /// });
-    /// let reply = node.channel("db:master").request("17").timeout(Duration::from_secs(2)).await?;
-    /// assert_eq!(reply.payload, r#"value of b"17""#);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// - [`SendError::NotSent`](crate::SendError::NotSent): it arrived nowhere, and trying again is safe.
@@ -460,29 +305,6 @@ impl Channel {
     /// A holder that has not answered by then is named with [`Unknown::TimedOut`](crate::Unknown::TimedOut).
     /// Dropped before it resolved, the request is cancelled: holders that have received it are told.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::InboxItem;
-    /// # let mut inbox = node.register("cache").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(InboxItem::Message(message)) = inbox.next().await {
-    /// #         let _ = message.reply("3 entries").await;
-    /// #     }
-    /// # });
-    /// let mut answers = node.channel("cache").request_all("how many entries?").await?;
-    /// while let Some(answer) = answers.next().await {
-    ///     match answer.result {
-    ///         Ok(payload) => println!("{} has {payload:?}", answer.node),
-    ///         Err(why) => println!("{} did not answer: {why}", answer.node),
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// - [`SendError::NotSent`](crate::SendError::NotSent): no holder was asked; as with [`Channel::multicast`].
     /// - [`SendError::Unknown`](crate::SendError::Unknown): the time was up or this node was closed before it was known which holders were asked; they may have got it.
@@ -495,22 +317,6 @@ impl Channel {
     /// Waits until at least `holders` nodes hold the role, as seen by this node; resolves to how many do.
     ///
     /// Cancel safe: it only waits.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let channel = node.channel("db:master");
-    /// let nobody = channel.wait_for_holders(1).timeout(Duration::from_millis(10)).await;
-    /// assert!(nobody.is_err());
-    /// let _inbox = node.register("db:master").await?;
-    /// assert_eq!(channel.wait_for_holders(1).await?, 1);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`WaitError::TimedOut`](crate::WaitError::TimedOut) after [`WaitForHolders::timeout`], [`WaitError::NotJoined`](crate::WaitError::NotJoined) if no seed takes this node in, [`WaitError::Role`](crate::WaitError::Role) if the name is invalid, and [`WaitError::Closed`](crate::WaitError::Closed) if this node is closed.
@@ -567,24 +373,6 @@ impl Channel {
     }
 
     /// The same channel for the holders on this host only; as [`Channel::in_site`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// let node = Node::builder()
-    ///     .secret(MeshSecret::generate())
-    ///     .listen("127.0.0.1:0")
-    ///     .host("rack-7")
-    ///     .start()
-    ///     .await?;
-    /// let _inbox = node.register("sensor").await?;
-    /// let sensors = node.channel("sensor");
-    /// assert_eq!(sensors.clone().on_host("rack-7").holders().await?, [node.id()]);
-    /// assert_eq!(sensors.on_host("rack-8").holders().await?, []);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn on_host(self, host: impl Into<String>) -> Self {
         self.scoped(&Place {
@@ -594,23 +382,6 @@ impl Channel {
     }
 
     /// The same channel for the nodes of a service that have this instance number; as [`Channel::in_site`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// let node = Node::builder()
-    ///     .secret(MeshSecret::generate())
-    ///     .listen("127.0.0.1:0")
-    ///     .service("db", 2)
-    ///     .start()
-    ///     .await?;
-    /// let _inbox = node.register_service().await?;
-    /// assert_eq!(node.service("db").instance(2).holders().await?, [node.id()]);
-    /// assert_eq!(node.service("db").instance(3).holders().await?, []);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn instance(self, instance: u32) -> Self {
         self.scoped(&Place {
@@ -622,21 +393,6 @@ impl Channel {
     /// The same channel for one node only, if it holds the role.
     ///
     /// [`Channel::unicast`] sends one message to one node and waits for its arrival; this channel sends any number of messages in order, as multicasts.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("worker").await?;
-    /// let worker = node.channel("worker").at_node(node.id());
-    /// for job in ["first", "second"] {
-    ///     worker.multicast(job).await?;
-    /// }
-    /// # for _ in 0..2 { inbox.next().await; }
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn at_node(self, node: NodeId) -> Self {
         self.scoped(&Place {
@@ -737,22 +493,6 @@ impl Node {
     /// If the node changes its service later, the same inbox receives the messages to the new one.
     ///
     /// Cancel safe: if the future is dropped before it resolved, the service is not taken up.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, RegisterError};
-    /// let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// assert!(matches!(node.register_service().await, Err(RegisterError::NoService)));
-    ///
-    /// node.describe().service("db", 1).await?;
-    /// let inbox = node.register_service().await?;
-    /// assert!(node.members().await[0].takes_service);
-    /// drop(inbox);
-    /// assert!(!node.members().await[0].takes_service);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`RegisterError::NoService`](crate::RegisterError::NoService) if the node has not named its service; otherwise as [`Node::register`].

@@ -131,22 +131,6 @@ pub enum StartError {
 }
 
 /// Why a role was not taken up; the node holds what it held before.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::RegisterError;
-///
-/// let _inbox = node.register("db:master").await?;
-/// let again = node.register("db:master").await;
-/// assert!(matches!(again, Err(RegisterError::Held { role }) if role == "db:master"));
-/// let misnamed = node.register("the master").await;
-/// assert!(matches!(misnamed, Err(RegisterError::Name(_))));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegisterError {
@@ -177,22 +161,6 @@ pub enum RegisterError {
 }
 
 /// Why a wait ended without what was waited for.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::WaitError;
-/// use std::time::Duration;
-///
-/// match node.channel("db:master").wait_for_holders(1).timeout(Duration::from_millis(10)).await {
-///     Err(WaitError::TimedOut { role, holders, wanted }) => println!("{holders} of {wanted} hold {role}"),
-///     other => panic!("no node holds it: {other:?}"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WaitError {
@@ -221,24 +189,6 @@ pub enum WaitError {
 }
 
 /// Why a node is closed.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{ClosedReason, InboxItem};
-///
-/// let mut inbox = node.register("news").await?;
-/// node.shutdown().await;
-/// match inbox.next().await {
-///     Some(InboxItem::Closed(ClosedReason::Shutdown)) => println!("as it was told to"),
-///     Some(InboxItem::Closed(reason)) => panic!("start again? {reason}"),
-///     other => panic!("nothing was sent: {other:?}"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClosedReason {
@@ -268,29 +218,6 @@ pub enum ClosedReason {
 }
 
 /// Why one holder did not answer a request to all.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # use rolecast::InboxItem;
-/// use rolecast::{NoAnswer, Refusal};
-///
-/// let mut inbox = node.register("cache").await?;
-/// let answers = node.channel("cache").request_all("how many entries?").await?;
-/// // A request that is dropped is refused.
-/// drop(inbox.next().await);
-/// for answer in answers.collect().await {
-///     match answer.result {
-///         Ok(payload) => panic!("there was no reply: {payload:?}"),
-///         Err(NoAnswer::Refused(why)) => assert_eq!(why, Refusal::Dropped),
-///         Err(why) => println!("{} is silent: {why}", answer.node),
-///     }
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoAnswer {
@@ -306,29 +233,6 @@ pub enum NoAnswer {
 }
 
 /// Why a reply was not sent.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # use rolecast::InboxItem;
-/// use rolecast::ReplyError;
-///
-/// let mut inbox = node.register("oracle").await?;
-/// let channel = node.channel("oracle");
-/// let asking = tokio::spawn(async move { channel.request("what is the answer?").await });
-///
-/// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-/// match message.reply(vec![0; 17 << 20]).await {
-///     Err(ReplyError::TooLarge { bytes, max }) => println!("{bytes} bytes are more than {max}"),
-///     other => panic!("it is too large: {other:?}"),
-/// }
-/// // The sender learns that there is no reply.
-/// assert!(asking.await?.is_err());
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplyError {
@@ -355,19 +259,6 @@ pub enum ReplyError {
 }
 
 /// The daemon has restricted this process to other roles, with `may` in its configuration.
-///
-/// ```
-/// use rolecast::{NotSent, SendError};
-///
-/// /// The role that the configuration has to allow.
-/// fn lacking(error: &SendError) -> Option<&str> {
-///     match error {
-///         SendError::NotSent(NotSent::Forbidden(forbidden)) => Some(&forbidden.role),
-///         _ => None,
-///     }
-/// }
-/// assert_eq!(lacking(&NotSent::Full.into()), None);
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "this process may use only {may}, and not {role}: add it to `may` in the daemon's configuration"

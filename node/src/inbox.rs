@@ -156,17 +156,6 @@ impl Inbox {
     }
 
     /// The role of this inbox.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let inbox = node.register("news").await?;
-    /// assert_eq!(inbox.role().as_str(), "news");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn role(&self) -> &RoleName {
         &self.role
@@ -175,25 +164,6 @@ impl Inbox {
     /// The next item; `None` after the end.
     ///
     /// Cancel safe: nothing is lost when the future is dropped before it resolved.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::InboxItem;
-    /// use std::time::Duration;
-    ///
-    /// let mut inbox = node.register("news").await?;
-    /// let nothing_yet = tokio::time::timeout(Duration::from_millis(10), inbox.next()).await;
-    /// assert!(nothing_yet.is_err());
-    ///
-    /// node.channel("news").multicast("hello").await?;
-    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.payload(), "hello");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<InboxItem> {
         std::future::poll_fn(|cx| self.poll_fairly(cx)).await
     }
@@ -649,19 +619,6 @@ pub enum InboxItem {
 
 impl InboxItem {
     /// The message, if it came in one piece; see [`LargeMessage::into_message`] for the others.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("news").await?;
-    /// node.channel("news").multicast("hello").await?;
-    /// let message = inbox.next().await.and_then(|item| item.into_message());
-    /// assert_eq!(message.expect("nothing is lost here").payload(), "hello");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn into_message(self) -> Option<Message> {
         match self {

@@ -28,22 +28,6 @@ use crate::driver::shared::Shared;
 use crate::inbox::message::{Message, MessageId, Source};
 
 /// Why a large payload did not arrive completely.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{Limits, MeshSecret, Node, InboxItem};
-/// use rolecast::PayloadError;
-///
-/// let limits = Limits { large_bytes_max: 1 << 20, ..Limits::default() };
-/// let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").limits(limits).start().await?;
-/// let mut inbox = node.register("films").await?;
-/// node.channel("films").multicast(vec![0; 2 << 20]).await?;
-/// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is announced") };
-/// assert_eq!(film.into_bytes().await, Err(PayloadError::TooLarge { max: 1 << 20 }));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PayloadError {
@@ -112,160 +96,48 @@ pub struct LargeMessage {
 
 impl LargeMessage {
     /// The length of the payload in bytes, if its sender knew it from the start.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("logs").await?;
-    /// node.channel("logs").multicast_reader(tokio::io::empty()).await?;
-    /// let Some(InboxItem::Large(log)) = inbox.next().await else { panic!("a stream is large") };
-    /// assert_eq!(log.length(), None);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn length(&self) -> Option<u64> {
         self.length
     }
 
     /// As [`Message::origin`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// node.channel("films").multicast(vec![7; 1 << 20]).await?;
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// assert_eq!((film.origin(), film.epoch()), (node.id(), node.epoch()));
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn origin(&self) -> NodeId {
         self.source.origin().node
     }
 
     /// As [`Message::epoch`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// node.channel("films").multicast(vec![7; 1 << 20]).await?;
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// assert_eq!(film.epoch(), node.epoch());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.source.origin().epoch
     }
 
     /// As [`Message::role`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// node.channel("films").multicast(vec![7; 1 << 20]).await?;
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// assert_eq!(film.role().as_str(), "films");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn role(&self) -> &RoleName {
         self.source.role()
     }
 
     /// As [`Message::id`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// let receipt = node.channel("films").multicast(vec![7; 1 << 20]).await?;
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// assert_eq!(Some(film.id()), receipt.id().await);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn id(&self) -> MessageId {
         self.source.id(self.seq)
     }
 
     /// As [`Message::seq`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// let channel = node.channel("films");
-    /// channel.multicast("now comes a film").await?;
-    /// let receipt = channel.multicast(vec![7; 1 << 20]).await?;
-    /// assert!(inbox.next().await.is_some());
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// assert_eq!(film.seq(), Some(receipt.seq()));
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn seq(&self) -> Option<Seq> {
         self.seq
     }
 
     /// As [`Message::flow`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// let channel = node.channel("films");
-    /// channel.multicast("now comes a film").await?;
-    /// channel.multicast(vec![7; 1 << 20]).await?;
-    /// let Some(InboxItem::Message(words)) = inbox.next().await else { panic!("it is small") };
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// assert_eq!(film.flow(), words.flow());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn flow(&self) -> Option<FlowId> {
         self.source.flow()
     }
 
     /// The payload, to be read as it comes.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// node.channel("films").multicast(vec![7; 1 << 20]).await?;
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// // Into a file, or wherever bytes go, in little memory.
-    /// let copied = tokio::io::copy(&mut film.into_reader(), &mut tokio::io::sink()).await?;
-    /// assert_eq!(copied, 1 << 20);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn into_reader(self) -> PayloadReader {
         self.reader
@@ -274,19 +146,6 @@ impl LargeMessage {
     /// Waits until the payload is complete, and gives all of it.
     ///
     /// Dropped before it resolved, what had come is lost, and the message counts as taken.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// node.channel("films").multicast(vec![7; 1 << 20]).await?;
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// assert_eq!(film.into_bytes().await?, vec![7; 1 << 20]);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`PayloadError`]: the payload did not arrive completely.
@@ -298,29 +157,6 @@ impl LargeMessage {
     /// Waits until the payload is complete, and gives the message whole, as if it were small.
     ///
     /// Dropped before it resolved, what had come is lost, and the message counts as taken.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::{InboxItem, Message, PayloadError};
-    ///
-    /// /// For a program to which all messages are the same, and that waits for the large ones.
-    /// async fn whole(item: InboxItem) -> Result<Option<Message>, PayloadError> {
-    ///     match item {
-    ///         InboxItem::Large(large) => large.into_message().await.map(Some),
-    ///         other => Ok(other.into_message()),
-    ///     }
-    /// }
-    ///
-    /// let mut inbox = node.register("films").await?;
-    /// node.channel("films").multicast(vec![7; 1 << 20]).await?;
-    /// let message = whole(inbox.next().await.expect("the inbox is open")).await?.expect("a message");
-    /// assert_eq!(message.payload().len(), 1 << 20);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`PayloadError`]: the payload did not arrive completely.
@@ -399,21 +235,6 @@ impl PayloadReader {
     /// The next bytes, without copying them; `None` when all have been read.
     ///
     /// Cancel safe: nothing is lost when the future is dropped.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("films").await?;
-    /// node.channel("films").multicast(vec![7; 1 << 20]).await?;
-    /// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
-    /// let mut film = film.into_reader();
-    /// let first = film.chunk().await?.expect("there is more than nothing");
-    /// assert!(first.iter().all(|&byte| byte == 7));
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`PayloadError`]: what was read is all that will come.

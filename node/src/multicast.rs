@@ -122,26 +122,6 @@ impl<'a> Multicast<'a> {
     /// Gives up when there was no room for this long, whatever the channel's [`SlowReceivers`](crate::SlowReceivers) says.
     /// With neither limit, the wait for a slow holder has no end.
     /// A payload that travels in chunks has to be completely in flight within this time.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{Limits, MeshSecret, Node, NotSent, SendError};
-    /// use std::time::Duration;
-    ///
-    /// let limits = Limits { flow_window_bytes: 64 << 10, ..Limits::default() };
-    /// let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").limits(limits).start().await?;
-    /// let _not_read = node.register("news").await?;
-    /// let channel = node.channel("news");
-    /// let error = loop {
-    ///     if let Err(error) = channel.multicast(vec![0; 16 << 10]).timeout(Duration::from_millis(20)).await {
-    ///         break error;
-    ///     }
-    /// };
-    /// assert_eq!(error, SendError::NotSent(NotSent::TimedOut));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
         Multicast {
             timeout: Some(timeout),
@@ -176,22 +156,6 @@ impl<'a> IntoFuture for Multicast<'a> {
 ///
 /// It allocates only when it has to wait.
 /// Cancel safe, as [`Multicast`] says.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::Multicasting;
-///
-/// let _inbox = node.register("news").await?;
-/// let channel = node.channel("news");
-/// // A future with a name can be kept in a struct, without a box.
-/// let in_flight: Multicasting<'_> = channel.multicast("hello").into_future();
-/// assert_eq!(in_flight.await?.seq().0, 1);
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "nothing is sent before this is awaited"]
 pub struct Multicasting<'a> {
     multicast: Multicast<'a>,

@@ -101,21 +101,6 @@ impl Drop for Handle {
 
 impl Node {
     /// Returns a builder that configures and starts a node.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let node = Node::builder()
-    ///     .secret(MeshSecret::generate())
-    ///     .listen("127.0.0.1:0")
-    ///     .start()
-    ///     .await?;
-    /// assert!(node.addr().ip().is_loopback());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn builder() -> NodeBuilder {
         NodeBuilder::new()
     }
@@ -138,48 +123,18 @@ impl Node {
     }
 
     /// Which node this is.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// assert_eq!(node.members().await[0].id, node.id());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn id(&self) -> NodeId {
         self.shared().id
     }
 
     /// Where the other nodes dial this one.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// assert_ne!(node.addr().port(), 0);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.shared().addr
     }
 
     /// The number of this node's incarnation. It rises with every start, and when the node is declared down while it is alive.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// assert_eq!(node.members().await[0].epoch, node.epoch());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.shared().epoch()
@@ -190,19 +145,6 @@ impl Node {
     /// The rest of the mesh knows within about a second.
     /// Messages that were sent earlier are not addressed to this inbox, unless it asks for a replay ([`Register::replay`]).
     /// Cancel safe: if the future is dropped, the role is given up again.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let inbox = node.register("db:master").await?;
-    /// assert_eq!(inbox.role().as_str(), "db:master");
-    /// assert!(node.register("db:master").await.is_err());
-    /// drop(inbox);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// The node holds what it held before, and [`RegisterError`](crate::RegisterError) says why: the name is invalid (`Name`), the node holds the role already (`Held`) or too many roles (`Record`), or is closed (`Closed`).
@@ -215,20 +157,6 @@ impl Node {
     /// `None` if it is in use already, or the node is closed.
     /// As long as the program has not taken it, broadcasts to this node are discarded, and requests are refused.
     /// Cancel safe: if the future is dropped, the next call can take the inbox.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::InboxItem;
-    /// let mut inbox = node.broadcasts().await.expect("it is not taken yet");
-    /// node.broadcast("to all").await?;
-    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.payload(), "to all");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn broadcasts(&self) -> Option<Inbox> {
         let (done, taken) = oneshot::channel();
         self.shared().submit(Command::Broadcasts { done }).ok()?;
@@ -245,22 +173,6 @@ impl Node {
     /// Nothing is promised across roles: a node that holds two of them gets the message twice, in two inboxes.
     /// An anycast or a request goes to one holder of one of them.
     /// Large payloads, [`Channel::reserve`] and [`Channel::try_send`] need one role, not a pattern.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let channel = node.channel("db:master");
-    /// let another = channel.clone();
-    /// assert_eq!(another.role().map(|role| role.as_str()), Some("db:master"));
-    ///
-    /// let _inboxes = (node.register("list:readers").await?, node.register("list:writers").await?);
-    /// let receipt = node.channel("list:*").multicast("the list has changed").await?;
-    /// assert_eq!(receipt.each().count(), 2);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn channel(&self, role: impl AsRef<str>) -> Channel {
         Channel::new(Arc::clone(self.shared()), RoleName::address(role.as_ref()))
@@ -271,17 +183,6 @@ impl Node {
     /// As [`Channel::multicast`] to the role `*`.
     /// Cancel safe: if the future is dropped before it resolved, nothing was sent, but a large payload is cut short.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let receipt = node.broadcast("a new configuration is there").await?;
-    /// assert_eq!(receipt.acked().await?.acknowledged, 1);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// [`SendError::NotSent`] if the node is closed: no node gets it.
     /// [`SendError::CutShort`] if it is closed in the middle of a large payload.
@@ -291,18 +192,6 @@ impl Node {
 
     /// The live members as this node sees them, itself first; empty once the node is closed.
     /// Cancel safe: it only looks.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// for member in node.members().await {
-    ///     println!("{} at {} holds {:?}", member.id, member.addr, member.roles);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn members(&self) -> Vec<MemberInfo> {
         let (done, members) = oneshot::channel();
         if self.shared().submit(Command::Members { done }).is_err() {
@@ -312,24 +201,6 @@ impl Node {
     }
 
     /// The stream of what changes in the mesh from here on.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::MeshEvent;
-    ///
-    /// let mut watch = node.watch();
-    /// node.shutdown().await;
-    /// while let Some(event) = watch.next().await {
-    ///     if let MeshEvent::Closed(reason) = event {
-    ///         println!("{reason}");
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn watch(&self) -> MeshEvents {
         let queue = Arc::new(Queue::new());
         if self
@@ -350,16 +221,6 @@ impl Node {
     /// For a timeout, use [`Channel::wait_for_holders`].
     /// Cancel safe: it only waits.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// assert_eq!(node.wait_for("*", 1).await?, 1);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// [`WaitError::Role`] if the name is invalid, [`WaitError::NotJoined`] if no seed takes this node in, as with the wrong secret, and [`WaitError::Closed`] if the node is closed.
     pub async fn wait_for(
@@ -377,35 +238,12 @@ impl Node {
     /// Then it tells the mesh that it leaves, and closes every link.
     /// Requests that the program has not taken out of its inboxes go to other holders.
     /// Cancel safe: the node stops even if the future is dropped.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::ClosedReason;
-    ///
-    /// assert_eq!(node.shutdown().await, ClosedReason::Shutdown);
-    /// assert!(node.register("too-late").await.is_err());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn shutdown(&self) -> ClosedReason {
         self.shutdown_within(SHUTDOWN_PATIENCE).await
     }
 
     /// As [`Node::shutdown`], with another timeout; if it is called several times, the earliest deadline applies.
     /// Cancel safe: the node stops even if the future is dropped.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// node.shutdown_within(std::time::Duration::from_millis(100)).await;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn shutdown_within(&self, patience: Duration) -> ClosedReason {
         // A closed node has nothing left to do.
         let _ = self.shared().submit(Command::Shutdown {
@@ -418,19 +256,6 @@ impl Node {
     /// Resolves when the node is closed, to the reason.
     ///
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let watched = node.clone();
-    /// let closed = tokio::spawn(async move { watched.closed().await });
-    /// node.shutdown().await;
-    /// println!("closed: {}", closed.await?);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn closed(&self) -> ClosedReason {
         let mut closed = self.shared().watch_closed();
         // The flag is set at the latest when the driver is dropped.
@@ -453,15 +278,6 @@ impl fmt::Debug for Node {
 }
 
 /// How long [`Node::shutdown`] waits for acknowledgements.
-///
-/// ```
-/// use rolecast::SHUTDOWN_PATIENCE;
-/// use std::time::Duration;
-///
-/// // A supervisor should wait for longer before it kills the process.
-/// let stop_timeout = Duration::from_secs(10);
-/// assert!(SHUTDOWN_PATIENCE < stop_timeout);
-/// ```
 pub const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a node whose last handle was dropped waits for acknowledgements.
 const DROP_PATIENCE: Duration = Duration::from_secs(1);

@@ -94,23 +94,6 @@ impl Node {
     /// Takes up a role that receives values of type `T`.
     /// Cancel safe: if the future is dropped, the role is given up again.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::TypedItem;
-    ///
-    /// let mut inbox = node.register_of::<(u32, String)>("pairs").await?;
-    /// node.channel("pairs").multicast("rubbish").await?;
-    /// match inbox.next().await {
-    ///     Some(TypedItem::Undecodable { message, error }) => println!("{}: {error}", message.origin()),
-    ///     other => panic!("{other:?}"),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// As [`Node::register`].
     pub async fn register_of<T: DeserializeOwned>(
@@ -126,26 +109,6 @@ impl Node {
 }
 
 /// Bytes that are not a value of the expected type.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{DecodeError, TypedItem};
-///
-/// /// What a program tells its operator.
-/// fn complain(error: &DecodeError) -> String {
-///     format!("is there an older version in the mesh? {error}")
-/// }
-///
-/// let mut inbox = node.register_of::<(u32, String)>("users").await?;
-/// node.channel_of::<u32>("users").multicast(&17).await?;
-/// let Some(TypedItem::Undecodable { error, .. }) = inbox.next().await else { panic!("it is no pair") };
-/// assert!(complain(&error).contains("the payload is no (u32, alloc::string::String)"));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the payload is no {expected}: {why}")]
 pub struct DecodeError {

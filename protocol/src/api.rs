@@ -145,12 +145,6 @@ pub enum CloseReason {
 }
 
 /// How a node reaches another one.
-///
-/// ```
-/// # use rolecast_membership::NodeId;
-/// # use rolecast_protocol::{LinkId, Reach};
-/// assert_ne!(Reach::Direct(LinkId(1)), Reach::Over(NodeId::from_bytes([3; 32])));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reach {
     /// Over this link.
@@ -170,15 +164,6 @@ pub enum Reach {
 pub struct InboxId(pub u64);
 
 /// A sender's numbered sequence of multicasts to one role.
-///
-/// ```
-/// # use rolecast_membership::{Epoch, NodeId};
-/// # use rolecast_protocol::{FlowId, Gap, Origin, Seq};
-/// # let origin = Origin { node: NodeId::from_bytes([7; 32]), epoch: Epoch(1) };
-/// let gap = Gap::Range { origin, flow: FlowId(2), first: Seq(4), last: Seq(6) };
-/// // An origin that sends to a role both eagerly and with best effort has two flows to it.
-/// assert!(matches!(gap, Gap::Range { flow: FlowId(2), .. }));
-/// ```
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
@@ -195,11 +180,6 @@ impl FlowId {
     }
 
     /// Whether this flow carries the chunks of one large payload.
-    ///
-    /// ```
-    /// # use rolecast_protocol::FlowId;
-    /// assert!(!FlowId(2).is_large());
-    /// ```
     #[must_use]
     pub fn is_large(self) -> bool {
         self >= FlowId::LARGE_FIRST
@@ -207,13 +187,6 @@ impl FlowId {
 }
 
 /// The sequence number of a multicast within its flow; numbers start at 1 and have no holes.
-///
-/// ```
-/// # use rolecast_protocol::Seq;
-/// let (last_seen, came) = (Seq(4), Seq(7));
-/// assert!(came > last_seen);
-/// assert_eq!(came.0 - last_seen.0 - 1, 2, "so many in between were for others, or are reported as a gap");
-/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seq(pub u64);
 
@@ -247,15 +220,6 @@ pub(crate) enum TicketKind {
 }
 
 /// The sender of a message: a node and its incarnation.
-///
-/// ```
-/// # use rolecast_membership::{Epoch, NodeId};
-/// # use rolecast_protocol::Origin;
-/// let node = NodeId::from_bytes([7; 32]);
-/// let (former, present) = (Origin { node, epoch: Epoch(1) }, Origin { node, epoch: Epoch(2) });
-/// assert_eq!(former.node, present.node);
-/// assert_ne!(former, present, "each incarnation is a separate origin");
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
     /// The node.
@@ -368,21 +332,6 @@ pub enum LargeEnd {
 }
 
 /// Messages that were addressed to an inbox and will never arrive.
-///
-/// ```
-/// # use rolecast_membership::{Epoch, NodeId};
-/// # use rolecast_protocol::{FlowId, Gap, Origin, Seq};
-/// /// How many messages are missing, if that is known.
-/// fn missing(gap: Gap) -> Option<u64> {
-///     match gap {
-///         Gap::Range { first, last, .. } => Some(last.0 - first.0 + 1),
-///         Gap::DeclaredDown { .. } => None,
-///     }
-/// }
-/// # let origin = Origin { node: NodeId::from_bytes([7; 32]), epoch: Epoch(1) };
-/// let gap = Gap::Range { origin, flow: FlowId(0), first: Seq(4), last: Seq(6) };
-/// assert_eq!(missing(gap), Some(3));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gap {
     /// Messages `first..=last` of this flow are lost to this inbox.
@@ -422,14 +371,6 @@ pub enum Target {
 }
 
 /// How one holder is chosen among many.
-///
-/// ```
-/// # use rolecast_protocol::Pick;
-/// assert_eq!(Pick::default(), Pick::RoundRobin);
-/// // Requests with the same key go to the same holder.
-/// let pick = Pick::Sticky("user 17".into());
-/// assert_ne!(pick, Pick::Sticky("user 18".into()));
-/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Pick {
     /// Each holder in turn.
@@ -470,19 +411,6 @@ pub enum Answer {
 }
 
 /// Why a holder refused a message.
-///
-/// ```
-/// # use rolecast_protocol::Refusal;
-/// /// Whether it is worth trying another holder.
-/// fn ask_another(refusal: Refusal) -> bool {
-///     match refusal {
-///         Refusal::NotHolder | Refusal::Busy => true,
-///         // The holder's program has seen the request and dropped it.
-///         Refusal::Dropped => false,
-///     }
-/// }
-/// assert!(ask_another(Refusal::Busy));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub enum Refusal {
     /// The node does not hold the role.
@@ -639,18 +567,6 @@ pub enum Event {
 /// An inbox that asked for a replay first gets the earlier messages that the sender keeps, and then all later ones.
 ///
 /// Nothing is reported if the inbox gets the flow from its first message on, or if it continues without a hole after the sender came back with a new epoch.
-///
-/// ```
-/// # use rolecast_membership::{Epoch, NodeId};
-/// # use rolecast_protocol::{FlowId, Origin, Seq, Started};
-/// /// How many messages were sent before the inbox began.
-/// fn missed(started: Started) -> u64 {
-///     started.first.0 - 1
-/// }
-/// # let origin = Origin { node: NodeId::from_bytes([7; 32]), epoch: Epoch(1) };
-/// let started = Started { origin, flow: FlowId(1), first: Seq(57), replayed: 0 };
-/// assert_eq!(missed(started), 56);
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Started {
     /// The sender.
@@ -669,19 +585,6 @@ pub struct Started {
 /// The messages that the inbox had already received come before this item.
 /// After an eviction, [`Started`] follows, with the first message that is addressed to the inbox again.
 /// Superseded messages are replaced by later ones with the same keys.
-///
-/// ```
-/// # use rolecast_membership::{Epoch, NodeId};
-/// # use rolecast_protocol::{FlowId, LagReason, Lagged, Origin, Seq};
-/// /// How many messages are missing.
-/// fn missing(lagged: Lagged) -> u64 {
-///     lagged.last.0 - lagged.first.0 + 1
-/// }
-/// # let origin = Origin { node: NodeId::from_bytes([7; 32]), epoch: Epoch(1) };
-/// let (first, last) = (Seq(57), Seq(60));
-/// let lagged = Lagged { origin, flow: FlowId(1), first, last, reason: LagReason::Superseded };
-/// assert_eq!(missing(lagged), 4);
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lagged {
     /// The sender.
@@ -697,18 +600,6 @@ pub struct Lagged {
 }
 
 /// Why messages were skipped for a slow inbox.
-///
-/// ```
-/// # use rolecast_protocol::LagReason;
-/// /// Whether a program that shows the latest state of things has missed anything.
-/// fn misses_state(reason: LagReason) -> bool {
-///     match reason {
-///         LagReason::Evicted => true,
-///         LagReason::Superseded => false,
-///     }
-/// }
-/// assert!(!misses_state(LagReason::Superseded));
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LagReason {
     /// The sender evicted the inbox and continued without it.

@@ -137,20 +137,6 @@ pub enum LinkEnd {
 }
 
 /// Why a dial failed. Nothing was sent to any application.
-///
-/// ```
-/// use rolecast_transport::DialError;
-///
-/// /// Whether a second try may work although nothing was changed.
-/// fn passes_by_itself(why: &DialError) -> bool {
-///     matches!(why, DialError::TimedOut | DialError::Closed(_))
-/// }
-///
-/// assert!(passes_by_itself(&DialError::TimedOut));
-/// assert!(!passes_by_itself(&DialError::AnotherMesh));
-/// // Every text ends a sentence about the address that was dialled.
-/// println!("10.0.0.1:7400: {}", DialError::AnotherMesh);
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DialError {

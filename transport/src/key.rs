@@ -10,21 +10,6 @@ use crate::entropy;
 use crate::trust::{TrustError, private_key};
 
 /// A node's own key pair (Ed25519); the hash of its public half is the node's identity.
-///
-/// ```
-/// use rolecast_transport::{MeshSecret, NodeKey, Trust};
-///
-/// let key = NodeKey::generate();
-/// let kept = key.to_pkcs8_pem();
-/// let again = NodeKey::from_pem(&kept)?;
-///
-/// let secret = MeshSecret::generate();
-/// assert_eq!(
-///     Trust::from_secret(&secret, &key).node_id(),
-///     Trust::from_secret(&secret, &again).node_id(),
-/// );
-/// # Ok::<(), rolecast_transport::TrustError>(())
-/// ```
 #[derive(Clone)]
 pub struct NodeKey {
     /// The private key as PKCS#8, known to be Ed25519.

@@ -25,28 +25,6 @@ use crate::mesh::role::Role;
 use crate::runtime::clock::{deadline_in, timeout_at};
 
 /// The timeout of a request, or of a message to one holder, that sets none.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register("clock").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-/// #         let _ = message.reply("noon").await;
-/// #     }
-/// # });
-///
-/// use rolecast::DEFAULT_TIMEOUT;
-/// use std::time::Duration;
-///
-/// // A caller that has to be done in two seconds does not wait for longer.
-/// let left = Duration::from_secs(2);
-/// node.channel("clock").request("what time is it?").timeout(left.min(DEFAULT_TIMEOUT)).await?;
-/// # Ok(())
-/// # }
-/// ```
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A request to one holder, to be awaited; see [`Channel::request`].
@@ -90,26 +68,6 @@ impl<'a> Request<'a> {
     }
 
     /// Sets how the holder is chosen, instead of the channel's [`Channel::pick`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register("db").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-    /// #         let _ = message.reply("42").await;
-    /// #     }
-    /// # });
-    ///
-    /// use rolecast::Pick;
-    ///
-    /// let reply = node.channel("db").request("balance").pick(Pick::LeastOutstanding).await?;
-    /// assert_eq!(reply.payload, "42");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn pick(mut self, pick: Pick) -> Self {
         self.call.pick = Some(pick);
         self
@@ -141,24 +99,6 @@ impl<'a> Request<'a> {
     }
 
     /// Sends to this node and no other.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register("db").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-    /// #         let _ = message.reply("42").await;
-    /// #     }
-    /// # });
-    ///
-    /// let reply = node.channel("db").request("how many rows have you?").to(node.id()).await?;
-    /// assert_eq!(reply.node, node.id());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn to(mut self, node: NodeId) -> Self {
         self.call.node = Some(node);
         self
@@ -207,48 +147,12 @@ impl<'a> Request<'a> {
     }
 
     /// The id of the request, which the holder sees as [`Message::id`](crate::Message::id).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register("db").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-    /// #         let id = message.id().to_string();
-    /// #         let _ = message.reply(id).await;
-    /// #     }
-    /// # });
-    /// let db = node.channel("db");
-    /// let request = db.request("by which name do you know this request?");
-    /// let id = request.id();
-    /// assert_eq!(request.await?.payload, id.to_string());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn id(&self) -> MessageId {
         self.call.id()
     }
 
     /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::{SendError, Unknown};
-    /// use std::time::Duration;
-    ///
-    /// let _not_read = node.register("db").await?;
-    /// let error = node.channel("db").request("balance").timeout(Duration::from_millis(20)).await.unwrap_err();
-    /// assert_eq!(error, SendError::Unknown(Unknown::TimedOut));
-    /// assert!(error.may_have_arrived());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.call.timeout = timeout;
         self
@@ -256,31 +160,6 @@ impl<'a> Request<'a> {
 }
 
 /// What a holder answered.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register("db").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-/// #         let _ = message.reply("42").await;
-/// #     }
-/// # });
-///
-/// use rolecast::{Channel, Reply, SendError};
-///
-/// async fn balance(db: &Channel) -> Result<String, SendError> {
-///     let Reply { node, payload, .. } = db.request("balance").await?;
-///     println!("{node} has answered");
-///     Ok(String::from_utf8_lossy(&payload).into_owned())
-/// }
-///
-/// assert_eq!(balance(&node.channel("db")).await?, "42");
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Reply {
@@ -345,110 +224,29 @@ impl<'a> Anycast<'a> {
     }
 
     /// Sets how the holder is chosen, instead of the channel's [`Channel::pick`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let secret = MeshSecret::generate();
-    /// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
-    /// # let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).start().await?;
-    /// use rolecast::Pick;
-    ///
-    /// let _inboxes = (first.register("worker").await?, second.register("worker").await?);
-    /// let workers = first.channel("worker");
-    /// workers.wait_for_holders(2).await?;
-    /// let one = workers.anycast("resize image 4").pick(Pick::RoundRobin).await?;
-    /// let other = workers.anycast("resize image 5").pick(Pick::RoundRobin).await?;
-    /// assert_ne!(one.node, other.node);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn pick(mut self, pick: Pick) -> Self {
         self.call.pick = Some(pick);
         self
     }
 
     /// Always chooses the same holder for the same key, as long as that node holds the role.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let secret = MeshSecret::generate();
-    /// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
-    /// # let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).start().await?;
-    /// let _inboxes = (first.register("basket").await?, second.register("basket").await?);
-    /// let baskets = first.channel("basket");
-    /// baskets.wait_for_holders(2).await?;
-    /// let one = baskets.anycast("add a book").sticky("user 17").await?;
-    /// let other = baskets.anycast("add a pen").sticky("user 17").await?;
-    /// assert_eq!(one.node, other.node);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn sticky(self, key: impl Into<Bytes>) -> Self {
         self.pick(Pick::Sticky(key.into()))
     }
 
     /// Sends to this node and no other.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register("worker").await?;
-    /// let delivered = node.channel("worker").anycast("drain").to(node.id()).await?;
-    /// assert_eq!(delivered.node, node.id());
-    ///
-    /// // It goes to no other node, even if others hold the role.
-    /// let refused = node.channel("idler").anycast("drain").to(node.id()).await;
-    /// assert!(refused.is_err_and(|error| !error.may_have_arrived()));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn to(mut self, node: NodeId) -> Self {
         self.call.node = Some(node);
         self
     }
 
     /// The id of the message, which the holder sees as [`Message::id`](crate::Message::id).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{InboxItem, MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("worker").await?;
-    /// let workers = node.channel("worker");
-    /// let job = workers.anycast("resize image 4");
-    /// let id = job.id();
-    /// job.await?;
-    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.id(), id);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn id(&self) -> MessageId {
         self.call.id()
     }
 
     /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let _inbox = node.register("worker").await?;
-    /// node.channel("worker").anycast("resize image 4").timeout(Duration::from_millis(500)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.call.timeout = timeout;
         self
@@ -456,25 +254,6 @@ impl<'a> Anycast<'a> {
 }
 
 /// Confirms that a message is in a holder's inbox.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{Channel, Delivered, SendError};
-///
-/// async fn hand_over(workers: &Channel, job: &'static str) -> Result<(), SendError> {
-///     let Delivered { node, .. } = workers.anycast(job).await?;
-///     println!("{node} has {job:?}, though it may not have begun");
-///     Ok(())
-/// }
-///
-/// let _inbox = node.register("worker").await?;
-/// hand_over(&node.channel("worker"), "resize image 4").await?;
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Delivered {

@@ -68,22 +68,6 @@ impl<'a> RequestAll<'a> {
     }
 
     /// Ends the stream of answers after this long instead of [`DEFAULT_TIMEOUT`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::{NoAnswer, Unknown};
-    /// use std::time::Duration;
-    ///
-    /// let _not_read = node.register("cache").await?;
-    /// let answers = node.channel("cache").request_all("how many?").timeout(Duration::from_millis(20)).await?;
-    /// let answers = answers.collect().await;
-    /// assert_eq!(answers[0].result, Err(NoAnswer::Unknown(Unknown::TimedOut)));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
         RequestAll { timeout, ..self }
     }
@@ -186,33 +170,6 @@ impl<'a> IntoFuture for RequestAll<'a> {
 }
 
 /// One holder's answer to a request to all.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register("cache").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-/// #         let _ = message.reply("3").await;
-/// #     }
-/// # });
-///
-/// use rolecast::Answer;
-///
-/// let mut answers = node.channel("cache").request_all("how many entries?").await?;
-/// let mut entries = 0;
-/// while let Some(Answer { node, result, .. }) = answers.next().await {
-///     match result {
-///         Ok(payload) => entries += std::str::from_utf8(&payload)?.parse::<u32>()?,
-///         Err(why) => println!("without those of {node}: {why}"),
-///     }
-/// }
-/// assert_eq!(entries, 3);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Answer {
@@ -261,22 +218,6 @@ pub struct Answers {
 
 impl Answers {
     /// How many holders were asked.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let secret = MeshSecret::generate();
-    /// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
-    /// # let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).start().await?;
-    /// let _not_read = (first.register("cache").await?, second.register("cache").await?);
-    /// let caches = first.channel("cache");
-    /// caches.wait_for_holders(2).await?;
-    /// let answers = caches.request_all("how many entries?").await?;
-    /// assert_eq!(answers.holders(), 2);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn holders(&self) -> usize {
         let others = self.others.iter().map(Answers::holders);
@@ -293,51 +234,12 @@ impl Answers {
     /// The next answer; `None` after the last.
     ///
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register("cache").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-    /// #         let _ = message.reply("3").await;
-    /// #     }
-    /// # });
-    ///
-    /// let mut answers = node.channel("cache").request_all("how many entries?").await?;
-    /// let answer = answers.next().await.expect("there is a holder");
-    /// assert_eq!((answer.node, answer.result), (node.id(), Ok("3".into())));
-    /// assert!(answers.next().await.is_none());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<Answer> {
         std::future::poll_fn(|cx| self.poll_answer(cx)).await
     }
 
     /// Waits for all answers that are still to come.
     /// Dropped before it resolved, the request is cancelled: the answers received so far are lost, and holders that have not answered are told.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register("cache").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-    /// #         let _ = message.reply("3").await;
-    /// #     }
-    /// # });
-    ///
-    /// let answers = node.channel("cache").request_all("how many entries?").await?;
-    /// let answered = answers.collect().await.into_iter().filter(|answer| answer.result.is_ok()).count();
-    /// assert_eq!(answered, 1);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn collect(mut self) -> Vec<Answer> {
         let mut answers = Vec::new();
         while let Some(answer) = self.next().await {

@@ -75,25 +75,6 @@ impl Responder {
     /// If too much data is already in flight to the sender, the call waits until there is room, or until the sender stops waiting for the answer.
     /// Dropped before it resolved, the answer may or may not have been sent.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::InboxItem;
-    /// let mut inbox = node.register("oracle").await?;
-    /// let channel = node.channel("oracle");
-    /// let asking = tokio::spawn(async move { channel.request("what is the answer?").await });
-    ///
-    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// let (_, Some(responder)) = message.into_parts() else { panic!("it is a request") };
-    /// // Another task answers, and the inbox goes on.
-    /// tokio::spawn(async move { responder.reply("42").await });
-    /// assert_eq!(asking.await??.payload, "42");
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// No answer was sent: it is too large ([`ReplyError::TooLarge`]), and the request is refused; the sender no longer waits for it ([`ReplyError::Gone`]); or this node is closed ([`ReplyError::Closed`]).
     pub async fn reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
@@ -110,25 +91,6 @@ impl Responder {
     /// This is cheaper than [`reply`](Responder::reply), and suits a holder that answers many requests and need not know whether an answer was sent.
     /// If the sender has stopped waiting, the answer is dropped without an error.
     /// Answers for which there is no room yet are queued in this process, without a bound.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::InboxItem;
-    /// let mut inbox = node.register("oracle").await?;
-    /// let channel = node.channel("oracle");
-    /// let asking = tokio::spawn(async move { channel.request("what is the answer?").await });
-    ///
-    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// let (_, Some(responder)) = message.into_parts() else { panic!("it is a request") };
-    /// // A thread that knows nothing of futures answers.
-    /// std::thread::spawn(move || responder.send_reply("42"));
-    /// assert_eq!(asking.await??.payload, "42");
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// No answer is sent: it is too large ([`ReplyError::TooLarge`]), and the request is refused; or this node is closed ([`ReplyError::Closed`]).

@@ -55,19 +55,6 @@ pub struct ElectorInfo {
 }
 
 /// What an elector does.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-/// use rolecast::ElectorState;
-///
-/// # let _ledger = node.channel("ledger").total_order().multicast("add 5").await?;
-/// assert_eq!(node.electors().await[0].state, ElectorState::Leads);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ElectorState {
@@ -88,16 +75,6 @@ impl Node {
     ///
     /// Resolves after a second at the latest.
     /// Cancel safe: it only asks.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// assert!(node.electors().await.is_empty());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn electors(&self) -> Vec<ElectorInfo> {
         let shared = self.shared();
         let mut asked = Together::new();

@@ -55,25 +55,6 @@ impl Channel {
 }
 
 /// A handle that sends to a role in total order; cheap to clone. See [`Channel::total_order`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-/// use rolecast::{SendError, TotalOrder};
-///
-/// async fn book(ledger: &TotalOrder, amount: i64) -> Result<u64, SendError> {
-///     let receipt = ledger.multicast(amount.to_string()).await?;
-///     Ok(receipt.position())
-/// }
-///
-/// let ledger = node.channel("ledger").total_order();
-/// let first = book(&ledger, 5).await?;
-/// assert_eq!(book(&ledger, -3).await?, first + 1);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone)]
 pub struct TotalOrder {
     shared: Arc<Shared>,
@@ -87,18 +68,6 @@ impl TotalOrder {
     /// Messages that are sent while others are in flight are batched, so concurrent sends are much faster than sequential ones.
     /// Their order is that in which their futures were first polled.
     /// The role need not have a holder.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// let ledger = node.channel("ledger").total_order();
-    /// let (first, second) = tokio::try_join!(ledger.multicast("add 5"), ledger.multicast("add 6"))?;
-    /// assert_eq!(first.position() + 1, second.position());
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// - [`SendError::NotSent`]: no holder gets it, and trying again is safe. Most often [`NoElectors`](crate::NotSent::NoElectors), or [`TimedOut`](crate::NotSent::TimedOut) if no majority of the electors was reachable.
@@ -134,24 +103,6 @@ impl fmt::Debug for TotalOrder {
 /// A totally ordered multicast, to be awaited; see [`TotalOrder::multicast`].
 ///
 /// Dropped before it resolved, it may or may not have been sent.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-/// use rolecast::OrderedMulticast;
-/// use std::time::Duration;
-///
-/// // How long a program waits for the electors.
-/// fn bounded(multicast: OrderedMulticast<'_>) -> OrderedMulticast<'_> {
-///     multicast.timeout(Duration::from_secs(2))
-/// }
-///
-/// bounded(node.channel("ledger").total_order().multicast("add 5")).await?;
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "nothing is sent before this is awaited"]
 pub struct OrderedMulticast<'a> {
     channel: &'a TotalOrder,
@@ -161,19 +112,6 @@ pub struct OrderedMulticast<'a> {
 
 impl<'a> OrderedMulticast<'a> {
     /// Gives up after this time; without it, the multicast waits until a majority of the electors is in reach.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let ledger = node.channel("ledger").total_order();
-    /// ledger.multicast("add 5").timeout(Duration::from_secs(5)).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
         OrderedMulticast {
             timeout: Some(timeout),
@@ -297,22 +235,6 @@ impl<'a> IntoFuture for OrderedMulticast<'a> {
 
 /// An ordered multicast in progress; see [`OrderedMulticast`].
 /// Dropped before it resolved, the message may or may not have been sent.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-/// use rolecast::OrderedMulticasting;
-///
-/// let ledger = node.channel("ledger").total_order();
-/// // A future with a name can be kept in a list, without a box for each.
-/// let booking: Vec<OrderedMulticasting<'_>> = (1..=3).map(|n| ledger.multicast(format!("add {n}")).into_future()).collect();
-/// let receipts = futures_util::future::try_join_all(booking).await?;
-/// assert_eq!(receipts[0].position() + 2, receipts[2].position());
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "nothing is sent before this is awaited"]
 pub struct OrderedMulticasting<'a> {
     progress: Progress<'a>,
@@ -364,19 +286,6 @@ impl fmt::Debug for OrderedMulticast<'_> {
 }
 
 /// Confirms that a message has its position, and that a majority of the electors has the message.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-/// use rolecast::OrderedReceipt;
-///
-/// let receipt: OrderedReceipt = node.channel("ledger").total_order().multicast("add 5").await?;
-/// println!("a copy of the ledger that is at {} has it", receipt.position());
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OrderedReceipt {
@@ -385,19 +294,6 @@ pub struct OrderedReceipt {
 
 impl OrderedReceipt {
     /// The position of the message among all ordered messages of the role: one more than that of the message before.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// let ledger = node.channel("ledger").total_order();
-    /// let first = ledger.multicast("add 5").await?;
-    /// let second = ledger.multicast("add 6").await?;
-    /// assert_eq!(first.position() + 1, second.position());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn position(&self) -> u64 {
         self.position

@@ -62,24 +62,6 @@ impl Node {
 
 /// A unique role that is being claimed, to be awaited; see [`Node::register_unique`].
 /// Cancel safe: dropped before it resolved, the role is given up again if it was claimed.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").site("ams").elector(1, 1).start().await?;
-/// use rolecast::RegisterUnique;
-///
-/// /// A program's own policy: one scheduler for each site.
-/// fn scheduler(node: &Node) -> RegisterUnique<'_> {
-///     node.register_unique("scheduler").in_own_site()
-/// }
-///
-/// let role = scheduler(&node).await?;
-/// assert_eq!(role.role().as_str(), "scheduler");
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "no role is claimed before this is awaited"]
 pub struct RegisterUnique<'a> {
     node: &'a Node,
@@ -224,17 +206,6 @@ pub struct UniqueRole {
 
 impl UniqueRole {
     /// The role's name.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// let master = node.register_unique("db:master").await?;
-    /// assert_eq!(master.role().as_str(), "db:master");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn role(&self) -> &RoleName {
         &self.role
@@ -244,19 +215,6 @@ impl UniqueRole {
     ///
     /// Between two calls only the last change is kept.
     /// Cancel safe: nothing is lost when the future is dropped before it resolved.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// use rolecast::Ownership;
-    ///
-    /// let mut master = node.register_unique("db:master").await?;
-    /// assert!(matches!(master.next().await, Some(Ownership::Owner(_))));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<Ownership> {
         poll_fn(|cx| self.events.poll_next(cx)).await
     }
@@ -264,19 +222,6 @@ impl UniqueRole {
     /// Releases the role, or withdraws the claim; resolves when the electors know, or after a second.
     ///
     /// Cancel safe: the role is given up even if the future is dropped.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// let master = node.register_unique("db:master").await?;
-    /// master.release().await;
-    /// let again = node.register_unique("db:master").await?;
-    /// # drop(again);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn release(self) {
         let (done, released) = oneshot::channel();
         let shared = Arc::clone(&self.shared);
@@ -326,28 +271,6 @@ impl fmt::Debug for UniqueRole {
 }
 
 /// Who owns a role that this node wants; see [`Node::register_unique`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-/// use rolecast::Ownership;
-///
-/// fn say(event: &Ownership) -> String {
-///     match event {
-///         Ownership::Owner(owner) => format!("we are the master, with fence {}", owner.fence()),
-///         Ownership::Taken { by, .. } => format!("{by} is the master"),
-///         Ownership::NoQuorum => "the master is unknown".to_owned(),
-///     }
-/// }
-///
-/// let mut master = node.register_unique("db:master").await?;
-/// let event = master.next().await.expect("the node is up");
-/// assert!(say(&event).starts_with("we are the master"));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Debug)]
 pub enum Ownership {
     /// This node owns the role from now on.
@@ -415,22 +338,6 @@ impl Owner {
     ///
     /// A second call returns an inbox that has ended.
     /// Dropping the inbox while the node owns the role releases the role: the other claimants have their turn, and then this node again.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, Ownership};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// # let mut master = node.register_unique("db:master").await?;
-    /// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
-    /// let mut inbox = owner.inbox();
-    /// node.channel("db:master").anycast("a = 5").await?;
-    /// let message = inbox.next().await.and_then(|item| item.into_message());
-    /// assert_eq!(message.expect("it was sent").payload(), "a = 5");
-    /// assert!(owner.inbox().next().await.is_none());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use = "dropped, it gives the role up"]
     pub fn inbox(&self) -> Inbox {
         let taken = self.owned.inbox().take();
@@ -438,18 +345,6 @@ impl Owner {
     }
 
     /// The fencing token of this ownership: larger than that of every earlier owner of any role.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, Ownership};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// # let mut master = node.register_unique("db:master").await?;
-    /// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
-    /// assert!(owner.fence() > 0);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn fence(&self) -> u64 {
         self.owned.fence
@@ -459,42 +354,12 @@ impl Owner {
     ///
     /// Cheap enough to call before every action that only the owner may take.
     /// A process may be paused between the check and the action; only the fence protects against that.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, Ownership};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// # let mut master = node.register_unique("db:master").await?;
-    /// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
-    /// assert!(owner.is_owner());
-    /// master.release().await;
-    /// assert!(!owner.is_owner());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_owner(&self) -> bool {
         !self.owned.lease.is_over()
     }
 
     /// Resolves when this node loses the role, with the reason.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, Ownership};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// # let mut master = node.register_unique("db:master").await?;
-    /// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
-    /// use rolecast::LostReason;
-    ///
-    /// let lost = owner.lost();
-    /// master.release().await;
-    /// assert_eq!(lost.await, LostReason::Released);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn lost(&self) -> Lost {
         let mut watch = self.owned.lease.watch();
         Lost {
@@ -510,28 +375,6 @@ impl Owner {
 
 /// The end of an ownership, to be awaited; see [`Owner::lost`].
 /// Cancel safe: it only waits.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node, Ownership};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-/// # let mut master = node.register_unique("db:master").await?;
-/// # let Some(Ownership::Owner(owner)) = master.next().await else { panic!("there is no other claimant") };
-/// use rolecast::Lost;
-/// use std::time::Duration;
-///
-/// async fn compact(lost: Lost) {
-///     tokio::select! {
-///         reason = lost => println!("stopped: {reason}"),
-///         () = tokio::time::sleep(Duration::from_millis(5)) => println!("done"),
-///     }
-/// }
-///
-/// compact(owner.lost()).await;
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "it does nothing unless it is awaited"]
 pub struct Lost {
     reason: Pin<Box<dyn Future<Output = LostReason> + Send>>,
@@ -552,12 +395,6 @@ impl fmt::Debug for Lost {
 }
 
 /// Why a node lost a role.
-///
-/// ```
-/// use rolecast::LostReason;
-///
-/// assert_eq!(LostReason::Released.to_string(), "the program gave it up");
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LostReason {

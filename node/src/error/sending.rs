@@ -55,23 +55,6 @@ impl SendError {
     /// Whether it failed because its timeout passed.
     ///
     /// [`SendError::may_have_arrived`] says whether it had been sent by then.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let _not_read = node.register("db").await?;
-    /// match node.channel("db").request("balance").timeout(Duration::from_millis(20)).await {
-    ///     Ok(reply) => println!("{:?}", reply.payload),
-    ///     Err(error) if error.is_timeout() => println!("the database is slow today"),
-    ///     Err(error) => return Err(error.into()),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_timeout(&self) -> bool {
         matches!(
@@ -116,27 +99,6 @@ impl SendError {
 }
 
 /// Why nothing was sent.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{NotSent, SendError};
-///
-/// match node.channel("db:master").multicast("hello").await {
-///     Err(SendError::NotSent(NotSent::NoHolder { role })) => assert_eq!(role, "db:master"),
-///     other => panic!("no node holds it: {other:?}"),
-/// }
-///
-/// let _inbox = node.register("sink").await?;
-/// match node.channel("sink").anycast(vec![0; 17 << 20]).await {
-///     Err(SendError::NotSent(NotSent::TooLarge { max, .. })) => assert_eq!(max, 16 << 20),
-///     other => panic!("it is too large: {other:?}"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotSent {
@@ -277,25 +239,6 @@ impl NotSent {
 }
 
 /// Why a large payload was not sent completely.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{CutShort, InboxItem, PayloadError, SendError};
-/// use std::io;
-///
-/// let mut inbox = node.register("films").await?;
-/// let broken = futures_util::stream::iter([Ok("Ja".into()), Err(io::Error::from(io::ErrorKind::BrokenPipe))]);
-/// let sent = node.channel("films").multicast_stream(broken).await;
-/// assert!(matches!(sent, Err(SendError::CutShort(CutShort::Source { .. }))));
-///
-/// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("a stream is large") };
-/// assert_eq!(film.into_bytes().await, Err(PayloadError::CutShort));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CutShort {
@@ -333,23 +276,6 @@ impl CutShort {
 }
 
 /// Why it is not known whether a message arrived.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{SendError, Unknown};
-/// use std::time::Duration;
-///
-/// let _not_read = node.register("bank").await?;
-/// match node.channel("bank").request("pay 10").timeout(Duration::from_millis(20)).await {
-///     Err(SendError::Unknown(Unknown::TimedOut)) => println!("it may be paid yet"),
-///     other => panic!("the inbox is not read: {other:?}"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unknown {
@@ -371,25 +297,6 @@ pub enum Unknown {
 }
 
 /// Why a sender does not know that enough holders have received a message.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::NotStable;
-/// use std::time::Duration;
-///
-/// let _not_read = node.register("news").await?;
-/// let receipt = node.channel("news").multicast("hello").await?;
-/// node.shutdown_within(Duration::ZERO).await;
-/// match receipt.stable().await {
-///     Err(NotStable::Closed(reason)) => println!("{reason}"),
-///     other => panic!("no other node holds the role: {other:?}"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotStable {

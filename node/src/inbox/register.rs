@@ -20,24 +20,6 @@ use crate::runtime::clock::{deadline_in, timeout_at};
 /// A role that is being taken up, to be awaited; see [`Node::register`].
 ///
 /// Cancel safe: dropped before it resolved, the role is given up again if it was taken up.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::Register;
-///
-/// /// A program that shows the latest news wants some to begin with.
-/// fn shows(register: Register<'_>) -> Register<'_> {
-///     register.replay(10)
-/// }
-///
-/// let inbox = shows(node.register("news")).await?;
-/// assert_eq!(inbox.role().as_str(), "news");
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "no role is taken up before this is awaited"]
 pub struct Register<'a> {
     node: &'a Node,

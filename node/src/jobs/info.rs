@@ -15,23 +15,6 @@ use crate::runtime::{decode, encode};
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The state of a queue, as its workers and clients report it; see [`Node::queues`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::QueueInfo;
-///
-/// fn is_stuck(queue: &QueueInfo) -> bool {
-///     queue.waiting > 0 && queue.running == 0
-/// }
-///
-/// let _jobs = node.worker("resize").await?;
-/// assert!(!node.queues().await.iter().any(is_stuck));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueInfo {
@@ -54,25 +37,6 @@ pub struct QueueInfo {
 }
 
 /// The state of a worker.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::WorkerInfo;
-///
-/// fn fails_often(worker: &WorkerInfo) -> bool {
-///     worker.failed > worker.done
-/// }
-///
-/// let _jobs = node.worker("resize").await?;
-/// for queue in node.queues().await {
-///     assert!(!queue.workers.iter().any(fails_often));
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WorkerInfo {

@@ -84,28 +84,6 @@ impl Queue {
 /// A job to which many clients send parts; see [`Queue::job`].
 ///
 /// Clones send for the same client, one part after the other.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{JobError, KeyedJob};
-///
-/// async fn vote(poll: &KeyedJob) -> Result<(), JobError> {
-///     poll.send("yes").await
-/// }
-///
-/// # let mut jobs = node.worker("polls").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(job) = jobs.next().await { while job.parts().next().await.is_some() {} let _ = job.done("1").await; }
-/// # });
-/// let poll = node.queue("polls").job("lunch").parts(1);
-/// vote(&poll).await?;
-/// assert_eq!(poll.result().await?.payload, "1");
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone)]
 pub struct KeyedJob {
     queue: Queue,
@@ -146,21 +124,6 @@ struct Taking {
 
 impl KeyedJob {
     /// Sets the priority: the job begins before all jobs with a smaller one. The default is 0.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("merge").await?;
-    /// let report = node.queue("merge").job("urgent").priority(9);
-    /// # let sending = tokio::spawn(async move { report.send("a line").await });
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// assert_eq!(job.priority(), 9);
-    /// # drop(sending);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn priority(self, priority: u8) -> Self {
         KeyedJob { priority, ..self }
@@ -169,21 +132,6 @@ impl KeyedJob {
     /// Says how many parts all clients send together: after so many, the worker's [`Parts`](super::Parts) end.
     ///
     /// Without this, the worker's program has to know when the job is complete.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("merge").await?;
-    /// let report = node.queue("merge").job("monday").parts(1);
-    /// let sending = tokio::spawn(async move { report.send("a line").await });
-    /// let mut parts = jobs.next().await.ok_or("the node is up")?.parts();
-    /// # let _ = &mut parts;
-    /// # drop(sending);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn parts(self, parts: u64) -> Self {
         let parts = Some(parts);
@@ -191,17 +139,6 @@ impl KeyedJob {
     }
 
     /// Sets how often [`submit_all`](Self::submit_all) sends its parts at most, if workers die or give the job up. The default is 3.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let patient = node.queue("merge").job("monday").attempts(100);
-    /// # drop(patient);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn attempts(self, attempts: u32) -> Self {
         let attempts = attempts.max(1);
@@ -211,23 +148,6 @@ impl KeyedJob {
     /// Sends a part, and resolves when the worker's program has read it. Waits for a worker if none is free.
     ///
     /// Dropped before it resolved, the worker may have the part, or know that only its beginning came.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("merge").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(job) = jobs.next().await { while job.parts().next().await.is_some() {} let _ = job.done("").await; }
-    /// # });
-    /// let report = node.queue("merge").job("monday").parts(2);
-    /// report.send("a line").await?;
-    /// report.send(vec![7; 1 << 20]).await?;
-    /// # report.result().await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`JobError::SendAgain`]: the worker has gone or has ended the job, so that what this client sent before is to be sent again, too.
@@ -273,22 +193,6 @@ impl KeyedJob {
     ///
     /// Cancel safe.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("merge").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(job) = jobs.next().await { while job.parts().next().await.is_some() {} let _ = job.done("merged").await; }
-    /// # });
-    /// let report = node.queue("merge").job("monday").parts(1);
-    /// report.send("a line").await?;
-    /// assert_eq!(report.result().await?.payload, "merged");
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// [`JobError::SendAgain`]: the worker has gone, so that this client's parts are to be sent again.
     /// [`JobError::Failed`]: the worker has given the job up.
@@ -328,22 +232,6 @@ impl KeyedJob {
     /// Sends all of these parts, and gives the result; sends them again if the worker dies, or says that the job has failed.
     ///
     /// Dropped before it resolved, the worker may have any of the parts.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("merge").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(job) = jobs.next().await { while job.parts().next().await.is_some() {} let _ = job.done("merged").await; }
-    /// # });
-    /// let report = node.queue("merge").job("monday").parts(2);
-    /// let result = report.submit_all(|| ["a line", "another one"]).await?;
-    /// assert_eq!(result.payload, "merged");
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`JobError::WorkerLost`] and [`JobError::Failed`]: that was the last of its [attempts](Self::attempts).

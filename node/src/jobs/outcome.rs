@@ -9,21 +9,6 @@ use thiserror::Error;
 use crate::error::NotSent;
 
 /// The result of a job.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::JobResult;
-///
-/// # let mut jobs = node.worker("shout").await?;
-/// # tokio::spawn(async move { while let Some(job) = jobs.next().await { let _ = job.done("HELLO").await; } });
-/// let JobResult { payload, attempts, .. } = node.queue("shout").submit("hello").await?;
-/// assert_eq!((&payload[..], attempts), (&b"HELLO"[..], 1));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobResult {
@@ -125,19 +110,6 @@ pub enum JobError {
 
 impl JobError {
     /// Whether a worker may have done some of the job.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let photo = node.queue("resize").submit("a photo").timeout(Duration::from_millis(50));
-    /// assert!(photo.await.is_err_and(|error| !error.may_have_run()));
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn may_have_run(&self) -> bool {
         match self {

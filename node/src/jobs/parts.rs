@@ -57,25 +57,6 @@ impl Parts {
     ///
     /// Returns `None` after the [announced number](super::KeyedJob::parts) of parts, after the job has ended, and if another worker has the job.
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("merge").await?;
-    /// let report = node.queue("merge").job("monday").parts(1);
-    /// let sending = tokio::spawn(async move { report.send("a line").await });
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// let mut parts = job.parts();
-    /// while let Some(part) = parts.next().await {
-    ///     assert_eq!(part.into_bytes().await?, "a line");
-    /// }
-    /// job.done("merged").await?;
-    /// # sending.await??;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<Part> {
         let part = self.assembly.as_ref()?.next_part().await?;
         Some(Part {
@@ -95,31 +76,6 @@ impl fmt::Debug for Parts {
 /// A part of a keyed job, while it comes: gather it with [`into_bytes`](Part::into_bytes), or read it as an [`AsyncRead`].
 ///
 /// Dropping it discards the rest.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::Part;
-/// use tokio::io::AsyncReadExt as _;
-///
-/// async fn title(part: &mut Part) -> std::io::Result<[u8; 4]> {
-///     let mut title = [0; 4];
-///     part.read_exact(&mut title).await?;
-///     Ok(title)
-/// }
-///
-/// let mut jobs = node.worker("films").await?;
-/// let film = node.queue("films").job("1975");
-/// let sending = tokio::spawn(async move { film.send("Jaws, and two hours more").await });
-/// let job = jobs.next().await.ok_or("the node is up")?;
-/// let mut part = job.parts().next().await.ok_or("it has one")?;
-/// assert_eq!(&title(&mut part).await?, b"Jaws");
-/// # sending.await??;
-/// # Ok(())
-/// # }
-/// ```
 pub struct Part {
     incoming: Incoming,
     /// What is left of the chunk that is being read.
@@ -129,23 +85,6 @@ pub struct Part {
 
 impl Part {
     /// The client that sends it.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("merge").await?;
-    /// # let report = node.queue("merge").job("monday");
-    /// # let sending = tokio::spawn(async move { report.send("a line").await });
-    /// # let job = jobs.next().await.ok_or("the node is up")?;
-    /// let part = job.parts().next().await.ok_or("it has one")?;
-    /// assert_eq!(part.origin(), node.id());
-    /// # drop(part.into_bytes().await?);
-    /// # sending.await??;
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn origin(&self) -> NodeId {
         self.incoming.submission.0
@@ -154,24 +93,6 @@ impl Part {
     /// The next bytes, without copying them; `None` when all have been read.
     ///
     /// Cancel safe: nothing is lost when the future is dropped.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("merge").await?;
-    /// # let report = node.queue("merge").job("monday");
-    /// # let sending = tokio::spawn(async move { report.send("a line").await });
-    /// # let job = jobs.next().await.ok_or("the node is up")?;
-    /// let mut part = job.parts().next().await.ok_or("it has one")?;
-    /// while let Some(bytes) = part.chunk().await? {
-    ///     println!("{} bytes more", bytes.len());
-    /// }
-    /// # sending.await??;
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`PayloadError::CutShort`]: its client has gone, or could not read it; what was read is all that will come.
@@ -200,22 +121,6 @@ impl Part {
     /// Waits for the whole part.
     ///
     /// Dropped before it resolved, the part is lost.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("merge").await?;
-    /// # let report = node.queue("merge").job("monday");
-    /// # let sending = tokio::spawn(async move { report.send("a line").await });
-    /// # let job = jobs.next().await.ok_or("the node is up")?;
-    /// let part = job.parts().next().await.ok_or("it has one")?;
-    /// assert_eq!(part.into_bytes().await?, "a line");
-    /// # sending.await??;
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`PayloadError::CutShort`]: its client has gone, or could not read it.

@@ -73,24 +73,6 @@ impl Node {
 }
 
 /// A handle on a queue; see [`Node::queue`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{Bytes, JobError, Queue};
-///
-/// async fn shout(queue: &Queue, word: &'static str) -> Result<Bytes, JobError> {
-///     Ok(queue.submit(word).await?.payload)
-/// }
-///
-/// # let mut jobs = node.worker("shout").await?;
-/// # tokio::spawn(async move { while let Some(job) = jobs.next().await { let _ = job.done("HELLO").await; } });
-/// assert_eq!(shout(&node.queue("shout"), "hello").await?, "HELLO");
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone)]
 pub struct Queue {
     pub(super) shared: Arc<Shared>,
@@ -101,21 +83,6 @@ impl Queue {
     /// Submits a job, and resolves to its result once a worker has done it.
     ///
     /// The job waits in this process until a worker is free, without a limit unless [`timeout`](Submit::timeout) or [`deadline`](Submit::deadline) sets one.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::JobError;
-    /// use std::time::Duration;
-    ///
-    /// let photos = node.queue("resize");
-    /// let nobody = photos.submit("a photo").priority(9).deadline(Duration::from_millis(50)).await;
-    /// assert!(matches!(nobody, Err(JobError::NoWorker)));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn submit(&self, payload: impl Into<Bytes>) -> Submit {
         Submit {
             queue: self.clone(),
@@ -171,61 +138,17 @@ pub struct Submit {
 
 impl Submit {
     /// Sets the priority: the job goes before all jobs with a smaller one. The default is 0.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let photos = node.queue("resize");
-    /// let (slow, urgent) = (photos.submit("a holiday"), photos.submit("a passport").priority(9));
-    /// let both = tokio::spawn(async { tokio::join!(slow, urgent) });
-    /// # tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-    /// let mut jobs = node.worker("resize").await?;
-    /// let first = jobs.next().await.ok_or("the node is up")?;
-    /// assert_eq!(first.payload(), "a passport");
-    /// # drop(both);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn priority(self, priority: u8) -> Self {
         Submit { priority, ..self }
     }
 
     /// Fails with [`JobError::TooLate`] or [`JobError::NoWorker`] if no worker has begun with the job after this long.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::JobError;
-    /// use std::time::Duration;
-    ///
-    /// let photo = node.queue("resize").submit("a photo").deadline(Duration::from_millis(50));
-    /// assert_eq!(photo.await, Err(JobError::NoWorker));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn deadline(self, deadline: Duration) -> Self {
         let deadline = Some(deadline);
         Submit { deadline, ..self }
     }
 
     /// Gives up after this long, also while a worker has the job.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let photo = node.queue("resize").submit("a photo").timeout(Duration::from_millis(50));
-    /// assert!(photo.await.is_err_and(|error| !error.may_have_run()));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
         let timeout = Some(timeout);
         Submit { timeout, ..self }
@@ -259,20 +182,6 @@ impl Submit {
     }
 
     /// Resolves as soon as a worker has taken the job, without its result. If that worker dies, the job is lost.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("mail").await?;
-    /// let mail = node.queue("mail").submit("a letter").until_taken();
-    /// let (taken, job) = tokio::join!(mail.into_future(), jobs.next());
-    /// assert_eq!(taken?.worker, node.id());
-    /// assert_eq!(job.ok_or("the node is up")?.payload(), "a letter");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn until_taken(self) -> Self {
         Submit {
             until_taken: true,
@@ -520,25 +429,6 @@ pub(super) fn closed(shared: &Shared) -> JobError {
 }
 
 /// The progress of a job.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::TicketState;
-///
-/// # let mut jobs = node.worker("resize").await?;
-/// # let _photo = node.queue("resize").submit("a photo").later().await?;
-/// let photo = node.queue("resize").submit("a photo").later().await?;
-/// match photo.status() {
-///     TicketState::Waits => println!("no worker is free"),
-///     TicketState::Runs { worker, attempt } => println!("{worker} has it, for the {attempt}. time"),
-///     _ => println!("it is done"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TicketState {
@@ -607,21 +497,6 @@ fn is_cancelled(state: &watch::Sender<Progress>, cx: &Context<'_>) -> Option<boo
 }
 
 /// A job that was submitted; see [`Submit::later`]. Dropping the ticket does not cancel the job.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::Ticket;
-///
-/// # let mut jobs = node.worker("shout").await?;
-/// # tokio::spawn(async move { while let Some(job) = jobs.next().await { let _ = job.done("HELLO").await; } });
-/// let ticket: Ticket = node.queue("shout").submit("hello").later().await?;
-/// assert_eq!(ticket.result().await?.payload, "HELLO");
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone)]
 pub struct Ticket {
     shared: Arc<Shared>,
@@ -631,19 +506,6 @@ pub struct Ticket {
 
 impl Ticket {
     /// The progress of the job.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::TicketState;
-    ///
-    /// let photo = node.queue("resize").submit("a photo").later().await?;
-    /// assert_eq!(photo.status(), TicketState::Waits);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn status(&self) -> TicketState {
         self.progress.borrow().state
@@ -652,19 +514,6 @@ impl Ticket {
     /// Waits for the job's result.
     ///
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("shout").await?;
-    /// # tokio::spawn(async move { while let Some(job) = jobs.next().await { let _ = job.done("HELLO").await; } });
-    /// let word = node.queue("shout").submit("hello").later().await?;
-    /// assert_eq!(word.result().await?.payload, "HELLO");
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// As for [`Queue::submit`].

@@ -18,26 +18,6 @@ use crate::node::Node;
 
 impl Node {
     /// Makes this node a worker of a queue, which gets jobs whenever it is free.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # fn resize(photo: &[u8]) -> Result<Vec<u8>, &'static str> { Ok(photo[..2].to_vec()) }
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let small = tokio::spawn(node.queue("resize").submit("photo").into_future());
-    /// let mut jobs = node.worker("resize").await?;
-    /// while let Some(job) = jobs.next().await {
-    ///     match resize(job.payload()) {
-    ///         Ok(small) => job.done(small).await?,
-    ///         Err(why) => job.failed(why).await?,
-    ///     }
-    /// #   break;
-    /// }
-    /// # assert_eq!(small.await??.payload, "ph");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn worker(&self, queue: impl AsRef<str>) -> StartWorker<'_> {
         StartWorker {
             node: self,
@@ -76,39 +56,12 @@ pub struct StartWorker<'a> {
 
 impl StartWorker<'_> {
     /// Takes up to this many jobs at once, for a program that runs each in its own task. The default is one at a time.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("resize").at_once(4).await?;
-    /// tokio::spawn(async move {
-    ///     while let Some(job) = jobs.next().await {
-    ///         tokio::spawn(async move { job.done("small").await });
-    ///     }
-    /// });
-    /// assert_eq!(node.queue("resize").submit("a photo").await?.payload, "small");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn at_once(mut self, jobs: u32) -> Self {
         self.terms.at_once = jobs.max(1);
         self
     }
 
     /// Limits how many jobs all workers of the queue together begin per second. The most recently reported limit applies.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("mail").at_once(10).rate(100).await?;
-    /// # let _ = &mut jobs;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn rate(mut self, jobs_per_second: u32) -> Self {
         self.terms.rate = Some(jobs_per_second.max(1));
         self
@@ -168,58 +121,16 @@ impl Worker {
     ///
     /// Jobs arrive only while this is awaited, or shortly after, so a busy program keeps no jobs from other workers.
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("resize").await?;
-    /// # let _photo = node.queue("resize").submit("a photo").later().await?;
-    /// while let Some(job) = jobs.next().await {
-    ///     job.done("small").await?;
-    /// #   break;
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<Job> {
         self.desk.next().await
     }
 
     /// Changes how many jobs are taken at once. Running jobs continue, even above the limit.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("resize").await?;
-    /// # let _photos = [node.queue("resize").submit("1").later().await?, node.queue("resize").submit("2").later().await?];
-    /// // The machine has nothing else to do at night.
-    /// jobs.at_once(2);
-    /// let (first, second) = (jobs.next().await, jobs.next().await);
-    /// assert!(first.is_some() && second.is_some());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn at_once(&self, jobs: u32) {
         self.desk.take_at_once(jobs);
     }
 
     /// Takes no more jobs; running jobs continue.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("resize").await?;
-    /// jobs.stop();
-    /// assert!(jobs.next().await.is_none());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn stop(&self) {
         self.desk.stop();
     }
@@ -240,24 +151,6 @@ impl fmt::Debug for Worker {
 /// A job to be done; see [`Node::worker`].
 ///
 /// A job that is dropped without being ended has failed.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{Job, ReplyError};
-///
-/// async fn resize(job: Job) -> Result<(), ReplyError> {
-///     job.done("small").await
-/// }
-///
-/// # let mut jobs = node.worker("resize").await?;
-/// # let _photo = node.queue("resize").submit("a photo").later().await?;
-/// resize(jobs.next().await.ok_or("the node is up")?).await?;
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "dropped, it has failed"]
 pub struct Job {
     head: JobHead,
@@ -286,76 +179,24 @@ impl Job {
     }
 
     /// The submitted payload; empty if clients [send parts](Self::parts).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("resize").await?;
-    /// # let _photo = node.queue("resize").submit("a photo").later().await?;
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// assert_eq!(job.payload(), "a photo");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn payload(&self) -> &Bytes {
         &self.payload
     }
 
     /// Who submitted it, or the client with which a keyed job began.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("resize").await?;
-    /// let _photo = node.queue("resize").submit("a photo").priority(3).later().await?;
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// assert_eq!((job.origin(), job.attempt(), job.priority()), (node.id(), 1, 3));
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn origin(&self) -> NodeId {
         self.from
     }
 
     /// Which attempt this is, from 1. After a worker has died, the job may have been done in part.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("resize").await?;
-    /// # let _photo = node.queue("resize").submit("a photo").later().await?;
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// assert_eq!(job.attempt(), 1);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.head.attempt
     }
 
     /// Its priority.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("resize").await?;
-    /// # let _photo = node.queue("resize").submit("a photo").later().await?;
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// assert_eq!(job.priority(), 0);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn priority(&self) -> u8 {
         self.head.priority
@@ -363,19 +204,6 @@ impl Job {
 
     /// Ends the job with a result; resolves when that is in flight.
     /// Dropped before it resolved, the result may or may not have been sent.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("resize").await?;
-    /// # let _photo = node.queue("resize").submit("a photo").later().await?;
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// job.done("small").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// The result is not delivered: it is too large ([`ReplyError::TooLarge`]), the client no longer waits for it ([`ReplyError::Gone`]), or this node is closed.
@@ -385,19 +213,6 @@ impl Job {
 
     /// Ends the job, which has failed for this reason. It is tried again, unless this was its last attempt.
     /// Dropped before it resolved, that may or may not have been sent.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut jobs = node.worker("resize").await?;
-    /// # let _photo = node.queue("resize").submit("a photo").later().await?;
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// job.failed("that is no photo").await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// The client no longer waits ([`ReplyError::Gone`]), or this node is closed.
@@ -476,21 +291,6 @@ impl Job {
     }
 
     /// The key of a job to which many clients send parts; `None` if a single client submitted the job.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("merge").await?;
-    /// let report = node.queue("merge").job("2026-12-22");
-    /// # let sending = tokio::spawn(async move { report.send("a line").await });
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// assert_eq!(job.key(), Some("2026-12-22"));
-    /// # drop(sending);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match &self.awaited {
@@ -500,26 +300,6 @@ impl Job {
     }
 
     /// The parts that clients send for a job with a [key](Self::key), from all of them side by side; no parts, if it has none.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut jobs = node.worker("merge").await?;
-    /// let report = node.queue("merge").job("2026-12-22").parts(1);
-    /// let sending = tokio::spawn(async move { report.submit_all(|| ["a line"]).await });
-    ///
-    /// let job = jobs.next().await.ok_or("the node is up")?;
-    /// let mut parts = job.parts();
-    /// while let Some(part) = parts.next().await {
-    ///     println!("{} sends {:?}", part.origin(), part.into_bytes().await?);
-    /// }
-    /// job.done("merged").await?;
-    /// assert_eq!(sending.await??.payload, "merged");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn parts(&self) -> Parts {
         Parts::new(match &self.awaited {

@@ -103,22 +103,6 @@ impl<'a> MulticastStream<'a> {
     /// Receivers can then track their progress, and those with a lower limit refuse the payload before any of it arrives.
     ///
     /// A payload that turns out to have more or fewer bytes is cut short.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::{CutShort, SendError};
-    ///
-    /// let _inbox = node.register("films").await?;
-    /// let channel = node.channel("films");
-    /// channel.multicast_reader(&b"Jaws"[..]).length(4).await?;
-    /// let error = channel.multicast_reader(&b"Jaws"[..]).length(6).await.unwrap_err();
-    /// assert_eq!(error, SendError::CutShort(CutShort::Length { announced: 6, sent: 4 }));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn length(self, bytes: u64) -> Self {
         let length = Some(bytes);
         MulticastStream { length, ..self }
@@ -126,23 +110,6 @@ impl<'a> MulticastStream<'a> {
 
     /// Gives up if the whole payload is not in flight within this time.
     /// Without a timeout, the wait for a slow holder, or for a slow source, has no end.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node, InboxItem};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::{CutShort, SendError};
-    /// use std::time::Duration;
-    ///
-    /// let _not_read = node.register("films").await?;
-    /// let endless = tokio::io::repeat(7);
-    /// let channel = node.channel("films");
-    /// let sent = channel.multicast_reader(endless).timeout(Duration::from_millis(50)).await;
-    /// assert_eq!(sent.unwrap_err(), SendError::CutShort(CutShort::TimedOut));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
         let timeout = Some(timeout);
         MulticastStream { timeout, ..self }

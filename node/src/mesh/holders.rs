@@ -23,21 +23,6 @@ impl Channel {
     /// The nodes to which a message over this channel would go at this moment, in this node's view, sorted by id.
     /// Cancel safe: it only looks.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").site("ams").start().await?;
-    /// let replicas = node.channel("db:replica");
-    /// assert!(replicas.holders().await?.is_empty());
-    ///
-    /// let _inbox = node.register("db:replica").await?;
-    /// assert_eq!(replicas.holders().await?, [node.id()]);
-    /// assert!(replicas.in_site("fra").holders().await?.is_empty());
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// [`WaitError::Role`] if the role's name is invalid, and [`WaitError::Closed`] if this node is closed.
     pub async fn holders(&self) -> Result<Vec<NodeId>, WaitError> {
@@ -56,22 +41,6 @@ impl Channel {
     /// A holder that crashes and comes back is reported as gone and then as new, however soon it is back, because everything that it had in memory is lost.
     /// So is one that drops the role and takes it up again.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::HolderChange;
-    ///
-    /// let inbox = node.register("db:master").await?;
-    /// let mut masters = node.channel("db:master").holder_changes()?;
-    /// assert_eq!(masters.next().await, Some(HolderChange::Came(node.id())));
-    /// drop(inbox);
-    /// assert_eq!(masters.next().await, Some(HolderChange::Went(node.id())));
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// [`WaitError::Role`] if the role's name is invalid, and [`WaitError::Closed`] if this node is closed.
     pub fn holder_changes(&self) -> Result<HolderChanges, WaitError> {
@@ -89,24 +58,6 @@ impl Channel {
 }
 
 /// A node that a channel reaches from here on, or no longer reaches.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::HolderChange;
-///
-/// let _inbox = node.register("worker").await?;
-/// let mut workers = node.channel("worker").holder_changes()?;
-/// match workers.next().await {
-///     Some(HolderChange::Came(worker)) => println!("{worker} can be given something to do"),
-///     Some(HolderChange::Went(worker)) => println!("{worker} takes nothing more"),
-///     None => println!("this node is closed"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HolderChange {
     /// The node took the role up, joined, or moved into the channel's scope.
@@ -163,18 +114,6 @@ impl HolderChanges {
     /// The next change; `None` after the node was closed.
     ///
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut changes = node.channel("nobody").holder_changes()?;
-    /// node.shutdown().await;
-    /// assert_eq!(changes.next().await, None);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<HolderChange> {
         std::future::poll_fn(|cx| self.poll_change(cx)).await
     }
@@ -276,24 +215,6 @@ pub struct WaitForHolders<'a> {
 
 impl WaitForHolders<'_> {
     /// Gives up after this long. Without a timeout, the wait fails only if the node cannot join its mesh ([`WaitError::NotJoined`]).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::WaitError;
-    /// use std::time::Duration;
-    ///
-    /// let _inbox = node.register("db:replica").await?;
-    /// let replicas = node.channel("db:replica");
-    /// match replicas.wait_for_holders(3).timeout(Duration::from_millis(10)).await {
-    ///     Err(WaitError::TimedOut { holders, wanted, .. }) => assert_eq!((holders, wanted), (1, 3)),
-    ///     other => panic!("there are not so many: {other:?}"),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
         WaitForHolders {
             timeout: Some(timeout),

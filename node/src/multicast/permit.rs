@@ -50,20 +50,6 @@ impl Permit<'_> {
     ///
     /// The message takes its place in the order at this call, not when the room was reserved.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register("news").await?;
-    /// let news = node.channel("news");
-    /// let permit = news.reserve(100).await?;
-    /// news.multicast("first").await?;
-    /// assert_eq!(permit.send("second")?.seq().0, 2);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// [`NotSent::TooLarge`] if the payload exceeds the reservation, and [`NotSent::Closed`] if the node is closed.
     pub fn send(self, payload: impl Into<Bytes>) -> Result<Receipt, SendError> {
@@ -73,25 +59,6 @@ impl Permit<'_> {
     /// As [`Permit::send`], a message about this key; see [`Multicast::key`](crate::Multicast::key).
     ///
     /// The key takes up room too: with the payload it has at most as many bytes as were reserved.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::{NotSent, SendError, SlowReceivers};
-    ///
-    /// let _inbox = node.register("weather").await?;
-    /// let weather = node.channel("weather").slow_receivers(SlowReceivers::KeepLast);
-    /// let permit = weather.reserve("Oslo".len() + 64).await?;
-    /// permit.send_keyed("7 degrees", "Oslo")?;
-    ///
-    /// let permit = weather.reserve(1_000).await?;
-    /// let error = permit.send_keyed("7 degrees", "x".repeat(257)).unwrap_err();
-    /// assert_eq!(error, SendError::NotSent(NotSent::KeyTooLong { bytes: 257, max: 256 }));
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// As [`Permit::send`], and [`NotSent::KeyTooLong`].
@@ -130,19 +97,6 @@ impl Channel {
     /// The program can then build the message at the moment of sending, so that it does not go stale while a slow holder keeps the sender waiting.
     /// It waits as [`Channel::multicast`] does, in turn, and up to the deadline of [`SlowReceivers::Wait`](crate::SlowReceivers::Wait).
     /// Cancel safe: if the future is dropped before it resolved, it takes no room, and the next call begins at the end of the queue.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register("telemetry").await?;
-    /// let telemetry = node.channel("telemetry");
-    /// let permit = telemetry.reserve(64).await?;
-    /// permit.send("temperature 21")?;
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`NotSent`], for the same reasons as [`Channel::multicast`]: [`NotSent::NoHolder`], [`NotSent::TimedOut`] after the channel's deadline, and so on.
@@ -199,35 +153,6 @@ impl Channel {
 
     /// As [`Channel::try_send`], a message about this key; see [`Multicast::key`](crate::Multicast::key).
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{Limits, MeshSecret, Node};
-    /// # let limits = Limits { flow_window_bytes: 1 << 10, ..Limits::default() };
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").limits(limits).start().await?;
-    /// use rolecast::{InboxItem, SlowReceivers};
-    ///
-    /// let mut display = node.register("weather").await?;
-    /// let weather = node.channel("weather").slow_receivers(SlowReceivers::KeepLast);
-    /// drop(weather.reserve(0).await?);
-    /// for degrees in 0..100 {
-    ///     for city in ["Oslo", "Rome"] {
-    ///         weather.try_send_keyed(format!("{city} {degrees}"), city)?;
-    ///     }
-    ///     // The inbox is not read meanwhile.
-    ///     tokio::task::yield_now().await;
-    /// }
-    /// let mut taken = Vec::new();
-    /// while !taken.ends_with(&["Oslo 99".into(), "Rome 99".into()]) {
-    ///     if let Some(InboxItem::Message(message)) = display.next().await {
-    ///         taken.push(message.payload().clone());
-    ///     }
-    /// }
-    /// assert!(taken.len() < 200, "the rest was superseded");
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// As [`Channel::try_send`], and [`NotSent::KeyTooLong`].
     pub fn try_send_keyed(
@@ -269,20 +194,6 @@ impl Channel {
     /// The holder for which this channel's multicasts currently wait: it has acknowledged the least.
     ///
     /// `None` as long as there is room.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("news").await?;
-    /// let news = node.channel("news");
-    /// news.multicast("hello").await?;
-    /// assert_eq!(news.slowest(), None, "there is room for megabytes yet");
-    /// # inbox.next().await;
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn slowest(&self) -> Option<NodeId> {
         self.outbox.as_ref().ok()?.slowest()

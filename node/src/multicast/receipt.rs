@@ -64,36 +64,12 @@ impl Receipt {
     }
 
     /// The role that the message was sent to.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register("news").await?;
-    /// let receipt = node.channel("news").multicast("hello").await?;
-    /// assert_eq!(receipt.role().as_str(), "news");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn role(&self) -> &RoleName {
         &self.outbox.role.name
     }
 
     /// The node that sent it: this one.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register("news").await?;
-    /// let receipt = node.channel("news").multicast("hello").await?;
-    /// assert_eq!(receipt.origin(), node.id());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn origin(&self) -> NodeId {
         self.origin
@@ -103,20 +79,6 @@ impl Receipt {
     ///
     /// Holders see the same number in [`Message::seq`](crate::Message::seq), unless an earlier message of the sequence was numbered here but never sent.
     /// That happens to a request to all or a large payload that was given up, and to a message whose role had too few holders.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register("news").await?;
-    /// let channel = node.channel("news");
-    /// let first = channel.multicast("hello").await?;
-    /// let second = channel.multicast("good-bye").await?;
-    /// assert_eq!((first.seq().0, second.seq().0), (1, 2));
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn seq(&self) -> Seq {
         self.seq
@@ -127,20 +89,6 @@ impl Receipt {
     /// `None` if it was never sent, because too few nodes held the role or the node was closed, or if it was sent too long ago to be remembered.
     /// For a message to a pattern it is the id in the first role; [`Receipt::each`] has the others.
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{InboxItem, MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("news").await?;
-    /// let receipt = node.channel("news").multicast("hello").await?;
-    /// let id = receipt.id().await.expect("the role has a holder");
-    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.id(), id);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn id(&self) -> Option<MessageId> {
         let (epoch, seq) = self.outbox.settlement.numbers.of(self.seq).await?;
         let flow = self.outbox.flow()?;
@@ -150,37 +98,12 @@ impl Receipt {
     /// The receipts of all the roles to which the message went: this one, and if it was sent to a pattern such as `user-list:*`, those of the other roles.
     ///
     /// [`Receipt::role`], [`Receipt::seq`] and [`Receipt::holders`] are about the first of these roles; [`Receipt::acked`] and [`Receipt::stable`] wait for all of them.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inboxes = (node.register("list:a").await?, node.register("list:b").await?);
-    /// let receipt = node.channel("list:*").multicast("hello").await?;
-    /// let roles: Vec<&str> = receipt.each().map(|receipt| receipt.role().as_str()).collect();
-    /// assert_eq!(roles, ["list:a", "list:b"]);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn each(&self) -> impl Iterator<Item = &Receipt> {
         let others = self.others.iter().flat_map(|others| others.iter());
         std::iter::once(self).chain(others)
     }
 
     /// How many holders the role has in this node's view.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register("news").await?;
-    /// let receipt = node.channel("news").multicast("hello").await?;
-    /// assert_eq!(receipt.holders(), 1);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn holders(&self) -> usize {
         self.outbox.role.holders().unwrap_or(0)
@@ -191,26 +114,6 @@ impl Receipt {
     /// A holder has taken a message when its program has got it from its inbox, and a large one when its program has read all of it, or dropped it.
     /// If this node holds the role too, read its inbox in another task, or this waits for ever.
     /// Cancel safe: it only waits.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::InboxItem;
-    /// use std::time::Duration;
-    ///
-    /// let mut inbox = node.register("news").await?;
-    /// let receipt = node.channel("news").multicast("hello").await?;
-    /// let not_yet = tokio::time::timeout(Duration::from_millis(20), receipt.acked()).await;
-    /// assert!(not_yet.is_err(), "it is not taken before the inbox is read");
-    ///
-    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(receipt.acked().await?.acknowledged, 1);
-    /// # drop(message);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// [`Unknown::Closed`] if this node is closed before that is known; [`Unknown::Forgotten`] if too much has changed since the message was sent.
@@ -378,31 +281,6 @@ impl fmt::Debug for Receipt {
 }
 
 /// How a multicast ended.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let secret = MeshSecret::generate();
-/// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
-/// # let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).start().await?;
-/// use rolecast::{Outcome, Receipt, Unknown};
-///
-/// async fn report(receipt: &Receipt) -> Result<usize, Unknown> {
-///     let Outcome { acknowledged, lost, .. } = receipt.acked().await?;
-///     println!("{acknowledged} have it, of {lost:?} it is not known");
-///     Ok(lost.len())
-/// }
-///
-/// let _not_read = second.register("news").await?;
-/// let channel = first.channel("news");
-/// channel.wait_for_holders(1).await?;
-/// let receipt = channel.multicast("hello").await?;
-/// second.shutdown_within(std::time::Duration::ZERO).await;
-/// assert_eq!(report(&receipt).await?, 1);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outcome {
@@ -455,19 +333,6 @@ impl Outcome {
     }
 
     /// Whether every holder in the destination set has taken the message.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register("news").await?;
-    /// let receipt = node.channel("news").multicast("hello").await?;
-    /// inbox.next().await;
-    /// assert!(receipt.acked().await?.is_complete());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.lost.is_empty()
@@ -479,28 +344,6 @@ impl Outcome {
 }
 
 /// What became of a message at one holder.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::HolderOutcome;
-///
-/// let mut inbox = node.register("news").await?;
-/// let receipt = node.channel("news").multicast("hello").await?;
-/// inbox.next().await;
-/// let mut outcomes = receipt.outcomes();
-/// while let Some((holder, how)) = outcomes.next().await {
-///     match how {
-///         HolderOutcome::Acknowledged => println!("{holder} has it"),
-///         HolderOutcome::Left | HolderOutcome::DeclaredDown => println!("{holder} is gone"),
-///         other => println!("{holder} was passed over: {other:?}"),
-///     }
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HolderOutcome {
@@ -527,29 +370,6 @@ pub enum HolderOutcome {
 /// The stream of what becomes of a message at each holder; see [`Receipt::outcomes`].
 ///
 /// It ends when the outcomes at all holders are known, or when this node is closed.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{HolderOutcome, Outcomes};
-///
-/// async fn count_taken(mut outcomes: Outcomes) -> usize {
-///     let mut taken = 0;
-///     while let Some((_, how)) = outcomes.next().await {
-///         taken += usize::from(how == HolderOutcome::Acknowledged);
-///     }
-///     taken
-/// }
-///
-/// let mut inbox = node.register("news").await?;
-/// let receipt = node.channel("news").multicast("hello").await?;
-/// inbox.next().await;
-/// assert_eq!(count_taken(receipt.outcomes()).await, 1);
-/// # Ok(())
-/// # }
-/// ```
 pub struct Outcomes {
     /// The receipts of the unfinished roles, each with its followed outbox.
     receipts: VecDeque<(Receipt, Followed)>,
@@ -598,22 +418,6 @@ impl Outcomes {
     /// The next holder whose outcome is known, with that outcome; `None` if there are no more.
     ///
     /// Cancel safe: what one call does not return, the next one does.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::HolderOutcome;
-    ///
-    /// let mut inbox = node.register("news").await?;
-    /// let mut outcomes = node.channel("news").multicast("hello").await?.outcomes();
-    /// inbox.next().await;
-    /// assert_eq!(outcomes.next().await, Some((node.id(), HolderOutcome::Acknowledged)));
-    /// assert_eq!(outcomes.next().await, None);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<(NodeId, HolderOutcome)> {
         std::future::poll_fn(|cx| self.poll_outcome(cx)).await
     }

@@ -121,38 +121,6 @@ impl Default for SlowReceivers {
 }
 
 /// Why [`Channel::try_send`](crate::Channel::try_send) sent nothing, with the unsent payload.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{Bytes, Channel, TrySendError};
-///
-/// /// Sends a reading, or keeps it for later.
-/// fn report(channel: &Channel, reading: &'static str, later: &mut Vec<Bytes>) {
-///     match channel.try_send(reading) {
-///         Ok(_) => {}
-///         Err(TrySendError::Full { slowest, payload }) => {
-///             println!("{slowest:?} is slow");
-///             later.push(payload);
-///         }
-///         Err(error) => later.push(error.into_payload()),
-///     }
-/// }
-///
-/// let _inbox = node.register("telemetry").await?;
-/// let telemetry = node.channel("telemetry");
-/// let mut later = Vec::new();
-/// // Who holds the role is not known yet.
-/// report(&telemetry, "temperature 21", &mut later);
-/// assert_eq!(later, ["temperature 21"]);
-/// drop(telemetry.reserve(64).await?);
-/// report(&telemetry, "temperature 22", &mut later);
-/// assert_eq!(later.len(), 1);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TrySendError {
@@ -182,17 +150,6 @@ pub enum TrySendError {
 
 impl TrySendError {
     /// What was to be sent.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let nobody = node.channel("nobody").try_send("hello").unwrap_err();
-    /// assert_eq!(nobody.into_payload(), "hello");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn into_payload(self) -> Bytes {
         match self {

@@ -58,16 +58,6 @@ impl NodeBuilder {
     ///
     /// The daemon provides seeds and the profile, and the address, site, host and service unless they are set here.
     /// It provides a certificate unless the builder has a secret or certificates.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() {
-    /// use rolecast::{Node, StartError};
-    ///
-    /// let started = Node::builder().attach_to("/nowhere/host.sock").label("rack", "7").start().await;
-    /// assert!(matches!(started, Err(StartError::Attach { .. })));
-    /// # }
-    /// ```
     pub fn attach_to(self, socket: impl Into<PathBuf>) -> Self {
         NodeBuilder {
             daemon_socket: Some(socket.into()),

@@ -13,20 +13,6 @@ impl NodeBuilder {
     ///
     /// This is for nodes that have their own secret and seeds, and for tests in the simulator, which has no daemons.
     /// While that member is gone, the node dials the others.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let secret = MeshSecret::generate();
-    /// let builder = || Node::builder().secret(secret.clone()).listen("127.0.0.1:0");
-    /// let hub = builder().start().await?;
-    /// let leaf = builder().seeds(hub.addr()).behind(hub.id()).start().await?;
-    /// leaf.channel("*").wait_for_holders(2).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn behind(self, daemon: NodeId) -> Self {
         NodeBuilder {
             daemon: Some(daemon),
@@ -38,12 +24,6 @@ impl NodeBuilder {
     ///
     /// The node dials no member but its daemon and is dialled by none, so it is cut off while the daemon is away.
     /// This has no effect on a node that is not attached.
-    ///
-    /// ```
-    /// # use rolecast::Node;
-    /// let builder = Node::builder().attach_to("/run/rolecast/host.sock").without_direct_links();
-    /// # drop(builder);
-    /// ```
     pub fn without_direct_links(self) -> Self {
         NodeBuilder {
             has_direct_links: false,

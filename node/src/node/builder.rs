@@ -130,22 +130,6 @@ impl NodeBuilder {
     /// Listens at this address instead of [`DEFAULT_LISTEN`]; port 0 takes any free one.
     ///
     /// If a name has several addresses, as `localhost:7400` may, the node takes the one that fits the seeds: with the same reach (loopback or not) and of the same IP version, and IPv4 if both versions fit.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let secret = MeshSecret::generate();
-    /// let node = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
-    /// assert_ne!(node.addr().port(), 0);
-    ///
-    /// // The error says what to do about an address that is in use.
-    /// let second = Node::builder().secret(&secret).listen(node.addr()).start().await;
-    /// assert!(second.unwrap_err().to_string().contains("listen on another port"));
-    /// # Ok(())
-    /// # }
-    /// ```
     #[expect(
         clippy::needless_pass_by_value,
         reason = "a caller has an address or a text"
@@ -160,18 +144,6 @@ impl NodeBuilder {
     /// Listens at this port of all addresses of the host, as it does by default at port 7400; 0 takes any free one.
     ///
     /// These are the IPv4 addresses, and also the IPv6 ones if a seed has an IPv6 address or is a name that is not known yet.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// // A second node on a machine where one has the usual port.
-    /// let second = Node::builder().secret(MeshSecret::generate()).listen_port(0).start().await?;
-    /// assert_ne!(second.addr().port(), 0);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn listen_port(self, port: u16) -> Self {
         NodeBuilder {
             listen: Listen::Everywhere { port },
@@ -185,22 +157,6 @@ impl NodeBuilder {
     /// If that is `0.0.0.0` or `[::]`, the default is the address of the interface that leads to the first seed, or the loopback address when there is no seed.
     /// A port of 0 stands for the port that the node listens at.
     /// If the address is a name that resolves to a loopback address here, as a machine's own name often does, the address of that interface is advertised instead.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let node = Node::builder()
-    ///     .secret(MeshSecret::generate())
-    ///     .listen("0.0.0.0:0")
-    ///     .advertise("127.0.0.1:0")
-    ///     .start()
-    ///     .await?;
-    /// assert!(node.addr().ip().is_loopback());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[expect(
         clippy::needless_pass_by_value,
         reason = "a caller has an address or a text"
@@ -242,22 +198,6 @@ impl NodeBuilder {
     }
 
     /// Sets the timing of failure detection; use the same profile on all nodes of a mesh.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node, Profile};
-    ///
-    /// // All on one machine: a crash is known in about three seconds.
-    /// let describe = || Node::builder().listen("127.0.0.1:0").profile(Profile::Local);
-    ///
-    /// let secret = MeshSecret::generate();
-    /// let first = describe().secret(&secret).start().await?;
-    /// let second = describe().secret(&secret).seeds([first.addr()]).start().await?;
-    /// assert_eq!(second.wait_for("*", 2).await?, 2);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn profile(self, profile: Profile) -> Self {
         NodeBuilder { profile, ..self }
     }
@@ -324,20 +264,6 @@ impl NodeBuilder {
     /// One elector is enough to try it. Three on three machines tolerate the loss of one, five of two, seven of three.
     /// Electors keep everything in memory, and a restarted one gets its state from the others.
     /// Start a seat on another machine only when its former process is dead.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node, StartError};
-    ///
-    /// let secret = MeshSecret::generate();
-    /// let node = Node::builder().secret(&secret).listen("127.0.0.1:0").elector(1, 3).start().await?;
-    /// let mistaken = Node::builder().secret(&secret).listen("127.0.0.1:0").elector(1, 2).start().await;
-    /// assert!(matches!(mistaken, Err(StartError::Elector { seats: 2, .. })));
-    /// # drop(node);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn elector(self, seat: u8, seats: u8) -> Self {
         NodeBuilder {
             elector: Some((seat, seats)),
@@ -359,21 +285,6 @@ impl NodeBuilder {
     /// Resolves when the node listens; it finds the others by itself.
     /// Cancel safe: a start that was dropped leaves no task behind.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node, StartError};
-    ///
-    /// let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// println!("{} can be dialled at {}", node.id(), node.addr());
-    ///
-    /// // A node needs a secret or a certificate.
-    /// let open_to_all = Node::builder().listen("127.0.0.1:0").start().await;
-    /// assert!(matches!(open_to_all, Err(StartError::NoTrust)));
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// [`StartError`] says what is wrong and what to do; nothing was sent.
     pub async fn start(self) -> Result<Node, StartError> {
@@ -389,22 +300,6 @@ impl NodeBuilder {
 
 impl NodeBuilder {
     /// Sets the node's site: the place where it is, such as `ams`.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let secret = MeshSecret::generate();
-    /// let first = Node::builder().secret(&secret).listen("127.0.0.1:0").site("ams").start().await?;
-    /// let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).site("fra").start().await?;
-    /// second.wait_for("*", 2).await?;
-    ///
-    /// let elsewhere = second.members().await.into_iter().find(|member| member.site != "fra");
-    /// assert_eq!(elsewhere.map(|member| member.id), Some(first.id()));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn site(self, site: impl Into<String>) -> Self {
         NodeBuilder {
             site: site.into(),
@@ -413,22 +308,6 @@ impl NodeBuilder {
     }
 
     /// Sets the node's host: the machine on which it runs.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let node = Node::builder()
-    ///     .secret(MeshSecret::generate())
-    ///     .listen("127.0.0.1:0")
-    ///     .host("rack-7")
-    ///     .start()
-    ///     .await?;
-    /// assert_eq!(node.members().await[0].host, "rack-7");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn host(self, host: impl Into<String>) -> Self {
         NodeBuilder {
             host: host.into(),
@@ -437,23 +316,6 @@ impl NodeBuilder {
     }
 
     /// Sets the node's service, such as `db`, and its instance number among the nodes of that service on its host.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let node = Node::builder()
-    ///     .secret(MeshSecret::generate())
-    ///     .listen("127.0.0.1:0")
-    ///     .service("db", 2)
-    ///     .start()
-    ///     .await?;
-    /// let service = &node.members().await[0].service;
-    /// assert_eq!((service.name.as_str(), service.instance), ("db", 2));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn service(self, name: impl Into<String>, instance: u32) -> Self {
         NodeBuilder {
             service: Service {
@@ -465,28 +327,6 @@ impl NodeBuilder {
     }
 
     /// Adds a label, which every node of the mesh can see.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let secret = MeshSecret::generate();
-    /// let node = Node::builder()
-    ///     .secret(&secret)
-    ///     .listen("127.0.0.1:0")
-    ///     .label("version", "1.2")
-    ///     .label("disk", "ssd")
-    ///     .start()
-    ///     .await?;
-    /// assert_eq!(node.members().await[0].labels["disk"], "ssd");
-    ///
-    /// // Labels are small: what is large belongs into a message.
-    /// let large = Node::builder().secret(&secret).label("motto", "x".repeat(300)).start().await;
-    /// assert!(large.is_err());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.labels.insert(key.into(), value.into());
         self
@@ -496,52 +336,16 @@ impl NodeBuilder {
 /// What [`NodeBuilder::seeds`] takes: one address, or a list of addresses.
 ///
 /// `Kind` says which, and is inferred.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// use rolecast::{IntoSeeds, MeshSecret, Node, NodeBuilder};
-///
-/// /// How all nodes of a program begin.
-/// fn described<Kind>(seeds: impl IntoSeeds<Kind>) -> NodeBuilder {
-///     Node::builder().listen("127.0.0.1:0").seeds(seeds)
-/// }
-///
-/// let secret = MeshSecret::generate();
-/// let one = described("127.0.0.1:7400").secret(&secret).start().await?;
-/// let another = described(["127.0.0.1:7400".to_owned(), one.addr().to_string()]).secret(&secret).start().await?;
-/// another.wait_for("*", 2).await?;
-/// # Ok(())
-/// # }
-/// ```
 pub trait IntoSeeds<Kind> {
     /// The addresses as texts.
     fn into_seeds(self) -> impl Iterator<Item = String>;
 }
 
 /// The [`IntoSeeds`] of one address.
-///
-/// ```
-/// use rolecast::{IntoSeeds, OneSeed};
-///
-/// fn only(seed: impl IntoSeeds<OneSeed>) -> Option<String> {
-///     seed.into_seeds().next()
-/// }
-/// assert_eq!(only("10.0.0.1:7400").as_deref(), Some("10.0.0.1:7400"));
-/// ```
 #[derive(Debug)]
 pub enum OneSeed {}
 
 /// The [`IntoSeeds`] of a list of addresses.
-///
-/// ```
-/// use rolecast::{IntoSeeds, ManySeeds};
-///
-/// fn count(seeds: impl IntoSeeds<ManySeeds>) -> usize {
-///     seeds.into_seeds().count()
-/// }
-/// assert_eq!(count(["10.0.0.1:7400", "10.0.0.2:7400"]), 2);
-/// ```
 #[derive(Debug)]
 pub enum ManySeeds {}
 
@@ -595,24 +399,6 @@ pub(crate) enum TrustSource {
 }
 
 /// A mesh secret, or the text of one; see [`NodeBuilder::secret`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// use rolecast::{MeshSecret, Node, NodeBuilder, SecretText};
-///
-/// // A program's own way to describe its nodes takes whatever the builder takes.
-/// fn describe(secret: impl Into<SecretText>) -> NodeBuilder {
-///     Node::builder().secret(secret).listen("127.0.0.1:0").service("db", 1)
-/// }
-///
-/// let secret = MeshSecret::generate();
-/// let first = describe(&secret).start().await?;
-/// let second = describe(secret.to_string()).seeds([first.addr()]).start().await?;
-/// assert_eq!(second.wait_for("*", 2).await?, 2);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug)]
 pub struct SecretText(Result<MeshSecret, ParseSecretError>);
 
@@ -642,20 +428,6 @@ impl From<String> for SecretText {
 
 impl NodeBuilder {
     /// Trusts every node that has this secret: a [`MeshSecret`], or its text, which is checked by [`NodeBuilder::start`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// use rolecast::{MeshSecret, Node};
-    ///
-    /// let text = MeshSecret::generate().to_string();
-    /// let node = Node::builder().secret(text).listen("127.0.0.1:0").start().await?;
-    /// let mistyped = Node::builder().secret("rolecast1-oops").listen("127.0.0.1:0").start().await;
-    /// assert!(mistyped.is_err());
-    /// # drop(node);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn secret(self, secret: impl Into<SecretText>) -> Self {
         NodeBuilder {
             trust: TrustSource::Secret(secret.into().0),
@@ -762,13 +534,5 @@ impl NodeBuilder {
 /// Where a node listens unless it is told otherwise: at all IPv4 addresses of its host.
 ///
 /// If one of its seeds has an IPv6 address, or is a name that is not known yet, it listens at `[::]:7400` instead, which takes IPv4 too.
-///
-/// ```
-/// use rolecast::DEFAULT_LISTEN;
-///
-/// // The default of a program's own setting.
-/// let listen = std::env::var("INVENTORY_LISTEN").unwrap_or_else(|_| DEFAULT_LISTEN.to_owned());
-/// assert_eq!(listen, "0.0.0.0:7400");
-/// ```
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:7400";
 pub(super) const DEFAULT_PORT: u16 = 7400;

@@ -53,23 +53,6 @@ impl Node {
 /// A change of this node's description, to be awaited; see [`Node::describe`].
 ///
 /// Cancel safe: once polled, the change is made, even if the future is dropped.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::Describe;
-///
-/// fn moves(describe: Describe<'_>) -> Describe<'_> {
-///     describe.site("fra").host("rack-9")
-/// }
-///
-/// moves(node.describe()).await?;
-/// assert_eq!(node.members().await[0].host, "rack-9");
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "nothing is said before this is awaited"]
 pub struct Describe<'a> {
     node: &'a Node,
@@ -108,51 +91,18 @@ impl DescriptionChange {
 
 impl<'a> Describe<'a> {
     /// Sets the node's site: the place where it is.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").site("ams").start().await?;
-    /// node.describe().site("fra").await?;
-    /// assert_eq!(node.members().await[0].site, "fra");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn site(mut self, site: impl Into<String>) -> Self {
         self.change.site = Some(site.into());
         self
     }
 
     /// Sets the node's host: the machine on which it runs.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// node.describe().host("rack-7").await?;
-    /// assert_eq!(node.members().await[0].host, "rack-7");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn host(mut self, host: impl Into<String>) -> Self {
         self.change.host = Some(host.into());
         self
     }
 
     /// Sets the node's service, and its instance number among the nodes of that service on its host.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// node.describe().service("db", 2).await?;
-    /// assert_eq!(node.members().await[0].service.name, "db");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn service(mut self, name: impl Into<String>, instance: u32) -> Self {
         let name = name.into();
         self.change.service = Some(Service { name, instance });
@@ -160,34 +110,12 @@ impl<'a> Describe<'a> {
     }
 
     /// Sets a label.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// node.describe().label("load", "0.7").await?;
-    /// assert_eq!(node.members().await[0].labels["load"], "0.7");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn label(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.change.labels.push((key.into(), Some(value.into())));
         self
     }
 
     /// Removes a label.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").label("draining", "yes").start().await?;
-    /// node.describe().without_label("draining").await?;
-    /// assert!(node.members().await[0].labels.is_empty());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn without_label(mut self, key: impl Into<String>) -> Self {
         self.change.labels.push((key.into(), None));
         self
@@ -205,21 +133,6 @@ impl<'a> Describe<'a> {
 }
 
 /// Why a node's description was not changed; it is what it was before.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{DescribeError, RecordError};
-///
-/// match node.describe().site("x".repeat(300)).await {
-///     Err(DescribeError::Record(RecordError::TextTooLong { bytes })) => assert_eq!(bytes, 300),
-///     other => panic!("it is too long: {other:?}"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DescribeError {

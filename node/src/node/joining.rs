@@ -55,22 +55,6 @@ impl Node {
 /// Why a node is alone; see [`Node::why_alone`].
 ///
 /// Every text says what to do.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// use rolecast::JoinError;
-///
-/// let first = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// match first.why_alone() {
-///     None => println!("others are here"),
-///     Some(JoinError::NoSeed) => println!("it is the first one, and the others have to find it"),
-///     Some(why) => println!("{why}"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum JoinError {

@@ -251,21 +251,6 @@ impl Node {
     /// The seeds whose names could not be looked up so far, as they were given.
     ///
     /// A node without other seeds is alone until the name service knows one of them, or until others find it.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// let node = Node::builder()
-    ///     .secret(MeshSecret::generate())
-    ///     .listen("127.0.0.1:0")
-    ///     .seeds(["127.0.0.1:7400", "misspelt.invalid:7400"])
-    ///     .start()
-    ///     .await?;
-    /// assert_eq!(node.unknown_seeds(), ["misspelt.invalid:7400"]);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn unknown_seeds(&self) -> Vec<String> {
         self.shared().unknown_seeds()

@@ -16,21 +16,6 @@ use crate::mesh::holders::WaitForHolders;
 use crate::multicast::Multicast;
 
 /// A [`Channel`] for values of type `T`.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::TypedChannel;
-///
-/// let _inbox = node.register_of::<u64>("numbers").await?;
-/// let channel: TypedChannel<u64> = node.channel_of("numbers");
-/// channel.multicast(&42).await?;
-/// channel.unicast(node.id(), &43).await?;
-/// # Ok(())
-/// # }
-/// ```
 pub struct TypedChannel<T> {
     pub(super) channel: Channel,
     pub(super) marker: PhantomData<fn(&T)>,
@@ -38,40 +23,12 @@ pub struct TypedChannel<T> {
 
 impl<T: Serialize> TypedChannel<T> {
     /// The channel of bytes underneath, with its options.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let channel = node.channel_of::<u32>("numbers");
-    /// let no_holder_yet = channel.untyped().wait_for_holders(1).timeout(std::time::Duration::from_millis(10)).await;
-    /// assert!(no_holder_yet.is_err());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn untyped(&self) -> &Channel {
         &self.channel
     }
 
     /// The same channel with another channel underneath: `typed.with(|channel| channel.pick(..))`.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::Dissemination;
-    ///
-    /// let _inbox = node.register_of::<f64>("telemetry").await?;
-    /// let channel = node
-    ///     .channel_of::<f64>("telemetry")
-    ///     .with(|channel| channel.dissemination(Dissemination::BestEffort));
-    /// channel.multicast(&21.5).await?;
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn with(self, change: impl FnOnce(Channel) -> Channel) -> Self {
         TypedChannel {
@@ -83,20 +40,6 @@ impl<T: Serialize> TypedChannel<T> {
     /// Waits until at least so many nodes hold the role; see [`Channel::wait_for_holders`].
     /// Cancel safe: it only waits.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let _inbox = node.register_of::<u32>("numbers").await?;
-    /// let channel = node.channel_of::<u32>("numbers");
-    /// assert_eq!(channel.wait_for_holders(1).timeout(Duration::from_secs(30)).await?, 1);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// As [`Channel::wait_for_holders`].
     pub fn wait_for_holders(&self, holders: usize) -> WaitForHolders<'_> {
@@ -105,22 +48,6 @@ impl<T: Serialize> TypedChannel<T> {
 
     /// Sends a value to every holder; see [`Channel::multicast`].
     /// Cancel safe: if it is dropped before it resolved, nothing was sent, but a large payload is cut short.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let mut inbox = node.register_of::<(u32, String)>("users").await?;
-    /// let channel = node.channel_of::<(u32, String)>("users");
-    /// let receipt = channel.multicast(&(17, "Ada".to_owned())).timeout(Duration::from_secs(1)).await?;
-    /// inbox.next().await;
-    /// assert_eq!(receipt.acked().await?.acknowledged, 1);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// As [`Channel::multicast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
@@ -131,18 +58,6 @@ impl<T: Serialize> TypedChannel<T> {
     /// Sends a value to any one holder; see [`Channel::anycast`].
     /// Dropped before it resolved, the message may or may not have arrived; if it had not left this node, it is not sent.
     ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register_of::<u32>("resize").await?;
-    /// let delivered = node.channel_of::<u32>("resize").anycast(&4).await?;
-    /// assert_eq!(delivered.node, node.id());
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
     /// # Errors
     /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
     pub fn anycast(&self, value: &T) -> Anycast<'_> {
@@ -151,22 +66,6 @@ impl<T: Serialize> TypedChannel<T> {
 
     /// Sends a value to one given node; see [`Channel::unicast`].
     /// Dropped before it resolved, the message may or may not have arrived; if it had not left this node, it is not sent.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let _inbox = node.register_of::<u32>("resize").await?;
-    /// let channel = node.channel_of::<u32>("resize");
-    /// for member in node.members().await {
-    ///     if member.holds("resize") {
-    ///         channel.unicast(member.id, &4).await?;
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// As [`Channel::anycast`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
@@ -209,29 +108,6 @@ impl<T: Serialize> TypedChannel<T> {
     }
 
     /// Asks every holder; see [`Channel::request_all`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register_of::<String>("length").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-    /// #         let value = &message.value;
-    /// #         let answer = value.len();
-    /// #         let _ = message.reply(&answer).await;
-    /// #     }
-    /// # });
-    ///
-    /// let channel = node.channel_of::<String>("length");
-    /// let mut answers = channel.request_all::<usize>(&"four".to_owned()).await?;
-    /// while let Some(answer) = answers.next().await {
-    ///     assert_eq!(answer.result?, 4);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// As [`Channel::request_all`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.

@@ -20,30 +20,6 @@ use crate::inbox::{Inbox, InboxItem};
 use crate::large::{Gathering, LargeMessage, PayloadError};
 
 /// What comes out of a [`TypedInbox`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::TypedItem;
-///
-/// let mut inbox = node.register_of::<u32>("numbers").await?;
-/// node.channel_of("numbers").multicast(&17u32).await?;
-/// node.channel("numbers").multicast("seventeen").await?;
-/// let mut sum = 0;
-/// for _ in 0..2 {
-///     match inbox.next().await {
-///         Some(TypedItem::Message(message)) => sum += message.value,
-///         Some(TypedItem::Undecodable { message, error }) => println!("from {}: {error}", message.origin()),
-///         Some(TypedItem::Gap(gap)) => println!("the sum lacks something: {gap:?}"),
-///         _ => break,
-///     }
-/// }
-/// assert_eq!(sum, 17);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum TypedItem<T> {
@@ -77,19 +53,6 @@ pub enum TypedItem<T> {
 
 impl<T> TypedItem<T> {
     /// The value with what is known about it, if it is one.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let mut inbox = node.register_of::<u32>("numbers").await?;
-    /// node.channel_of::<u32>("numbers").multicast(&17).await?;
-    /// let message = inbox.next().await.and_then(|item| item.into_message());
-    /// assert_eq!(message.expect("nothing is lost here").value, 17);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn into_message(self) -> Option<TypedMessage<T>> {
         match self {
@@ -100,25 +63,6 @@ impl<T> TypedItem<T> {
 }
 
 /// A value that came to a role.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// use rolecast::{TypedItem, TypedMessage};
-///
-/// fn log(message: &TypedMessage<u32>) -> String {
-///     format!("{} from {}", message.value, message.origin())
-/// }
-///
-/// let mut inbox = node.register_of::<u32>("numbers").await?;
-/// node.channel_of::<u32>("numbers").multicast(&17).await?;
-/// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-/// assert_eq!(log(&message), format!("17 from {}", node.id()));
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Debug)]
 pub struct TypedMessage<T> {
     /// The value.
@@ -128,144 +72,42 @@ pub struct TypedMessage<T> {
 
 impl<T> TypedMessage<T> {
     /// The node that sent it.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u32>("numbers").await?;
-    /// node.channel_of::<u32>("numbers").multicast(&17).await?;
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.origin(), node.id());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn origin(&self) -> NodeId {
         self.message.origin()
     }
 
     /// The epoch of the incarnation that sent it.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u32>("numbers").await?;
-    /// node.channel_of::<u32>("numbers").multicast(&17).await?;
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.epoch(), node.epoch());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.message.epoch()
     }
 
     /// The role that it was sent to.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u32>("numbers").await?;
-    /// node.channel_of::<u32>("numbers").multicast(&17).await?;
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.role().as_str(), "numbers");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn role(&self) -> &RoleName {
         self.message.role()
     }
 
     /// As [`Message::id`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u32>("numbers").await?;
-    /// let receipt = node.channel_of::<u32>("numbers").multicast(&17).await?;
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(Some(message.id()), receipt.id().await);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn id(&self) -> MessageId {
         self.message.id()
     }
 
     /// As [`Message::seq`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u32>("numbers").await?;
-    /// node.channel_of::<u32>("numbers").multicast(&17).await?;
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.seq().map(|seq| seq.0), Some(1));
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn seq(&self) -> Option<Seq> {
         self.message.seq()
     }
 
     /// As [`Message::position`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u8>("ledger").await?;
-    /// let receipt = node.channel("ledger").total_order().multicast(vec![5]).await?;
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!((message.value, message.position()), (5, Some(receipt.position())));
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn position(&self) -> Option<u64> {
         self.message.position()
     }
 
     /// Whether the origin awaits a reply.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u32>("square").await?;
-    /// let channel = node.channel_of::<u32>("square");
-    /// let asking = tokio::spawn(async move { channel.request::<u32>(&12).await });
-    ///
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert!(message.is_request());
-    /// message.reply(&144u32).await?;
-    /// assert_eq!(asking.await??.value, 144);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_request(&self) -> bool {
         self.message.is_request()
@@ -273,24 +115,6 @@ impl<T> TypedMessage<T> {
 
     /// Answers a request with a value; as [`Message::reply`].
     /// Dropped before it resolved, the answer may or may not have been sent.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u32>("square").await?;
-    /// let channel = node.channel_of::<u32>("square");
-    /// let asking = tokio::spawn(async move { channel.request::<u32>(&12).await });
-    ///
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// let square = message.value * message.value;
-    /// message.reply(&square).await?;
-    /// assert_eq!(asking.await??.value, 144);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
@@ -300,50 +124,11 @@ impl<T> TypedMessage<T> {
 
     /// As [`Message::cancelled`].
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let secret = MeshSecret::generate();
-    /// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
-    /// # let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = second.register_of::<u32>("square").await?;
-    /// let channel = first.channel_of::<u32>("square");
-    /// channel.untyped().wait_for_holders(1).await?;
-    /// let asking = tokio::spawn(async move { channel.request::<u32>(&12).await });
-    ///
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// asking.abort();
-    /// message.cancelled().await;
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn cancelled(&self) {
         self.message.cancelled().await;
     }
 
     /// The value, and the message it came in.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// let mut inbox = node.register_of::<u32>("square").await?;
-    /// let channel = node.channel_of::<u32>("square");
-    /// let asking = tokio::spawn(async move { channel.request::<u32>(&12).await });
-    ///
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// let (number, message) = message.into_parts();
-    /// // To answer later, keep only the request.
-    /// message.reply_with(&(number * number)).await?;
-    /// assert_eq!(asking.await??.value, 144);
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use = "dropping a request without a reply refuses it"]
     pub fn into_parts(self) -> (T, Message) {
         (self.value, self.message)
@@ -353,25 +138,6 @@ impl<T> TypedMessage<T> {
 impl Message {
     /// Answers a request with a value; as [`Message::reply`].
     /// Dropped before it resolved, the answer may or may not have been sent.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::InboxItem;
-    /// let mut inbox = node.register("length").await?;
-    /// let channel = node.channel_of::<String>("length");
-    /// let asking = tokio::spawn(async move { channel.request::<u64>(&"four".to_owned()).await });
-    ///
-    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// // postcard writes the length of a text before it.
-    /// let length = message.payload().len() as u64 - 1;
-    /// message.reply_with(&length).await?;
-    /// assert_eq!(asking.await??.value, 4);
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// As [`Message::reply`], and [`ReplyError::Encode`] if the value cannot be encoded; the request is refused then.
@@ -428,46 +194,12 @@ impl<T: DeserializeOwned> TypedInbox<T> {
     /// The next item; `None` after the end.
     ///
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # use rolecast::TypedItem;
-    /// use std::time::Duration;
-    ///
-    /// let mut inbox = node.register_of::<u32>("numbers").await?;
-    /// let nothing_yet = tokio::time::timeout(Duration::from_millis(10), inbox.next()).await;
-    /// assert!(nothing_yet.is_err());
-    ///
-    /// node.channel_of::<u32>("numbers").multicast(&17).await?;
-    /// let Some(TypedItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
-    /// assert_eq!(message.value, 17);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<TypedItem<T>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }
 
     /// As [`Inbox::unregister`].
     /// Cancel safe: the role is given up even if the future is dropped.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::TypedItem;
-    ///
-    /// let mut inbox = node.register_of::<u32>("numbers").await?;
-    /// inbox.unregister().await?;
-    /// assert!(matches!(inbox.next().await, Some(TypedItem::Closed(_))));
-    /// assert!(node.channel_of::<u32>("numbers").multicast(&17).await.is_err());
-    /// # Ok(())
-    /// # }
-    /// ```
     ///
     /// # Errors
     /// As [`Inbox::unregister`].

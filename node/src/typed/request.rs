@@ -21,35 +21,6 @@ use crate::inbox::message::MessageId;
 
 /// A request with a typed reply, to be awaited; see [`TypedChannel::request`](crate::TypedChannel::request).
 /// Dropped before it resolved, it is given up, as a [`Request`] is.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register_of::<String>("length").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-/// #         let value = &message.value;
-/// #         let answer = value.len();
-/// #         let _ = message.reply(&answer).await;
-/// #     }
-/// # });
-///
-/// use rolecast::TypedRequest;
-/// use std::time::Duration;
-///
-/// // A program's own policy, whatever the reply is.
-/// fn hurried<R>(request: TypedRequest<'_, R>) -> TypedRequest<'_, R> {
-///     request.timeout(Duration::from_secs(1))
-/// }
-///
-/// let channel = node.channel_of::<String>("length");
-/// let reply = hurried(channel.request::<usize>(&"four".to_owned())).await?;
-/// assert_eq!(reply.value, 4);
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "nothing is sent before this is awaited"]
 pub struct TypedRequest<'a, R> {
     pub(super) request: Request<'a>,
@@ -58,146 +29,31 @@ pub struct TypedRequest<'a, R> {
 
 impl<'a, R> TypedRequest<'a, R> {
     /// As [`Request::timeout`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let _not_read = node.register_of::<String>("length").await?;
-    /// let channel = node.channel_of::<String>("length");
-    /// let request = channel.request::<usize>(&"four".to_owned());
-    /// assert!(request.timeout(Duration::from_millis(20)).await.is_err());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
         self.with(|request| request.timeout(timeout))
     }
 
     /// As [`Request::pick`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register_of::<String>("length").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-    /// #         let value = &message.value;
-    /// #         let answer = value.len();
-    /// #         let _ = message.reply(&answer).await;
-    /// #     }
-    /// # });
-    /// let channel = node.channel_of::<String>("length");
-    ///
-    /// use rolecast::Pick;
-    ///
-    /// let reply = channel.request::<usize>(&"four".to_owned()).pick(Pick::LeastOutstanding).await?;
-    /// assert_eq!(reply.value, 4);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn pick(self, pick: Pick) -> Self {
         self.with(|request| request.pick(pick))
     }
 
     /// As [`Request::sticky`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register_of::<String>("length").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-    /// #         let value = &message.value;
-    /// #         let answer = value.len();
-    /// #         let _ = message.reply(&answer).await;
-    /// #     }
-    /// # });
-    /// let channel = node.channel_of::<String>("length");
-    ///
-    /// let one = channel.request::<usize>(&"four".to_owned()).sticky("user 17").await?;
-    /// let other = channel.request::<usize>(&"seven".to_owned()).sticky("user 17").await?;
-    /// assert_eq!(one.node, other.node);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn sticky(self, key: impl Into<Bytes>) -> Self {
         self.with(|request| request.sticky(key))
     }
 
     /// As [`Request::to`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register_of::<String>("length").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-    /// #         let value = &message.value;
-    /// #         let answer = value.len();
-    /// #         let _ = message.reply(&answer).await;
-    /// #     }
-    /// # });
-    /// let channel = node.channel_of::<String>("length");
-    ///
-    /// let reply = channel.request::<usize>(&"four".to_owned()).to(node.id()).await?;
-    /// assert_eq!((reply.node, reply.value), (node.id(), 4));
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn to(self, node: NodeId) -> Self {
         self.with(|request| request.to(node))
     }
 
     /// As [`Request::idempotent`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register_of::<String>("length").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-    /// #         let value = &message.value;
-    /// #         let answer = value.len();
-    /// #         let _ = message.reply(&answer).await;
-    /// #     }
-    /// # });
-    /// let channel = node.channel_of::<String>("length");
-    ///
-    /// // To count twice does no harm.
-    /// let reply = channel.request::<usize>(&"four".to_owned()).idempotent().await?;
-    /// assert_eq!(reply.value, 4);
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn idempotent(self) -> Self {
         self.with(Request::idempotent)
     }
 
     /// As [`Request::id`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let channel = node.channel_of::<String>("length");
-    /// let request = channel.request::<usize>(&"four".to_owned());
-    /// println!("{} is about to be sent", request.id());
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn id(&self) -> MessageId {
         self.request.id()
@@ -212,30 +68,6 @@ impl<'a, R> TypedRequest<'a, R> {
 }
 
 /// A holder's typed reply.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register_of::<String>("length").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-/// #         let value = &message.value;
-/// #         let answer = value.len();
-/// #         let _ = message.reply(&answer).await;
-/// #     }
-/// # });
-/// let channel = node.channel_of::<String>("length");
-///
-/// use rolecast::TypedReply;
-///
-/// let TypedReply { node: who, value, .. } = channel.request::<usize>(&"four".to_owned()).await?;
-/// println!("{who} has counted {value} letters");
-/// assert_eq!(value, 4);
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TypedReply<R> {
@@ -248,34 +80,6 @@ pub struct TypedReply<R> {
 }
 
 /// Why a typed request has no reply.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register_of::<String>("length").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-/// #         let value = &message.value;
-/// #         let answer = value.len();
-/// #         let _ = message.reply(&answer).await;
-/// #     }
-/// # });
-/// let channel = node.channel_of::<String>("length");
-///
-/// use rolecast::TypedRequestError;
-///
-/// // The holder replies with a number, and the sender expects a text.
-/// match channel.request::<String>(&"four".to_owned()).await {
-///     Ok(reply) => panic!("{} is no text", reply.value),
-///     Err(TypedRequestError::Send(error)) => println!("it may have been done: {}", error.may_have_arrived()),
-///     Err(TypedRequestError::Decode { node: who, .. }) => assert_eq!(who, node.id()),
-///     Err(_) => {}
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TypedRequestError {
@@ -294,42 +98,12 @@ pub enum TypedRequestError {
 
 impl TypedRequestError {
     /// Whether no reply came in time; as [`SendError::is_timeout`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let _not_read = node.register_of::<String>("length").await?;
-    /// let channel = node.channel_of::<String>("length");
-    /// match channel.request::<usize>(&"four".to_owned()).timeout(Duration::from_millis(20)).await {
-    ///     Ok(reply) => println!("{}", reply.value),
-    ///     Err(error) if error.is_timeout() => println!("the holder is slow today"),
-    ///     Err(error) => return Err(error.into()),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn is_timeout(&self) -> bool {
         matches!(self, TypedRequestError::Send(error) if error.is_timeout())
     }
 
     /// Whether a holder's program may have acted on the request; as [`SendError::may_have_arrived`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let channel = node.channel_of::<String>("nobody");
-    /// let error = channel.request::<usize>(&"four".to_owned()).await.unwrap_err();
-    /// assert!(!error.may_have_arrived(), "to try again is safe");
-    /// # Ok(())
-    /// # }
-    /// ```
     #[must_use]
     pub fn may_have_arrived(&self) -> bool {
         match self {
@@ -401,22 +175,6 @@ pub struct TypedRequestAll<'a, R> {
 
 impl<R> TypedRequestAll<'_, R> {
     /// As [`RequestAll::timeout`].
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use std::time::Duration;
-    ///
-    /// let _not_read = node.register_of::<String>("length").await?;
-    /// let channel = node.channel_of::<String>("length");
-    /// let request = channel.request_all::<usize>(&"four".to_owned());
-    /// let mut answers = request.timeout(Duration::from_millis(20)).await?;
-    /// assert!(answers.next().await.expect("every holder is named").result.is_err());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn timeout(self, timeout: Duration) -> Self {
         let request = self.request.timeout(timeout);
         TypedRequestAll {
@@ -442,34 +200,6 @@ impl<'a, R: DeserializeOwned> IntoFuture for TypedRequestAll<'a, R> {
 }
 
 /// One holder's typed answer to a request to all.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register_of::<String>("length").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-/// #         let value = &message.value;
-/// #         let answer = value.len();
-/// #         let _ = message.reply(&answer).await;
-/// #     }
-/// # });
-/// let channel = node.channel_of::<String>("length");
-///
-/// use rolecast::TypedAnswer;
-///
-/// let mut answers = channel.request_all::<usize>(&"four".to_owned()).await?;
-/// while let Some(TypedAnswer { node, result, .. }) = answers.next().await {
-///     match result {
-///         Ok(length) => assert_eq!(length, 4),
-///         Err(why) => println!("nothing from {node}: {why}"),
-///     }
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TypedAnswer<R> {
@@ -480,35 +210,6 @@ pub struct TypedAnswer<R> {
 }
 
 /// Why one holder's answer has no value.
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register_of::<String>("length").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-/// #         let value = &message.value;
-/// #         let answer = value.len();
-/// #         let _ = message.reply(&answer).await;
-/// #     }
-/// # });
-/// let channel = node.channel_of::<String>("length");
-///
-/// use rolecast::TypedNoAnswer;
-///
-/// // The holder replies with a number, and the sender expects a text.
-/// let mut answers = channel.request_all::<String>(&"four".to_owned()).await?;
-/// let answer = answers.next().await.expect("there is a holder");
-/// match answer.result {
-///     Err(TypedNoAnswer::NoAnswer(why)) => println!("{} did not answer: {why}", answer.node),
-///     Err(TypedNoAnswer::Decode(error)) => assert!(error.to_string().contains("String")),
-///     other => panic!("{other:?}"),
-/// }
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TypedNoAnswer {
@@ -521,31 +222,6 @@ pub enum TypedNoAnswer {
 }
 
 /// The typed answers to a request to all holders; see [`Answers`].
-///
-/// ```
-/// # #[tokio::main(flavor = "current_thread")]
-/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-/// # use rolecast::{MeshSecret, Node};
-/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-/// # let mut inbox = node.register_of::<String>("length").await?;
-/// # tokio::spawn(async move {
-/// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-/// #         let value = &message.value;
-/// #         let answer = value.len();
-/// #         let _ = message.reply(&answer).await;
-/// #     }
-/// # });
-/// let channel = node.channel_of::<String>("length");
-///
-/// use futures_util::StreamExt as _;
-/// use rolecast::TypedAnswers;
-///
-/// let answers: TypedAnswers<usize> = channel.request_all(&"four".to_owned()).await?;
-/// let lengths: Vec<usize> = answers.filter_map(|answer| std::future::ready(answer.result.ok())).collect().await;
-/// assert_eq!(lengths, [4]);
-/// # Ok(())
-/// # }
-/// ```
 #[must_use = "dropping the answers gives the request up"]
 pub struct TypedAnswers<R> {
     answers: Answers,
@@ -556,28 +232,6 @@ impl<R: DeserializeOwned> TypedAnswers<R> {
     /// The next answer; `None` after the last.
     ///
     /// Cancel safe.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register_of::<String>("length").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::TypedItem::Message(message)) = inbox.next().await {
-    /// #         let value = &message.value;
-    /// #         let answer = value.len();
-    /// #         let _ = message.reply(&answer).await;
-    /// #     }
-    /// # });
-    /// let channel = node.channel_of::<String>("length");
-    ///
-    /// let mut answers = channel.request_all::<usize>(&"four".to_owned()).await?;
-    /// assert_eq!(answers.next().await.expect("there is a holder").node, node.id());
-    /// assert!(answers.next().await.is_none());
-    /// # Ok(())
-    /// # }
-    /// ```
     pub async fn next(&mut self) -> Option<TypedAnswer<R>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
     }

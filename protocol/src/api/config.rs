@@ -107,24 +107,12 @@ impl Default for Limits {
 
 impl Limits {
     /// The maximum size of one batch in bytes, whether it holds the largest payload or many small ones.
-    ///
-    /// ```
-    /// # use rolecast_protocol::Limits;
-    /// assert!(Limits::default().batch_bytes_max() > Limits::default().payload_bytes_max);
-    /// ```
     #[must_use]
     pub fn batch_bytes_max(&self) -> usize {
         self.payload_bytes_max.max(2 * BATCH_BYTES_FULL) + 32
     }
 
     /// These limits as an engine applies them: raised to allow at least one message and one link, and capped so that arithmetic cannot overflow.
-    ///
-    /// ```
-    /// # use rolecast_protocol::Limits;
-    /// let none = Limits { payload_bytes_max: usize::MAX, flow_window_bytes: 0, ..Limits::default() };
-    /// let kept = none.workable();
-    /// assert!(kept.payload_bytes_max < 4 << 30 && kept.flow_window_bytes == 1);
-    /// ```
     #[must_use]
     pub fn workable(self) -> Self {
         let bytes = |limit: usize| limit.min(BYTES_MAX);

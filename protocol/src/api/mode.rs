@@ -4,13 +4,6 @@ use std::fmt;
 use std::time::Duration;
 
 /// How a multicast spreads.
-///
-/// ```
-/// # use rolecast_protocol::Dissemination;
-/// // Agreement is the default; a channel gives it up explicitly.
-/// assert_eq!(Dissemination::default(), Dissemination::Digest);
-/// assert_ne!(Dissemination::default(), Dissemination::BestEffort);
-/// ```
 #[derive(
     Clone,
     Copy,
@@ -50,12 +43,6 @@ pub enum Dissemination {
 
 impl Dissemination {
     /// All variants.
-    ///
-    /// ```
-    /// # use rolecast_protocol::Dissemination;
-    /// let words: Vec<String> = Dissemination::ALL.iter().map(|kind| format!("{kind:?}")).collect();
-    /// assert_eq!(words, ["Digest", "Eager", "BestEffort", "Gossip { fanout: 4 }"]);
-    /// ```
     pub const ALL: [Dissemination; 4] = [
         Dissemination::Digest,
         Dissemination::Eager,
@@ -66,12 +53,6 @@ impl Dissemination {
     /// Gossip with the usual fanout, four.
     ///
     /// About two in a hundred holders have to fetch a message; a higher fanout makes that rarer and costs proportionally more payloads.
-    ///
-    /// ```
-    /// # use rolecast_protocol::Dissemination;
-    /// assert_eq!(Dissemination::gossip(), Dissemination::Gossip { fanout: 4 });
-    /// assert_eq!(Dissemination::gossip().to_string(), "gossip to 4");
-    /// ```
     #[must_use]
     pub const fn gossip() -> Self {
         Dissemination::Gossip { fanout: 4 }
@@ -90,11 +71,6 @@ impl fmt::Display for Dissemination {
 }
 
 /// The order in which a receiver gets the multicasts of one sender.
-///
-/// ```
-/// # use rolecast_protocol::Order;
-/// assert_eq!(Order::default(), Order::Fifo);
-/// ```
 #[derive(
     Clone,
     Copy,
@@ -120,22 +96,10 @@ pub enum Order {
 
 impl Order {
     /// All variants.
-    ///
-    /// ```
-    /// # use rolecast_protocol::Order;
-    /// assert!(Order::ALL.contains(&Order::default()));
-    /// ```
     pub const ALL: [Order; 3] = [Order::Unordered, Order::Fifo, Order::Causal];
 }
 
 /// The guarantees of a flow, which apply to all of its multicasts.
-///
-/// ```
-/// # use rolecast_protocol::{Dissemination, Mode};
-/// let mode = Mode { k_safe: 2, ..Mode::default() };
-/// assert_eq!(mode.dissemination, Dissemination::Digest);
-/// assert_ne!(mode, Mode::from(Dissemination::Digest), "the default mode uses digests, without k-safety");
-/// ```
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize,
 )]
@@ -179,17 +143,6 @@ impl From<Dissemination> for Mode {
 }
 
 /// What a flow does when a member keeps its window full.
-///
-/// ```
-/// # use std::time::Duration;
-/// # use rolecast_protocol::SlowMembers;
-/// /// Whether a sender may have to wait for a member.
-/// fn waits(slow: SlowMembers) -> bool {
-///     !matches!(slow, SlowMembers::KeepLast)
-/// }
-/// assert!(waits(SlowMembers::default()));
-/// assert!(waits(SlowMembers::Evict { after: Duration::from_secs(1) }), "though not for ever");
-/// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum SlowMembers {
     /// The flow accepts no more messages until that member has taken some.

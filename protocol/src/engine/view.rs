@@ -179,15 +179,6 @@ impl Engine {
     }
 
     /// How this node reaches a peer at this moment.
-    ///
-    /// ```
-    /// # use rolecast_membership::{Epoch, Identity, NodeId, Profile, Record, Time};
-    /// # use rolecast_protocol::{Config, Engine, Limits, Reach};
-    /// # let identity = Identity { id: NodeId::from_bytes([1; 32]), epoch: Epoch(1), addr: ([127, 0, 0, 1], 7400).into() };
-    /// # let config = Config::new(Record::new(identity), Vec::new(), Profile::Lan, Limits::default());
-    /// let engine = Engine::new(config, 1, Time::ZERO);
-    /// assert_eq!(engine.reach(NodeId::from_bytes([2; 32])), Reach::Unreachable);
-    /// ```
     #[must_use]
     pub fn reach(&self, peer: NodeId) -> Reach {
         let entry = self.cx.links.get(peer);

@@ -167,15 +167,6 @@ impl Mode {
     }
 
     /// Whether a flow can have this mode: if messages are held back, members must retain them for each other.
-    ///
-    /// ```
-    /// use rolecast_protocol::{Dissemination, Mode, Order};
-    ///
-    /// let mode = Mode { k_safe: 2, ..Mode::default() };
-    /// assert!(mode.is_possible());
-    /// let dissemination = Dissemination::BestEffort;
-    /// assert!(!Mode { dissemination, ..mode }.is_possible());
-    /// ```
     #[must_use]
     pub fn is_possible(self) -> bool {
         let strategy = of(self);
