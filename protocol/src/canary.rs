@@ -195,6 +195,8 @@ mod list {
         // Missing messages.
         /// Missing messages of a dead origin are given up at once, although another member may have them.
         GivenUpTooSoon,
+        /// Missing messages are given up while the link to a suspected member may be stalled.
+        SuspectNotAwaited,
         /// Messages that are given up are not reported as a gap.
         GapUnreported,
         /// A gap reaches one message too far.
@@ -207,6 +209,8 @@ mod list {
         LargeCutIsComplete,
         /// The reader of a large payload is not told that its sender died in the middle.
         LargeCutUnreported,
+        /// The chunks of a large payload wait for an announcement that was given up.
+        LargeOrphanKept,
         /// A large payload is accepted regardless of its length.
         LargeUnlimited,
         /// A large payload is over for its sender as soon as its end is sent.

@@ -15,7 +15,7 @@ pub(crate) mod missing;
 pub(crate) mod quarantine;
 pub(crate) mod receive;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
@@ -48,6 +48,8 @@ pub(crate) struct Receiver {
     pub(crate) forgotten: Forgotten,
     /// Large payloads that have ended.
     pub(crate) finished: Finished,
+    /// Large payloads that have not begun here, and whose announcements will never be delivered.
+    orphans: BTreeSet<FlowKey>,
     pub(crate) acks: DueAcks,
     pub(crate) admission: Admission,
 }

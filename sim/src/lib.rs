@@ -62,7 +62,7 @@ pub use world::schedule::Schedule;
 #[doc = include_str!("../../docs/testing-your-app.md")]
 mod testing_your_app {}
 
-/// Seeds and replay lines at which a promise was once broken, one on a line; what follows a `#` says which.
+/// Seeds, each with its family if it needs one, and replay lines at which a promise was once broken, one on a line; what follows a `#` says which.
 pub const REGRESSIONS: &str = include_str!("../regressions.txt");
 
 /// The scenarios in [`REGRESSIONS`].
@@ -75,10 +75,18 @@ pub fn regressions() -> Vec<Scenario> {
         .lines()
         .filter_map(|line| line.split('#').next());
     let lines = lines.map(str::trim).filter(|line| !line.is_empty());
+    let scenario = |line: &str| {
+        if let Some((seed, family)) = line.split_once(' ') {
+            return Some(Scenario::draw_from(
+                Family::named(family)?,
+                seed.parse().ok()?,
+                None,
+            ));
+        }
+        let drawn = line.parse().ok().map(|seed| Scenario::draw(seed, None));
+        drawn.or_else(|| replay::decode(line).ok())
+    };
     lines
-        .map(|line| match line.parse() {
-            Ok(seed) => Scenario::draw(seed, None),
-            Err(_) => replay::decode(line).expect("regressions are seeds and replay lines"),
-        })
+        .map(|line| scenario(line).expect("regressions are seeds and replay lines"))
         .collect()
 }

@@ -105,6 +105,7 @@ impl Engine {
             return Ok(());
         }
         cx.links.on_heard(node);
+        cx.links.set_may_be_stalled(node, false);
         if matches!(control, Control::Digest(_) | Control::Pull(_)) {
             cx.links.on_message_control(node);
         }

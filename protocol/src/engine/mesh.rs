@@ -52,9 +52,12 @@ impl Engine {
                 self.cx.links.stop_dialling(identity.id);
             }
             MembershipEvent::Renewed(identity) => self.on_renewed(now, identity),
-            MembershipEvent::Suspected(_)
-            | MembershipEvent::AliveAgain(_)
-            | MembershipEvent::Superseded(_) => {}
+            MembershipEvent::AliveAgain(node) => {
+                self.cx
+                    .links
+                    .set_may_be_stalled(node, !planted!(SuspectNotAwaited));
+            }
+            MembershipEvent::Suspected(_) | MembershipEvent::Superseded(_) => {}
         }
     }
 

@@ -144,6 +144,8 @@ pub(crate) struct Contact {
     hellos: (Time, u32),
     /// When the peer was last probed because it was silent.
     probed_at: Option<Time>,
+    /// Whether the peer has refuted a suspicion, and no control frame has arrived from it since.
+    may_be_stalled: bool,
 }
 
 impl Peer {
@@ -152,6 +154,11 @@ impl Peer {
         let session = self.session.as_ref();
         let messages = session.and_then(|session| session.stream(StreamName::Data).received_at());
         messages.map_or(self.contact.at, |at| at.max(self.contact.at))
+    }
+
+    /// Whether nothing has arrived from the peer since `since`, or no control frame since it last refuted a suspicion.
+    pub(crate) fn is_unheard(&self, since: Time) -> bool {
+        self.heard_at() < since || self.contact.may_be_stalled
     }
 
     /// Counts a hello and returns whether the peer is within its rate limit, which keeps hellos from taking all of this node's time.
@@ -172,6 +179,13 @@ impl Links {
         let now = self.now;
         if let Some(peer) = self.get_mut(node) {
             peer.contact.at = now;
+        }
+    }
+
+    /// Records whether a peer's control stream may have stalled: it may after a suspicion, until a frame arrives in it.
+    pub(crate) fn set_may_be_stalled(&mut self, node: NodeId, may_be_stalled: bool) {
+        if let Some(peer) = self.get_mut(node) {
+            peer.contact.may_be_stalled = may_be_stalled;
         }
     }
 

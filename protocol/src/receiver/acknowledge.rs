@@ -22,6 +22,11 @@ impl FlowIn {
         self.marks.ack_limit = self.marks.ack_limit.min(first - 1);
     }
 
+    /// Counts message `first` and all later ones as not yet acknowledged.
+    pub(super) fn acknowledge_again_from(&mut self, first: u64) {
+        self.marks.acked = self.marks.acked.min(first.saturating_sub(1));
+    }
+
     /// Records that these messages were delivered to the application, which reports when it has taken them.
     pub(super) fn await_taking(&mut self, first: u64, last: u64, bytes: usize) {
         self.untaken.push(first, last, bytes);

@@ -259,6 +259,9 @@ impl Receiver {
         }
         let open = large.stage == Stage::Open;
         flow.large = Some(large);
+        if self.orphans.remove(&key) {
+            self.abandon_unannounced(cx, key);
+        }
         if open && length.is_some_and(|length| cx.is_too_large(length)) {
             self.refuse_large(cx, key);
         }
@@ -333,6 +336,40 @@ impl Receiver {
             let (origin, large) = (origin_of(key), key.flow);
             cx.deliver(inbox, Delivery::Unannounced { origin, large });
             self.expect_large(cx, now, parent, key, length);
+        }
+    }
+
+    /// Handles a message that its flow has passed, in case it announces a large payload.
+    ///
+    /// A message that was given up while its origin was out of reach arrives when the origin is back, and so do the payload's chunks.
+    /// They have no reader, so without this they would never be taken, and the origin would wait for them.
+    pub(super) fn on_past_message(&mut self, cx: &mut Context, parent: FlowKey, body: &Bytes) {
+        let note = Batch::parse(1, body.clone()).and_then(|batch| batch.as_note().copied());
+        let Some(Note::Large { flow, .. }) = note.filter(|_| !planted!(LargeOrphanKept)) else {
+            return;
+        };
+        let key = FlowKey { flow, ..parent };
+        if self.flows.contains_key(&key) {
+            self.abandon_unannounced(cx, key);
+        } else if !self.finished.contains(key) {
+            self.orphans.insert(key);
+            if self.orphans.len() > ORPHANS_MAX {
+                self.orphans.pop_first();
+            }
+        }
+    }
+
+    /// Tells the inbox that a payload has no reader, unless its announcement was delivered.
+    fn abandon_unannounced(&mut self, cx: &mut Context, key: FlowKey) {
+        let Some(flow) = self.flows.get_mut(&key) else {
+            return;
+        };
+        let inbox = flow.inbox();
+        let unheard = flow.large.as_mut().filter(|large| !large.announced);
+        if let Some((inbox, large)) = inbox.zip(unheard) {
+            large.announced = true;
+            let (origin, large) = (origin_of(key), key.flow);
+            cx.deliver(inbox, Delivery::Unannounced { origin, large });
         }
     }
 
@@ -502,12 +539,7 @@ impl Receiver {
     /// Gives up a large payload whose origin's incarnation ended long ago; if its announcement has not been delivered, it never will be.
     pub(crate) fn forget_orphan(&mut self, cx: &mut Context, key: FlowKey) {
         self.cut_short(cx, key);
-        let flow = &self.flows[&key];
-        let unheard = flow.large.as_ref().is_some_and(|large| !large.announced);
-        if let Some(inbox) = flow.inbox().filter(|_| unheard) {
-            let (origin, large) = (origin_of(key), key.flow);
-            cx.deliver(inbox, Delivery::Unannounced { origin, large });
-        }
+        self.abandon_unannounced(cx, key);
     }
 
     /// Tells the reader that the rest of the payload will never arrive.
@@ -576,6 +608,8 @@ fn origin_of(key: FlowKey) -> Origin {
 
 /// How long a finished large payload is remembered for other members that ask about it, unless there are too many flows.
 const LINGER: Duration = Duration::from_secs(5);
+/// The maximum number of entries in `Receiver::orphans`.
+const ORPHANS_MAX: usize = 1_024;
 /// The maximum length of a payload, in bytes.
 const LENGTH_MAX: u64 = 1 << 62;
 /// The maximum number of ranges kept for one incarnation.

@@ -218,6 +218,11 @@ impl Receiver {
         if mine {
             flow.bind(&role, inbox);
         }
+        if !known && flow.watermark() >= member.start {
+            // These messages were delivered or given up before the flow was forgotten, and the origin may not know that.
+            flow.acknowledge_again_from(member.start);
+            self.ack_later(now, key);
+        }
         if let Some(large) = large {
             self.on_large_announced(cx, now, key, large.length);
             if evicted.is_some() && mine {
@@ -404,6 +409,9 @@ impl Receiver {
             return Ok(Acceptance::LacksSet);
         };
         if flow.is_duplicate(first, last) {
+            if count == 1 && last <= flow.watermark() && !key.flow.is_large() {
+                self.on_past_message(cx, key, body);
+            }
             #[cfg(feature = "canaries")]
             if planted!(DuplicateDelivered) {
                 self.deliver_duplicate(cx, key, first, count, body.clone());

@@ -73,9 +73,11 @@ fn may_arrive(cx: &Context, receiver: &Receiver, now: Time, flow: &FlowIn) -> bo
         let is_as_linked = |peer: &Peer| peer.awaits_reopening() || peer.is_on_daemon_route();
         let out_of_reach =
             cx.links.direct(id).is_none() && !cx.links.get(id).is_some_and(is_as_linked);
+        // So may a suspect, whose link may have stalled.
+        let is_suspect = cx.group.membership.is_suspect(id) && !planted!(SuspectNotAwaited);
         // Wait for a node that has reported the messages: the answer to a pull may take long even over a working link.
         let unheard = || keeps && is_silent(cx, flow, id);
-        id != origin && (out_of_reach || unheard() || flow.is_offered_by(id))
+        id != origin && (out_of_reach || is_suspect || unheard() || flow.is_offered_by(id))
     });
     // A node that has just joined or come back has had no time to report its messages.
     // A node that was just lost may have forwarded them to a member that has had no time either.
@@ -217,7 +219,8 @@ pub(crate) fn is_silent(cx: &Context, flow: &FlowIn, node: NodeId) -> bool {
     };
     let linked = peer.direct().is_some() && !peer.awaits_reopening() || peer.is_on_daemon_route();
     // One sign of life in the second half of the wait is enough; among many peers, some would always have been silent recently.
-    linked && peer.heard_at() < since + cx.limits.gap_after / 2
+    // A suspicion shows that the link may have stalled after that sign, and datagrams get through again before the streams do.
+    linked && peer.is_unheard(since + cx.limits.gap_after / 2)
 }
 
 /// Gives up a flow's first missing range and delivers the batches that waited behind it; returns whether there was such a range.

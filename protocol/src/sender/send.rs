@@ -164,15 +164,20 @@ impl Sender {
         if dissemination::origin_keeps(flow.mode) && !planted!(OriginKeepsNothing) {
             flow.keep(now, key, (first, last), (head.clone(), body.clone()));
         }
-        let set = flow.dest_set(key);
-        let chosen = audience.choose(
-            &set,
-            |member| member.node != me,
-            |member| cx.links.is_linked(member.node),
-            &mut cx.rng,
-        );
-        let members = chosen.into_iter().map(|member| (member.node, member.epoch));
-        let members = members.collect();
+        // Every member gets the chunks of a large payload, so it needs the announcement even if it has given that up.
+        let members = if announces {
+            flow.members().filter(others).collect()
+        } else {
+            let set = flow.dest_set(key);
+            let chosen = audience.choose(
+                &set,
+                |member| member.node != me,
+                |member| cx.links.is_linked(member.node),
+                &mut cx.rng,
+            );
+            let members = chosen.into_iter().map(|member| (member.node, member.epoch));
+            members.collect()
+        };
 
         // A member's receipt of this batch says nothing about earlier batches.
         let cargo = Cargo::Forwarded {
