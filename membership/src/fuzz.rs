@@ -1,10 +1,9 @@
 //! Fuzz targets: every decoder of this crate, and a node beside a peer that damages what it sends.
-//!
-//! Under `cargo test` they run on random inputs, as often as `BOLERO_RANDOM_ITERATIONS` says; under `cargo bolero test` libFuzzer looks for inputs that reach more.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use rolecast_test_support::fuzz;
 
 use crate::codec;
 use crate::frame::Frame;
@@ -28,44 +27,38 @@ fn measured(bytes: &[u8], read: impl FnOnce()) {
 
 #[test]
 fn decoders() {
-    bolero::check!()
-        .with_iterations(ITERATIONS)
-        .for_each(|input| {
-            measured(input, || drop(Frame::decode(input)));
-            measured(input, || drop(Packet::decode(input)));
-            measured(input, || drop(codec::parse(input)));
-            let own = SwimId(identity(1));
-            measured(input, || drop(codec::restore(id(2), own, input)));
-            measured(input, || drop(Record::decode(input)));
-            if let Some(frame) = Frame::decode(input) {
-                let again = frame.encode();
-                assert_eq!(Frame::decode(&again), Some(frame));
-            }
-            if let Some(record) = Record::decode(input) {
-                let again = record.encode();
-                assert_eq!(Record::decode(&again), Some(record));
-            }
-        });
+    fuzz(ITERATIONS, INPUT_BYTES_MAX, &|input| {
+        measured(input, || drop(Frame::decode(input)));
+        measured(input, || drop(Packet::decode(input)));
+        measured(input, || drop(codec::parse(input)));
+        let own = SwimId(identity(1));
+        measured(input, || drop(codec::restore(id(2), own, input)));
+        measured(input, || drop(Record::decode(input)));
+        if let Some(frame) = Frame::decode(input) {
+            let again = frame.encode();
+            assert_eq!(Frame::decode(&again), Some(frame));
+        }
+        if let Some(record) = Record::decode(input) {
+            let again = record.encode();
+            assert_eq!(Record::decode(&again), Some(record));
+        }
+    });
 }
 
 /// Two nodes; the fuzzer's input decides how the second node's output is corrupted.
 #[test]
 fn membership() {
-    let scripts = bolero::produce::<Vec<u8>>().with().len(0..=1_024usize);
-    bolero::check!()
-        .with_generator(scripts)
-        .with_iterations(ITERATIONS / 8)
-        .for_each(|input: &Vec<u8>| {
-            let mut pair = Pair::new();
-            let mut script = &input[..];
-            while !script.is_empty() {
-                pair.step(&mut script);
-            }
-            // No input changes the victim's id or roles.
-            assert_eq!(pair.victim.record().identity.id, id(1));
-            assert!(pair.victim.record().roles.contains_key(&role()));
-            assert!(pair.victim.members().count() <= 1 + input.len());
-        });
+    fuzz(ITERATIONS / 8, 1_024, &|input| {
+        let mut pair = Pair::new();
+        let mut script = input;
+        while !script.is_empty() {
+            pair.step(&mut script);
+        }
+        // No input changes the victim's id or roles.
+        assert_eq!(pair.victim.record().identity.id, id(1));
+        assert!(pair.victim.record().roles.contains_key(&role()));
+        assert!(pair.victim.members().count() <= 1 + input.len());
+    });
 }
 
 struct Pair {
@@ -190,7 +183,9 @@ fn node(number: u8) -> Membership {
 }
 
 /// The number of inputs that a plain `cargo test` tries.
-const ITERATIONS: usize = 2_000;
+const ITERATIONS: u32 = 2_000;
+/// The longest input of a decoder.
+const INPUT_BYTES_MAX: usize = 4_096;
 /// The most round trips within one step.
 const ROUNDS: usize = 20;
 /// The most bytes allocated per input byte: the size of a list element in memory over its smallest size on the wire, in a vector that has just doubled.

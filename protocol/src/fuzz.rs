@@ -1,6 +1,5 @@
 //! Fuzz targets: every decoder of this crate, and a whole engine beside a hostile peer.
 //!
-//! Under `cargo test` they run on random inputs, as often as `BOLERO_RANDOM_ITERATIONS` says; under `cargo bolero test` libFuzzer looks for inputs that reach more.
 //! Half of the inputs of a decoder are its own frames, damaged, since bytes drawn blindly seldom come past the first tag.
 
 pub(crate) mod far;
@@ -12,6 +11,7 @@ pub(crate) mod watch;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use rolecast_test_support::fuzz;
 
 use crate::fuzz::mesh::Mesh;
 use crate::fuzz::script::Script;
@@ -33,78 +33,65 @@ fn measured(bytes: &[u8], read: impl FnOnce()) {
 
 #[test]
 fn control_frames() {
-    bolero::check!()
-        .with_iterations(ITERATIONS)
-        .for_each(|input| {
-            let damaged = Script::new(input).damaged_control();
-            for bytes in [input, &damaged] {
-                measured(bytes, || drop(decode_control(bytes)));
-                if let Some(control) = decode_control(bytes).filter(|c| *c != Control::Later) {
-                    let again = encode_control(&control);
-                    assert_eq!(decode_control(&again), Some(control));
-                }
+    fuzz(ITERATIONS, INPUT_BYTES_MAX, &|input| {
+        let damaged = Script::new(input).damaged_control();
+        for bytes in [input, &damaged] {
+            measured(bytes, || drop(decode_control(bytes)));
+            if let Some(control) = decode_control(bytes).filter(|c| *c != Control::Later) {
+                let again = encode_control(&control);
+                assert_eq!(decode_control(&again), Some(control));
             }
-        });
+        }
+    });
 }
 
 #[test]
 fn data_frames() {
-    bolero::check!()
-        .with_iterations(ITERATIONS)
-        .for_each(|input| {
-            let damaged = Script::new(input).damaged_data();
-            for bytes in [Bytes::copy_from_slice(input), damaged] {
-                measured(&bytes, || drop(decode_data(&bytes)));
-                if let Some((head, body)) = decode_data(&bytes).filter(|d| d.0 != DataHead::Later) {
-                    let again = [&encode_head(&head)[..], &body].concat();
-                    assert_eq!(decode_data(&again.into()), Some((head, body)));
-                }
+    fuzz(ITERATIONS, INPUT_BYTES_MAX, &|input| {
+        let damaged = Script::new(input).damaged_data();
+        for bytes in [Bytes::copy_from_slice(input), damaged] {
+            measured(&bytes, || drop(decode_data(&bytes)));
+            if let Some((head, body)) = decode_data(&bytes).filter(|d| d.0 != DataHead::Later) {
+                let again = [&encode_head(&head)[..], &body].concat();
+                assert_eq!(decode_data(&again.into()), Some((head, body)));
             }
-        });
+        }
+    });
 }
 
 #[test]
 fn batches() {
-    bolero::check!()
-        .with_iterations(ITERATIONS)
-        .for_each(|input| {
-            let mut script = Script::new(input);
-            let count = u32::try_from(script.number()).unwrap_or(u32::MAX);
-            let body = script.rest();
-            for count in [count, 1, 2, body.len() as u32] {
-                let mut parsed = None;
-                measured(&body, || parsed = Batch::parse(count, body.clone()));
-                if let Some(batch) = parsed {
-                    assert_eq!(batch.count(), count);
-                    let bytes: usize = batch.into_messages().map(|m| m.payload.len()).sum();
-                    assert!(bytes < body.len().max(1));
-                }
+    fuzz(ITERATIONS, INPUT_BYTES_MAX, &|input| {
+        let mut script = Script::new(input);
+        let count = u32::try_from(script.number()).unwrap_or(u32::MAX);
+        let body = script.rest();
+        for count in [count, 1, 2, body.len() as u32] {
+            let mut parsed = None;
+            measured(&body, || parsed = Batch::parse(count, body.clone()));
+            if let Some(batch) = parsed {
+                assert_eq!(batch.count(), count);
+                let bytes: usize = batch.into_messages().map(|m| m.payload.len()).sum();
+                assert!(bytes < body.len().max(1));
             }
-        });
+        }
+    });
 }
 
 /// An engine with flows, inboxes and calls of its own, honest peers, and one peer that sends frames drawn from the input, in its own name and in that of another member.
 #[test]
 fn engine() {
-    let scripts = bolero::produce::<Vec<u8>>()
-        .with()
-        .len(0..=SCRIPT_BYTES_MAX);
     let delivered_of_far = AtomicUsize::new(0);
     let watch = Watch::new();
-    bolero::check!()
-        .with_generator(scripts)
-        .with_iterations(ITERATIONS / 4)
-        .with_max_len(2 * SCRIPT_BYTES_MAX)
-        .for_each(|input: &Vec<u8>| {
-            watch.begin(input);
-            let mut script = Script::new(input);
-            let mut mesh = Mesh::new();
-            while !script.is_over() {
-                mesh.step(&mut script);
-            }
-            mesh.rest();
-            delivered_of_far.fetch_add(mesh.delivered_of_far(), Ordering::Relaxed);
-        });
+    fuzz(ITERATIONS / 4, SCRIPT_BYTES_MAX, &|input| {
+        watch.begin(input);
+        let mut script = Script::new(input);
+        let mut mesh = Mesh::new();
+        while !script.is_over() {
+            mesh.step(&mut script);
+        }
+        mesh.rest();
+        delivered_of_far.fetch_add(mesh.delivered_of_far(), Ordering::Relaxed);
+    });
     let delivered_of_far = delivered_of_far.into_inner();
     assert!(
         delivered_of_far > 0,
@@ -125,7 +112,9 @@ fn a_route_of_an_unknown_incarnation_does_not_shut_the_member_out() {
 }
 
 /// How many inputs a plain `cargo test` tries.
-const ITERATIONS: usize = 2_000;
+const ITERATIONS: u32 = 2_000;
+/// The longest input of a decoder.
+const INPUT_BYTES_MAX: usize = 4_096;
 /// Some hundred frames.
 const SCRIPT_BYTES_MAX: usize = 4_096;
 /// The most that is allocated for each byte: a destination's entry in memory over the shortest one on the wire, and a list that has just doubled.

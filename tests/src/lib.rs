@@ -1,19 +1,7 @@
-//! What the tests that cross crates have in common.
+//! What the tests of real processes share with their programs, and the examples of the manual.
 
-pub mod candidates;
-pub mod command;
-pub mod logs;
-pub mod memory;
-pub mod mesh;
-pub mod process;
-pub mod public;
+pub mod candidacy;
 pub mod talk;
-pub mod workspace;
-
-use std::time::Duration;
-
-/// How long a test waits for anything before it gives up: far longer than it should take, because the machine may be busy.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Runs the examples in the guide.
 #[cfg(doctest)]

@@ -139,7 +139,7 @@ mod tests {
     /// A fuzz target, as in [`crate::fuzz`].
     #[test]
     fn fuzz() {
-        bolero::check!().with_iterations(2_000).for_each(|input| {
+        rolecast_test_support::fuzz(2_000, 4_096, &|input| {
             let Some((head, body)) = input.split_at_checked(HEAD) else {
                 return;
             };

@@ -1,24 +1,12 @@
 //! What Prometheus reads: the node's own metrics, and those of queues, electors and this gateway.
 
 use std::fmt::{Display, Write as _};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use rolecast::{ElectorState, Node};
 use serde_json::Value;
 
-/// The node's metrics, once they are collected.
-static COLLECTED: OnceLock<Option<PrometheusHandle>> = OnceLock::new();
-
-/// Collects the metrics of all nodes of this process that start from here on, unless the program does so itself.
-pub fn collect_metrics() {
-    COLLECTED.get_or_init(|| {
-        let recorder = PrometheusBuilder::new().build_recorder();
-        let handle = recorder.handle();
-        metrics::set_global_recorder(recorder).ok().map(|()| handle)
-    });
-}
+use crate::recorder::{self, Family, Kind, Registry};
 
 /// What the gateway counts itself.
 #[derive(Debug, Default)]
@@ -42,11 +30,7 @@ pub(crate) async fn text(
     [readers, waiting]: [usize; 2],
     programs: &[Value],
 ) -> String {
-    let mut text = String::new();
-    if let Some(Some(handle)) = COLLECTED.get() {
-        handle.run_upkeep();
-        text = handle.render();
-    }
+    let mut text = render(&recorder::GLOBAL);
     let me = node.id();
     let queues = node.queues().await;
     let mut figures = Figures {
@@ -64,13 +48,13 @@ pub(crate) async fn text(
             f64::from(u8::from(votes(elector.state))),
         )
     });
-    figures.add("rolecast_elector_state", GAUGE, states);
+    figures.add("rolecast_elector_state", Kind::Gauge, states);
     if !electors.is_empty() {
         let leads = electors
             .iter()
             .any(|elector| elector.state == ElectorState::Leads);
         let leads = [(vec![], f64::from(u8::from(leads)))];
-        figures.add("rolecast_electors_leader", GAUGE, leads);
+        figures.add("rolecast_electors_leader", Kind::Gauge, leads);
     }
     let requests = (1..).zip(&counts.by_class[1..]).map(|(class, count)| {
         let status = format!("{class}xx");
@@ -79,12 +63,20 @@ pub(crate) async fn text(
             count.load(Ordering::Relaxed) as f64,
         )
     });
-    figures.add("rolecast_http_requests_total", COUNTER, requests);
+    figures.add("rolecast_http_requests_total", Kind::Counter, requests);
     let connections = counts.connections.load(Ordering::Relaxed) as f64;
-    figures.add("rolecast_http_connections", GAUGE, [(vec![], connections)]);
-    figures.add("rolecast_http_readers", GAUGE, [(vec![], readers as f64)]);
+    figures.add(
+        "rolecast_http_connections",
+        Kind::Gauge,
+        [(vec![], connections)],
+    );
+    figures.add(
+        "rolecast_http_readers",
+        Kind::Gauge,
+        [(vec![], readers as f64)],
+    );
     let waiting = [(vec![], waiting as f64)];
-    figures.add("rolecast_http_requests_waiting", GAUGE, waiting);
+    figures.add("rolecast_http_requests_waiting", Kind::Gauge, waiting);
     text
 }
 
@@ -92,10 +84,10 @@ pub(crate) async fn text(
 fn add_programs(figures: &mut Figures<'_, impl Display>, programs: &[Value]) {
     let label = |program: &Value, key| (key, program[key].as_str().unwrap_or_default().to_owned());
     for (name, kind, field) in [
-        ("rolecast_program_instances", GAUGE, "instances"),
-        ("rolecast_program_ready", GAUGE, "ready"),
-        ("rolecast_program_version", GAUGE, "version"),
-        ("rolecast_program_restarts_total", COUNTER, "restarts"),
+        ("rolecast_program_instances", Kind::Gauge, "instances"),
+        ("rolecast_program_ready", Kind::Gauge, "ready"),
+        ("rolecast_program_version", Kind::Gauge, "version"),
+        ("rolecast_program_restarts_total", Kind::Counter, "restarts"),
     ] {
         let row = |program: &Value| {
             (
@@ -111,7 +103,11 @@ fn add_programs(figures: &mut Figures<'_, impl Display>, programs: &[Value]) {
             1.0,
         )
     };
-    figures.add("rolecast_program_state", GAUGE, programs.iter().map(state));
+    figures.add(
+        "rolecast_program_state",
+        Kind::Gauge,
+        programs.iter().map(state),
+    );
 }
 
 /// Adds the figures of the queues.
@@ -122,38 +118,35 @@ fn add_queues(figures: &mut Figures<'_, impl Display>, queues: &[rolecast::Queue
     };
     figures.add(
         "rolecast_queue_waiting",
-        GAUGE,
+        Kind::Gauge,
         each(|queue| queue.waiting as f64),
     );
     figures.add(
         "rolecast_queue_running",
-        GAUGE,
+        Kind::Gauge,
         each(|queue| queue.running as f64),
     );
     figures.add(
         "rolecast_queue_workers",
-        GAUGE,
+        Kind::Gauge,
         each(|queue| queue.workers.len() as f64),
     );
     figures.add(
         "rolecast_queue_oldest_seconds",
-        GAUGE,
+        Kind::Gauge,
         each(|queue| queue.oldest.as_secs_f64()),
     );
     figures.add(
         "rolecast_queue_done_total",
-        COUNTER,
+        Kind::Counter,
         each(|queue| queue.done as f64),
     );
     figures.add(
         "rolecast_queue_failed_total",
-        COUNTER,
+        Kind::Counter,
         each(|queue| queue.failed as f64),
     );
 }
-
-const GAUGE: &str = "gauge";
-const COUNTER: &str = "counter";
 
 /// Writes figures, each with the node's id.
 struct Figures<'a, Id> {
@@ -165,22 +158,50 @@ impl<Id: Display> Figures<'_, Id> {
     fn add(
         &mut self,
         name: &str,
-        kind: &str,
+        kind: Kind,
         rows: impl IntoIterator<Item = (Vec<(&'static str, String)>, f64)>,
     ) {
-        let mut rows = rows.into_iter().peekable();
-        if rows.peek().is_none() {
-            return;
-        }
-        // Writing to a string cannot fail.
-        let _ = writeln!(self.text, "# TYPE {name} {kind}");
-        for (labels, value) in rows {
-            let _ = write!(self.text, "{name}{{node=\"{}\"", self.node);
-            for (label, text) in labels {
-                let _ = write!(self.text, ",{label}=\"{}\"", escape(&text));
-            }
-            let _ = writeln!(self.text, "}} {value}");
-        }
+        let samples = rows.into_iter().map(|(labels, value)| {
+            let labels = [("node", self.node.to_string())].into_iter().chain(labels);
+            let labels = labels.map(|(label, text)| (label.to_owned(), text));
+            (labels.collect(), value)
+        });
+        let family = Family {
+            name: name.to_owned(),
+            kind,
+            samples: samples.collect(),
+        };
+        write_family(self.text, &family);
+    }
+}
+
+/// The metrics that the library has reported.
+fn render(registry: &Registry) -> String {
+    let mut text = String::new();
+    for family in registry.families() {
+        write_family(&mut text, &family);
+    }
+    text
+}
+
+/// Appends a metric in Prometheus's text format, unless it has no samples.
+fn write_family(text: &mut String, family: &Family) {
+    if family.samples.is_empty() {
+        return;
+    }
+    let name = &family.name;
+    let kind = match family.kind {
+        Kind::Counter => "counter",
+        Kind::Gauge => "gauge",
+    };
+    // Writing to a string cannot fail.
+    let _ = writeln!(text, "# TYPE {name} {kind}");
+    for (labels, value) in &family.samples {
+        let labels: Vec<String> = labels
+            .iter()
+            .map(|(label, text)| format!("{label}=\"{}\"", escape(text)))
+            .collect();
+        let _ = writeln!(text, "{name}{{{}}} {value}", labels.join(","));
     }
 }
 
@@ -195,6 +216,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_counters_and_gauges_of_the_library_are_written_once_for_each_node() {
+        let registry = Registry::new();
+        metrics::with_local_recorder(&registry, || {
+            metrics::counter!("sent_total", "node" => "b").increment(2);
+            metrics::gauge!("links", "node" => "a").set(1.5);
+            metrics::counter!("sent_total", "node" => "a").increment(0);
+            metrics::counter!("sent_total", "node" => "b").increment(5_000_000_000);
+        });
+        let expected = [
+            "# TYPE links gauge",
+            "links{node=\"a\"} 1.5",
+            "# TYPE sent_total counter",
+            "sent_total{node=\"a\"} 0",
+            "sent_total{node=\"b\"} 5000000002",
+        ];
+        assert_eq!(render(&registry).lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
     fn labels_stay_text() {
         let mut text = String::new();
         let mut figures = Figures {
@@ -202,8 +242,8 @@ mod tests {
             node: 7,
         };
         let rows = [(vec![("queue", "a\"} 1\n\\".to_owned())], 2.5)];
-        figures.add("waiting", GAUGE, rows);
-        figures.add("nothing", GAUGE, []);
+        figures.add("waiting", Kind::Gauge, rows);
+        figures.add("nothing", Kind::Gauge, []);
         assert_eq!(
             text,
             "# TYPE waiting gauge\nwaiting{node=\"7\",queue=\"a\\\"} 1\\n\\\\\"} 2.5\n"

@@ -18,11 +18,12 @@ mod problem;
 mod programs;
 mod query;
 mod readers;
+mod recorder;
 mod requests;
 mod room;
 mod server;
 mod takers;
 
-pub use figures::collect_metrics;
 pub use programs::{AskDaemon, LogRefusal};
+pub use recorder::collect_metrics;
 pub use server::{Gateway, OpenError, Settings};

@@ -1,6 +1,7 @@
 //! Real nodes on loopback, as a program sees them.
 
 mod address;
+mod allocations;
 mod answers;
 mod cancel;
 mod cancel_others;

@@ -96,7 +96,8 @@ pub fn search(canary: Canary, seeds_max: u64, jobs: usize, mut on_seed: impl FnM
 ///
 /// Each seed stands for three scenarios: the one that it draws, one of a family that no seed draws, and, of the first ones, one that once failed.
 /// The first [`LINK_SEEDS`] stand for three more: one with attached processes, and two in which links are cut so that every node stays reachable over routes.
-fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
+#[must_use]
+pub fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
     let eager = Family::named("eager").expect("there is one");
     let drawn = Scenario::draw(seed, None);
     let found = broken_in(canary, drawn, Some("")).or_else(|| {

@@ -1,12 +1,12 @@
 //! One process of the tests of electors, as a program that uses the library: `candidate SECRET LISTEN PART [SEED]`.
 //!
-//! `rolecast_tests::candidates` says which parts there are, and what they report.
+//! `rolecast_tests::candidacy` says which parts there are, and what they report.
 
 use std::error::Error;
 use std::time::Duration;
 
 use rolecast::{ElectorInfo, ElectorState, InboxItem, Node, Owner, Ownership, Profile, SendError};
-use rolecast_tests::candidates::{Event, LEDGER, MASTER, Report, now};
+use rolecast_tests::candidacy::{Event, LEDGER, MASTER, Report, now};
 use tokio::time::{interval, sleep};
 
 /// An owner looks so often whether it is one.

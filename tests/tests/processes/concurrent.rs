@@ -5,11 +5,12 @@ use std::time::Instant;
 
 use nix::sys::signal::Signal;
 use rolecast::{Dissemination, Order};
-use rolecast_tests::PATIENCE;
-use rolecast_tests::logs::{Log, Promised, violations};
-use rolecast_tests::mesh::Mesh;
+use rolecast_test_support::effort;
 use rolecast_tests::talk::{Incarnation, Mode, Task};
 
+use crate::PATIENCE;
+use crate::logs::{Log, Promised, violations};
+use crate::mesh::Mesh;
 use crate::talkers::{Talker, agree_on_incarnations};
 
 const TALKERS: usize = 5;
@@ -32,7 +33,8 @@ fn survivors_agree_while_one_is_killed_and_one_is_stopped() {
     }
     let mut former: Option<Round> = None;
     let mut compared = 0;
-    for number in 0..ROUNDS {
+    let rounds = effort(ROUNDS / 2, ROUNDS);
+    for number in 0..rounds {
         let incarnations = agree_on_incarnations(&mut talkers);
         if let Some(former) = former.take() {
             compared += u64::from(former.finish(&mut talkers));
@@ -42,7 +44,7 @@ fn survivors_agree_while_one_is_killed_and_one_is_stopped() {
         round.come_to_terms(&mut talkers);
         let victim = round.victim;
         former = Some(round);
-        if number + 1 < ROUNDS {
+        if number + 1 < rounds {
             let (before, rest) = talkers.split_at_mut(victim);
             let (victim, after) = rest.split_first_mut().expect("it is one of them");
             let others: Vec<&Talker> = before.iter().chain(after.iter()).collect();
@@ -56,8 +58,8 @@ fn survivors_agree_while_one_is_killed_and_one_is_stopped() {
     }
     compared += u64::from(last.finish(&mut talkers));
     assert!(
-        compared > ROUNDS / 2,
-        "only in {compared} of {ROUNDS} rounds were there two who were not taken for dead"
+        compared > rounds / 2,
+        "only in {compared} of {rounds} rounds were there two who were not taken for dead"
     );
 }
 

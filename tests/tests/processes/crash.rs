@@ -5,8 +5,9 @@ use std::ops::RangeInclusive;
 use std::process::ChildStdin;
 
 use nix::sys::signal::Signal;
-use rolecast_tests::mesh::{Member, Mesh};
+use rolecast_test_support::effort;
 
+use crate::mesh::{Member, Mesh};
 use crate::senders::Sender;
 
 const SURVIVORS: usize = 4;
@@ -16,7 +17,7 @@ const ROUNDS: usize = 3;
 #[test]
 fn survivors_of_a_killed_sender_agree_on_what_it_sent() {
     let (mesh, survivors) = mesh_of_survivors();
-    for round in 0..ROUNDS {
+    for round in 0..effort(1, ROUNDS) {
         let sender = Sender::start(&mesh, "log", &format!("round-{round}"));
         let last = sender.payload(500);
         let origin = wait_for_message(&survivors[round % SURVIVORS], &last);
@@ -36,7 +37,7 @@ fn survivors_of_a_killed_sender_agree_on_what_it_sent() {
 #[test]
 fn what_reached_one_survivor_reaches_all() {
     let (mesh, survivors) = mesh_of_survivors();
-    for round in 0..ROUNDS {
+    for round in 0..effort(1, ROUNDS) {
         let mut sender = mesh.process(&["send", "log", "--timeout", "60s"]);
         let mut lines = sender.take_stdin();
         // Little comes before the others stop, so that QUIC sends them little more before it waits for their word: their sockets keep what comes, and they read it later.

@@ -5,9 +5,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use rolecast_tests::candidates::{Candidates, now, rounds};
-use rolecast_tests::mesh::Mesh;
-use rolecast_tests::process::Process;
+use rolecast_tests::candidacy::now;
+
+use crate::candidates::{Candidates, rounds};
+use crate::mesh::Mesh;
+use crate::process::Process;
 
 #[test]
 fn owners_never_overlap_and_holders_agree_when_processes_are_killed_and_stopped() {

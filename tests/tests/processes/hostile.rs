@@ -4,12 +4,13 @@ use std::net::{SocketAddr, UdpSocket};
 
 use bytes::Bytes;
 use rolecast::MeshSecret;
-use rolecast_tests::PATIENCE;
-use rolecast_tests::mesh::{Member, Mesh};
-use rolecast_tests::process::Process;
 use rolecast_transport::{
     Events, Link, NodeKey, StreamKind, Transport, TransportConfig, TransportEvent, Trust,
 };
+
+use crate::PATIENCE;
+use crate::mesh::{Member, Mesh};
+use crate::process::Process;
 
 #[test]
 fn a_node_with_another_secret_is_refused_and_both_logs_say_why() {

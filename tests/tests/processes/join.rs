@@ -3,7 +3,8 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::sys::signal::Signal;
-use rolecast_tests::mesh::{Member, Mesh};
+
+use crate::mesh::{Member, Mesh};
 
 #[test]
 fn five_processes_know_each_other_from_one_seed() {

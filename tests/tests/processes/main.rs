@@ -2,11 +2,20 @@
 //!
 //! Every wait has a condition and a long deadline, ports are the system's choice, and processes are killed when a test ends however it ends.
 
+mod candidates;
 mod concurrent;
 mod crash;
 mod electors;
+mod filled_jobs;
 mod hostile;
 mod join;
+mod logs;
+mod memory;
+mod mesh;
+mod names;
+mod namespaces;
+mod networks;
+mod process;
 mod queues;
 mod requests;
 mod restart;
@@ -14,3 +23,9 @@ mod roles;
 mod senders;
 mod stopped;
 mod talkers;
+mod waiting_jobs;
+
+use std::time::Duration;
+
+/// How long a test waits for anything before it gives up: far longer than it should take, because the machine may be busy.
+const PATIENCE: Duration = Duration::from_secs(60);

@@ -2,8 +2,9 @@
 
 use futures_util::future::join_all;
 use rolecast::Node;
-use rolecast_tests::PATIENCE;
-use rolecast_tests::mesh::{Member, Mesh};
+
+use crate::PATIENCE;
+use crate::mesh::{Member, Mesh};
 
 const JOBS: usize = 2_000;
 

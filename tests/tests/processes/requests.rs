@@ -3,8 +3,9 @@
 use futures_util::future::join_all;
 use nix::sys::signal::Signal;
 use rolecast::{Reply, SendError, Unknown};
-use rolecast_tests::PATIENCE;
-use rolecast_tests::mesh::Mesh;
+
+use crate::PATIENCE;
+use crate::mesh::Mesh;
 
 const REQUESTS: usize = 200;
 

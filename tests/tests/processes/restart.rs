@@ -4,8 +4,9 @@ use std::process::Command;
 use std::time::Instant;
 
 use rolecast::SendError;
-use rolecast_tests::PATIENCE;
-use rolecast_tests::mesh::{Member, Mesh};
+
+use crate::PATIENCE;
+use crate::mesh::{Member, Mesh};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_killed_and_restarted_with_its_key_is_usable_at_once() {

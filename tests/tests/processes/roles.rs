@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use rolecast::{Inbox, InboxItem, Node};
-use rolecast_tests::PATIENCE;
-use rolecast_tests::mesh::Mesh;
 use tokio::sync::watch;
 
+use crate::PATIENCE;
+use crate::mesh::Mesh;
 use crate::senders::Sender;
 
 const MOVES: usize = 8;

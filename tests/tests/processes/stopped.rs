@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use rolecast::{Channel, Dissemination, InboxItem, Node, NotSent, SendError, TrySendError};
-use rolecast_tests::mesh::Mesh;
+
+use crate::mesh::Mesh;
 
 /// So much of everything else has to go through while the window of one role is shut.
 const ROUNDS: u64 = 100;

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use nix::sys::signal::Signal;
 use rolecast::NodeId;
-use rolecast_tests::logs::{Heard, Log};
-use rolecast_tests::mesh::Mesh;
-use rolecast_tests::process::Process;
 use rolecast_tests::talk::{Incarnation, Report, Task};
+
+use crate::logs::{Heard, Log};
+use crate::mesh::Mesh;
+use crate::process::Process;
 
 /// How long one talker is looked at before another one has its turn.
 const MOMENT: Duration = Duration::from_millis(50);

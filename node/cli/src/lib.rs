@@ -1,0 +1,113 @@
+//! The `rolecast` command: nodes, messages to roles, a demo and benchmarks.
+//!
+//! It is a library only so that the tests of another package can have the same program.
+
+mod acknowledgements;
+mod address;
+mod answerer;
+mod args;
+mod arrival_lines;
+mod arrivals;
+mod bench;
+mod bytes_text;
+mod claims;
+mod config_file;
+mod config_programs;
+mod config_text;
+mod daemon;
+mod demo;
+mod duration;
+mod elector_number;
+mod electors;
+mod failure;
+mod groups;
+mod http;
+mod human;
+mod in_one_order;
+mod in_order;
+mod interrupt;
+mod larges;
+mod lines;
+mod listen;
+mod log;
+mod members;
+mod mesh_log;
+mod messages;
+mod nearest;
+mod node;
+mod node_options;
+mod obstacles;
+mod operator;
+mod orphans;
+mod other_hosts;
+mod output;
+mod own_key;
+mod parse;
+mod pipeline;
+mod program_logs;
+mod programs;
+mod queues;
+mod request;
+mod secret;
+mod secret_source;
+mod send;
+mod session;
+mod singles;
+mod style;
+mod submit;
+mod table;
+mod tally;
+mod trust;
+mod view;
+mod work;
+
+use std::process::ExitCode;
+
+use rolecast_host::control::Action;
+
+use crate::args::Command;
+use crate::failure::Failure;
+use crate::output::Output;
+
+/// Runs the command with the arguments of this process.
+#[must_use]
+pub fn main() -> ExitCode {
+    let cli = match parse::command_line() {
+        Ok(cli) => cli,
+        Err((failure, output)) => return output.fail(&failure),
+    };
+    let output = Output::new(cli.json);
+    log::init(cli.verbose);
+    match run(cli.command, cli.verbose, &output) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(failure) => output.fail(&failure),
+    }
+}
+
+fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
+    match command {
+        Command::Demo(args) => demo::run(args, verbose, output),
+        Command::DemoNode(args) => demo::run_actor(args),
+        Command::Node(args) => node::run(args, output),
+        Command::Listen(args) => listen::run(args, output),
+        Command::Send(args) => send::run(args, output),
+        Command::Broadcast(args) => send::run_broadcast(args, output),
+        Command::Request(args) => request::run(args, output),
+        Command::Work(args) => work::run(args, output),
+        Command::Submit(args) => submit::run(args, output),
+        Command::Queues(args) => queues::run(args, output),
+        Command::Members(args) => members::run(args, output),
+        Command::Electors(args) => electors::run(args, output),
+        Command::Programs(args) => programs::run(&args, output),
+        Command::Logs(args) => program_logs::run(&args, output),
+        Command::Start(args) => programs::change(&args, Action::Start, output),
+        Command::Stop(args) => programs::change(&args, Action::Stop, output),
+        Command::Restart(args) => programs::change(&args, Action::Restart, output),
+        Command::Deploy(args) => programs::deploy(&args, output),
+        Command::Revert(args) => programs::change(&args, Action::Revert, output),
+        Command::Reload(daemon) => programs::reload(&daemon, output),
+        Command::Operator(args) => operator::run(args, output),
+        Command::Secret(args) => secret::run(args, output),
+        Command::Bench(args) => bench::run(args, output),
+    }
+}

@@ -1,0 +1,100 @@
+//! Collects the counters and gauges that the library reports through the `metrics` facade.
+//!
+//! The library has no histograms, so a map of atomics is all that a recorder needs.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use metrics::atomics::AtomicU64;
+use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+
+/// The metrics of this process, once [`collect_metrics`] has installed it.
+pub(crate) static GLOBAL: Registry = Registry::new();
+
+/// Collects the metrics of all nodes of this process that start from here on, unless the program does so itself.
+pub fn collect_metrics() {
+    // The recorder that was installed first stays.
+    let _ = metrics::set_global_recorder(&GLOBAL);
+}
+
+/// The type of a metric.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Counter,
+    Gauge,
+}
+
+/// A metric with its present value for each set of labels.
+pub(crate) struct Family {
+    pub(crate) name: String,
+    pub(crate) kind: Kind,
+    pub(crate) samples: Vec<(Labels, f64)>,
+}
+
+/// The names and values of a sample's labels.
+pub(crate) type Labels = Vec<(String, String)>;
+
+/// All registered metrics. Updates go to the atomics, and take no lock.
+pub(crate) struct Registry(Mutex<Cells>);
+
+type Cells = BTreeMap<(String, Kind), BTreeMap<Labels, Arc<AtomicU64>>>;
+
+impl Registry {
+    pub(crate) const fn new() -> Self {
+        Registry(Mutex::new(BTreeMap::new()))
+    }
+
+    /// Reads all metrics, sorted by name.
+    pub(crate) fn families(&self) -> Vec<Family> {
+        let cells = self.cells();
+        let families = cells.iter().map(|((name, kind), series)| {
+            let samples = series.iter().map(|(labels, cell)| {
+                let bits = cell.load(Ordering::Acquire);
+                let value = match kind {
+                    Kind::Counter => bits as f64,
+                    Kind::Gauge => f64::from_bits(bits),
+                };
+                (labels.clone(), value)
+            });
+            Family {
+                name: name.clone(),
+                kind: *kind,
+                samples: samples.collect(),
+            }
+        });
+        families.collect()
+    }
+
+    fn cell(&self, key: &Key, kind: Kind) -> Arc<AtomicU64> {
+        let labels = key.labels();
+        let labels = labels.map(|label| (label.key().to_owned(), label.value().to_owned()));
+        let mut cells = self.cells();
+        let series = cells.entry((key.name().to_owned(), kind)).or_default();
+        Arc::clone(series.entry(labels.collect()).or_default())
+    }
+
+    fn cells(&self) -> MutexGuard<'_, Cells> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Recorder for Registry {
+    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+
+    fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
+        Counter::from_arc(self.cell(key, Kind::Counter))
+    }
+
+    fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
+        Gauge::from_arc(self.cell(key, Kind::Gauge))
+    }
+
+    fn register_histogram(&self, _: &Key, _: &Metadata<'_>) -> Histogram {
+        Histogram::noop()
+    }
+}

@@ -1,0 +1,63 @@
+//! Voters on a network where everything goes wrong that may: they never disagree, and go on once it heals.
+
+mod canaries;
+mod chain;
+mod world;
+
+use self::world::{Crashes, Faults, World};
+
+/// Steps with faults in each run.
+const STEPS: u64 = 4_000;
+
+fn sweep(seats: usize, crashes: Crashes) {
+    let faults = Faults {
+        crashes,
+        ..Faults::ALL
+    };
+    let (mut decided, mut foundings, mut groups) = (0, 0, 0);
+    let seeds = crate::seeds(300);
+    let count = seeds.end - seeds.start;
+    for seed in seeds {
+        let mut world = World::new(seats, seed, faults);
+        if let Err(broken) = world.run(STEPS) {
+            panic!("{seats} seats, seed {seed}, {faults:?}: {broken}");
+        }
+        decided += world.decided;
+        foundings += world.foundings;
+        groups += world.groups;
+    }
+    println!(
+        "{seats} seats, {crashes:?}: {decided} decided, {foundings} foundings, {groups} groups"
+    );
+    assert!(decided > 200 * count, "hardly anything was decided");
+}
+
+#[test]
+fn three_voters_agree_whatever_crashes() {
+    sweep(3, Crashes::Any);
+}
+
+#[test]
+fn five_voters_agree_whatever_crashes() {
+    sweep(5, Crashes::Any);
+}
+
+#[test]
+fn three_voters_replace_each_other() {
+    sweep(3, Crashes::Single);
+}
+
+#[test]
+fn five_voters_replace_each_other() {
+    sweep(5, Crashes::Single);
+}
+
+#[test]
+fn voters_agree_without_crashes() {
+    sweep(3, Crashes::None);
+}
+
+#[test]
+fn one_voter_decides_alone() {
+    sweep(1, Crashes::Any);
+}

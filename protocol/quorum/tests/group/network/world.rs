@@ -1,0 +1,301 @@
+//! Seats on a network that loses, doubles, delays and repeats what they send, is cut in every shape, and kills their processes.
+
+use std::collections::BTreeMap;
+
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt as _, SeedableRng as _};
+use rolecast_quorum::{Letter, Seat};
+
+use super::chain::{Chain, Link};
+
+/// Steps between two beats of a seat.
+const BEAT_STEPS: u64 = 25;
+/// Steps between two commands, on average.
+const COMMAND_STEPS: u64 = 12;
+/// Steps without faults at the end.
+const HEALED_STEPS: u64 = 3_000;
+/// The network keeps so many letters that it may deliver again much later.
+const OLD_MAX: usize = 400;
+
+/// What may go wrong, each with one chance in so many.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Faults {
+    pub(crate) lost: u32,
+    pub(crate) doubled: u32,
+    pub(crate) repeated: u32,
+    pub(crate) crashes: Crashes,
+}
+
+/// Which processes may die; each comes back without its memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Crashes {
+    None,
+    /// One at a time, so that a group goes on in others.
+    Single,
+    Any,
+}
+
+impl Faults {
+    pub(crate) const ALL: Faults = Faults {
+        lost: 20,
+        doubled: 10,
+        repeated: 20,
+        crashes: Crashes::Any,
+    };
+}
+
+type Sent = (usize, Letter<Chain>);
+
+pub(crate) struct World {
+    faults: Option<Faults>,
+    rng: ChaCha8Rng,
+    now: u64,
+    seats: Vec<Option<Seat<Chain>>>,
+    /// Letters in flight, by when they arrive.
+    in_flight: BTreeMap<(u64, u64), Sent>,
+    old: Vec<Sent>,
+    letters: u64,
+    cut: Vec<Vec<bool>>,
+    commands: u64,
+    /// The hash that the first voter to come there had at each place.
+    agreed: BTreeMap<(u64, u64), u64>,
+    founding: u64,
+    pub(crate) foundings: u64,
+    pub(crate) decided: u64,
+    pub(crate) groups: u64,
+}
+
+impl World {
+    pub(crate) fn new(seats: usize, seed: u64, faults: Faults) -> Self {
+        let mut world = World {
+            faults: Some(faults),
+            rng: ChaCha8Rng::seed_from_u64(seed),
+            now: 1,
+            seats: (0..seats).map(|_| None).collect(),
+            in_flight: BTreeMap::new(),
+            old: Vec::new(),
+            letters: 0,
+            cut: vec![vec![false; seats]; seats],
+            commands: 0,
+            agreed: BTreeMap::new(),
+            founding: 0,
+            foundings: 0,
+            decided: 0,
+            groups: 0,
+        };
+        (0..seats).for_each(|place| world.start(place));
+        world
+    }
+
+    /// Runs the faults for so many steps, heals everything, and sees that the group goes on.
+    pub(crate) fn run(&mut self, steps: u64) -> Result<(), String> {
+        for _ in 0..steps {
+            self.step()?;
+        }
+        self.faults = None;
+        self.cut.iter_mut().for_each(|row| row.fill(false));
+        for place in 0..self.seats.len() {
+            if self.seats[place].is_none() {
+                self.start(place);
+            }
+        }
+        let before = self.decided;
+        for _ in 0..HEALED_STEPS {
+            self.step()?;
+        }
+        self.check_progress(self.decided - before)
+    }
+
+    /// Most of what was proposed since everything healed is decided, and every voter has it but for what is in flight.
+    fn check_progress(&self, decided: u64) -> Result<(), String> {
+        if decided < HEALED_STEPS / COMMAND_STEPS / 2 {
+            return Err(format!("stuck: only {decided} commands were decided"));
+        }
+        let newest = self.agreed.range((self.founding, 0)..).count() as u64;
+        for (place, seat) in self.seats.iter().enumerate() {
+            let replica = seat.as_ref().and_then(Seat::replica);
+            let count = replica.map_or(0, |replica| replica.state().count);
+            if count + 30 < newest {
+                let groups = self.seats.iter().flatten().map(Seat::group);
+                let groups: Vec<_> = groups.collect();
+                return Err(format!(
+                    "seat {place} has {count} commands of {newest}: {groups:?}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    fn start(&mut self, place: usize) {
+        let seats = self.seats.len() as u8;
+        let seat = Seat::new(place as u8 + 1, seats, self.now, self.rng.random());
+        self.seats[place] = Some(seat);
+    }
+
+    fn step(&mut self) -> Result<(), String> {
+        self.now += 1;
+        while let Some(entry) = self.in_flight.first_entry() {
+            if entry.key().0 > self.now {
+                break;
+            }
+            let (to, letter) = entry.remove();
+            if let Some(seat) = &mut self.seats[to] {
+                seat.handle(letter);
+                self.carry(to)?;
+            }
+        }
+        if let Some(faults) = self.faults {
+            self.break_something(faults);
+        }
+        if self.one_in(COMMAND_STEPS as u32) {
+            self.propose()?;
+        }
+        if self.now.is_multiple_of(BEAT_STEPS) {
+            for place in 0..self.seats.len() {
+                if let Some(seat) = &mut self.seats[place] {
+                    seat.beat();
+                    self.carry(place)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Some client asks some voter who leads, and hands its command to that one.
+    fn propose(&mut self) -> Result<(), String> {
+        let place = self.below(self.seats.len());
+        let leader = self.seats[place].as_ref().and_then(Seat::leader);
+        let place = leader.map_or(place, |seat| usize::from(seat) - 1);
+        self.commands += 1;
+        if let Some(seat) = &mut self.seats[place] {
+            seat.append([self.commands]);
+            self.carry(place)?;
+        }
+        Ok(())
+    }
+
+    fn break_something(&mut self, faults: Faults) {
+        if self.one_in(300) {
+            self.cut_anew();
+        }
+        if self.one_in(faults.repeated) && !self.old.is_empty() {
+            let place = self.below(self.old.len());
+            let letter = self.old[place].clone();
+            self.send(1, letter);
+        }
+        if faults.crashes != Crashes::None && self.one_in(200) {
+            let dead = self.seats.iter().position(Option::is_none);
+            let place = match dead {
+                Some(dead) if faults.crashes == Crashes::Single => dead,
+                _ => self.below(self.seats.len()),
+            };
+            match self.seats[place] {
+                Some(_) => self.seats[place] = None,
+                None => self.start(place),
+            }
+        }
+    }
+
+    /// Draws who reaches whom.
+    fn cut_anew(&mut self) {
+        let count = self.seats.len();
+        let shape = self.below(7);
+        let one = self.below(count);
+        let sides: u32 = self.rng.random();
+        for from in 0..count {
+            for to in 0..count {
+                let around = |place: usize| (place + one) % count;
+                self.cut[from][to] = match shape {
+                    0 => false,
+                    1 => from == one || to == one,
+                    // In both directions, and in one.
+                    2 if to < from => self.cut[to][from],
+                    2 | 3 => self.one_in(3),
+                    // One voter reaches the others, which do not reach each other.
+                    4 => from != one && to != one,
+                    5 => around(from).abs_diff(around(to)) > 1,
+                    _ => (sides >> from ^ sides >> to) & 1 == 1,
+                };
+            }
+        }
+    }
+
+    /// Checks what a seat has decided, and sends what it says.
+    fn carry(&mut self, place: usize) -> Result<(), String> {
+        let Some(seat) = &mut self.seats[place] else {
+            return Ok(());
+        };
+        let (links, letters) = (seat.take_effects(), seat.take_letters());
+        let group = seat.group().map_or(0, |(group, _)| group.step);
+        self.groups = self.groups.max(group + 1);
+        for link in links {
+            self.check(place, link)?;
+        }
+        for (to, letter) in letters {
+            self.post(place, usize::from(to) - 1, letter);
+        }
+        Ok(())
+    }
+
+    fn check(&mut self, place: usize, link: Link) -> Result<(), String> {
+        let Link { founding, hash, .. } = link;
+        let is_first = !self.agreed.contains_key(&(founding, link.place));
+        if founding > self.founding {
+            self.founding = founding;
+            self.foundings += 1;
+        } else if founding < self.founding && is_first {
+            return Err(format!(
+                "two groups: seat {place} decides {link:?} after founding {} has begun",
+                self.founding
+            ));
+        }
+        self.decided += u64::from(is_first);
+        let agreed = *self.agreed.entry((founding, link.place)).or_insert(hash);
+        match agreed == hash {
+            true => Ok(()),
+            false => Err(format!(
+                "fork: seat {place} has {link:?}, another one {agreed}"
+            )),
+        }
+    }
+
+    fn post(&mut self, from: usize, to: usize, letter: Letter<Chain>) {
+        if to >= self.seats.len() || self.cut[from][to] {
+            return;
+        }
+        if let Some(faults) = self.faults {
+            if self.one_in(faults.lost) {
+                return;
+            }
+            if self.one_in(faults.doubled) {
+                let delay = 1 + self.below(200) as u64;
+                self.send(delay, (to, letter.clone()));
+            }
+            if faults.repeated > 0 && self.one_in(4) {
+                match self.old.len() < OLD_MAX {
+                    true => self.old.push((to, letter.clone())),
+                    false => {
+                        let place = self.below(OLD_MAX);
+                        self.old[place] = (to, letter.clone());
+                    }
+                }
+            }
+        }
+        let delay = 1 + self.below(15) as u64;
+        self.send(delay, (to, letter));
+    }
+
+    fn send(&mut self, delay: u64, letter: Sent) {
+        self.letters += 1;
+        self.in_flight
+            .insert((self.now + delay, self.letters), letter);
+    }
+
+    fn below(&mut self, count: usize) -> usize {
+        self.rng.random_range(0..count)
+    }
+
+    fn one_in(&mut self, count: u32) -> bool {
+        count > 0 && self.rng.random_range(0..count) == 0
+    }
+}

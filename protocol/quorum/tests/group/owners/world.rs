@@ -1,0 +1,470 @@
+//! Electors and processes that want to own roles, on machines whose clocks run apart, on a network that is cut.
+
+use std::collections::BTreeMap;
+
+use rand::rngs::ChaCha8Rng;
+use rand::{RngExt as _, SeedableRng as _};
+use rolecast_membership::{Epoch, NodeId, RoleName, Time};
+use rolecast_quorum::{
+    Answer, BatchBuilder, Change, Claimant, Elector, Grant, Mail, Output, Query, QueryId, Receiver,
+    Ticket,
+};
+
+use super::clock::{Clock, Instant};
+use super::ledger::Ledger;
+
+const MS: u64 = 1_000;
+const SECOND: u64 = 1_000 * MS;
+const ROLES: [&str; 2] = ["db:master", "scheduler"];
+const CHANNEL: &str = "ledger";
+/// How far clocks run apart, in thousandths: a fifth.
+const PER_MILLE: std::ops::RangeInclusive<u64> = 913..=1_095;
+
+/// What reaches a machine.
+enum Event {
+    /// Counts the wakes of a machine: an earlier one takes the place of a later one.
+    Wake(u64),
+    Mail(Mail),
+    Query(Asker, Query),
+    Answer(Asker, Answer),
+}
+
+/// Which machine asks, which part of its program, and what that calls the query.
+type Asker = (usize, Part, u64);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Part {
+    Claimant,
+    Receiver,
+}
+
+enum Program {
+    Dead,
+    Elector(Box<Elector>, BTreeMap<u64, Asker>, u64),
+    Process(Box<Process>),
+}
+
+/// A process that claims roles, and appends to a channel that it receives.
+struct Process {
+    claimant: Claimant,
+    receiver: Receiver,
+    appended: BTreeMap<Ticket, u64>,
+}
+
+struct Machine {
+    program: Program,
+    clock: Clock,
+    stands_still_until: Instant,
+    /// When it is woken next.
+    wakes_at: Option<Instant>,
+    wakes: u64,
+    /// Counts its processes, so that nothing reaches a later one.
+    process: u64,
+}
+
+pub(crate) struct World {
+    rng: ChaCha8Rng,
+    now: Instant,
+    electors: usize,
+    machines: Vec<Machine>,
+    events: BTreeMap<(Instant, u64), (usize, u64, Event)>,
+    count: u64,
+    cut: Vec<Vec<bool>>,
+    heals: bool,
+    /// The last fence of each role, with its owner.
+    fences: BTreeMap<RoleName, Grant>,
+    pub(crate) grants: u64,
+    pub(crate) losses: u64,
+    pub(crate) ledger: Ledger,
+}
+
+impl World {
+    pub(crate) fn new(electors: usize, claimants: usize, seed: u64) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let machines = electors + claimants;
+        let mut machine = || Machine {
+            program: Program::Dead,
+            clock: Clock::new(rng.random_range(0..SECOND), rng.random_range(PER_MILLE)),
+            stands_still_until: 0,
+            wakes_at: None,
+            wakes: 0,
+            process: 0,
+        };
+        let mut world = World {
+            machines: (0..machines).map(|_| machine()).collect(),
+            rng,
+            now: SECOND,
+            electors,
+            events: BTreeMap::new(),
+            count: 0,
+            cut: vec![vec![false; machines]; machines],
+            heals: false,
+            fences: BTreeMap::new(),
+            grants: 0,
+            losses: 0,
+            ledger: Ledger::default(),
+        };
+        (0..machines).for_each(|machine| world.start(machine));
+        world
+    }
+
+    /// Breaks things for so many seconds, heals them, and sees that every role has an owner soon.
+    pub(crate) fn run(&mut self, seconds: u64) -> Result<(), String> {
+        let end = self.now + seconds * SECOND;
+        let mut trouble_at = self.now + 5 * SECOND;
+        while self.now < end {
+            self.go_to(trouble_at.min(end))?;
+            self.trouble();
+            trouble_at = self.now + self.rng.random_range(MS..2 * SECOND);
+        }
+        self.heals = true;
+        self.cut.iter_mut().for_each(|row| row.fill(false));
+        for machine in 0..self.machines.len() {
+            self.machines[machine].stands_still_until = 0;
+            if matches!(self.machines[machine].program, Program::Dead) {
+                self.start(machine);
+            }
+            for role in ROLES {
+                self.claim(machine, role);
+            }
+        }
+        self.go_to(self.now + 8 * SECOND)?;
+        let machines = self.electors..self.machines.len();
+        machines.clone().for_each(|machine| self.append(machine));
+        self.go_to(self.now + 7 * SECOND)?;
+        self.ledger.check_complete(machines.len())?;
+        for role in ROLES.map(name) {
+            if self.owners(&role).is_empty() {
+                return Err(format!("{role} has no owner after all is well"));
+            }
+        }
+        Ok(())
+    }
+
+    fn go_to(&mut self, end: Instant) -> Result<(), String> {
+        while let Some(entry) = self.events.first_entry() {
+            let (at, _) = *entry.key();
+            if at > end {
+                break;
+            }
+            let (machine, process, event) = entry.remove();
+            self.now = self.now.max(at);
+            let still_until = self.machines[machine].stands_still_until;
+            if still_until > self.now {
+                self.put(still_until, machine, process, event);
+            } else if process == self.machines[machine].process {
+                self.handle(machine, event)?;
+            }
+        }
+        self.now = end;
+        Ok(())
+    }
+
+    fn handle(&mut self, machine: usize, event: Event) -> Result<(), String> {
+        let Machine {
+            program,
+            clock,
+            wakes_at,
+            wakes,
+            ..
+        } = &mut self.machines[machine];
+        let now = clock.at(self.now);
+        if let Event::Wake(number) = event {
+            if number != *wakes {
+                return Ok(());
+            }
+            *wakes_at = None;
+        }
+        match (program, event) {
+            (Program::Elector(elector, ..), Event::Wake(_)) => elector.handle_timeout(now),
+            (Program::Elector(elector, ..), Event::Mail(mail)) => {
+                elector.handle_mail(now, mail);
+            }
+            (Program::Elector(elector, askers, count), Event::Query(asker, query)) => {
+                *count += 1;
+                askers.insert(*count, asker);
+                elector.handle_query(now, QueryId(*count), query);
+            }
+            (Program::Process(process), event) => {
+                // It notices what time it is before it does anything.
+                process.claimant.handle_timeout(now);
+                process.receiver.handle_timeout(now);
+                if let Event::Answer((_, part, id), answer) = event {
+                    let answer = Some(answer);
+                    match part {
+                        Part::Claimant => process.claimant.handle_answer(now, id, answer),
+                        Part::Receiver => process.receiver.handle_answer(now, id, answer),
+                    }
+                }
+            }
+            _ => {}
+        }
+        self.carry(machine)
+    }
+
+    /// Sends what a program says, and checks what it believes.
+    fn carry(&mut self, machine: usize) -> Result<(), String> {
+        let mut sent = Vec::new();
+        let mut changes = Vec::new();
+        let Machine {
+            program,
+            clock,
+            process: incarnation,
+            ..
+        } = &mut self.machines[machine];
+        let wake = match program {
+            Program::Dead => None,
+            Program::Elector(elector, askers, _) => {
+                while let Some(output) = elector.poll_output() {
+                    match output {
+                        Output::Send(seat, mail) => {
+                            sent.push((usize::from(seat) - 1, Event::Mail(mail)));
+                        }
+                        Output::Answer(QueryId(id), answer) => {
+                            let asker = askers.remove(&id).expect("it is answered once");
+                            sent.push((asker.0, Event::Answer(asker, answer)));
+                        }
+                    }
+                }
+                Some(elector.poll_timeout())
+            }
+            Program::Process(process) => {
+                let Process {
+                    claimant,
+                    receiver,
+                    appended,
+                } = &mut **process;
+                let claims = std::iter::from_fn(|| claimant.poll_ask());
+                let claims = claims.map(|ask| (Part::Claimant, ask));
+                let receives = std::iter::from_fn(|| receiver.poll_ask());
+                let receives = receives.map(|ask| (Part::Receiver, ask));
+                for (part, ask) in claims.chain(receives) {
+                    let asker = (machine, part, ask.id);
+                    sent.push((usize::from(ask.seat) - 1, Event::Query(asker, ask.query)));
+                }
+                while let Some(change) = claimant.poll_change() {
+                    match change {
+                        Change::Appended(ticket, outcome) => {
+                            let text = appended.remove(&ticket).expect("it is told once");
+                            self.ledger.appended(text, outcome)?;
+                        }
+                        change => changes.push(change),
+                    }
+                }
+                while let Some(receipt) = receiver.poll_receipt() {
+                    self.ledger.received((machine, *incarnation), receipt)?;
+                }
+                let wakes = [claimant.poll_timeout(), receiver.poll_timeout()];
+                wakes.into_iter().flatten().min()
+            }
+        };
+        if let Some(wake) = wake {
+            let at = clock.shows(wake).max(self.now + 1);
+            self.wake(machine, at);
+        }
+        for (to, event) in sent {
+            self.send(machine, to, event);
+        }
+        for change in changes {
+            self.check_change(change)?;
+        }
+        self.check_owners()
+    }
+
+    fn check_change(&mut self, change: Change) -> Result<(), String> {
+        match change {
+            Change::Owner(grant) => {
+                self.grants += 1;
+                let before = self.fences.insert(grant.role.clone(), grant.clone());
+                match before {
+                    Some(before) if before.fence > grant.fence => {
+                        Err(format!("the fence fell from {before:?} to {grant:?}"))
+                    }
+                    Some(before) if before.fence == grant.fence && before != grant => {
+                        Err(format!("{before:?} and {grant:?} have one fence"))
+                    }
+                    _ => Ok(()),
+                }
+            }
+            Change::Lost(_) => {
+                self.losses += 1;
+                Ok(())
+            }
+            Change::Refused(role) => Err(format!("there is no room for {role}")),
+            _ => Ok(()),
+        }
+    }
+
+    /// At no true moment two processes believe that they own a role.
+    fn check_owners(&self) -> Result<(), String> {
+        for role in ROLES.map(name) {
+            let owners = self.owners(&role);
+            if owners.len() > 1 {
+                return Err(format!("{owners:?} own {role} at {} µs", self.now));
+            }
+        }
+        Ok(())
+    }
+
+    fn owners(&self, role: &RoleName) -> Vec<(usize, u64)> {
+        let machines = self.machines.iter().enumerate();
+        let owns = machines.filter_map(|(place, machine)| match &machine.program {
+            Program::Process(process) => {
+                let now = machine.clock.at(self.now);
+                let fence = process.claimant.fence(now, role);
+                fence.map(|fence| (place, fence))
+            }
+            _ => None,
+        });
+        owns.collect()
+    }
+
+    /// Injects a fault, or makes a process change its claims.
+    fn trouble(&mut self) {
+        let machine = self.rng.random_range(0..self.machines.len());
+        let role = ROLES[self.rng.random_range(0..ROLES.len())];
+        match self.rng.random_range(0..15) {
+            0 => self.machines[machine].program = Program::Dead,
+            1 | 2 => {
+                let length = self.rng.random_range(MS..8 * SECOND);
+                self.machines[machine].stands_still_until = self.now + length;
+            }
+            3 => self.cut_anew(),
+            4 => self.cut.iter_mut().for_each(|row| row.fill(false)),
+            5 => self.release(machine, role),
+            6 => {
+                let dead = |machine: &Machine| matches!(machine.program, Program::Dead);
+                if let Some(machine) = self.machines.iter().position(dead) {
+                    self.start(machine);
+                }
+            }
+            7..=9 => self.append(machine),
+            // It changes its mind before any elector may have heard of it.
+            10 | 11 => {
+                self.claim(machine, role);
+                self.release(machine, role);
+                self.claim(machine, role);
+            }
+            _ => self.claim(machine, role),
+        }
+    }
+
+    /// Has a process append one to three messages.
+    fn append(&mut self, machine: usize) {
+        let count = self.rng.random_range(1..=3);
+        let mut texts = Vec::new();
+        self.at_process(machine, |process, now, ledger| {
+            let mut batch = BatchBuilder::default();
+            texts.extend((0..count).map(|_| ledger.next_text()));
+            for text in &texts {
+                batch.push(&u64::to_le_bytes(*text));
+            }
+            let batch = batch.finish(Epoch(1));
+            let ticket = process.claimant.append(now, name(CHANNEL), batch);
+            process.appended.insert(ticket, texts[0]);
+        });
+    }
+
+    fn cut_anew(&mut self) {
+        let (one, sides): (usize, u32) = (self.rng.random_range(0..8), self.rng.random());
+        let alone = self.rng.random_range(0..3) == 0;
+        for (from, row) in self.cut.iter_mut().enumerate() {
+            for (to, cut) in row.iter_mut().enumerate() {
+                *cut = match alone {
+                    true => from == one || to == one,
+                    false => (sides >> from ^ sides >> to) & 1 == 1,
+                };
+            }
+        }
+    }
+
+    fn start(&mut self, place: usize) {
+        let seed: u64 = self.rng.random();
+        let now = self.machines[place].clock.at(self.now);
+        let program = match place < self.electors {
+            true => {
+                let (seat, seats) = (place as u8 + 1, self.electors as u8);
+                let elector = Elector::new(now, seat, seats, self.now / MS, seed);
+                Program::Elector(Box::new(elector), BTreeMap::new(), 0)
+            }
+            false => {
+                let seats: Vec<u8> = (1..=self.electors as u8).collect();
+                let mut process = Process {
+                    claimant: Claimant::new(node_of(place)),
+                    receiver: Receiver::new(node_of(place), 1_000),
+                    appended: BTreeMap::new(),
+                };
+                process.claimant.set_seats(now, &seats);
+                process.receiver.set_seats(now, &seats);
+                process.receiver.begin(now, name(CHANNEL), 0);
+                Program::Process(Box::new(process))
+            }
+        };
+        let machine = &mut self.machines[place];
+        machine.program = program;
+        machine.process += 1;
+        machine.wakes_at = None;
+        self.wake(place, self.now);
+    }
+
+    /// Wakes a machine at this time, unless it is woken before.
+    fn wake(&mut self, place: usize, at: Instant) {
+        let machine = &mut self.machines[place];
+        if machine.wakes_at.is_none_or(|earlier| at < earlier) {
+            machine.wakes_at = Some(at);
+            machine.wakes += 1;
+            let (process, wake) = (machine.process, Event::Wake(machine.wakes));
+            self.put(at, place, process, wake);
+        }
+    }
+
+    fn claim(&mut self, machine: usize, role: &str) {
+        self.at_process(machine, |process, now, _| {
+            process.claimant.claim(now, name(role));
+        });
+    }
+
+    fn release(&mut self, machine: usize, role: &str) {
+        self.at_process(machine, |process, now, _| {
+            process.claimant.release(now, &name(role));
+        });
+    }
+
+    fn at_process(&mut self, place: usize, act: impl FnOnce(&mut Process, Time, &mut Ledger)) {
+        let machine = &mut self.machines[place];
+        if machine.stands_still_until <= self.now
+            && let Program::Process(process) = &mut machine.program
+        {
+            act(process, machine.clock.at(self.now), &mut self.ledger);
+            self.wake(place, self.now);
+        }
+    }
+
+    fn send(&mut self, from: usize, to: usize, event: Event) {
+        let is_lost = !self.heals && self.rng.random_range(0..30) == 0;
+        if to >= self.machines.len() || self.cut[from][to] || is_lost {
+            return;
+        }
+        let slow = !self.heals && self.rng.random_range(0..20) == 0;
+        let delay = match slow {
+            true => self.rng.random_range(0..3 * SECOND),
+            false => self.rng.random_range(100..5 * MS),
+        };
+        let process = self.machines[to].process;
+        self.put(self.now + delay, to, process, event);
+    }
+
+    fn put(&mut self, at: Instant, machine: usize, process: u64, event: Event) {
+        self.count += 1;
+        self.events
+            .insert((at, self.count), (machine, process, event));
+    }
+}
+
+fn name(role: &str) -> RoleName {
+    RoleName::new(role).expect("it is a name")
+}
+
+fn node_of(machine: usize) -> NodeId {
+    NodeId::from_bytes([machine as u8; 32])
+}

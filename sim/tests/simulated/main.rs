@@ -1,0 +1,26 @@
+//! The product under simulated faults, and the simulator's own checks.
+
+mod attached;
+mod canaries;
+mod checker;
+mod electors;
+mod goldens;
+mod incarnations;
+mod membership;
+mod partitions;
+mod planted;
+mod queues;
+mod quic;
+mod seeds;
+mod stop;
+mod tools;
+mod usage;
+
+use rolecast_sim::{Check, Sim, Verdict};
+use rolecast_test_support::effort;
+
+/// Runs a test on whole nodes with the 32 seeds of [`rolecast_sim::check()`], or with three in a quick run.
+#[track_caller]
+fn check<Ending: Future<Output: Verdict>>(test: impl Fn(Sim) -> Ending) {
+    Check::new().seeds(0..effort(3, 32)).run(test);
+}

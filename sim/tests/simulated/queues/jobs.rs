@@ -1,0 +1,201 @@
+//! Jobs that one client submits and one worker does.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use rolecast::{JobError, JobResult, Node, NodeId};
+use rolecast_membership::DISPATCHER_PREFIX;
+use rolecast_sim::{Sim, secs};
+
+use crate::check;
+
+/// How often each job was done.
+type Log = Arc<Mutex<BTreeMap<String, u32>>>;
+
+/// What a test says of a job that had more attempts than its client allowed, or knows of.
+pub(super) const TOO_OFTEN: &str = "was tried too often";
+
+/// A program that works on jobs, each of which takes some time, two at once.
+fn work(sim: &Sim, place: usize, node: Node, log: &Log) {
+    let log = Arc::clone(log);
+    let here = sim.clone();
+    sim.spawn(place, async move {
+        let mut jobs = node.worker("resize").at_once(2).await.expect("it is free");
+        while let Some(job) = jobs.next().await {
+            let (log, sim) = (Arc::clone(&log), here.clone());
+            here.spawn(place, async move {
+                let name = String::from_utf8_lossy(job.payload()).into_owned();
+                sim.sleep(Duration::from_millis(sim.below(800) as u64))
+                    .await;
+                *log.lock().unwrap().entry(name.clone()).or_default() += 1;
+                // Its client may have gone.
+                let _ = job.done(format!("small {name}")).await;
+            });
+        }
+    });
+}
+
+#[test]
+fn every_job_has_one_end_whatever_breaks() {
+    check(break_workers);
+}
+
+/// Workers crash, pause and are cut off while jobs come.
+pub(crate) async fn break_workers(sim: Sim) {
+    let mut nodes = sim.start(6).await;
+    sim.meet(&nodes).await;
+    let log = Log::default();
+    for (place, node) in nodes.iter().enumerate().take(3) {
+        work(&sim, place, node.clone(), &log);
+    }
+    let ends: Arc<Mutex<BTreeMap<String, Result<u32, JobError>>>> = Arc::default();
+    let count = 60;
+    for number in 0..count {
+        let (name, ends) = (format!("photo {number}"), Arc::clone(&ends));
+        // The last node never fails, and neither do its clients.
+        let client = nodes[5].queue("resize");
+        let (sim, at) = (sim.clone(), sim.below(20_000) as u64);
+        let attempts = if number % 3 == 0 { 1 } else { 50 };
+        tokio::spawn(async move {
+            sim.sleep(Duration::from_millis(at)).await;
+            let end = client.submit(name.clone()).attempts(attempts).await;
+            if let Err(JobError::WorkerLost { attempts: made, .. })
+            | Ok(JobResult { attempts: made, .. }) = &end
+            {
+                assert!(*made <= attempts, "{name} {TOO_OFTEN}: {made} attempts");
+            }
+            let end = end.map(|result| {
+                assert_eq!(result.payload, format!("small {name}"));
+                result.attempts
+            });
+            ends.lock().unwrap().insert(name, end);
+        });
+    }
+    for _ in 0..5 {
+        let place = sim.below(3);
+        match sim.below(3) {
+            0 => {
+                sim.crash(place);
+                sim.sleep(Duration::from_millis(sim.below(3_000) as u64))
+                    .await;
+                nodes[place] = sim.builder_at(place).start().await.unwrap();
+                work(&sim, place, nodes[place].clone(), &log);
+            }
+            1 => {
+                sim.pause(place);
+                sim.sleep(Duration::from_millis(sim.below(6_000) as u64))
+                    .await;
+                sim.resume(place);
+            }
+            _ => {
+                sim.isolate(place);
+                sim.sleep(Duration::from_millis(sim.below(8_000) as u64))
+                    .await;
+                sim.heal();
+            }
+        }
+    }
+    sim.until(secs(90), async || ends.lock().unwrap().len() == count)
+        .await;
+    let truth = log.lock().unwrap();
+    for (name, end) in ends.lock().unwrap().iter() {
+        let done = truth.get(name).copied().unwrap_or(0);
+        match end {
+            Ok(attempts) => {
+                assert!(done >= 1, "{name} has a result, and was never done");
+                assert!(done <= *attempts, "{name} {TOO_OFTEN}: done {done} times");
+            }
+            Err(JobError::WorkerLost { attempts: 1, .. }) => {
+                assert!(done <= 1, "{name} {TOO_OFTEN}")
+            }
+            Err(error) => panic!("{name}: {error}"),
+        }
+    }
+}
+
+/// Two halves start apart, so each chooses a dispatcher, and they meet while jobs wait and run in both.
+#[test]
+fn a_job_runs_at_one_place_though_there_are_two_dispatchers() {
+    check(|sim| async move {
+        let builders: Vec<_> = (0..6).map(|_| sim.builder()).collect();
+        sim.partition([0, 2, 4], [1, 3, 5]);
+        let mut nodes = Vec::new();
+        for builder in builders {
+            nodes.push(builder.start().await.unwrap());
+        }
+        let log = Log::default();
+        for (place, node) in nodes.iter().enumerate().take(4) {
+            work(&sim, place, node.clone(), &log);
+        }
+        let clients = [&nodes[4], &nodes[5]];
+        let mut results = Vec::new();
+        for number in 0..200 {
+            let job = clients[number % 2]
+                .queue("resize")
+                .submit(format!("{number}"));
+            results.push(tokio::spawn(async move { job.await.map(|r| r.attempts) }));
+        }
+        sim.until(secs(30), async || log.lock().unwrap().len() >= 20)
+            .await;
+        let (one, other) = (dispatchers(clients[0]).await, dispatchers(clients[1]).await);
+        assert!(
+            !one.is_empty() && !other.is_empty() && one.is_disjoint(&other),
+            "{one:?} and {other:?}"
+        );
+
+        sim.heal();
+        sim.meet(&nodes).await;
+        assert!(
+            log.lock().unwrap().len() < 200,
+            "jobs are left when the halves meet"
+        );
+        for result in results {
+            assert_eq!(result.await.unwrap(), Ok(1));
+        }
+        let counts: Vec<u32> = log.lock().unwrap().values().copied().collect();
+        assert_eq!(counts, [1; 200]);
+        sim.until(secs(30), async || {
+            let one = dispatchers(clients[0]).await;
+            one.len() == 1 && one == dispatchers(clients[1]).await
+        })
+        .await;
+    });
+}
+
+/// The dispatchers of the queue in a node's view.
+async fn dispatchers(node: &Node) -> BTreeSet<NodeId> {
+    let role = node.channel(format!("{DISPATCHER_PREFIX}resize"));
+    role.holders().await.unwrap().into_iter().collect()
+}
+
+#[test]
+fn a_job_goes_on_elsewhere_as_soon_as_its_worker_is_declared_failed() {
+    check(|sim| async move {
+        let nodes = sim.start(3).await;
+        sim.meet(&nodes).await;
+        let mut jobs = nodes[0].worker("resize").await.unwrap();
+        let photo = nodes[2]
+            .queue("resize")
+            .submit("a photo")
+            .later()
+            .await
+            .unwrap();
+        let _taken = jobs.next().await.unwrap();
+        let mut others = nodes[1].worker("resize").await.unwrap();
+        sim.crash(0);
+        let again = others.next().await.unwrap();
+        assert_eq!(again.attempt(), 2);
+        again.done("small").await.unwrap();
+        assert_eq!(photo.result().await.unwrap().attempts, 2);
+        // A job that kills its workers does not go round for ever.
+        let poison = nodes[2].queue("resize").submit("a bomb").attempts(1);
+        let poison = poison.later().await.unwrap();
+        let _taken = others.next().await.unwrap();
+        sim.crash(1);
+        assert!(matches!(
+            poison.result().await,
+            Err(JobError::WorkerLost { attempts: 1, .. })
+        ));
+    });
+}

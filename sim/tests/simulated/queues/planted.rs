@@ -1,0 +1,47 @@
+//! Bugs that are planted in queues on purpose are found.
+
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use rolecast_queue::canary::{Canary, plant};
+use rolecast_sim::{Check, Sim};
+
+use super::{jobs, keyed};
+use crate::planted::assert_found;
+
+/// How many seeds each bug has to show itself.
+const SEEDS_MAX: u64 = 300;
+
+#[test]
+fn planted_bugs_are_found() {
+    // Other seeds are for tests that are to pass.
+    let asked = ["ROLECAST_SIM_SEED", "ROLECAST_SIM_SEEDS"].map(std::env::var_os);
+    if asked.iter().any(Option::is_some) {
+        return;
+    }
+    let bugs = Canary::ALL.map(|bug| (bug, format!("{bug:?}"), SEEDS_MAX));
+    assert_found("queues", bugs, |bug, seed| match bug {
+        Canary::OneAttemptMore | Canary::LostIsRefused => {
+            shows(bug, seed, jobs::break_workers, jobs::TOO_OFTEN)
+        }
+        Canary::SentTwice => shows(bug, seed, keyed::break_workers, keyed::NOT_ONCE),
+    });
+}
+
+/// Whether the bug makes a test fail with this complaint, at a seed that passes without the bug.
+fn shows<Ending: Future<Output = ()>>(
+    bug: Canary,
+    seed: u64,
+    test: impl Fn(Sim) -> Ending,
+    complaint: &str,
+) -> bool {
+    let run = || Check::new().seeds(seed..seed + 1).run(&test);
+    plant(Some(bug));
+    let failure = catch_unwind(AssertUnwindSafe(run)).err();
+    plant(None);
+    let said = failure.and_then(|panic| panic.downcast::<String>().ok());
+    let is_shown = said.is_some_and(|said| said.contains(complaint));
+    if is_shown {
+        run();
+    }
+    is_shown
+}

@@ -1,0 +1,240 @@
+//! Counts the instructions that the engine spends on a message, at either end, with Callgrind.
+//!
+//! Instructions do not depend on how busy a machine is, so they show what a change costs where times cannot.
+//! The counts that are kept lie in `tests/instructions.txt`; a count that is more than [`TOLERANCE`] away from them fails, also if it is lower, so that what is kept stays true.
+//! The file also has the counts of the release, which `--update` leaves alone: a count that is more than [`GROWTH_MAX`] above them fails, so that small steps cannot add up unnoticed.
+//!
+//! ```sh
+//! cargo run --release -p rolecast-instructions              # compares
+//! cargo run --release -p rolecast-instructions -- --update  # keeps what it counts
+//! ```
+
+mod pair;
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::process::{Command, ExitCode};
+
+use pair::Pair;
+
+fn main() -> ExitCode {
+    let words: Vec<String> = std::env::args().skip(1).collect();
+    let words: Vec<&str> = words.iter().map(String::as_str).collect();
+    match words[..] {
+        [] => report(compare()),
+        ["--update"] => report(update()),
+        [WORK, load] => work(load),
+        _ => {
+            eprintln!("usage: instructions [--update]");
+            ExitCode::from(2)
+        }
+    }
+}
+
+/// What is counted: how many messages travel together, and how often.
+struct Load {
+    name: &'static str,
+    together: u32,
+    rounds: u32,
+}
+
+/// What an end does is done below a function of this name.
+struct End {
+    name: &'static str,
+    function: &'static str,
+}
+
+/// The stored counts of one load at one end.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct Kept {
+    present: f64,
+    released: f64,
+}
+
+impl Kept {
+    /// What is wrong with a count, if anything is.
+    fn fault(self, count: f64) -> Option<&'static str> {
+        if count > self.released * (1.0 + GROWTH_MAX) {
+            return Some("TOO FAR ABOVE THE RELEASE: make the engine cheaper");
+        }
+        let has_strayed = (count / self.present - 1.0).abs() > TOLERANCE;
+        has_strayed.then_some("STRAYED: if that is intended, run this with --update")
+    }
+}
+
+fn compare() -> Result<(), String> {
+    judge(&measure()?)
+}
+
+fn update() -> Result<(), String> {
+    let mut rows = measure()?;
+    let mut text = HEADING.to_owned();
+    for Row { what, count, kept } in &mut rows {
+        kept.present = *count;
+        let released = kept.released;
+        writeln!(text, "{what}: {count:.1} {released:.1}").expect("a string takes everything");
+    }
+    judge(&rows)?;
+    std::fs::write(path(), text).map_err(|error| format!("{}: {error}", path().display()))
+}
+
+/// A count beside the stored ones.
+struct Row {
+    what: String,
+    count: f64,
+    kept: Kept,
+}
+
+fn measure() -> Result<Vec<Row>, String> {
+    let text = std::fs::read_to_string(path());
+    let stored = parse(&text.map_err(|error| format!("{}: {error}", path().display()))?);
+    let row = |(what, count): (String, f64)| match stored.get(&what) {
+        Some(&kept) => Ok(Row { what, count, kept }),
+        None => Err(format!(
+            "{what}: nothing is kept to compare {count:.1} with"
+        )),
+    };
+    count_all()?.into_iter().map(row).collect()
+}
+
+fn judge(rows: &[Row]) -> Result<(), String> {
+    println!(
+        "{:<24} {:>10} {:>9} {:>9}",
+        "", "count", "to kept", "to release"
+    );
+    for Row { what, count, kept } in rows {
+        let percent = |of: f64| 100.0 * (count / of - 1.0);
+        println!(
+            "{what:<24} {count:>10.1} {:>+7.2} % {:>+7.2} %  {}",
+            percent(kept.present),
+            percent(kept.released),
+            kept.fault(*count).unwrap_or("ok")
+        );
+    }
+    match rows.iter().any(|row| row.kept.fault(row.count).is_some()) {
+        true => Err(format!("the counts do not agree with {}", path().display())),
+        false => Ok(()),
+    }
+}
+
+/// Runs below Callgrind, which counts what happens below one function.
+fn work(load: &str) -> ExitCode {
+    let Some(load) = LOADS.iter().find(|known| known.name == load) else {
+        return fail("there is no such load");
+    };
+    let mut pair = Pair::meet();
+    for _ in 0..load.rounds {
+        pair.exchange(load.together);
+    }
+    ExitCode::SUCCESS
+}
+
+/// The instructions for a message, of each load at each end.
+fn count_all() -> Result<Vec<(String, f64)>, String> {
+    let mut counted = Vec::new();
+    for load in &LOADS {
+        for end in &ENDS {
+            // That the two meet is counted too: it is little beside so many messages.
+            let count = count(load, end)?;
+            let messages = u64::from(load.together) * u64::from(load.rounds);
+            counted.push((
+                format!("{}, {}", end.name, load.name),
+                count as f64 / messages as f64,
+            ));
+        }
+    }
+    Ok(counted)
+}
+
+fn count(load: &Load, end: &End) -> Result<u64, String> {
+    let exe = std::env::current_exe().map_err(|error| error.to_string())?;
+    let output = Command::new("valgrind")
+        .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])
+        .arg(format!("--toggle-collect=*{}*", end.function))
+        .arg(exe)
+        .args([WORK, load.name])
+        .output()
+        .map_err(|error| format!("valgrind cannot be started: {error}"))?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    let collected = said.lines().find_map(|line| line.split_once("Collected :"));
+    let count = collected.and_then(|(_, count)| count.trim().parse().ok());
+    match count {
+        Some(count) if count > 0 && output.status.success() => Ok(count),
+        _ => Err(format!("nothing was counted: {said}")),
+    }
+}
+
+/// The counts that are kept, by what they are of.
+fn parse(text: &str) -> BTreeMap<String, Kept> {
+    let lines = text.lines().filter(|line| !line.starts_with('#'));
+    lines
+        .filter_map(|line| {
+            let (what, counts) = line.split_once(": ")?;
+            let (present, released) = counts.split_once(' ')?;
+            let (present, released) = (present.parse().ok()?, released.parse().ok()?);
+            Some((what.to_owned(), Kept { present, released }))
+        })
+        .collect()
+}
+
+fn path() -> PathBuf {
+    PathBuf::from(env!("CARGO_MANIFEST_DIR")).with_extension("txt")
+}
+
+fn report(result: Result<(), String>) -> ExitCode {
+    result.map_or_else(|why| fail(&why), |()| ExitCode::SUCCESS)
+}
+
+fn fail(why: &str) -> ExitCode {
+    eprintln!("{why}");
+    ExitCode::FAILURE
+}
+
+/// A full batch, as under load, and one message at a time, as without.
+const LOADS: [Load; 2] = [
+    Load {
+        name: "together",
+        together: 960,
+        rounds: 200,
+    },
+    Load {
+        name: "one at a time",
+        together: 1,
+        rounds: 5_000,
+    },
+];
+const ENDS: [End; 2] = [
+    End {
+        name: "to send",
+        function: "at_the_sender",
+    },
+    End {
+        name: "to take",
+        function: "at_the_holder",
+    },
+];
+/// Counts of one program differ by less than a tenth of this from machine to machine.
+const TOLERANCE: f64 = 0.03;
+/// How far a count may rise above that of the release.
+const GROWTH_MAX: f64 = 0.10;
+const WORK: &str = "work";
+const HEADING: &str = "\
+# Instructions of the engine for a message of 64 bytes that is spread by digest to one holder: at present, and at 49012fe.
+# `cargo run --release -p rolecast-instructions -- --update` writes the first column. The second one stays.
+";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_count_is_held_to_the_present_one_and_to_that_of_the_release() {
+        let kept = parse("# a comment\nto send: 108.0 100.0\n")["to send"];
+        let verdict = |count| kept.fault(count).and_then(|fault| fault.split(':').next());
+        assert_eq!(verdict(109.9), None);
+        assert_eq!(verdict(104.0), Some("STRAYED"));
+        // It is within 3 % of the present count.
+        assert_eq!(verdict(110.1), Some("TOO FAR ABOVE THE RELEASE"));
+    }
+}

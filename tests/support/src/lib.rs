@@ -1,0 +1,29 @@
+//! What the tests of every package share: how hard they try, the driver of fuzz targets, and one set of features.
+//!
+//! Cargo unifies features only among the packages that a command selects, so `cargo test -p X` would compile tokio and everything above it again for each X.
+//! Every package has this one as a dev-dependency, and its manifest asks for all that any package needs of third-party crates.
+//! A test in `tests/tests/house` names what is missing. Builds for users never see this package.
+
+use proptest::prelude::{ProptestConfig, any, proptest};
+
+/// Chooses a number of seeds or rounds: `thorough` if `ROLECAST_THOROUGH` is 1, as it is in CI, and else `quick`.
+pub fn effort<T>(quick: T, thorough: T) -> T {
+    match std::env::var("ROLECAST_THOROUGH").as_deref() {
+        Ok("1") => thorough,
+        Ok("" | "0") | Err(_) => quick,
+        Ok(other) => panic!("ROLECAST_THOROUGH is 1 or 0, and not {other:?}"),
+    }
+}
+
+/// Runs a fuzz target on random inputs, and shrinks the first one on which it panics.
+///
+/// The inputs follow from `PROPTEST_RNG_SEED`, and `PROPTEST_CASES` overrides their number.
+pub fn fuzz(cases: u32, bytes_max: usize, target: &dyn Fn(&[u8])) {
+    let config = ProptestConfig {
+        // The file of failures would be shared by all targets.
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(cases)
+    };
+    let inputs = proptest::collection::vec(any::<u8>(), 0..=bytes_max);
+    proptest!(config, |(input in inputs)| target(&input));
+}

@@ -1,0 +1,351 @@
+//! The rules of the house that no compiler checks: who may depend on whom, what the pure crates link, and that what is written about it is so.
+
+mod cancel_safety;
+mod links;
+mod workspace;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::workspace::{Package, built_for_tests, features_of, linked_into, packages, root};
+
+/// Everything that may be linked into a pure crate.
+///
+/// Each of these was looked at for clocks, entropy, threads, I/O and hash order; look before you add one.
+const PURE: [&str; 18] = [
+    "bytes",
+    "cfg-if",
+    "chacha20",
+    "cobs",
+    // Asks the processor what it can do; the generator's output does not depend on it.
+    "cpufeatures",
+    "foca",
+    // Of `cpufeatures` on ARM.
+    "libc",
+    "postcard",
+    "rand",
+    "rand_core",
+    "rolecast-membership",
+    "rolecast-protocol",
+    "rolecast-queue",
+    "rolecast-quorum",
+    "serde",
+    "serde_core",
+    "siphasher",
+    "thiserror",
+];
+
+/// What runs in the compiler's process only: derives, and what they are made of.
+const DERIVES: [&str; 6] = [
+    "proc-macro2",
+    "quote",
+    "serde_derive",
+    "syn",
+    "thiserror-impl",
+    "unicode-ident",
+];
+
+#[test]
+fn pure_crates_link_nothing_impure() {
+    let allowed: BTreeSet<&str> = PURE.into_iter().chain(DERIVES).collect();
+    for pure in [
+        "rolecast-membership",
+        "rolecast-protocol",
+        "rolecast-queue",
+        "rolecast-quorum",
+    ] {
+        let linked = linked_into(pure);
+        assert!(
+            linked.contains(pure) && linked.contains("foca"),
+            "{linked:?}"
+        );
+        let strangers: Vec<_> = linked
+            .iter()
+            .filter(|name| !allowed.contains(name.as_str()))
+            .collect();
+        assert!(
+            strangers.is_empty(),
+            "{pure} links {strangers:?}: see PURE in this file"
+        );
+        // With any of these `rand` would draw from the operating system.
+        let rand = features_of("rand", pure);
+        assert!(rand.contains("chacha"), "{rand:?}");
+        for feature in ["default", "std", "std_rng", "sys_rng", "thread_rng"] {
+            assert!(
+                !rand.contains(feature),
+                "{pure} links rand with the feature {feature}"
+            );
+        }
+    }
+}
+
+#[test]
+fn pure_crates_ban_what_is_not_pure() {
+    for pure in [
+        "membership",
+        "protocol",
+        "protocol/queue",
+        "protocol/quorum",
+    ] {
+        let path = root().join(pure).join("clippy.toml");
+        let bans = std::fs::read_to_string(&path)
+            .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
+        for banned in [
+            "std::collections::HashMap",
+            "std::collections::HashSet",
+            "std::sync::Mutex",
+            "std::thread::spawn",
+            "std::time::Instant::now",
+            "std::time::SystemTime::now",
+        ] {
+            let line = format!("{{ path = \"{banned}\"");
+            assert!(
+                bans.contains(&line),
+                "{} does not ban {banned}",
+                path.display()
+            );
+        }
+    }
+}
+
+#[test]
+fn crates_depend_on_each_other_one_way() {
+    let packages = packages();
+    let allowed: BTreeMap<&str, &[&str]> = BTreeMap::from([
+        ("rolecast-membership", &[] as &[&str]),
+        ("rolecast-protocol", &["rolecast-membership"]),
+        ("rolecast-queue", &["rolecast-membership"]),
+        ("rolecast-quorum", &["rolecast-membership"]),
+        ("rolecast-transport", &["rolecast-membership"]),
+        (
+            "rolecast",
+            &[
+                "rolecast-membership",
+                "rolecast-protocol",
+                "rolecast-queue",
+                "rolecast-quorum",
+                "rolecast-transport",
+            ],
+        ),
+        ("rolecast-gateway", &["rolecast"]),
+        (SUPPORT, &[]),
+        (
+            "rolecast-instructions",
+            &["rolecast-membership", "rolecast-protocol"],
+        ),
+        (
+            "rolecast-host",
+            &["rolecast", "rolecast-membership", "rolecast-transport"],
+        ),
+        (
+            "rolecast-cli",
+            &["rolecast", "rolecast-gateway", "rolecast-host"],
+        ),
+        (
+            "rolecast-sim",
+            &[
+                "rolecast",
+                "rolecast-membership",
+                "rolecast-protocol",
+                "rolecast-queue",
+            ],
+        ),
+    ]);
+    let all: BTreeSet<&str> = packages.keys().map(String::as_str).collect();
+    let known: BTreeSet<&str> = allowed.keys().copied().chain(["rolecast-tests"]).collect();
+    assert_eq!(all, known, "give every crate of the workspace its place");
+    for (name, allowed) in allowed {
+        let dependencies = packages[name].dependencies.iter();
+        for (used, how) in dependencies.filter(|(_, dependency)| dependency.in_workspace) {
+            // A crate's tests may turn features on.
+            let for_features = how.dev_only && (used == name || used == SUPPORT);
+            assert!(
+                for_features || allowed.contains(&used.as_str()),
+                "{name} may not depend on {used}"
+            );
+        }
+    }
+}
+
+/// The layers of `protocol/src`, lowest first, as in ARCHITECTURE.md. Each has its parts, and each part its modules.
+const LAYERS: [&[&[&str]]; 8] = [
+    &[&["canary"], &["due"]],
+    &[&["api", "wire"]],
+    &[&["flow"], &["group"]],
+    &[&["link", "context"]],
+    &[&["sender"], &["receiver"], &["calls"]],
+    &[&["ordering"]],
+    &[&["repair"]],
+    &[&["engine"]],
+];
+
+#[test]
+fn parts_of_the_engine_use_only_those_below() {
+    let source = root().join("protocol/src");
+    let mut imports = 0;
+    let mut paths = vec![source.clone()];
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            let entries = std::fs::read_dir(&path).expect("it is a folder");
+            paths.extend(entries.map(|entry| entry.expect("it can be listed").path()));
+            continue;
+        }
+        let file = path.strip_prefix(&source).expect("it is below");
+        let top = file.iter().next().and_then(|top| top.to_str());
+        let module = top.expect("it has a name").trim_end_matches(".rs");
+        let is_rust = path.extension().is_some_and(|ending| ending == "rs");
+        if !is_rust || ["lib", "fuzz", "hostile", "traces"].contains(&module) {
+            continue;
+        }
+        let (layer, part) =
+            place_of(module).unwrap_or_else(|| panic!("give {module} its place in LAYERS"));
+        let text = std::fs::read_to_string(&path).expect("it is text");
+        for used in modules_used(&text) {
+            imports += 1;
+            assert!(
+                part.contains(&used) || place_of(used).is_some_and(|(other, _)| other < layer),
+                "{} uses `crate::{used}`, which is not below {module} in LAYERS",
+                file.display()
+            );
+        }
+    }
+    assert!(imports > 200, "only {imports} imports were seen");
+}
+
+/// The layer and the part of a module of `protocol/src`.
+fn place_of(module: &str) -> Option<(usize, &'static [&'static str])> {
+    LAYERS.iter().enumerate().find_map(|(layer, parts)| {
+        let part = parts.iter().find(|part| part.contains(&module))?;
+        Some((layer, *part))
+    })
+}
+
+/// The first segment of every `crate::` path outside comments and test modules.
+fn modules_used(text: &str) -> Vec<&str> {
+    let mut used = Vec::new();
+    let (mut previous, mut in_tests) = ("", false);
+    for line in text.lines() {
+        in_tests |= previous == "#[cfg(test)]" && line.contains("mod ") && line.ends_with('{');
+        if !in_tests && !line.trim_start().starts_with("//") {
+            let paths = line.split("crate::").skip(1);
+            used.extend(paths.filter_map(|path| {
+                path.split(|c: char| !c.is_alphanumeric() && c != '_')
+                    .next()
+            }));
+        }
+        in_tests &= line != "}";
+        previous = line;
+    }
+    used
+}
+
+#[test]
+fn users_of_the_library_get_nothing_of_the_command_line() {
+    let packages = packages();
+    let library = [
+        "rolecast",
+        "rolecast-membership",
+        "rolecast-protocol",
+        "rolecast-transport",
+    ];
+    let of_library: BTreeSet<&str> = library
+        .iter()
+        .flat_map(|name| used(&packages[*name]))
+        .collect();
+    let of_tools: BTreeSet<&str> = ["rolecast-cli", "rolecast-gateway", "rolecast-sim"]
+        .iter()
+        .flat_map(|name| used(&packages[*name]))
+        .collect();
+    let only_tools: Vec<&str> = of_tools
+        .into_iter()
+        .filter(|name| !of_library.contains(name) && !library.contains(name))
+        .collect();
+    assert!(only_tools.contains(&"clap"), "{only_tools:?}");
+    let linked = linked_into("rolecast");
+    let strangers: Vec<_> = only_tools
+        .iter()
+        .filter(|name| linked.contains(**name))
+        .collect();
+    assert!(
+        strangers.is_empty(),
+        "the library links {strangers:?}, which only the command line needs"
+    );
+}
+
+/// A package's direct dependencies outside tests.
+fn used(package: &Package) -> impl Iterator<Item = &str> {
+    let dependencies = package.dependencies.iter();
+    dependencies
+        .filter(|(_, dependency)| !dependency.dev_only)
+        .map(|(name, _)| name.as_str())
+}
+
+#[test]
+fn every_direct_dependency_has_its_reason() {
+    let mut written = written_reasons();
+    for (name, users) in actual_dependencies() {
+        let (said, reason) = written.remove(&name).unwrap_or_else(|| {
+            panic!("docs/dependencies.md lacks the line: | `{name}` | {users} | why |")
+        });
+        assert_eq!(said, users, "who uses {name}, in docs/dependencies.md");
+        assert!(reason.len() > 30, "that is no reason for {name}: {reason}");
+    }
+    let left: Vec<_> = written.keys().collect();
+    assert!(left.is_empty(), "no crate depends directly on {left:?}");
+}
+
+/// The table in docs/dependencies.md: who uses a dependency, and why.
+fn written_reasons() -> BTreeMap<String, (String, String)> {
+    let text = std::fs::read_to_string(root().join("docs/dependencies.md"))
+        .expect("docs/dependencies.md is there");
+    let mut written = BTreeMap::new();
+    for line in text.lines().filter(|line| line.starts_with("| `")) {
+        let cells: Vec<&str> = line.trim_matches('|').split('|').map(str::trim).collect();
+        let [name, users, reason] = cells[..] else {
+            panic!("three columns are wanted: {line}");
+        };
+        let entry = (users.to_owned(), reason.to_owned());
+        let before = written.insert(name.trim_matches('`').to_owned(), entry);
+        assert!(before.is_none(), "{name} has two lines");
+    }
+    written
+}
+
+/// Every direct dependency from outside, and the directories of those who have it.
+fn actual_dependencies() -> BTreeMap<String, String> {
+    let mut actual: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for package in packages()
+        .into_values()
+        .filter(|package| package.name != SUPPORT)
+    {
+        let dependencies = package.dependencies.into_iter();
+        for (name, dependency) in dependencies.filter(|(_, dependency)| !dependency.in_workspace) {
+            let mark = if dependency.dev_only { " (dev)" } else { "" };
+            let user = format!("{}{mark}", package.dir);
+            actual.entry(name).or_default().insert(user);
+        }
+    }
+    let joined = |users: BTreeSet<String>| users.into_iter().collect::<Vec<_>>().join(", ");
+    actual
+        .into_iter()
+        .map(|(name, users)| (name, joined(users)))
+        .collect()
+}
+
+#[test]
+fn the_tests_of_every_package_share_one_set_of_features() {
+    let all = built_for_tests(&["--workspace"]);
+    assert!(all.iter().any(|line| line.starts_with("tokio ")), "{all:?}");
+    let mut packages = packages();
+    packages.retain(|name, _| ![SUPPORT, "rolecast-instructions"].contains(&name.as_str()));
+    for name in packages.keys() {
+        let own = built_for_tests(&["--package", name]);
+        let again: Vec<_> = own.difference(&all).collect();
+        assert!(
+            again.is_empty(),
+            "`cargo test -p {name}` compiles these again, with other features (see tests/support): {again:#?}"
+        );
+    }
+}
+
+/// The package that turns on the same features for all tests.
+const SUPPORT: &str = "rolecast-test-support";
