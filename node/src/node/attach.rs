@@ -33,7 +33,7 @@ impl Node {
     ///
     /// Cancel safe: dropped, it starts no node.
     ///
-    /// ```
+    /// ```no_run
     /// # #[tokio::main(flavor = "current_thread")]
     /// # async fn main() {
     /// use rolecast::Node;

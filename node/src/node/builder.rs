@@ -5,14 +5,13 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::atomic::Ordering;
 
 use rolecast_membership::{May, NodeId, Profile, Service};
 use rolecast_protocol::Limits;
 use rolecast_transport::{MeshSecret, ParseSecretError};
 
 use super::Node;
-use super::start::{start, start_apart};
+use super::start::start;
 use crate::error::StartError;
 use crate::runtime::surroundings::Surroundings;
 #[cfg(feature = "simulation")]
@@ -288,13 +287,7 @@ impl NodeBuilder {
     /// # Errors
     /// [`StartError`] says what is wrong and what to do; nothing was sent.
     pub async fn start(self) -> Result<Node, StartError> {
-        let seedless = self.seeds.is_empty() && self.daemon_socket.is_none();
-        let node = match self.own_thread && !self.surroundings.are_simulated() {
-            true => start_apart(self).await?,
-            false => start(self).await?,
-        };
-        node.shared().seedless.store(seedless, Ordering::Release);
-        Ok(node)
+        start(self).await
     }
 }
 

@@ -5,7 +5,9 @@
 use std::net::SocketAddr;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::Duration;
 use std::{io, thread};
@@ -35,8 +37,27 @@ use crate::runtime::surroundings::Surroundings;
 
 /// Starts what the builder describes.
 ///
+/// An `async fn` is compiled in the crate that polls it, together with all that it spawns.
+/// Behind this plain function and its box, the node is compiled once, in this crate.
+#[inline(never)]
+pub(crate) fn start(
+    builder: NodeBuilder,
+) -> Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>> {
+    Box::pin(async move {
+        let seedless = builder.seeds.is_empty() && builder.daemon_socket.is_none();
+        let node = match builder.own_thread && !builder.surroundings.are_simulated() {
+            true => start_apart(builder).await?,
+            false => start_here(builder).await?,
+        };
+        node.shared().seedless.store(seedless, Ordering::Release);
+        Ok(node)
+    })
+}
+
+/// Starts the node in the current runtime.
+///
 /// Everything that can be refused is checked before the socket is opened, and the epoch is used up last.
-pub(crate) async fn start(mut builder: NodeBuilder) -> Result<Node, StartError> {
+async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let elector = elector_seat(&builder)?;
     let mut surroundings = std::mem::take(&mut builder.surroundings);
     builder.limits = builder.limits.workable();
@@ -258,7 +279,7 @@ const FRAME_OVERHEAD_BYTES: usize = 64 << 10;
 type Started = oneshot::Sender<Result<Node, StartError>>;
 
 /// Starts what the builder describes on a thread of its own; needs no runtime.
-pub(crate) async fn start_apart(builder: NodeBuilder) -> Result<Node, StartError> {
+async fn start_apart(builder: NodeBuilder) -> Result<Node, StartError> {
     let (started, node) = oneshot::channel();
     // A subscriber that is set for the caller's thread applies to the node's thread too.
     let log = dispatcher::get_default(Clone::clone);
@@ -285,7 +306,7 @@ fn run(builder: NodeBuilder, mut started: Started) {
         let node = tokio::select! {
             biased;
             () = started.closed() => return,
-            node = start(builder) => node,
+            node = start_here(builder) => node,
         };
         let closed = node.as_ref().map(|node| {
             let shared = node.shared();
