@@ -15,23 +15,22 @@ concurrency:
 jobs:
   check:
     runs-on: ubuntu-latest
-    timeout-minutes: 30
-    env:
-      CARGO_TERM_COLOR: always
-      CARGO_DENY_ADVISORIES: "1"
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - uses: dtolnay/rust-toolchain@stable
+        with:
+          # The checks of compatibility read the released commits.
+          fetch-depth: 0
+      # The counts in tests/instructions.txt belong to this compiler.
+      - uses: dtolnay/rust-toolchain@1.95.0
         with:
           components: clippy, rustfmt
       - uses: Swatinem/rust-cache@v2
-      - uses: taiki-e/install-action@cargo-deny
-      - run: sudo apt-get update && sudo apt-get install --yes valgrind
-      - run: .ci/run
-      # Only root may make the network namespaces of this test, which otherwise skips itself.
-      - name: dead links in real kernels
-        shell: bash
-        run: |
-          sudo --preserve-env=PATH,HOME "$(command -v cargo)" test --locked -p rolecast-tests --test namespaces --test names --test networks 2>&1 | tee namespaces.txt
-          sudo chown -R "$USER" target ~/.cargo
-          ! grep SKIPPED namespaces.txt
+      - uses: taiki-e/install-action@v2
+        with:
+          tool: cargo-deny,cargo-semver-checks
+      # Only root may make the network namespaces that some tests need.
+      - run: sudo env "PATH=$PATH" "HOME=$HOME" CI=true CARGO_DENY_ADVISORIES=1 NO_SKIPS=1 .ci/run
+      - name: let the cache read what root has built
+        if: always()
+        run: sudo chown -R "$USER" . ~/.cargo
