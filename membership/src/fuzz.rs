@@ -182,7 +182,7 @@ fn node(number: u8) -> Membership {
     Membership::new(config, u64::from(number), Time::ZERO)
 }
 
-/// The number of inputs that a plain `cargo test` tries.
+/// The number of inputs that a thorough run tries.
 const ITERATIONS: u32 = 2_000;
 /// The longest input of a decoder.
 const INPUT_BYTES_MAX: usize = 4_096;

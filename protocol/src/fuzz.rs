@@ -111,7 +111,7 @@ fn a_route_of_an_unknown_incarnation_does_not_shut_the_member_out() {
     assert!(Mesh::new().hears_far_after_another_incarnation());
 }
 
-/// How many inputs a plain `cargo test` tries.
+/// How many inputs a thorough run tries.
 const ITERATIONS: u32 = 2_000;
 /// The longest input of a decoder.
 const INPUT_BYTES_MAX: usize = 4_096;

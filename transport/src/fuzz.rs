@@ -37,7 +37,7 @@ fn frames() {
 }
 
 const FRAME_BYTES_MAX: usize = 200;
-/// The number of inputs that a plain `cargo test` tries.
+/// The number of inputs that a thorough run tries.
 const ITERATIONS: u32 = 2_000;
 /// The longest input of a decoder.
 const INPUT_BYTES_MAX: usize = 4_096;

@@ -6,6 +6,7 @@ use rolecast_membership::{
     Config, Epoch, Event, Identity, Input, Liveness, Membership, Output, Profile, Record, RoleName,
     Time,
 };
+use rolecast_test_support::effort;
 
 use crate::net::{Net, Setup, id};
 
@@ -45,7 +46,7 @@ fn a_crash_is_found_out() {
     let cases = [
         (Profile::Local, 5, 20, 4),
         (Profile::Lan, 5, 20, 10),
-        (Profile::Lan, 100, 5, 15),
+        (Profile::Lan, 100, effort(1, 5), 15),
     ];
     for (profile, places, seeds, most_allowed) in cases {
         let (median, most) = crash_times(profile, places, seeds);

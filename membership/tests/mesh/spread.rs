@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use rolecast_membership::{Description, Event, Profile, Registration, RoleName, Service};
+use rolecast_test_support::effort;
 
 use crate::net::{Net, Setup, id};
 
@@ -12,10 +13,10 @@ fn role(name: &str) -> RoleName {
     RoleName::new(name).expect("a good name")
 }
 
-/// How long role changes take until all of a hundred nodes know: the median and the most of 40, at 20 nodes of 5 meshes.
+/// How long role changes take until all of a hundred nodes know: the median and the most of 40, at 20 nodes of 5 meshes, or of fewer in a quick run.
 fn role_change_times(loss_percent: u32) -> (Duration, Duration) {
     let mut times = Vec::new();
-    for seed in 0..5 {
+    for seed in 0..effort(2, 5) {
         let mut net = Net::joined(Setup::new(seed, Profile::Lan), 100);
         net.set_loss(loss_percent);
         for place in [3, 21, 60, 99] {

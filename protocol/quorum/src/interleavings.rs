@@ -3,6 +3,7 @@
 //! Messages arrive in any order or never; a voter that has crashed is one at which nothing arrives any more.
 //! Beats are left out: they only repeat what was lost, and say who is alive.
 
+use rolecast_test_support::effort;
 use stateright::{Checker as _, Model, Property};
 
 #[cfg(feature = "canaries")]
@@ -166,7 +167,7 @@ fn check(case: Case) -> impl stateright::Checker<Case> {
 #[test]
 fn no_order_of_events_makes_voters_disagree() {
     let case = Case {
-        campaigns: 3,
+        campaigns: effort(2, 3),
         entries: 2,
         #[cfg(feature = "canaries")]
         canary: None,

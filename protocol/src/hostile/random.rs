@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use rolecast_membership::{Epoch, Time};
+use rolecast_test_support::effort;
 
 use crate::api::config::Limits;
 use crate::api::{Delivery, Input, LinkId, Output, StreamKind};
@@ -10,7 +11,7 @@ use crate::wire::strategies::{addr, frame, id};
 use crate::wire::{Control, Hello, encode_control};
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(2_000))]
+    #![proptest_config(ProptestConfig::with_cases(effort(400, 2_000)))]
 
     #[test]
     fn arbitrary_frames_of_two_peers_are_survived(

@@ -1,5 +1,6 @@
 //! Bugs that can be planted in every engine, by name, and the search for the seed that shows each.
 
+use std::sync::LazyLock;
 use std::time::Instant;
 
 use rolecast_protocol::Canary;
@@ -108,7 +109,8 @@ pub fn broken_by(canary: Canary, seed: u64) -> Option<Found> {
         let place = usize::try_from(seed)
             .ok()
             .filter(|&place| place < ONCE_FAILED_MAX)?;
-        let once_failed = regressions().into_iter().nth(place)?;
+        static ONCE_FAILED: LazyLock<Vec<Scenario>> = LazyLock::new(regressions);
+        let once_failed = ONCE_FAILED.get(place)?.clone();
         broken_in(canary, once_failed, None)
     });
     if found.is_some() || seed >= LINK_SEEDS {

@@ -89,7 +89,7 @@ fn a_forgotten_repetition_is_found_within_a_hundred_seeds() {
 /// Seeds seldom reach this: the session has to fill up after the answer, on a link that is dead.
 #[test]
 fn an_answer_to_a_pull_that_is_never_repeated_breaks_agreement() {
-    let mut broken = regressions().into_iter().filter_map(|sound| {
+    let mut broken = regressions().into_iter().rev().filter_map(|sound| {
         let canary = Some(canary::name(Canary::PullAnsweredOnce));
         run(&Scenario { canary, ..sound }).violation
     });

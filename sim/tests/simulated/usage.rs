@@ -4,6 +4,7 @@ use std::process::{Command, Output};
 
 use rolecast_sim::exhaust::Exhaust;
 use rolecast_sim::{Scenario, replay};
+use rolecast_test_support::effort;
 
 fn run(words: &[&str]) -> Output {
     let command = Command::new(env!("CARGO_BIN_EXE_rolecast-sim"))
@@ -120,9 +121,15 @@ fn words_that_mean_nothing_are_refused() {
 
 #[test]
 fn whole_nodes_are_swept_too() {
-    let output = run(&[
+    // Unless a family is named, the scenarios that once failed run before the seeds.
+    let (family, before) = effort(
+        (&["--scenario", "churn"][..], 0),
+        (&[], rolecast_sim::regressions().len()),
+    );
+    let sweep = [
         "sweep", "--level", "quic", "--seeds", "70..72", "--jobs", "1", "--json",
-    ]);
+    ];
+    let output = run(&[&sweep, family].concat());
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{said}");
     let summary: serde_json::Value = serde_json::from_slice(&output.stdout).expect("it is JSON");
@@ -131,7 +138,5 @@ fn whole_nodes_are_swept_too() {
         (&summary["ran_again"], &summary["not_repeated"]),
         (&1.into(), &serde_json::json!([]))
     );
-    // The seeds, and before them those that once failed.
-    let before = rolecast_sim::regressions().len() as u64;
     assert_eq!(summary["runs"], before + 2);
 }

@@ -17,12 +17,12 @@ pub fn effort<T>(quick: T, thorough: T) -> T {
 
 /// Runs a fuzz target on random inputs, and shrinks the first one on which it panics.
 ///
-/// The inputs follow from `PROPTEST_RNG_SEED`, and `PROPTEST_CASES` overrides their number.
+/// The inputs follow from `PROPTEST_RNG_SEED`. A quick run tries a quarter of `cases`, and `PROPTEST_CASES` overrides the number.
 pub fn fuzz(cases: u32, bytes_max: usize, target: &dyn Fn(&[u8])) {
     let config = ProptestConfig {
         // The file of failures would be shared by all targets.
         failure_persistence: None,
-        ..ProptestConfig::with_cases(cases)
+        ..ProptestConfig::with_cases(effort(cases / 4, cases))
     };
     let inputs = proptest::collection::vec(any::<u8>(), 0..=bytes_max);
     proptest!(config, |(input in inputs)| target(&input));

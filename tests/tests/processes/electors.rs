@@ -5,6 +5,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use rolecast_test_support::effort;
 use rolecast_tests::candidacy::now;
 
 use crate::candidates::{Candidates, rounds};
@@ -21,7 +22,7 @@ fn owners_never_overlap_and_holders_agree_when_processes_are_killed_and_stopped(
         let arguments: Vec<&str> = arguments.into_iter().flatten().collect();
         Process::start_program(program, &arguments)
     });
-    for round in 0..rounds(4) {
+    for round in 0..rounds(effort(2, 4)) {
         let place = match round % 4 {
             0 | 1 => candidates.owner(),
             _ => candidates.leader(),

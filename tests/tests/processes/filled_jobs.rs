@@ -1,8 +1,9 @@
-//! A hundred clients fill a hundred jobs at the same time.
+//! A hundred clients fill a hundred jobs at the same time, or twenty in a quick run.
 
 use std::sync::Arc;
 
 use rolecast::{Job, JobError, MeshSecret, Node, PayloadError};
+use rolecast_test_support::effort;
 use tokio::io::AsyncReadExt as _;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
@@ -55,7 +56,7 @@ async fn fill_and_measure() {
     let nodes = Arc::new(nodes);
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
-        for job in 0..JOBS {
+        for job in 0..effort(20, JOBS) {
             let node = nodes[3 + client % 5].clone();
             clients.spawn(async move {
                 let count = node.queue("count").job(job.to_string());

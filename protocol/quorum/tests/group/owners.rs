@@ -46,9 +46,9 @@ fn five_electors_grant_a_role_to_one() {
 
 #[test]
 fn planted_bugs_are_found() {
-    // The first takes a thousand seeds: the search begins shortly before one that shows it.
+    // The first takes more than a thousand seeds: the search begins shortly before one that shows it.
     for (canary, first) in [
-        (Canary::RenewedAlone, 1_200),
+        (Canary::RenewedAlone, 1_650),
         (Canary::ExpiredAtOnce, 0),
         (Canary::FenceStartsOver, 0),
     ] {
