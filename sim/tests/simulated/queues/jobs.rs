@@ -107,7 +107,7 @@ pub(crate) async fn break_workers(sim: Sim) {
                 assert!(done <= *attempts, "{name} {TOO_OFTEN}: done {done} times");
             }
             Err(JobError::WorkerLost { attempts: 1, .. }) => {
-                assert!(done <= 1, "{name} {TOO_OFTEN}")
+                assert!(done <= 1, "{name} {TOO_OFTEN}");
             }
             Err(error) => panic!("{name}: {error}"),
         }
