@@ -25,7 +25,7 @@ SOURCES = {
     "rolecast_protocol": "protocol/src/",
     "rolecast_transport": "transport/src/",
 }
-INTERNAL = re.compile(r"\brolecast_(?:membership|protocol|transport)::(\{[^}]*\}|\w+)")
+INTERNAL = re.compile(r"\brolecast_(?:membership|protocol|transport)::(\{[^}]*\}|\w+|\*)")
 # The names that the fields of public types mention.
 PRELUDE = """use rolecast::*;
 use std::{collections::BTreeMap, io, net::SocketAddr, ops::Range, path::PathBuf, time::Duration};
@@ -78,7 +78,7 @@ def code_blocks(path: str, text: str) -> Iterator[tuple[int, str]]:
 def as_a_user_writes_it(code: str, exports: dict[str, str]) -> str | None:
     """Takes re-exported items from `rolecast`; None if the code needs an internal item."""
     names = (
-        name for used in INTERNAL.findall(code) for name in re.findall(r"\w+", used)
+        name for used in INTERNAL.findall(code) for name in re.findall(r"\w+|\*", used)
     )
     return (
         INTERNAL.sub(r"rolecast::\1", code)
