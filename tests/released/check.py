@@ -25,7 +25,9 @@ SOURCES = {
     "rolecast_protocol": "protocol/src/",
     "rolecast_transport": "transport/src/",
 }
-INTERNAL = re.compile(r"\brolecast_(?:membership|protocol|transport)::(\{[^}]*\}|\w+|\*)")
+INTERNAL = re.compile(
+    r"\brolecast_(?:membership|protocol|transport)::(\{[^}]*\}|\w+|\*)"
+)
 # The names that the fields of public types mention.
 PRELUDE = """use rolecast::*;
 use std::{collections::BTreeMap, io, net::SocketAddr, ops::Range, path::PathBuf, time::Duration};

@@ -6,11 +6,9 @@ mod candidates;
 mod concurrent;
 mod crash;
 mod electors;
-mod filled_jobs;
 mod hostile;
 mod join;
 mod logs;
-mod memory;
 mod mesh;
 mod names;
 mod namespaces;
@@ -23,7 +21,6 @@ mod roles;
 mod senders;
 mod stopped;
 mod talkers;
-mod waiting_jobs;
 
 use std::time::Duration;
 

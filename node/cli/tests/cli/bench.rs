@@ -7,7 +7,7 @@ use crate::process::Place;
 /// Runs a benchmark and gives the objects that it prints.
 fn measure(args: &[&str]) -> Vec<Value> {
     let place = Place::new();
-    let ended = place.run(&[&["bench"], args, &["--json"]].concat());
+    let ended = place.run_busy(&[&["bench"], args, &["--json"]].concat());
     assert_eq!(ended.code, Some(0), "{args:?}: {ended:?}");
     let lines = ended.stdout.lines();
     let objects = lines.map(|line| serde_json::from_str(line).expect("one object a line"));

@@ -10,7 +10,7 @@ const PATIENT: [&str; 2] = ["--deadline", "50s"];
 
 fn demo(args: &[&str]) -> (Option<i32>, Vec<Value>, String) {
     let place = Place::new();
-    let ended = place.run(&[&["demo", "--json"], args, &PATIENT].concat());
+    let ended = place.run_busy(&[&["demo", "--json"], args, &PATIENT].concat());
     (ended.code, ended.objects(), ended.stderr)
 }
 

@@ -1,9 +1,14 @@
-//! How much memory this process takes.
+//! How much memory nodes take under load.
+//!
+//! These tests have a program of their own, because a node that is short of processor time queues more.
+
+mod filled_jobs;
+mod waiting_jobs;
 
 use std::process::Command;
 
 /// Runs the body of the present test in a process of its own, so that no other test's memory is measured.
-pub(crate) fn alone(body: impl Future<Output = ()>, runtime: &mut tokio::runtime::Builder) {
+fn alone(body: impl Future<Output = ()>, runtime: &mut tokio::runtime::Builder) {
     const ALONE: &str = "ROLECAST_TEST_ALONE";
     const ENDED: &str = "the body has ended";
     if std::env::var_os(ALONE).is_some() {
@@ -20,15 +25,15 @@ pub(crate) fn alone(body: impl Future<Output = ()>, runtime: &mut tokio::runtime
     assert!(ended.status.success() && said.contains(ENDED));
 }
 
-/// What it has in memory at this moment.
+/// What this process has in memory at this moment.
 #[must_use]
-pub(crate) fn resident_bytes() -> usize {
+fn resident_bytes() -> usize {
     bytes_of("VmRSS:")
 }
 
 /// The most that it ever had.
 #[must_use]
-pub(crate) fn peak_bytes() -> usize {
+fn peak_bytes() -> usize {
     bytes_of("VmHWM:")
 }
 

@@ -3,7 +3,7 @@
 use rolecast::{Bytes, MeshSecret, Node};
 use tokio::runtime::Builder;
 
-use crate::memory::{alone, resident_bytes};
+use crate::{alone, resident_bytes};
 
 const JOBS: usize = 1_000_000;
 

@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt as _;
 use tokio::runtime::Builder;
 use tokio::task::JoinSet;
 
-use crate::memory::{alone, peak_bytes};
+use crate::{alone, peak_bytes};
 
 const CLIENTS: usize = 100;
 const JOBS: usize = 100;
