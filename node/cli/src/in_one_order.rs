@@ -27,12 +27,12 @@ pub(crate) async fn send_in_order(
     let send = |payload| channel.multicast(payload).timeout(patience);
     let role = messages.role().clone();
     let has_lines = messages.are_lines();
-    let result = pipeline::send_all(&mut messages, IN_FLIGHT_MAX, send, |receipt| {
+    let result = pipeline::send_all(&mut messages, IN_FLIGHT_MAX, send, |line, receipt| {
         sent += 1;
         last = Some(receipt.position());
         if output.is_json() && has_lines {
             return output.object(&json!({
-                "event": "position", "role": role.as_str(), "line": sent, "position": last,
+                "event": "position", "role": role.as_str(), "line": line, "position": last,
             }));
         }
         Ok(())

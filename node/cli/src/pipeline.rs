@@ -13,13 +13,15 @@ use crate::session::interrupted;
 
 /// Sends every message with `send`, up to `most` at once and in order, and tells `each` what came of it, in the same order.
 ///
+/// `each` also gets the number of the message, from 1: those that fail are left out, so counting its calls gives another one.
+///
 /// # Errors
 /// The first failure of a message or of the input; the messages in flight by then have been awaited and reported.
 pub(crate) async fn send_all<T, F>(
     messages: &mut Messages,
     most: usize,
     send: impl Fn(Bytes) -> F,
-    mut each: impl FnMut(T) -> Result<(), Failure>,
+    mut each: impl FnMut(u64, T) -> Result<(), Failure>,
 ) -> Result<(), Failure>
 where
     F: IntoFuture<Output = Result<T, SendError>>,
@@ -49,7 +51,7 @@ where
                 match outcome {
                     Ok(outcome) => {
                         taken += 1;
-                        each(outcome)?;
+                        each(ended, outcome)?;
                     }
                     Err(error) => {
                         // Messages that are already in flight may still be taken.

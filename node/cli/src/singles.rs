@@ -30,7 +30,7 @@ where
         &mut messages,
         OUTSTANDING_MAX,
         send,
-        |delivered: Delivered| {
+        |_, delivered: Delivered| {
             *taken.by.entry(delivered.node).or_default() += 1;
             Ok(())
         },
