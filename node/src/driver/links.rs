@@ -188,6 +188,16 @@ impl Driver {
         }
     }
 
+    /// Closes the link to a silent peer if it has measured a pause of both ends as its round trip.
+    ///
+    /// QUIC derives its pacing and its idle timeout from that estimate, so the link would neither carry anything nor end.
+    pub(super) fn close_if_stalled(&self, peer: NodeId) {
+        let mut links = self.links.values().filter(|link| link.peer() == peer);
+        if let Some(link) = links.find(|link| link.stats().rtt > RTT_MAX) {
+            link.close(CLOSE_SEVERED, "its round trip is implausible");
+        }
+    }
+
     pub(super) fn close_link(&self, link: LinkId, reason: &CloseReason) {
         let (code, text) = match reason {
             CloseReason::Idle => (CLOSE_IDLE, IDLE),
@@ -269,8 +279,9 @@ const LEAVING: &str = "the node leaves";
 const IDLE: &str = "neither end needs the link";
 const CLOSE_VIOLATION: CloseCode = CloseCode(2);
 const CLOSE_IDLE: CloseCode = CloseCode(4);
-#[cfg(feature = "simulation")]
 const CLOSE_SEVERED: CloseCode = CloseCode(3);
+/// No path is this slow.
+const RTT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 /// How long a node that closes waits for its socket to be gone.
 const SOCKET_PATIENCE: Duration = Duration::from_secs(4);
 /// A node that all seeds refuse for this long will not join by waiting: nodes that are started together have the same secret by then.

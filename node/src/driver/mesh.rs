@@ -64,6 +64,7 @@ impl Driver {
             }
             Event::Suspected(node) => {
                 tracing::debug!(%node, "a node does not answer");
+                self.close_if_stalled(node);
                 MeshEvent::Suspected(node)
             }
             Event::AliveAgain(node) => MeshEvent::AliveAgain(node),
