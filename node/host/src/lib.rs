@@ -8,6 +8,7 @@
 //! | `scale`, `demand` | how many instances should run, and what the mesh asks for |
 //! | `instance` | the phases of one process: starting, ready, stopping |
 //! | `process` | starts, recognises and signals processes |
+//! | [`guardian`] | runs a command whose whole process tree has to end in time |
 //! | `store` | what outlasts the daemon: versions, running processes, logs |
 //! | `socket` | the Unix socket, for processes that attach and for commands |
 //! | `admission` | which processes may attach, and what they are told |
@@ -18,6 +19,7 @@ mod admission;
 pub mod control;
 mod daemon;
 mod demand;
+pub mod guardian;
 mod instance;
 mod operator;
 mod process;

@@ -1,0 +1,226 @@
+//! Runs a command so that its whole process tree ends when it has to: at a deadline, on request, or when the caller dies.
+//!
+//! The caller cannot promise that by itself, since it may be killed or stopped, and `PDEATHSIG` reaches only one child.
+//! So a small *guardian* process stands between the two. It is this same executable, which calls [`run_if_asked`] first.
+//! The guardian is a subreaper, so no descendant escapes by forking twice or starting a session.
+//! It has a process group of its own, so that signals to the caller's group do not reach it.
+//!
+//! This file is the caller's side, `watch.rs` the guardian's, and `tree.rs` finds the processes.
+//! Only Linux has subreapers; elsewhere the guardian ends the command alone.
+
+mod tree;
+mod watch;
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, PipeReader, PipeWriter, Read as _, Write as _};
+use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::ExitStatus;
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
+use nix::sys::signal::Signal;
+use nix::time::{ClockId, clock_gettime};
+use nix::unistd::{Pid, getpgrp};
+use tokio::process::{Child, Command};
+
+pub use self::watch::run_if_asked;
+
+/// The first arguments with which this executable becomes a guardian, or the command that one has started.
+const AS_GUARDIAN: &str = "--as-guardian";
+const AS_COMMAND: &str = "--as-guarded";
+
+/// A moment on a clock that all processes share, and that goes on while the machine sleeps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Deadline(Duration);
+
+impl Deadline {
+    /// The present moment.
+    #[must_use]
+    pub fn now() -> Self {
+        #[cfg(target_os = "linux")]
+        let clock = ClockId::CLOCK_BOOTTIME;
+        #[cfg(not(target_os = "linux"))]
+        let clock = ClockId::CLOCK_MONOTONIC;
+        Deadline(clock_gettime(clock).map_or(Duration::ZERO, Duration::from))
+    }
+
+    /// So much later.
+    #[must_use]
+    pub fn plus(self, time: Duration) -> Self {
+        Deadline(self.0.saturating_add(time))
+    }
+}
+
+/// What a caller tells its guardian, one line each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Order {
+    /// No process of the tree runs after this moment.
+    Until(Deadline),
+    /// Send this signal to the command.
+    Signal(Signal),
+}
+
+impl Order {
+    fn line(self) -> String {
+        match self {
+            Order::Until(Deadline(at)) => format!("until {}\n", at.as_millis()),
+            Order::Signal(signal) => format!("signal {}\n", signal as i32),
+        }
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        match line.split_once(' ')? {
+            ("until", ms) => Some(Order::Until(Deadline(Duration::from_millis(
+                ms.parse().ok()?,
+            )))),
+            ("signal", number) => Signal::try_from(number.parse::<i32>().ok()?)
+                .ok()
+                .map(Order::Signal),
+            _ => None,
+        }
+    }
+}
+
+/// How a guarded command has ended. No process of its tree is left.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// It ended before its deadline.
+    Exited {
+        /// How. A command that could not be started has the code 127 or 126, as in a shell.
+        status: ExitStatus,
+        /// How many of its descendants went on running, and were ended.
+        left_behind: usize,
+    },
+    /// The guardian ended it, because its deadline had come.
+    Expired,
+}
+
+/// A command that runs under a guardian. Dropping it sends the tree SIGTERM, and SIGKILL two seconds later or at the deadline.
+#[derive(Debug)]
+pub struct Guarded {
+    guardian: Child,
+    orders: PipeWriter,
+    report: PipeReader,
+}
+
+impl Guarded {
+    /// Starts a command in the caller's process group, so that it shares the terminal; must be called inside a tokio runtime.
+    ///
+    /// `prepare` sets its environment, directory and standard streams.
+    ///
+    /// # Errors
+    /// The guardian cannot be started, so nothing runs.
+    pub fn spawn(
+        words: &[OsString],
+        deadline: Deadline,
+        prepare: impl FnOnce(&mut Command),
+    ) -> io::Result<Self> {
+        /// While it is held, descriptors are inheritable that only one guardian is to have.
+        static SPAWNING: Mutex<()> = Mutex::new(());
+        let (their_orders, mut orders) = io::pipe()?;
+        let (report, their_report) = io::pipe()?;
+        // Neither a stopped guardian nor a dead one may block the caller.
+        fcntl(&orders, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        fcntl(&report, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        orders.write_all(Order::Until(deadline).line().as_bytes())?;
+
+        let mut command = Command::new(own_executable()?);
+        prepare(&mut command);
+        let numbers = [
+            their_orders.as_raw_fd(),
+            their_report.as_raw_fd(),
+            getpgrp().as_raw(),
+        ];
+        command.arg0("guardian").arg(AS_GUARDIAN).process_group(0);
+        command
+            .args(numbers.map(|number| number.to_string()))
+            .args(words);
+        let _alone = SPAWNING.lock().unwrap_or_else(PoisonError::into_inner);
+        let inherited = [their_orders.as_fd(), their_report.as_fd()];
+        for descriptor in inherited {
+            fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
+        }
+        let guardian = command.spawn();
+        drop((their_orders, their_report));
+        Ok(Guarded {
+            guardian: guardian?,
+            orders,
+            report,
+        })
+    }
+
+    /// Moves the deadline. The tree gets SIGTERM 100 ms before it, and SIGKILL when it comes.
+    pub fn run_until(&mut self, deadline: Deadline) {
+        self.order(Order::Until(deadline));
+    }
+
+    /// Sends a signal to the command itself.
+    pub fn signal(&mut self, signal: Signal) {
+        self.order(Order::Signal(signal));
+    }
+
+    /// Kills the tree at once, also if the guardian has been stopped.
+    pub fn kill(&mut self) {
+        self.run_until(Deadline::now());
+        if let Some(id) = self.guardian.id() {
+            let guardian = Pid::from_raw(id.cast_signed());
+            tree::signal_descendants(guardian, Signal::SIGKILL);
+            // A guardian that has ended has nothing left to do.
+            let _ = nix::sys::signal::kill(guardian, Signal::SIGCONT);
+        }
+    }
+
+    fn order(&mut self, order: Order) {
+        // If the guardian takes no orders, the last deadline holds.
+        let _ = self.orders.write(order.line().as_bytes());
+    }
+
+    /// Waits until the command and all its descendants have ended.
+    ///
+    /// Descendants that outlive the command by a second get SIGTERM, and SIGKILL two seconds later.
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// The guardian was killed. The command has died with it, and its descendants may still run: see [`adopt_orphans`].
+    pub async fn wait(&mut self) -> io::Result<Ending> {
+        let status = self.guardian.wait().await?;
+        let mut report = [0; 32];
+        let length = self.report.read(&mut report).unwrap_or(0);
+        let report = String::from_utf8_lossy(&report[..length]);
+        let exited = report.split_once(' ').and_then(|(raw, left_behind)| {
+            Some(Ending::Exited {
+                status: ExitStatus::from_raw(raw.parse().ok()?),
+                left_behind: left_behind.parse().ok()?,
+            })
+        });
+        match (&*report, exited) {
+            (watch::EXPIRED, _) => Ok(Ending::Expired),
+            (_, Some(exited)) => Ok(exited),
+            _ => Err(io::Error::other(format!(
+                "its guardian process has ended ({status})"
+            ))),
+        }
+    }
+}
+
+/// Has this process inherit what a killed guardian leaves behind, for [`kill_descendants`].
+pub fn adopt_orphans() {
+    tree::become_subreaper();
+}
+
+/// Kills every descendant of this process, and returns when none runs.
+pub fn kill_descendants() {
+    while tree::signal_descendants(Pid::this(), Signal::SIGKILL) > 0 {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// This executable, also after an upgrade has replaced its file.
+fn own_executable() -> io::Result<OsString> {
+    match cfg!(target_os = "linux") {
+        true => Ok(OsStr::new("/proc/self/exe").to_owned()),
+        false => Ok(std::env::current_exe()?.into()),
+    }
+}

@@ -1,0 +1,251 @@
+//! The guardian process.
+
+use std::ffi::OsString;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::process::CommandExt as _;
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::{Pid, close, getppid};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::net::unix::pipe;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::{AS_COMMAND, AS_GUARDIAN, Deadline, Order, own_executable, tree};
+
+/// The report for a command that was ended by its deadline. Any other report is a raw wait status, and how many processes were left behind.
+pub(super) const EXPIRED: &str = "expired";
+
+/// The tree gets SIGTERM this long before its deadline.
+const WARNING: Duration = Duration::from_millis(100);
+/// A tree whose command or caller has ended has this long between SIGTERM and SIGKILL.
+const GRACE: Duration = Duration::from_secs(2);
+/// The descendants of a command that has ended have this long to finish, as `tee >(gzip >file)` needs.
+const LINGER: Duration = Duration::from_secs(1);
+/// How often the clock is read: timers stand still while the machine sleeps.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// Does the work of a guardian if this process was started as one, and returns its exit code.
+///
+/// An executable that uses [`Guarded`](super::Guarded) calls this before anything else.
+#[must_use]
+pub fn run_if_asked() -> Option<ExitCode> {
+    let mut words = std::env::args_os().skip(1);
+    let first = words.next()?;
+    let words: Vec<OsString> = words.collect();
+    let number = |index: usize| words.get(index)?.to_str()?.parse::<i32>().ok();
+    if first == AS_COMMAND {
+        return Some(exec(Pid::from_raw(number(0)?), &words[1..]));
+    }
+    let (orders, report, group) = (number(0)?, number(1)?, number(2)?);
+    (first == AS_GUARDIAN).then(|| match guard(orders, report, group, &words[3..]) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            complain(format_args!(
+                "the guardian of the command has failed: {error}"
+            ));
+            super::kill_descendants();
+            ExitCode::FAILURE
+        }
+    })
+}
+
+/// Becomes the command, which dies with its guardian.
+fn exec(guardian: Pid, words: &[OsString]) -> ExitCode {
+    // Without it, only a guardian that is killed leaves the command running.
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
+    let Some((program, arguments)) = words.split_first().filter(|_| getppid() == guardian) else {
+        return ExitCode::FAILURE;
+    };
+    let error = Command::new(program).args(arguments).exec();
+    complain(format_args!(
+        "{} cannot be started: {error}",
+        program.display()
+    ));
+    ExitCode::from(if error.kind() == io::ErrorKind::NotFound {
+        127
+    } else {
+        126
+    })
+}
+
+fn complain(sentence: std::fmt::Arguments<'_>) {
+    // Who closed the standard error does not want to know.
+    let _ = writeln!(io::stderr(), "error: {sentence}");
+}
+
+/// Takes over an inherited pipe, so that the command does not inherit it in turn.
+fn inherit(descriptor: i32, writes: bool) -> io::Result<File> {
+    let path = format!("/dev/fd/{descriptor}");
+    let file = File::options().read(!writes).write(writes).open(path)?;
+    close(descriptor)?;
+    Ok(file)
+}
+
+fn guard(orders: i32, report: i32, group: i32, words: &[OsString]) -> io::Result<()> {
+    let (orders, mut report) = (inherit(orders, false)?, inherit(report, true)?);
+    // `pkill rolecast` and `killall rolecast` spare a process of another name.
+    #[cfg(target_os = "linux")]
+    let _ = nix::sys::prctl::set_name(c"guardian");
+    tree::become_subreaper();
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    let outcome = runtime.block_on(watch(orders, group, words))?;
+    // The caller may have gone.
+    let _ = report.write_all(outcome.as_bytes());
+    Ok(())
+}
+
+/// What the guardian knows of its tree.
+struct Supervised {
+    command: Pid,
+    /// The raw wait status of the command, once it has ended.
+    status: Option<i32>,
+    /// When the descendants that outlive the command are asked to end.
+    lingers_until: Option<Deadline>,
+    left_behind: usize,
+    deadline: Deadline,
+    /// When the tree is killed, once it has been asked to end.
+    kill_at: Option<Deadline>,
+    has_expired: bool,
+}
+
+/// Starts the command, and returns the report when its tree has ended.
+async fn watch(orders: File, group: i32, words: &[OsString]) -> io::Result<String> {
+    let mut orders = BufReader::new(pipe::Receiver::from_file(orders)?).lines();
+    let first = orders.next_line().await?;
+    let deadline = match first.as_deref().and_then(Order::parse) {
+        Some(Order::Until(deadline)) if Deadline::now() < deadline => deadline,
+        _ => return Ok(EXPIRED.to_owned()),
+    };
+    let mut ended = signal(SignalKind::child())?;
+    let mut command = Command::new(own_executable()?);
+    command
+        .args([AS_COMMAND, &Pid::this().to_string()])
+        .args(words);
+    let command = command.process_group(group).spawn()?;
+    // Caught only after the start, so that the command inherits which signals are ignored.
+    for caught in [
+        Signal::SIGTERM,
+        Signal::SIGINT,
+        Signal::SIGHUP,
+        Signal::SIGQUIT,
+        Signal::SIGTSTP,
+    ] {
+        drop(signal(SignalKind::from_raw(caught as i32))?);
+    }
+    let mut supervised = Supervised {
+        command: Pid::from_raw(command.id().cast_signed()),
+        status: None,
+        lingers_until: None,
+        left_behind: 0,
+        deadline,
+        kill_at: None,
+        has_expired: false,
+    };
+    let mut has_caller = true;
+    while supervised.reap() {
+        let pause = supervised.enforce(Deadline::now());
+        tokio::select! {
+            biased;
+            line = orders.next_line(), if has_caller => match line {
+                Ok(Some(line)) => supervised.obey(Order::parse(&line)),
+                Ok(None) | Err(_) => {
+                    has_caller = false;
+                    supervised.ask_to_end();
+                }
+            },
+            _ = ended.recv() => {}
+            () = tokio::time::sleep(pause) => {}
+        }
+    }
+    Ok(
+        match supervised.status.filter(|_| !supervised.has_expired) {
+            Some(status) => format!("{status} {}", supervised.left_behind),
+            None => EXPIRED.to_owned(),
+        },
+    )
+}
+
+impl Supervised {
+    /// Collects the children that have ended; returns whether any is left.
+    fn reap(&mut self) -> bool {
+        loop {
+            let (child, status) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+                Ok(WaitStatus::Exited(child, code)) => (child, code << 8),
+                Ok(WaitStatus::Signaled(child, signal, _)) => (child, signal as i32),
+                Err(Errno::ECHILD) => return false,
+                // A real-time signal has ended a child, which `nix` cannot name.
+                Err(Errno::EINVAL) if kill(self.command, None).is_err() => {
+                    (self.command, Signal::SIGKILL as i32)
+                }
+                Err(Errno::EINVAL) => continue,
+                _ => break,
+            };
+            if child == self.command {
+                self.status.get_or_insert(status);
+            }
+        }
+        if self.status.is_some() {
+            self.lingers_until
+                .get_or_insert(Deadline::now().plus(LINGER));
+        }
+        true
+    }
+
+    fn obey(&mut self, order: Option<Order>) {
+        match order {
+            Some(Order::Until(deadline)) => self.deadline = deadline,
+            Some(Order::Signal(signal)) => self.signal_command(signal),
+            None => {}
+        }
+    }
+
+    fn signal_command(&self, signal: Signal) {
+        if self.status.is_none() {
+            // It is not reaped, so the id is still its own.
+            let _ = kill(self.command, signal);
+        }
+    }
+
+    /// Returns how many processes that reached.
+    fn signal_tree(&self, signal: Signal) -> usize {
+        let reached = tree::signal_descendants(Pid::this(), signal);
+        if reached == 0 {
+            self.signal_command(signal);
+        }
+        reached
+    }
+
+    fn ask_to_end(&mut self) {
+        if self.kill_at.is_none() {
+            self.kill_at = Some(Deadline::now().plus(GRACE));
+            self.left_behind = self.signal_tree(Signal::SIGTERM);
+        }
+    }
+
+    /// Ends the tree if it is time; returns how long to wait before the next look.
+    fn enforce(&mut self, now: Deadline) -> Duration {
+        let is_expiring = now.plus(WARNING) >= self.deadline;
+        if self.kill_at.is_none() && (is_expiring || self.lingers_until.is_some_and(|at| now >= at))
+        {
+            self.has_expired = self.status.is_none();
+            self.ask_to_end();
+        }
+        let next = match self.kill_at {
+            Some(at) => at.min(self.deadline).0,
+            None => self.deadline.0.saturating_sub(WARNING),
+        };
+        if self.kill_at.is_some() && now.0 >= next {
+            self.signal_tree(Signal::SIGKILL);
+            return Duration::from_millis(5);
+        }
+        next.saturating_sub(now.0).min(LOOK_EVERY)
+    }
+}
