@@ -12,7 +12,7 @@ use rolecast_membership::{Epoch, RecordError, RoleNameError};
 use rolecast_protocol::Refusal;
 use rolecast_transport::{BindError, ParseSecretError, TrustError};
 
-use crate::electors::NO_ELECTORS;
+use crate::electors::{LEASE_REFUSED, NO_ELECTORS};
 use crate::node::joining::JoinError;
 
 pub use sending::{CutShort, NotSent, NotStable, SendError, Unknown};
@@ -149,6 +149,12 @@ pub enum RegisterError {
     /// No node of the mesh is an elector, so the role cannot be granted.
     #[error("{NO_ELECTORS}")]
     NoElectors,
+    /// The lease is outside its limits.
+    #[error("a lease lasts from 1 to 60 s")]
+    LeaseOutOfRange,
+    /// The electors grant no lease above two seconds, because one of them would not remember it.
+    #[error("{LEASE_REFUSED}")]
+    LeaseRefused,
     /// The process is restricted to other roles.
     #[error(transparent)]
     Forbidden(#[from] Forbidden),

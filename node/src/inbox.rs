@@ -229,6 +229,9 @@ impl Inbox {
 
     fn release(&mut self, done: Option<oneshot::Sender<()>>) -> Result<(), ClosedReason> {
         self.held = false;
+        let inbox = self.id;
+        // The role is free here before the electors can grant it to this node again.
+        let submitted = self.shared.submit(Command::Unregister { inbox, done });
         if let Some(lease) = &self.lease {
             // A closed node has given everything up.
             let _ = self
@@ -236,10 +239,7 @@ impl Inbox {
                 .agent()
                 .send(AgentCommand::Requeue(Arc::clone(lease)));
         }
-        self.shared.submit(Command::Unregister {
-            inbox: self.id,
-            done,
-        })
+        submitted
     }
 
     /// Drops the inbox, and leaves it to the driver to give up the role.

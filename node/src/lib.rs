@@ -86,7 +86,9 @@ pub use calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
 pub use calls::request_all::{Answer, Answers, RequestAll};
 pub use calls::responder::Responder;
 pub use channel::Channel;
-pub use electors::info::{ElectorInfo, ElectorState};
+pub use electors::info::{ElectorInfo, ElectorState, OwnElector};
+pub use electors::owners::{OwnerInfo, OwnersError};
+pub use electors::recovery::RecoverError;
 pub use electors::total_order::{
     OrderedMulticast, OrderedMulticasting, OrderedReceipt, TotalOrder,
 };

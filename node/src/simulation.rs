@@ -59,6 +59,32 @@ impl fmt::Debug for Environment {
     }
 }
 
+/// What electors have stored, by the paths of their state directories; clones share it.
+#[cfg(feature = "simulation")]
+#[derive(Clone, Debug, Default)]
+pub struct Disk(Arc<std::sync::Mutex<std::collections::BTreeMap<std::path::PathBuf, String>>>);
+
+#[cfg(feature = "simulation")]
+impl Disk {
+    /// What the elector with this state directory has stored.
+    #[must_use]
+    pub fn read(&self, directory: &std::path::Path) -> Option<String> {
+        let files = self.0.lock();
+        let files = files.unwrap_or_else(std::sync::PoisonError::into_inner);
+        files.get(directory).cloned()
+    }
+
+    /// Replaces it; `None` empties the directory.
+    pub fn write(&self, directory: &std::path::Path, text: Option<String>) {
+        let files = self.0.lock();
+        let mut files = files.unwrap_or_else(std::sync::PoisonError::into_inner);
+        match text {
+            Some(text) => files.insert(directory.to_owned(), text),
+            None => files.remove(directory),
+        };
+    }
+}
+
 /// A clock that may run faster or slower than the runtime's, and jump ahead; it never goes back.
 pub trait OwnClock: Send + Sync {
     /// What it shows when the runtime's clock shows this.

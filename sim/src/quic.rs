@@ -47,6 +47,7 @@ pub(crate) fn run(
     record: bool,
     filmed: bool,
 ) -> Outcome {
+    let scenario = &*electorate::spread(scenario);
     run_world(|| World::new(scenario, sink, (record, filmed)))
 }
 
@@ -57,6 +58,7 @@ pub(crate) fn run_qlog(
     sink: Option<Box<dyn Write + Send>>,
     dir: &std::path::Path,
 ) -> Outcome {
+    let scenario = &*electorate::spread(scenario);
     run_world(|| World::new(scenario, sink, (false, false)).with_qlog(dir))
 }
 

@@ -32,6 +32,8 @@ pub enum Purpose {
     Fault,
     /// The family that a seed draws.
     Family,
+    /// How the electors are set up, and which mistakes their operator makes.
+    Operator,
 }
 
 /// One stream of random numbers.

@@ -6,9 +6,11 @@ use crate::bench::BenchArgs;
 use crate::demo::{ActorArgs, DemoArgs};
 use crate::electors::ElectorsArgs;
 use crate::listen::ListenArgs;
+use crate::lock::LockArgs;
 use crate::members::MembersArgs;
 use crate::node::NodeArgs;
 use crate::operator::OperatorArgs;
+use crate::owners::OwnersArgs;
 use crate::program_logs::LogsArgs;
 use crate::programs::{DeployArgs, HostOptions, ProgramArgs, ProgramsArgs};
 use crate::queues::QueuesArgs;
@@ -57,6 +59,10 @@ pub(crate) enum Command {
     Submit(SubmitArgs),
     /// Show the queues: what waits, who works, what failed
     Queues(QueuesArgs),
+    /// Run a command while no other node of the mesh runs one under the same role
+    Lock(LockArgs),
+    /// Show who owns which unique role
+    Owners(OwnersArgs),
     /// Show who is in the mesh
     Members(MembersArgs),
     /// Show who decides who owns a role and in which order messages come

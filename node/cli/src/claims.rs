@@ -1,15 +1,52 @@
 //! Roles that a listener owns when its turn comes.
 
+use std::time::Duration;
+
+use clap::Args;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use futures_util::stream::{BoxStream, FuturesUnordered, SelectAll, StreamExt as _};
-use rolecast::{Inbox, LostReason, Node, NodeId, Ownership, RoleName};
+use rolecast::{
+    Inbox, LostReason, Node, NodeId, Ownership, RegisterError, RegisterUnique, RoleName,
+};
 use rolecast_gateway::describe::lost_reason;
 use serde_json::json;
 
 use crate::arrival_lines::{About, ArrivalLines};
+use crate::duration::parse_duration;
 use crate::failure::Failure;
 use crate::human;
 use crate::style::{BAD, DIM, GOOD, NAME, WARNING};
+
+/// The lease of the roles that a command owns.
+#[derive(Clone, Copy, Debug, Args)]
+pub(crate) struct LeaseOption {
+    /// Own a role for this long without word from the electors, from 1s to 60s [default: 2s]. A dead owner is replaced a quarter later. More than 2s needs a state directory on every elector
+    #[arg(long, value_name = "DURATION", value_parser = parse_lease)]
+    lease: Option<Duration>,
+}
+
+impl LeaseOption {
+    pub(crate) fn is_given(self) -> bool {
+        self.lease.is_some()
+    }
+
+    /// A claim of a role with this lease.
+    pub(crate) fn claim<'a>(self, node: &'a Node, role: &str) -> RegisterUnique<'a> {
+        let claim = node.register_unique(role);
+        match self.lease {
+            Some(lease) => claim.lease(lease),
+            None => claim,
+        }
+    }
+}
+
+fn parse_lease(text: &str) -> Result<Duration, String> {
+    let lease = parse_duration(text)?;
+    match (Duration::from_secs(1)..=Duration::from_secs(60)).contains(&lease) {
+        true => Ok(lease),
+        false => Err(RegisterError::LeaseOutOfRange.to_string()),
+    }
+}
 
 /// What becomes of all the roles that a listener wants to own.
 #[derive(Default)]
@@ -33,10 +70,14 @@ enum What {
 
 impl Claims {
     /// Wants to own these roles.
-    pub(crate) async fn make(node: &Node, roles: &[RoleName]) -> Result<Self, Failure> {
+    pub(crate) async fn make(
+        node: &Node,
+        roles: &[RoleName],
+        lease: LeaseOption,
+    ) -> Result<Self, Failure> {
         let mut claims = Claims::default();
         for role in roles {
-            let unique = node.register_unique(role.as_str()).await;
+            let unique = lease.claim(node, role.as_str()).await;
             let unique = unique.map_err(|error| Failure::failed(error.to_string()))?;
             let role = role.clone();
             let events = unique.map(move |event| (role.clone(), event));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use rolecast::{
     ElectorInfo, ElectorState, LinkState, MemberInfo, MeshEvent, Node, NodeId, RegisterError,
 };
@@ -17,6 +17,7 @@ use crate::human;
 use crate::node_options::{NodeOptions, Part};
 use crate::obstacles::refusal;
 use crate::output::Output;
+use crate::recover::{self, RecoverArgs};
 use crate::session::{OnInterrupt, with_node};
 use crate::style::{BAD, DIM, GOOD, NAME, WARNING};
 use crate::table::{Cell, Table};
@@ -24,11 +25,33 @@ use crate::view::View;
 
 /// What `rolecast electors` is told.
 #[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
+#[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 pub(crate) struct ElectorsArgs {
+    #[command(subcommand)]
+    action: Option<Action>,
     /// Go on showing every change until Ctrl-C
     #[arg(long)]
     watch: bool,
+    /// End with exit code 1 unless a majority of the electors works
+    #[arg(long, conflicts_with = "watch")]
+    check: bool,
+    #[command(flatten)]
+    mesh: MeshOptions,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Found a new group when the majority of the electors is gone for good; risks two owners if it is not
+    Recover {
+        #[command(flatten)]
+        args: RecoverArgs,
+        #[command(flatten)]
+        mesh: Box<MeshOptions>,
+    },
+}
+
+#[derive(Debug, Args)]
+struct MeshOptions {
     /// Wait this long for some elector
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
@@ -36,9 +59,13 @@ pub(crate) struct ElectorsArgs {
     node: NodeOptions,
 }
 
-/// Shows the electors.
+/// Shows the electors, or recovers them.
 pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
-    let settings = args.node.settings(Part::Visitor("electors"), output)?;
+    let (recovery, mesh) = match args.action {
+        Some(Action::Recover { args, mesh }) => (Some(args), *mesh),
+        None => (None, args.mesh),
+    };
+    let settings = mesh.node.settings(Part::Visitor("electors"), output)?;
     let seeds = settings.seeds.clone();
     let on_interrupt = if args.watch {
         OnInterrupt::Done
@@ -46,25 +73,42 @@ pub(crate) fn run(args: ElectorsArgs, output: &Output) -> Result<(), Failure> {
         OnInterrupt::Incomplete
     };
     with_node(settings, on_interrupt, output, async |node, _| {
-        let mut view = View::of(node);
-        let deadline = Instant::now() + args.wait;
-        let others = tokio::select! {
-            biased;
-            others = view.settle(deadline, |members| members.iter().any(is_elector)) => others,
-            refusal = refusal(node, seeds.len()) => return Err(refusal),
-        };
-        let electors = Electors::of(node).await;
-        if others.is_empty() {
-            return Err(view.no_mesh(&seeds, args.wait));
+        let view = find(node, &seeds, mesh.wait).await?;
+        if let Some(recovery) = &recovery {
+            return recover::run(recovery, node, output).await;
         }
+        let electors = Electors::of(node).await;
         if electors.seated.is_empty() {
             return Err(Failure::failed(RegisterError::NoElectors.to_string()));
         }
-        match args.watch {
-            true => watch(node, view, electors, output).await,
-            false => electors.show(output),
+        if args.watch {
+            return watch(node, view, electors, output).await;
+        }
+        electors.show(output)?;
+        match args.check && electors.leader().is_none() {
+            true => Err(Failure::failed("no majority of the electors works")),
+            false => Ok(()),
         }
     })
+}
+
+/// Joins the mesh, and waits for some elector in it; fails only if there is no mesh.
+pub(crate) async fn find<'a>(
+    node: &'a Node,
+    seeds: &[String],
+    wait: Duration,
+) -> Result<View<'a>, Failure> {
+    let mut view = View::of(node);
+    let deadline = Instant::now() + wait;
+    let others = tokio::select! {
+        biased;
+        others = view.settle(deadline, |members| members.iter().any(is_elector)) => others,
+        refusal = refusal(node, seeds.len()) => return Err(refusal),
+    };
+    match others.is_empty() {
+        true => Err(view.no_mesh(seeds, wait)),
+        false => Ok(view),
+    }
 }
 
 fn is_elector(member: &MemberInfo) -> bool {
@@ -153,7 +197,9 @@ impl Electors {
     /// How many seats there are, as the leader says, or else the largest number that an elector says.
     fn seats(&self) -> u8 {
         let most = || self.each().map(|elector| elector.seats).max();
-        let led = self.leader().map(|leader| leader.seats);
+        let led = self
+            .leader()
+            .and_then(|leader| leader.group.last().copied().max(Some(leader.seats)));
         led.or_else(most).unwrap_or(0)
     }
 
@@ -190,11 +236,46 @@ impl Electors {
             let elector = seated.find(|(elector, _)| elector.seat == seat);
             table.row(row(seat, elector));
         }
-        format!("{}{}\n", table.render(), self.summary())
+        format!("{}{}\n{}", table.render(), self.summary(), self.reasons())
     }
 
-    /// Who leads, and what they hold.
-    /// Which elector to start: without a majority, a new group begins once all seats are taken.
+    /// Why electors do not vote, one line for each reason, and which ones disagree about their number.
+    fn reasons(&self) -> String {
+        let mut reasons: Vec<(Vec<String>, &String)> = Vec::new();
+        for (seat, reason) in self
+            .each()
+            .filter_map(|e| Some((e.seat.to_string(), e.reason.as_ref()?)))
+        {
+            match reasons.iter_mut().find(|(_, known)| *known == reason) {
+                Some((seats, _)) => seats.push(seat),
+                None => reasons.push((vec![seat], reason)),
+            }
+        }
+        let line = |(seats, reason): (Vec<String>, &String)| {
+            format!("elector {}: {}\n", seats.join(", "), human::text(reason))
+        };
+        let size = self.leader().map_or(0, |leader| leader.group.len());
+        let is_odd = |elector: &&ElectorInfo| {
+            let mut others = self.each().filter(|other| other.seats != 0);
+            elector.seats != 0
+                && usize::from(elector.seats) != size
+                && others.any(|other| other.seats != elector.seats)
+        };
+        let odd = self
+            .each()
+            .filter(is_odd)
+            .filter(|_| size > 0)
+            .map(|elector| {
+                let (seat, seats) = (elector.seat, elector.seats);
+                format!(
+                    "elector {seat} was started as {seat}/{seats}, and the group has {}\n",
+                    human::number_of(size, "seat")
+                )
+            });
+        reasons.into_iter().map(line).chain(odd).collect()
+    }
+
+    /// Which elector to start.
     fn advice(&self) -> String {
         let seats = self.seats();
         let is_empty = |seat: &u8| self.each().all(|elector| elector.seat != *seat);
@@ -204,6 +285,7 @@ impl Electors {
         })
     }
 
+    /// Who leads, and what they hold.
     fn summary(&self) -> String {
         let Some(informed) = self.informed() else {
             return format!("{WARNING}no node is an elector any more{WARNING:#}");
@@ -262,11 +344,12 @@ const EXAMPLES: &str = "Examples:
       the same, kept up to date, such as while they are restarted one after the other
   rolecast electors --json ... | jq -r 'select(.event == \"electors\") | .leader'
       one JSON object for every elector, and one with the leader and the number of seats
+  rolecast electors --check ... || page-someone
+      a health check: it fails unless a majority works
 
-An elector that `waits` is not taken in yet: others have to come, or to take note of it.
-With `no-quorum`, it reaches no majority of the others.
+An elector that `waits` does not vote yet, and one with `no-quorum` reaches no majority; the lines below the table say why.
 
 Electors decide who owns a role (`rolecast listen ROLE --unique`) and which position a message has (`rolecast send ROLE --total-order`).
 Any node can be one; start one to try it, or three on three machines:
   rolecast node --elector 1/1 ...
-  rolecast node --elector 1/3 ...      and 2/3 and 3/3 on the others";
+  rolecast node --elector 1/3 --state-dir DIR ...      and 2/3 and 3/3 on the others";

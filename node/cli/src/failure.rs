@@ -11,6 +11,12 @@ pub(crate) enum Failure {
     /// The command failed while it ran.
     #[error("{0}")]
     Failed(String),
+    /// The command failed in a way that has an exit code of its own.
+    #[error("{1}")]
+    Coded(u8, String),
+    /// The user's command has ended with this code, and has said why itself; no error is printed.
+    #[error("the command has ended with code {0}")]
+    OfCommand(u8),
     /// There is a later incarnation with this node's key: restarting this process may only stop the other one.
     #[error("the node is closed: {0}")]
     Superseded(ClosedReason),
@@ -48,6 +54,7 @@ impl Failure {
             Failure::Usage(_) => 2,
             Failure::Failed(_) => 1,
             Failure::Superseded(_) => 3,
+            Failure::Coded(code, _) | Failure::OfCommand(code) => *code,
             Failure::OutputClosed | Failure::Left => 0,
         }
     }

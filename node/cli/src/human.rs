@@ -37,6 +37,16 @@ pub(crate) fn shell_word(text: &str) -> String {
     }
 }
 
+/// A span of time in its largest sensible unit: `90 s`, `5 min`, `3 d`.
+pub(crate) fn age(age: std::time::Duration) -> String {
+    match age.as_secs() {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds / 60),
+        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
+        seconds => format!("{} d", seconds / 86_400),
+    }
+}
+
 /// A number with its thousands set apart: `12,345`.
 pub(crate) fn count(number: u64) -> String {
     let digits = number.to_string();

@@ -1,7 +1,8 @@
 //! Ctrl-C, SIGTERM and the end of the terminal: the first one asks for a graceful end, the second one ends the process at once.
 
 use std::io::Write as _;
-use std::sync::mpsc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -13,7 +14,9 @@ use crate::failure::Failure;
 /// Whether the process was asked to end.
 #[derive(Clone, Debug)]
 pub(crate) struct Interrupt {
-    asked: watch::Receiver<bool>,
+    /// The number of the last signal.
+    asked: watch::Receiver<Option<i32>>,
+    is_patient: Arc<AtomicBool>,
 }
 
 impl Interrupt {
@@ -35,14 +38,36 @@ impl Interrupt {
             Some(false) => Some(listen(SignalKind::hangup())?),
             _ => None,
         };
-        let (ask, asked) = watch::channel(false);
-        tokio::spawn(obey(interrupt, terminate, hangup, ask));
-        Ok(Interrupt { asked })
+        let (ask, asked) = watch::channel(None);
+        let is_patient = Arc::default();
+        tokio::spawn(obey(
+            interrupt,
+            terminate,
+            hangup,
+            ask,
+            Arc::clone(&is_patient),
+        ));
+        Ok(Interrupt { asked, is_patient })
+    }
+
+    /// Leaves every signal to the command: none ends the process, however long the command takes.
+    pub(crate) fn be_patient(&self) {
+        self.is_patient.store(true, Ordering::Relaxed);
+    }
+
+    /// The next signal that this handle has not given yet. Cancel safe.
+    pub(crate) async fn next_signal(&mut self) -> nix::sys::signal::Signal {
+        while self.asked.changed().await.is_ok() {
+            if let Some(Ok(signal)) = self.asked.borrow().map(TryInto::try_into) {
+                return signal;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Whether the process was asked to end.
     pub(crate) fn is_asked(&self) -> bool {
-        *self.asked.borrow()
+        self.asked.borrow().is_some()
     }
 
     /// Resolves when a command that was asked to end has waited long enough for messages in flight.
@@ -58,7 +83,7 @@ impl Interrupt {
     /// Cancel safe.
     pub(crate) async fn wait(&mut self) {
         // The sender lives as long as the runtime.
-        if self.asked.wait_for(|asked| *asked).await.is_err() {
+        if self.asked.wait_for(Option::is_some).await.is_err() {
             std::future::pending::<()>().await;
         }
     }
@@ -110,7 +135,8 @@ async fn obey(
     mut interrupt: Option<Signal>,
     mut terminate: Signal,
     mut hangup: Option<Signal>,
-    ask: watch::Sender<bool>,
+    ask: watch::Sender<Option<i32>>,
+    is_patient: Arc<AtomicBool>,
 ) {
     let mut end_at = None;
     loop {
@@ -120,14 +146,14 @@ async fn obey(
             _ = terminate.recv() => SignalKind::terminate().as_raw_value(),
             () = received(&mut hangup) => {
                 // A shell and the kernel each say so, which is no second wish.
-                ask.send_replace(true);
+                ask.send_replace(Some(SignalKind::hangup().as_raw_value()));
                 end_at.get_or_insert_with(|| Instant::now() + STUCK_AFTER);
                 continue;
             }
-            () = sleep_until(end_at.unwrap_or_else(Instant::now)), if end_at.is_some() => end_unread(),
+            () = sleep_until(end_at.unwrap_or_else(Instant::now)), if end_at.is_some() && !is_patient.load(Ordering::Relaxed) => end_unread(),
         };
         end_at.get_or_insert_with(|| Instant::now() + STUCK_AFTER);
-        if ask.send_replace(true) {
+        if ask.send_replace(Some(number)).is_some() && !is_patient.load(Ordering::Relaxed) {
             // As a shell says it of a process that a signal ended.
             std::process::exit(128 + number);
         }

@@ -29,6 +29,7 @@ mod interrupt;
 mod larges;
 mod lines;
 mod listen;
+mod lock;
 mod log;
 mod members;
 mod mesh_log;
@@ -42,11 +43,13 @@ mod orphans;
 mod other_hosts;
 mod output;
 mod own_key;
+mod owners;
 mod parse;
 mod pipeline;
 mod program_logs;
 mod programs;
 mod queues;
+mod recover;
 mod request;
 mod secret;
 mod secret_source;
@@ -72,12 +75,15 @@ use crate::output::Output;
 /// Runs the command with the arguments of this process.
 #[must_use]
 pub fn main() -> ExitCode {
+    if let Some(code) = rolecast_host::guardian::run_if_asked() {
+        return code;
+    }
     let cli = match parse::command_line() {
         Ok(cli) => cli,
         Err((failure, output)) => return output.fail(&failure),
     };
     let output = Output::new(cli.json);
-    log::init(cli.verbose);
+    log::init(cli.verbose, matches!(cli.command, Command::Lock(_)));
     match run(cli.command, cli.verbose, &output) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output.fail(&failure),
@@ -98,6 +104,8 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
         Command::Queues(args) => queues::run(args, output),
         Command::Members(args) => members::run(args, output),
         Command::Electors(args) => electors::run(args, output),
+        Command::Owners(args) => owners::run(&args, output),
+        Command::Lock(args) => lock::run(&args, output),
         Command::Programs(args) => programs::run(&args, output),
         Command::Logs(args) => program_logs::run(&args, output),
         Command::Start(args) => programs::change(&args, Action::Start, output),

@@ -12,7 +12,7 @@ use tokio::time::MissedTickBehavior;
 
 use crate::answerer::Answerer;
 use crate::arrivals::{Arrivals, batches, batches_of};
-use crate::claims::Claims;
+use crate::claims::{Claims, LeaseOption};
 use crate::failure::Failure;
 use crate::mesh_log::names;
 use crate::node_options::{NodeOptions, Part};
@@ -38,6 +38,8 @@ pub(crate) struct ListenArgs {
     /// Own the roles, as the only node that does, each as soon as its turn comes; needs electors, which `rolecast electors` shows
     #[arg(long, conflicts_with_all = ["own_service", "replay"])]
     unique: bool,
+    #[command(flatten)]
+    lease: LeaseOption,
     /// Answer every request with this text
     #[arg(long, value_name = "TEXT", conflicts_with = "reply_with")]
     reply: Option<String>,
@@ -78,7 +80,7 @@ pub(crate) fn run(args: ListenArgs, output: &Output) -> Result<(), Failure> {
         let (mut events, mut obstacles) = (node.watch(), Obstacles::default());
         let (mut inboxes, mut claims) = (Vec::new(), Claims::default());
         if args.unique {
-            claims = Claims::make(node, &roles).await?;
+            claims = Claims::make(node, &roles, args.lease).await?;
         } else {
             for role in &roles {
                 inboxes.push(take_up(node, role, args.replay).await?);
@@ -139,6 +141,11 @@ fn check_args(args: &ListenArgs, roles: &[RoleName], output: &Output) -> Result<
     if args.unique && roles.contains(&RoleName::everyone()) {
         return Err(Failure::usage(
             "every node gets what is broadcast: leave out '*', or --unique",
+        ));
+    }
+    if args.lease.is_given() && !args.unique {
+        return Err(Failure::usage(
+            "only a unique role has a lease: add --unique, or leave out --lease",
         ));
     }
     if let Some(dir) = &args.dir {

@@ -1,13 +1,18 @@
 //! The log, on the standard error.
 
-use std::io::IsTerminal as _;
+use std::io::{self, IsTerminal as _, Write};
+use std::sync::mpsc;
+use std::time::Duration;
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::fmt::writer::BoxMakeWriter;
 
 use crate::output::Output;
 
 /// Starts to log: warnings, and more for every `-v`; [`LOG_VARIABLE`] says it in detail.
-pub(crate) fn init(verbose: u8) {
+///
+/// A command that `shares_stderr` with the user's program is not held up when that fills the pipe.
+pub(crate) fn init(verbose: u8, shares_stderr: bool) {
     let said = std::env::var(LOG_VARIABLE).unwrap_or_default();
     let said = Some(said).filter(|said| !said.trim().is_empty());
     let said = said.and_then(|said| match EnvFilter::try_new(&said) {
@@ -23,12 +28,50 @@ pub(crate) fn init(verbose: u8) {
     let filter = said.unwrap_or_else(|| EnvFilter::new(filter(verbose)));
     tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(std::io::stderr)
+        .with_writer(match shares_stderr {
+            true => Detached::start(),
+            false => BoxMakeWriter::new(io::stderr),
+        })
         .with_ansi(std::io::stderr().is_terminal())
         .with_target(verbose > 1)
         // The subscriber would report errors on the same standard error, and panic if that is closed.
         .log_internal_errors(false)
         .init();
+}
+
+/// Hands lines to a thread that writes them, and drops those for which it has no room.
+#[derive(Clone)]
+struct Detached(mpsc::SyncSender<(Vec<u8>, mpsc::Sender<()>)>);
+
+impl Detached {
+    const LINES_MAX: usize = 1_024;
+    /// A line is awaited for this long, so that it is not lost if the process ends right after it.
+    const WRITTEN_WITHIN: Duration = Duration::from_millis(5);
+
+    fn start() -> BoxMakeWriter {
+        let (lines, queue) = mpsc::sync_channel::<(Vec<u8>, _)>(Detached::LINES_MAX);
+        // Without a thread, and without a standard error, there is no log.
+        let _ = std::thread::Builder::new().spawn(move || {
+            for (line, _awaited) in queue {
+                let _ = io::stderr().write_all(&line);
+            }
+        });
+        BoxMakeWriter::new(move || Detached(lines.clone()))
+    }
+}
+
+impl Write for Detached {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let (awaited, written) = mpsc::channel();
+        if self.0.try_send((line.to_vec(), awaited)).is_ok() {
+            let _ = written.recv_timeout(Detached::WRITTEN_WITHIN);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// What so many `-v` let through.

@@ -88,6 +88,14 @@ impl Output {
         }
     }
 
+    /// Prints an event on the standard error if JSON is wanted: for commands whose standard output belongs to another program.
+    pub(crate) fn report(&self, event: &serde_json::Value) {
+        if self.json {
+            // Who closed the standard error does not want to know.
+            let _ = io::stderr().write_all(format!("{event}\n").as_bytes());
+        }
+    }
+
     /// Tells the person at the terminal something that is no result.
     pub(crate) fn warn(&self, sentence: impl fmt::Display) {
         let style = style::WARNING;
@@ -96,7 +104,7 @@ impl Output {
 
     /// Says why the command failed, and with which code the process ends.
     pub(crate) fn fail(&self, failure: &Failure) -> ExitCode {
-        if failure.exit_code() != 0 {
+        if failure.exit_code() != 0 && !matches!(failure, Failure::OfCommand(_)) {
             self.complain("error", style::BAD, failure);
         }
         ExitCode::from(failure.exit_code())

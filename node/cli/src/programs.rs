@@ -324,12 +324,9 @@ fn render(programs: &[Status]) -> String {
 
 /// The time since then, in its largest unit.
 fn ago(then_ms: u64) -> String {
-    match human::unix_ms().saturating_sub(then_ms) / 1_000 {
-        seconds @ ..120 => format!("{seconds} s"),
-        seconds @ ..7_200 => format!("{} min", seconds / 60),
-        seconds @ ..172_800 => format!("{} h", seconds / 3_600),
-        seconds => format!("{} d", seconds / 86_400),
-    }
+    human::age(Duration::from_millis(
+        human::unix_ms().saturating_sub(then_ms),
+    ))
 }
 
 const REFRESH: Duration = Duration::from_millis(500);

@@ -28,6 +28,8 @@ pub(crate) enum OnInterrupt {
     Reported,
     /// An interrupt is the normal end, which the command handles itself: it finishes its work, however long that takes.
     Finishes,
+    /// The command passes every signal on to the user's program.
+    PassesOn,
 }
 
 /// Runs a command's work in a runtime of its own.
@@ -60,7 +62,7 @@ pub(crate) fn with_node(
             () = interrupt.wait() => {
                 return match on_interrupt {
                     OnInterrupt::Done | OnInterrupt::Finishes => Ok(()),
-                    OnInterrupt::Incomplete | OnInterrupt::Reported => Err(interrupted()),
+                    OnInterrupt::Incomplete | OnInterrupt::Reported | OnInterrupt::PassesOn => Err(interrupted()),
                 };
             }
         };
@@ -68,7 +70,7 @@ pub(crate) fn with_node(
             let mut work = pin!(work(&node, interrupt.clone()));
             tokio::select! {
                 biased;
-                () = interrupt.wait() => {
+                () = interrupt.wait(), if on_interrupt != OnInterrupt::PassesOn => {
                     output.note("leaving the mesh; a second Ctrl-C stops at once");
                     match on_interrupt {
                         OnInterrupt::Done => {
@@ -77,7 +79,7 @@ pub(crate) fn with_node(
                             let _ = timeout(LEAVE_PATIENCE + END_PATIENCE, join(leave, work)).await;
                             Ok(())
                         }
-                        OnInterrupt::Finishes => work.await,
+                        OnInterrupt::Finishes | OnInterrupt::PassesOn => work.await,
                         OnInterrupt::Incomplete => Err(interrupted()),
                         OnInterrupt::Reported => {
                             let reported = timeout(END_PATIENCE, work).await;

@@ -12,7 +12,7 @@ use hyper::header::{
 };
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
-use rolecast::{LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName};
+use rolecast::{ElectorState, LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -38,6 +38,8 @@ const WHOLE_BYTES_MAX: usize = 64 << 10;
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// What was sent has a name within this time, or the answer has none.
 const NAMED_WITHIN: Duration = Duration::from_secs(1);
+/// The lease of a unique role, unless its reader names one.
+const LEASE: Duration = Duration::from_secs(2);
 /// One request waits for a job for at most so long.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
@@ -126,11 +128,10 @@ impl Api {
                     .await?
             }
             ["v1", "roles", role, "messages"] => {
-                let query = query(&["unique"])?;
-                let is_unique = query.flag("unique")?;
+                let lease = lease(&query(&["unique", "lease"])?)?;
                 let last_id = parts.headers.get(LAST_EVENT_ID);
                 let last_id = last_id.and_then(|id| id.to_str().ok());
-                let read = self.readers.read(role_name(role)?, is_unique, last_id);
+                let read = self.readers.read(role_name(role)?, lease, last_id);
                 events(read.await?)
             }
             ["v1", "roles", role, "requests"] => self.ask(parts, role, body).await?,
@@ -152,6 +153,12 @@ impl Api {
             ["v1", "jobs", job, end] => {
                 query(&[])?;
                 self.end_job(self::number(job)?, end, body).await?
+            }
+            ["v1", "electors", "recover"] => {
+                query(&[])?;
+                self.programs.authorize("electors are recovered")?;
+                let seats = self.node.recover_electors().await?;
+                object(&json!({ "event": "recovered", "seats": seats }))
             }
             ["v1", "programs", name, action] => {
                 query(&[])?;
@@ -221,6 +228,11 @@ impl Api {
                 });
                 object(&json!({ "electors": electors.collect::<Vec<_>>() }))
             }
+            ["v1", "owners"] => {
+                let owners = self.node.owners().await?;
+                let owners: Vec<Value> = owners.iter().map(describe::owner).collect();
+                object(&json!({ "owners": owners }))
+            }
             ["v1", "programs"] => object(&self.programs.list().await?),
             ["v1", "programs", name] => object(&self.programs.one(name).await?),
             ["v1", "events"] => events(mesh_events(&self.node)),
@@ -256,7 +268,16 @@ impl Api {
         let is_alone = members
             .iter()
             .all(|member| member.link == LinkState::Myself);
-        if is_alone && self.expects_others {
+        let elector = self.node.own_elector();
+        if let Some(elector) = elector.as_ref().filter(|elector| !elector.is_ready) {
+            let why = elector.reason.as_deref().unwrap_or_default();
+            return Err(not_ready(format!(
+                "this node's elector is not ready: {why}"
+            )));
+        }
+        // The first elector of an ordered start is alone until it is ready.
+        let is_first = elector.is_some_and(|elector| elector.state == ElectorState::Waits);
+        if is_alone && self.expects_others && !is_first {
             let why = self.node.why_alone();
             let why = why.map_or_else(|| "no answer yet".to_owned(), |why| why.to_string());
             return Err(not_ready(format!(
@@ -450,18 +471,30 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         [
             "v1",
             "openapi.json" | "node" | "members" | "roles" | "queues" | "electors" | "events"
-            | "programs",
+            | "owners" | "programs",
         ]
         | ["v1", "roles" | "queues" | "programs", _] => "GET, HEAD",
         ["v1", "payloads", _] => "GET",
         ["v1", "roles", _, "messages"] => "GET, POST",
         ["v1", "roles", _, "requests"]
         | ["v1", "requests", _, "reply"]
+        | ["v1", "electors", "recover"]
         | ["v1", "queues", _, "jobs" | "take"]
         | ["v1", "programs", _, "start" | "stop" | "restart" | "revert"]
         | ["v1", "jobs", _, "done" | "failed" | "back" | "alive"] => "POST",
         _ => return None,
     })
+}
+
+/// The lease with which a reader wants to own a role; `None` if it only holds the role.
+fn lease(query: &Query) -> Result<Option<Duration>, Problem> {
+    match (query.flag("unique")?, query.duration("lease")?) {
+        (true, lease) => Ok(Some(lease.unwrap_or(LEASE))),
+        (false, None) => Ok(None),
+        (false, Some(_)) => Err(Problem::malformed(
+            "only a unique role has a lease: add unique=true",
+        )),
+    }
 }
 
 fn role_name(text: &str) -> Result<RoleName, Problem> {

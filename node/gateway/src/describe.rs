@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use rolecast::{
     ElectorInfo, ElectorState, Gap, LagReason, Lagged, LinkState, Liveness, LostReason, MemberInfo,
-    Message, QueueInfo, RoleName, Started,
+    Message, OwnerInfo, QueueInfo, RoleName, Started,
 };
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -102,7 +102,18 @@ pub fn elector(elector: &ElectorInfo, addr: &str) -> Value {
         "event": "elector", "seat": elector.seat, "seats": elector.seats,
         "node": elector.node.to_hex(), "addr": addr, "state": elector_state(elector.state),
         "decided": elector.decided, "clients": elector.clients,
-        "claims": elector.claims, "channels": elector.channels,
+        "claims": elector.claims, "channels": elector.channels, "reason": elector.reason,
+    })
+}
+
+/// A unique role and its owner.
+#[must_use]
+pub fn owner(owner: &OwnerInfo) -> Value {
+    let ms = |time: std::time::Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    json!({
+        "event": "owner", "role": owner.role.as_str(), "node": owner.node.to_hex(),
+        "fence": owner.fence, "since_ms": unix_ms().saturating_sub(ms(owner.age)),
+        "lease_ms": ms(owner.lease), "waiting": owner.waiting,
     })
 }
 

@@ -1,9 +1,9 @@
 //! What Prometheus reads: the node's own metrics, and those of queues, electors and this gateway.
 
 use std::fmt::{Display, Write as _};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
-use rolecast::{ElectorState, Node};
+use rolecast::{ElectorInfo, ElectorState, Node};
 use serde_json::Value;
 
 use crate::recorder::{self, Family, Kind, Registry};
@@ -14,6 +14,8 @@ pub(crate) struct Counts {
     pub(crate) connections: AtomicU64,
     /// Requests that were answered, by the first digit of their status.
     by_class: [AtomicU64; 6],
+    /// How many seats of electors there were at the last scrape.
+    seats: AtomicU8,
 }
 
 impl Counts {
@@ -39,23 +41,7 @@ pub(crate) async fn text(
     };
     add_queues(&mut figures, &queues);
     add_programs(&mut figures, programs);
-    let electors = node.electors().await;
-    let votes = |state| matches!(state, ElectorState::Leads | ElectorState::Votes);
-    let states = electors.iter().map(|elector| {
-        let seat = elector.seat.to_string();
-        (
-            vec![("seat", seat)],
-            f64::from(u8::from(votes(elector.state))),
-        )
-    });
-    figures.add("rolecast_elector_state", Kind::Gauge, states);
-    if !electors.is_empty() {
-        let leads = electors
-            .iter()
-            .any(|elector| elector.state == ElectorState::Leads);
-        let leads = [(vec![], f64::from(u8::from(leads)))];
-        figures.add("rolecast_electors_leader", Kind::Gauge, leads);
-    }
+    add_electors(&mut figures, &node.electors().await, counts);
     let requests = (1..).zip(&counts.by_class[1..]).map(|(class, count)| {
         let status = format!("{class}xx");
         (
@@ -78,6 +64,38 @@ pub(crate) async fn text(
     let waiting = [(vec![], waiting as f64)];
     figures.add("rolecast_http_requests_waiting", Kind::Gauge, waiting);
     text
+}
+
+/// A seat whose elector is gone has the value 0, so that an alert on it fires.
+fn add_electors(
+    figures: &mut Figures<'_, impl Display>,
+    electors: &[ElectorInfo],
+    counts: &Counts,
+) {
+    let leads = electors
+        .iter()
+        .any(|elector| elector.state == ElectorState::Leads);
+    let named = electors.iter().flat_map(|elector| {
+        let group = elector.group.iter().copied();
+        group.chain([elector.seat, elector.seats])
+    });
+    let before = if leads {
+        0
+    } else {
+        counts.seats.load(Ordering::Relaxed)
+    };
+    let seats = named.fold(before, u8::max);
+    counts.seats.store(seats, Ordering::Relaxed);
+    let states = (1..=seats).map(|seat| {
+        let votes = electors.iter().any(|elector| {
+            elector.seat == seat
+                && matches!(elector.state, ElectorState::Leads | ElectorState::Votes)
+        });
+        (vec![("seat", seat.to_string())], f64::from(u8::from(votes)))
+    });
+    figures.add("rolecast_elector_state", Kind::Gauge, states);
+    let leader = (seats > 0).then(|| (vec![], f64::from(u8::from(leads))));
+    figures.add("rolecast_electors_leader", Kind::Gauge, leader);
 }
 
 /// Adds the figures of the daemon's programs.

@@ -2,7 +2,10 @@
 
 use hyper::header::{ALLOW, CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
-use rolecast::{JobError, NotSent, Refusal, RegisterError, ReplyError, SendError, Unknown};
+use rolecast::{
+    JobError, NotSent, OwnersError, RecoverError, Refusal, RegisterError, ReplyError, SendError,
+    Unknown,
+};
 use serde_json::json;
 
 use crate::body::{Body, full};
@@ -168,8 +171,31 @@ impl From<RegisterError> for Problem {
                 return Problem::new(StatusCode::CONFLICT, "held", detail);
             }
             RegisterError::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
+            RegisterError::LeaseRefused => (StatusCode::CONFLICT, "lease-refused"),
             RegisterError::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),
             _ => (StatusCode::BAD_REQUEST, "malformed"),
+        };
+        Problem::new(status, name, error.to_string())
+    }
+}
+
+impl From<OwnersError> for Problem {
+    fn from(error: OwnersError) -> Self {
+        let name = match error {
+            OwnersError::NoElectors => "no-electors",
+            _ => "no-quorum",
+        };
+        Problem::new(StatusCode::SERVICE_UNAVAILABLE, name, error.to_string())
+    }
+}
+
+impl From<RecoverError> for Problem {
+    fn from(error: RecoverError) -> Self {
+        let (status, name) = match error {
+            RecoverError::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
+            RecoverError::TimedOut => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
+            RecoverError::Forbidden => (StatusCode::FORBIDDEN, "not-allowed"),
+            _ => (StatusCode::CONFLICT, "not-recovered"),
         };
         Problem::new(status, name, error.to_string())
     }

@@ -47,9 +47,31 @@ impl Programs {
         ask(None).await.map_err(unavailable)
     }
 
+    /// Whether clients may do what only an operator may; `what` says what that is.
+    pub(crate) fn authorize(&self, what: &str) -> Result<(), Problem> {
+        self.require_token(what)?;
+        if !self.is_allowed {
+            let detail = format!(
+                "other machines reach this address, so {what} here only with `http-control = true` in the daemon's configuration"
+            );
+            return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
+        }
+        Ok(())
+    }
+
+    fn require_token(&self, what: &str) -> Result<(), Problem> {
+        if !self.has_token {
+            let detail = format!(
+                "{what} over HTTP only with a token: name its file with `http-token-file` in the daemon's configuration"
+            );
+            return Err(Problem::new(StatusCode::FORBIDDEN, "no-token", detail));
+        }
+        Ok(())
+    }
+
     /// The resource `/v1/programs`.
     pub(crate) async fn list(&self) -> Result<Value, Problem> {
-        let may_change = self.has_token && self.is_allowed;
+        let may_change = self.has_token && self.is_allowed && self.daemon.is_some();
         Ok(json!({ "programs": self.all().await?, "may_change": may_change }))
     }
 
@@ -88,15 +110,10 @@ impl Programs {
 
     /// Changes a program, and answers when the change is complete.
     pub(crate) async fn change(&self, name: &str, action: &str) -> Result<Value, Problem> {
-        if !self.has_token {
-            let detail = "programs are changed over HTTP only with a token: name its file with `http-token-file` in the daemon's configuration";
-            return Err(Problem::new(StatusCode::FORBIDDEN, "no-token", detail));
-        }
+        const WHAT: &str = "programs are changed";
+        self.require_token(WHAT)?;
         let before = self.one(name).await?;
-        if !self.is_allowed {
-            let detail = "other machines reach this address, so programs are changed here only with `http-control = true` in the daemon's configuration";
-            return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
-        }
+        self.authorize(WHAT)?;
         let Some(ask) = &self.daemon else {
             return Ok(before);
         };

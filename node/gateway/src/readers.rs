@@ -36,8 +36,8 @@ const LARGE_BYTES_MAX: u64 = 8 << 20;
 /// So many bytes may wait for the readers of all roles together.
 const ALL_BYTES_MAX: usize = 512 << 20;
 
-/// A role, and whether it is held as its only owner.
-type Key = (RoleName, bool);
+/// A role, and its lease if it is held as its only owner.
+type Key = (RoleName, Option<Duration>);
 
 /// A role, and a reader's place there with what it is told first.
 type Joined = (Arc<Hub>, (Place, Bytes));
@@ -81,10 +81,10 @@ impl Readers {
     pub(crate) async fn read(
         self: &Arc<Self>,
         role: RoleName,
-        is_unique: bool,
+        lease: Option<Duration>,
         last_id: Option<&str>,
     ) -> Result<impl Stream<Item = Bytes> + Send + 'static, Problem> {
-        let key = (role, is_unique);
+        let key = (role, lease);
         let (hub, (place, first)) = match self.join(&key, last_id) {
             Some(joined) => joined,
             None => self.open_and_join(&key, last_id).await?,
@@ -385,25 +385,27 @@ enum Source {
 }
 
 impl Source {
-    async fn open(node: &Node, (role, is_unique): &Key) -> Result<Self, Problem> {
+    async fn open(node: &Node, (role, lease): &Key) -> Result<Self, Problem> {
         let free_by = Instant::now() + FREE_WITHIN;
         loop {
-            let opened = match is_unique {
-                true => node
-                    .register_unique(role.as_str())
-                    .await
-                    .map(|role| Source::Unique {
-                        role,
-                        inbox: None,
-                        lost: future::pending().boxed(),
-                    }),
-                false if *role == RoleName::everyone() => match node.broadcasts().await {
+            let opened = match lease {
+                Some(lease) => {
+                    node.register_unique(role.as_str())
+                        .lease(*lease)
+                        .await
+                        .map(|role| Source::Unique {
+                            role,
+                            inbox: None,
+                            lost: future::pending().boxed(),
+                        })
+                }
+                None if *role == RoleName::everyone() => match node.broadcasts().await {
                     Some(inbox) => Ok(Source::Shared(inbox)),
                     None => Err(RegisterError::Held {
                         role: role.to_string(),
                     }),
                 },
-                false => node.register(role.as_str()).await.map(Source::Shared),
+                None => node.register(role.as_str()).await.map(Source::Shared),
             };
             match opened {
                 Err(RegisterError::Held { .. }) if Instant::now() < free_by => {

@@ -125,6 +125,7 @@ impl Gateway {
             expects_others: *expects_others,
             programs: Programs {
                 has_token: token.is_some(),
+                is_allowed: address.ip().is_loopback(),
                 ..Programs::default()
             },
         })

@@ -214,7 +214,11 @@ impl Driver {
             Command::RefuseWaiting => self.refuse_waiting(),
             // Every turn checks this.
             Command::LookWhetherToStop => {}
-            Command::Shutdown { reason, patience } => self.begin_shutdown(reason, patience),
+            Command::Shutdown { reason, patience } => {
+                if !self.shared.elector.defers_shutdown(reason, patience) {
+                    self.begin_shutdown(reason, patience);
+                }
+            }
         }
     }
 

@@ -109,6 +109,12 @@ impl Driver {
         }
         if let Some(seat) = seat_of(role) {
             let is_taken = !self.engine.holders(role).is_empty();
+            let has_failed = self
+                .departed
+                .is_some_and(|(_, how)| how != HolderOutcome::Left);
+            self.shared
+                .elector
+                .note_vacancy(seat, !is_taken && has_failed);
             self.shared.set_elector(seat, is_taken);
         }
         let is_held = || !self.engine.holders(role).is_empty();

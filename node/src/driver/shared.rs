@@ -11,6 +11,7 @@ use std::task::{Context, Poll, Waker};
 
 use rolecast_membership::{Epoch, NodeId, Record, RoleName};
 use rolecast_protocol::{CallId, Limits, Mode, SlowMembers, Ticket};
+use rolecast_quorum::Pace;
 use rolecast_transport::Tasks;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -18,7 +19,7 @@ use tracing::{Instrument as _, Span};
 
 use super::command::Command;
 use super::work::OtherWork;
-use crate::electors::AgentCommand;
+use crate::electors::{AgentCommand, LocalElector};
 use crate::error::{ClosedReason, NotSent};
 use crate::jobs::Backlogs;
 use crate::large::upload::Upload;
@@ -66,6 +67,10 @@ pub(crate) struct Shared {
     electors: watch::Sender<u8>,
     /// Whether any seat was ever taken.
     had_electors: AtomicBool,
+    /// The timing of electors and their clients.
+    pub(crate) pace: Pace,
+    /// What this node's elector shares with it, if it is one.
+    pub(crate) elector: LocalElector,
     agent: mpsc::UnboundedSender<AgentCommand>,
     order_room: Semaphore,
     /// Whether the program has dropped a large payload unread.
@@ -129,6 +134,7 @@ impl Shared {
         record: &Record,
         limits: Limits,
         clock: Clock,
+        pace: Pace,
         agent: mpsc::UnboundedSender<AgentCommand>,
     ) -> Arc<Self> {
         let identity = record.identity;
@@ -154,6 +160,8 @@ impl Shared {
             clock,
             electors: watch::Sender::new(0),
             had_electors: AtomicBool::new(false),
+            pace,
+            elector: LocalElector::default(),
             agent,
             order_room: Semaphore::new(ORDER_ROOM_BYTES),
             dropped_unread: AtomicBool::new(false),

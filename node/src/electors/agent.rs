@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
-use rolecast_quorum::{Answer, Ask, Change, Claimant, Query, Receiver};
+use rolecast_quorum::{Answer, Ask, Lease as LeaseLength, Query, Receiver, Request};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::feeds::{Feed, Feeds, WaitingBytes};
-use super::unique::{LostReason, Ownerships};
-use super::{Claims, Lease, Order, Ordering, elector_role};
+use super::unique::Ownerships;
+use super::{Claim, Claims, Lease, Order, Ordering, elector_role};
 use crate::channel::Channel;
 use crate::driver::shared::Shared;
-use crate::runtime::clock::deadline_in;
+use crate::runtime::clock::{deadline_in, pause};
 use crate::runtime::together::Together;
 use crate::runtime::{decode, encode};
 
@@ -31,8 +31,10 @@ pub(crate) enum AgentCommand {
     /// Claim a role; the answer says whether it was not claimed already.
     Claim {
         role: RoleName,
-        events: Arc<Ownerships>,
+        claim: Claim,
         done: oneshot::Sender<bool>,
+        /// Told whether the electors grant the claim's lease, if that is a long one.
+        granted: oneshot::Sender<bool>,
     },
     /// Release a role, if its claim reports to these events.
     Release {
@@ -48,6 +50,8 @@ pub(crate) enum AgentCommand {
     Begin {
         role: RoleName,
         back: u32,
+        /// From when on the program may hold the role without that answer.
+        held_from: Time,
         begun: oneshot::Sender<()>,
     },
     /// The role has its inbox.
@@ -61,7 +65,7 @@ pub(crate) enum AgentCommand {
 /// The part of the agent that sent a query.
 #[derive(Clone, Copy, Debug)]
 enum Part {
-    Claimant,
+    Claimant(LeaseLength),
     Receiver,
 }
 
@@ -70,7 +74,6 @@ type Answered = (Part, u64, Option<Answer>);
 pub(crate) struct Agent {
     shared: Arc<Shared>,
     commands: mpsc::UnboundedReceiver<AgentCommand>,
-    claimant: Claimant,
     claims: Claims,
     orders: Ordering,
     receiver: Receiver,
@@ -89,10 +92,9 @@ impl Agent {
         Agent {
             shared: Arc::clone(shared),
             commands,
-            claimant: Claimant::new(shared.id),
             claims: Claims::new(shared),
             orders: Ordering::default(),
-            receiver: Receiver::new(shared.id, answer_bytes(shared)),
+            receiver: Receiver::new(shared.id, answer_bytes(shared), shared.pace),
             feeds: Feeds::default(),
             asked: Together::new(),
             releasing: Vec::new(),
@@ -101,12 +103,14 @@ impl Agent {
 
     /// Works until the node is closed.
     pub(crate) async fn run(mut self) {
+        // Taken in advance: a node that holds no role would close before this task sees it stop.
+        let _shutdown_guard = self.shared.delay_shutdown();
         let mut closed = self.shared.watch_closed();
         let mut stopping = self.shared.watch_stopping();
         let mut electors = self.shared.watch_electors();
         let mut commands = Vec::new();
         loop {
-            let wakes = [self.claimant.poll_timeout(), self.receiver.poll_timeout()];
+            let wakes = [self.claims.poll_timeout(), self.receiver.poll_timeout()];
             let wake = match wakes.into_iter().flatten().min() {
                 Some(time) => self.shared.clock.instant_with_sleep(time),
                 None => Instant::now() + IDLE,
@@ -119,13 +123,13 @@ impl Agent {
                 registered = self.claims.registered() => {
                     let now = self.look_at_clock();
                     for registered in registered {
-                        self.claims.on_registered((now, &mut self.claimant), registered);
+                        self.claims.on_registered(now, registered);
                     }
                 }
                 _ = electors.changed() => {
                     electors.mark_unchanged();
                     let (now, seats) = (self.look_at_clock(), self.shared.electors());
-                    self.claimant.set_seats(now, &seats);
+                    self.claims.set_seats(now, &seats);
                     self.receiver.set_seats(now, &seats);
                 }
                 count = self.commands.recv_many(&mut commands, COMMANDS_MAX) => {
@@ -134,6 +138,7 @@ impl Agent {
                     }
                     let now = self.look_at_clock();
                     commands.drain(..).for_each(|command| self.on_command(now, command));
+                    self.receiver.handle_timeout(now);
                 }
                 () = sleep_until(wake) => {
                     self.look_at_clock();
@@ -147,7 +152,7 @@ impl Agent {
     /// Handles expired leases and timeouts before any other work.
     fn look_at_clock(&mut self) -> Time {
         let now = self.shared.clock.now_with_sleep();
-        self.claimant.handle_timeout(now);
+        self.claims.handle_timeout(now);
         self.receiver.handle_timeout(now);
         now
     }
@@ -156,33 +161,44 @@ impl Agent {
         let now = self.look_at_clock();
         for (part, id, answer) in answered {
             match part {
-                Part::Claimant => self.claimant.handle_answer(now, id, answer),
+                Part::Claimant(lease) => self
+                    .claims
+                    .claimant(now, lease)
+                    .handle_answer(now, id, answer),
                 Part::Receiver => self.receiver.handle_answer(now, id, answer),
             }
         }
     }
 
     fn on_command(&mut self, now: Time, command: AgentCommand) {
-        let electors = (now, &mut self.claimant);
         match command {
-            AgentCommand::Claim { role, events, done } => {
-                let is_new = self.claims.claim(electors, role.clone(), events);
+            AgentCommand::Claim {
+                role,
+                claim,
+                done,
+                granted,
+            } => {
+                let is_new = self.claims.claim(now, role.clone(), claim, granted);
                 if done.send(is_new).is_err() && is_new {
-                    let electors = (now, &mut self.claimant);
-                    self.claims.release(electors, &role, LostReason::Released);
+                    self.claims.release(now, &role);
                 }
             }
             AgentCommand::Release { role, events, done } => {
                 if self.claims.tells(&role, &events) {
-                    self.claims.release(electors, &role, LostReason::Released);
+                    self.claims.release(now, &role);
                 }
                 self.releasing.extend(done);
             }
-            AgentCommand::Requeue(lease) => self.claims.requeue(electors, &lease),
+            AgentCommand::Requeue(lease) => self.claims.requeue(now, &lease),
             AgentCommand::Order(order) => self.orders.push(order),
-            AgentCommand::Begin { role, back, begun } => {
+            AgentCommand::Begin {
+                role,
+                back,
+                held_from,
+                begun,
+            } => {
                 let receiver = (now, &mut self.receiver);
-                self.feeds.begin(receiver, (role, back), begun);
+                self.feeds.begin(receiver, (role, back), held_from, begun);
             }
             AgentCommand::Attach { role, feed } => {
                 let receiver = (now, &mut self.receiver);
@@ -197,33 +213,25 @@ impl Agent {
     fn carry_out(&mut self) {
         let now = self.shared.clock.now_with_sleep();
         let epoch = self.shared.epoch();
-        let mut free = self.orders.send_next(now, &mut self.claimant, epoch);
-        self.claims.set_lease_end(self.claimant.lease_until());
-        while let Some(change) = self.claimant.poll_change() {
-            match change {
-                Change::Appended(ticket, outcome) => {
-                    free += self.orders.on_outcome(ticket, outcome);
-                }
-                change => self.claims.on_change(change),
-            }
+        let mut free = 0;
+        while let Some((ticket, outcome)) = self.claims.follow_changes() {
+            free += self.orders.on_outcome(ticket, outcome);
         }
-        free += self.orders.send_next(now, &mut self.claimant, epoch);
+        let claimant = self.claims.claimant(now, LeaseLength::DEFAULT);
+        free += self.orders.send_next(now, claimant, epoch);
         if free > 0 {
             self.shared.release_order(free);
         }
         while let Some(receipt) = self.receiver.poll_receipt() {
-            if let rolecast_quorum::Receipt::Messages(ordered, _) = &receipt {
-                self.claimant.hear(ordered.next());
-            }
             self.feeds.deliver(now, &mut self.receiver, receipt);
         }
-        while let Some(ask) = self.claimant.poll_ask() {
-            self.ask(Part::Claimant, ask);
+        while let Some((lease, ask)) = self.claims.poll_ask() {
+            self.ask(Part::Claimant(lease), ask);
         }
         while let Some(ask) = self.receiver.poll_ask() {
             self.ask(Part::Receiver, ask);
         }
-        if self.claimant.is_done() {
+        if self.claims.are_done() {
             for done in self.releasing.drain(..) {
                 // The caller may have gone.
                 let _ = done.send(());
@@ -235,15 +243,14 @@ impl Agent {
         let shared = Arc::clone(&self.shared);
         self.asked.push(async move {
             let deadline = deadline_in(asked.within);
-            let answer = ask(&shared, asked.seat, &asked.query, deadline).await;
+            let answer = ask(&shared, asked.seat, asked.request, deadline).await;
             (part, asked.id, answer)
         });
     }
 
     /// Releases all roles as the node closes. The next owners get them once the program has answered the requests that it took.
     async fn stop(mut self) {
-        let _shutdown_guard = self.shared.delay_shutdown();
-        let over = sleep(RELEASED_WITHIN);
+        let over = sleep(RELEASED_WITHIN + self.shared.pace.slack);
         tokio::pin!(over);
         while self.shared.has_requests_to_answer() {
             tokio::select! {
@@ -253,10 +260,10 @@ impl Agent {
             }
         }
         let now = self.look_at_clock();
-        self.claims.release_all(now, &mut self.claimant);
+        self.claims.release_all(now);
         self.carry_out();
-        while !self.claimant.is_done() && !self.shared.electors().is_empty() {
-            let wake = self.claimant.poll_timeout();
+        while !self.claims.are_done() && !self.shared.electors().is_empty() {
+            let wake = self.claims.poll_timeout();
             let wake = wake.map_or_else(Instant::now, |time| {
                 self.shared.clock.instant_with_sleep(time)
             });
@@ -316,23 +323,29 @@ pub(crate) async fn find_electors(shared: &Shared) -> bool {
 }
 
 /// Queries the electors in turn until one can answer.
-async fn ask_until(shared: &Arc<Shared>, query: &Query, deadline: Instant) -> Option<Answer> {
-    let mut leader = None;
+pub(super) async fn ask_until(
+    shared: &Arc<Shared>,
+    query: &Query,
+    deadline: Instant,
+) -> Option<Answer> {
     loop {
         for seat in shared.electors() {
-            let seat = leader.take().unwrap_or(seat);
-            let within = deadline.min(deadline_in(ANSWERED_WITHIN));
-            match ask(shared, seat, query, within).await {
-                Some(Answer::Ask(seat)) => leader = Some(seat),
-                None | Some(Answer::NoQuorum | Answer::Later) => {}
+            let within = deadline.min(deadline_in(ANSWERED_WITHIN + shared.pace.slack));
+            let request = Request {
+                query: query.clone(),
+                forward: true,
+            };
+            // A legacy elector forwards nothing, and the leader has its turn in this loop.
+            match ask(shared, seat, request, within).await {
+                None | Some(Answer::Ask(_) | Answer::NoQuorum | Answer::Later) => {}
                 answer => return answer,
             }
         }
         if Instant::now() + PAUSE >= deadline {
-            sleep_until(deadline).await;
+            pause(shared, deadline.saturating_duration_since(Instant::now())).await;
             return None;
         }
-        sleep(PAUSE).await;
+        pause(shared, PAUSE).await;
     }
 }
 
@@ -340,12 +353,12 @@ async fn ask_until(shared: &Arc<Shared>, query: &Query, deadline: Instant) -> Op
 pub(crate) async fn ask(
     shared: &Arc<Shared>,
     seat: u8,
-    query: &Query,
+    request: Request,
     deadline: Instant,
 ) -> Option<Answer> {
     let channel = Channel::new(Arc::clone(shared), Ok(elector_role(seat)));
     let within = deadline.saturating_duration_since(Instant::now());
-    let reply = channel.request(encode(query)).timeout(within).await;
+    let reply = channel.request(encode(&request)).timeout(within).await;
     decode(&reply.ok()?.payload)
 }
 
@@ -359,7 +372,7 @@ pub(crate) async fn wait_for_owner(
     loop {
         let query = Query::Owner(role.clone());
         // Most roles are not unique, and their senders should not wait long to learn that.
-        let within = deadline.min(deadline_in(ANSWERED_WITHIN));
+        let within = deadline.min(deadline_in(ANSWERED_WITHIN + shared.pace.slack));
         let Some(Answer::Owner { grant, is_claimed }) = ask_until(shared, &query, within).await
         else {
             return false;

@@ -86,6 +86,7 @@ impl Feeds {
         &mut self,
         (now, receiver): (Time, &mut Receiver),
         (role, back): (RoleName, u32),
+        held_from: Time,
         begun: oneshot::Sender<()>,
     ) {
         self.prune(receiver);
@@ -100,7 +101,7 @@ impl Feeds {
             ..Held::default()
         };
         self.held.insert(role.clone(), held);
-        receiver.begin(now, role, back);
+        receiver.begin(now, role, back, held_from);
     }
 
     fn is_fed(&self, role: &RoleName) -> bool {
@@ -117,7 +118,7 @@ impl Feeds {
     ) {
         // Another attempt to take the role up may have failed meanwhile, and removed the entry.
         if !self.held.contains_key(&role) {
-            receiver.begin(now, role.clone(), 0);
+            receiver.begin(now, role.clone(), 0, now);
         }
         let held = self.held.entry(role).or_default();
         for receipt in std::mem::take(&mut held.early) {

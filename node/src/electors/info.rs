@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_quorum::{Answer, Query, Status};
+use rolecast_quorum::{Answer, Query, Seats, Status};
 
 use super::{elector_role, look_at};
+use crate::driver::shared::Shared;
 use crate::node::Node;
+use crate::node::joining::JoinError;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::together::Together;
 
@@ -52,6 +54,22 @@ pub struct ElectorInfo {
     pub claims: usize,
     /// How many roles have totally ordered messages.
     pub channels: usize,
+    /// The seats of the group in which it votes; none if it votes in no group.
+    pub group: Vec<u8>,
+    /// Why it is no full member of a working group, and what to do about that.
+    pub reason: Option<String>,
+}
+
+/// The elector on this node; see [`Node::own_elector`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OwnElector {
+    /// Its state.
+    pub state: ElectorState,
+    /// Whether it is safe to restart the next elector: this one votes and has copied what the others keep, or no group counts on it until further seats are taken.
+    pub is_ready: bool,
+    /// Why it is no full member of a working group, and what to do about that.
+    pub reason: Option<String>,
 }
 
 /// What an elector does.
@@ -64,7 +82,7 @@ pub enum ElectorState {
     Votes,
     /// The elector votes, but reaches no majority, so it can decide nothing.
     NoQuorum,
-    /// The elector does not vote yet: other seats are empty, or have not admitted it.
+    /// The elector does not vote yet: other seats are empty, they have not admitted it, or it is copying what they keep.
     Waits,
     /// The elector does not answer.
     Silent,
@@ -73,50 +91,86 @@ pub enum ElectorState {
 impl Node {
     /// The electors of the mesh, in the order of their seats.
     ///
-    /// Resolves after a second at the latest.
+    /// Resolves after a second at the latest, or 2.5 seconds with [`Profile::Wan`](crate::Profile::Wan).
     /// Cancel safe: it only asks.
     pub async fn electors(&self) -> Vec<ElectorInfo> {
-        let shared = self.shared();
-        let mut asked = Together::new();
-        let mut open = 0;
-        for seat in shared.electors() {
-            let shared = Arc::clone(shared);
-            open += 1;
-            asked.push(async move {
-                let deadline = deadline_in(ANSWERED_WITHIN);
-                let answer = look_at(&shared, seat, &Query::Status, deadline).await;
-                (seat, answer)
-            });
-        }
-        let mut answers = Vec::new();
-        while answers.len() < open {
-            answers.extend(asked.next().await);
-        }
+        let statuses = statuses(self.shared()).await;
         let members = self.members().await;
         let mut electors = Vec::new();
-        for (seat, answer) in answers {
+        for (seat, status) in statuses {
             let role = elector_role(seat);
             let holds = |roles: &[RoleName]| roles.contains(&role);
             let holder = members.iter().find(|member| holds(&member.roles));
-            let status = match answer {
-                Some(Answer::Status(status)) => Some(status),
-                _ => None,
-            };
             electors.extend(holder.map(|holder| describe(seat, holder.id, status)));
         }
-        electors.sort_unstable_by_key(|elector: &ElectorInfo| elector.seat);
         electors
+    }
+
+    /// The elector on this node; `None` if the node is none.
+    #[must_use]
+    pub fn own_elector(&self) -> Option<OwnElector> {
+        let mut own = self.shared().elector.own()?;
+        // A node that its mesh refuses hears of no group, although there may be one.
+        if let Some(why) = self.why_alone().filter(JoinError::lasts)
+            && own.state == ElectorState::Waits
+        {
+            own.is_ready = false;
+            own.reason = Some(why.to_string());
+        }
+        Some(own)
+    }
+}
+
+/// Asks the electors in these seats at once; the answers are in the order of the seats.
+pub(super) async fn ask_all(
+    shared: &Arc<Shared>,
+    seats: Vec<u8>,
+    query: &Query,
+) -> Vec<(u8, Option<Answer>)> {
+    let mut asked = Together::new();
+    for &seat in &seats {
+        let (shared, request) = (Arc::clone(shared), query.clone().into());
+        asked.push(async move {
+            let deadline = deadline_in(ANSWERED_WITHIN + shared.pace.slack);
+            (seat, look_at(&shared, seat, request, deadline).await)
+        });
+    }
+    let mut answers = Vec::new();
+    while answers.len() < seats.len() {
+        answers.extend(asked.next().await);
+    }
+    answers.sort_unstable_by_key(|(seat, _)| *seat);
+    answers
+}
+
+/// What the elector in each taken seat says of itself, if it answers.
+pub(super) async fn statuses(shared: &Arc<Shared>) -> Vec<(u8, Option<Status>)> {
+    let answers = ask_all(shared, shared.electors(), &Query::Status).await;
+    let status = |(seat, answer)| match answer {
+        Some(Answer::Status(status)) => (seat, Some(status)),
+        _ => (seat, None),
+    };
+    answers.into_iter().map(status).collect()
+}
+
+pub(super) fn state_of(status: &Status) -> ElectorState {
+    match status {
+        status if status.members.is_empty() => ElectorState::Waits,
+        status if !status.has_quorum => ElectorState::NoQuorum,
+        status if status.leader == Some(status.voter.seat) => ElectorState::Leads,
+        _ => ElectorState::Votes,
     }
 }
 
 fn describe(seat: u8, node: NodeId, status: Option<Status>) -> ElectorInfo {
-    let state = match &status {
-        None => ElectorState::Silent,
-        Some(status) if status.members.is_empty() => ElectorState::Waits,
-        Some(status) if !status.has_quorum => ElectorState::NoQuorum,
-        Some(status) if status.leader == Some(seat) => ElectorState::Leads,
-        Some(_) => ElectorState::Votes,
-    };
+    let state = status.as_ref().map_or(ElectorState::Silent, state_of);
+    let health = status.as_ref().and_then(|status| status.health.as_ref());
+    let members = status.iter().flat_map(|status| &status.members);
+    let group = health.map_or_else(
+        || members.map(|member| member.seat).collect(),
+        |health| health.seats,
+    );
+    let reason = health.and_then(|health| health.hindrance.clone());
     let [clients, claims, channels] = status.as_ref().map_or([0; 3], |status| status.counts);
     ElectorInfo {
         seat,
@@ -127,5 +181,7 @@ fn describe(seat: u8, node: NodeId, status: Option<Status>) -> ElectorInfo {
         clients,
         claims,
         channels,
+        group: Seats::iter(group).collect(),
+        reason,
     }
 }

@@ -7,17 +7,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_protocol::Limits;
-use rolecast_quorum::SEATS_MAX;
+use rolecast_quorum::{Query, SEATS_MAX, Setup};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
-use super::elector_role;
 use super::voting::{End, Voting};
+use super::{Store, elector_role, look_at};
 use crate::channel::Channel;
 use crate::driver::command::Command;
 use crate::driver::shared::Shared;
 use crate::error::StartError;
 use crate::inbox::Inbox;
+use crate::runtime::clock::deadline_in;
 
 /// How long a starting node looks for the mesh before it takes its seat, which may be taken there.
 const JOINED_WITHIN: Duration = Duration::from_secs(3);
@@ -25,8 +26,8 @@ const JOINED_WITHIN: Duration = Duration::from_secs(3);
 /// A node that has found one member hears of the others, and of their seats, within this time.
 const HEARD_WITHIN: Duration = Duration::from_millis(500);
 
-/// A dead process is declared down well within this time.
-const DECLARED_WITHIN: Duration = Duration::from_secs(30);
+/// A living elector answers within this time.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Fits the undecided tail of the log and the entries kept for a voter that lags a little, with a margin.
 const LETTER_BYTES_MAX: usize = 12 << 20;
@@ -73,21 +74,32 @@ impl SeatNumber {
 }
 
 /// Votes until the node is closed.
-pub(crate) async fn serve(shared: Arc<Shared>, number: SeatNumber, mut seed: u64) {
+pub(crate) async fn serve(
+    shared: Arc<Shared>,
+    number: SeatNumber,
+    mut store: Option<Store>,
+    mut seed: u64,
+) {
     if !shared.has_peers() && !shared.is_seedless() {
         let mut has_peers = shared.watch_has_peers();
         // The others may start at this moment too.
         let joined = timeout(JOINED_WITHIN, has_peers.wait_for(|has_peers| *has_peers));
         let has_joined = joined.await.is_ok();
         if has_joined {
-            sleep(HEARD_WITHIN).await;
+            sleep(HEARD_WITHIN + shared.pace.slack / 2).await;
         }
     }
     // The epoch exceeds that of every process that had the seat before.
     let mut started = shared.epoch().0;
-    while let Some((inbox, has_waited)) = take_seat(&shared, number).await {
-        let voting = Voting::new(&shared, number, (started, seed), has_waited);
-        match voting.run(inbox).await {
+    while let Some((inbox, only_joins)) = take_seat(&shared, number).await {
+        let setup = Setup {
+            node: Some(shared.id),
+            pace: shared.pace,
+            directory: store.as_ref().map(Store::directory),
+            only_joins,
+            ..Setup::new(number.seat, number.seats, started, seed)
+        };
+        match Voting::new(&shared, setup, store.as_mut()).run(inbox).await {
             End::Closed => return,
             End::Displaced => tracing::warn!(
                 seat = number.seat,
@@ -101,18 +113,22 @@ pub(crate) async fn serve(shared: Arc<Shared>, number: SeatNumber, mut seed: u64
 
 /// Waits until no other node has the seat, and takes it; `None` if the node is closed.
 ///
-/// The flag says whether the wait was so long that the other node must have been alive.
+/// The flag says whether that node may still be voting: it answered during the wait, and was declared failed instead of leaving.
 async fn take_seat(shared: &Arc<Shared>, number: SeatNumber) -> Option<(Inbox, bool)> {
     let SeatNumber { seat, seats } = number;
     let role = elector_role(seat);
     let channel = Channel::new(Arc::clone(shared), Ok(role.clone()));
     let mut changes = channel.holder_changes().ok()?;
-    let mut is_told = false;
-    let began = Instant::now();
+    let (mut is_told, mut was_alive) = (false, false);
     loop {
         let holders = channel.holders().await.ok()?;
-        let Some(holder) = holders.first() else {
-            break;
+        let Some(holder) = holders.iter().find(|holder| **holder != shared.id) else {
+            if holders.is_empty() {
+                break;
+            }
+            // This node's own registration is about to end.
+            changes.next().await?;
+            continue;
         };
         if !is_told {
             tracing::warn!(
@@ -120,17 +136,16 @@ async fn take_seat(shared: &Arc<Shared>, number: SeatNumber) -> Option<(Inbox, b
                 %holder,
                 "this elector's seat is taken: this node votes when the other one is gone; stop that, or start this one with another seat"
             );
+            shared.elector.wait_for_seat(*holder);
         }
         is_told = true;
-        changes.next().await?;
+        tokio::select! {
+            biased;
+            change = changes.next() => drop(change?),
+            () = answers(shared, seat), if !was_alive => was_alive = true,
+        }
     }
-    let has_waited = is_told && began.elapsed() > DECLARED_WITHIN;
-    if has_waited {
-        tracing::warn!(
-            seat,
-            "this elector's seat is free: this node joins the other electors; if they are all gone for good, start it again"
-        );
-    }
+    let only_joins = was_alive && shared.elector.has_failed(seat);
     let (done, registered) = oneshot::channel();
     let register = Command::Register {
         role,
@@ -141,11 +156,26 @@ async fn take_seat(shared: &Arc<Shared>, number: SeatNumber) -> Option<(Inbox, b
     match registered.await.ok()? {
         Ok(inbox) => {
             tracing::info!(seat, seats, "this node is an elector");
-            Some((inbox, has_waited))
+            Some((inbox, only_joins))
         }
         Err(error) => {
             tracing::error!(%error, seat, "this node cannot be an elector");
             None
         }
+    }
+}
+
+/// Resolves once the elector in a seat has answered.
+async fn answers(shared: &Arc<Shared>, seat: u8) {
+    let ask = || {
+        look_at(
+            shared,
+            seat,
+            Query::Status.into(),
+            deadline_in(ANSWERED_WITHIN),
+        )
+    };
+    while ask().await.is_none() {
+        sleep(HEARD_WITHIN).await;
     }
 }

@@ -5,16 +5,19 @@ use std::future::{Future, IntoFuture, poll_fn};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 use futures_core::Stream;
 use rolecast_membership::{NodeId, Place, RoleName, RoleNameError};
+use rolecast_quorum::Lease as LeaseLength;
 use tokio::sync::oneshot;
 
-use super::{AgentCommand, Lease, find_electors};
+use super::{AgentCommand, Claim, Lease, find_electors};
 use crate::driver::shared::Shared;
 use crate::error::RegisterError;
 use crate::inbox::Inbox;
 use crate::node::Node;
+use crate::runtime::clock::{deadline_in, timeout_at};
 
 impl Node {
     /// Claims a role that has only one owner in the mesh.
@@ -23,7 +26,7 @@ impl Node {
     /// When the owner releases it, dies or is cut off from the electors, the role goes to the node that has waited longest.
     /// Senders reach the owner as they reach any holder, with [`Node::channel`].
     ///
-    /// An owner that is paused or cut off loses the role after two seconds, and its inbox ends before it yields another item.
+    /// An owner that is paused or cut off loses the role when its [lease](RegisterUnique::lease) ends, after two seconds by default, and its inbox ends before it yields another item.
     /// Work that the program has already taken continues: a database or a file that must refuse a former owner compares the [`Owner::fence`].
     ///
     /// ```
@@ -50,12 +53,14 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// [`RegisterError::NoElectors`] if there are none, and otherwise as [`Node::register`].
+    /// [`RegisterError::NoElectors`] if there are none, [`RegisterError::LeaseOutOfRange`] and [`RegisterError::LeaseRefused`] for a lease that is not to be had, and otherwise as [`Node::register`].
     pub fn register_unique(&self, role: impl AsRef<str>) -> RegisterUnique<'_> {
         RegisterUnique {
             node: self,
             role: RoleName::new(role.as_ref()),
             in_own_site: false,
+            lease: Some(LeaseLength::DEFAULT),
+            outlasts_node: false,
         }
     }
 }
@@ -67,6 +72,9 @@ pub struct RegisterUnique<'a> {
     node: &'a Node,
     role: Result<RoleName, RoleNameError>,
     in_own_site: bool,
+    /// `None` if it is out of range.
+    lease: Option<LeaseLength>,
+    outlasts_node: bool,
 }
 
 impl RegisterUnique<'_> {
@@ -92,7 +100,45 @@ impl RegisterUnique<'_> {
         }
     }
 
+    /// Chooses how long this node owns the role without word from the electors: from 1 to 60 seconds, rounded down to a quarter of a second. The default is 2 seconds.
+    ///
+    /// A dead owner is replaced after 1.25 times its lease and 250 ms.
+    /// A longer lease survives longer pauses and outages; one above the default needs a state directory on every elector.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node, RegisterError};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").elector(1, 1).start().await?;
+    /// use std::time::Duration;
+    ///
+    /// let _quick = node.register_unique("cache").lease(Duration::from_secs(1)).await?;
+    /// // This elector has no state directory.
+    /// let patient = node.register_unique("backup").lease(Duration::from_secs(10)).await;
+    /// assert!(matches!(patient, Err(RegisterError::LeaseRefused)));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn lease(self, lease: Duration) -> Self {
+        RegisterUnique {
+            lease: LeaseLength::new(lease),
+            ..self
+        }
+    }
+
+    /// Lets the lease run out if the node shuts down while it owns the role, instead of releasing the role.
+    ///
+    /// Use it for work outside this process, which needs [`Owner::remaining`] to stop.
+    /// Releasing or dropping the [`UniqueRole`] before the shutdown still hands the role over at once.
+    pub fn outlast_node(self) -> Self {
+        RegisterUnique {
+            outlasts_node: true,
+            ..self
+        }
+    }
+
     async fn run(self) -> Result<UniqueRole, RegisterError> {
+        let lease = self.lease.ok_or(RegisterError::LeaseOutOfRange)?;
         let shared = self.node.shared();
         let mut role = self.role?;
         shared.restrictions.check_holding(&role)?;
@@ -113,7 +159,7 @@ impl RegisterUnique<'_> {
         if !find_electors(shared).await {
             return Err(RegisterError::NoElectors);
         }
-        claim(shared, role).await
+        claim_with(shared, role, lease, self.outlasts_node).await
     }
 }
 
@@ -122,29 +168,45 @@ pub(crate) async fn claim(
     shared: &Arc<Shared>,
     role: RoleName,
 ) -> Result<UniqueRole, RegisterError> {
+    claim_with(shared, role, LeaseLength::DEFAULT, false).await
+}
+
+async fn claim_with(
+    shared: &Arc<Shared>,
+    role: RoleName,
+    lease: LeaseLength,
+    outlasts_node: bool,
+) -> Result<UniqueRole, RegisterError> {
     let events = Arc::new(Ownerships::default());
     let (done, claimed) = oneshot::channel();
+    let (granted, is_granted) = oneshot::channel();
     let command = AgentCommand::Claim {
         role: role.clone(),
-        events: Arc::clone(&events),
+        claim: Claim::new(Arc::clone(&events), lease, outlasts_node),
         done,
+        granted,
     };
     let closed = || RegisterError::Closed(shared.closed_reason());
     shared.agent().send(command).map_err(|_| closed())?;
-    match claimed.await {
-        Ok(true) => {
-            shared.claims.send_modify(|claims| claims.push(role.base()));
-            Ok(UniqueRole {
-                shared: Arc::clone(shared),
-                role: role.base(),
-                claimed: role,
-                events,
-            })
-        }
-        Ok(false) => Err(RegisterError::Held {
-            role: role.to_string(),
-        }),
-        Err(_) => Err(closed()),
+    if !claimed.await.map_err(|_| closed())? {
+        let role = role.to_string();
+        return Err(RegisterError::Held { role });
+    }
+    shared.claims.send_modify(|claims| claims.push(role.base()));
+    let unique = UniqueRole {
+        shared: Arc::clone(shared),
+        role: role.base(),
+        claimed: role,
+        events,
+    };
+    if !lease.is_long() {
+        return Ok(unique);
+    }
+    // Without a majority the claim waits like any other, and a later refusal is logged.
+    let deadline = deadline_in(GRANTED_WITHIN + shared.pace.slack);
+    match timeout_at(shared, deadline, is_granted).await {
+        Some(Ok(false)) => Err(RegisterError::LeaseRefused),
+        _ => Ok(unique),
     }
 }
 
@@ -232,8 +294,8 @@ impl UniqueRole {
         };
         // A closed node has given everything up.
         if shared.agent().send(command).is_ok() {
-            let deadline = crate::runtime::clock::deadline_in(RELEASED_WITHIN);
-            let _ = crate::runtime::clock::timeout_at(&shared, deadline, released).await;
+            let deadline = deadline_in(RELEASED_WITHIN + shared.pace.slack);
+            let _ = timeout_at(&shared, deadline, released).await;
         }
     }
 }
@@ -359,6 +421,12 @@ impl Owner {
         !self.owned.lease.is_over()
     }
 
+    /// How long this node owns the role unless the lease is renewed; zero once it has lost the role.
+    #[must_use]
+    pub fn remaining(&self) -> Duration {
+        self.owned.lease.remaining()
+    }
+
     /// Resolves when this node loses the role, with the reason.
     pub fn lost(&self) -> Lost {
         let mut watch = self.owned.lease.watch();
@@ -401,8 +469,10 @@ pub enum LostReason {
     /// The program gave it up.
     #[error("the program gave it up")]
     Released,
-    /// No majority of the electors renewed the lease in time: the node was cut off from them, or was paused.
-    #[error("the electors did not renew it in time")]
+    /// The lease was not renewed: the node was paused or cut off from the electors, or they have founded a new group.
+    #[error(
+        "its lease was not renewed: this process was stopped, or the electors were out of reach or have founded a new group"
+    )]
     Lease,
     /// The node is closed.
     #[error("the node is closed")]
@@ -488,4 +558,6 @@ impl Ownerships {
 }
 
 /// The longest wait for the electors to confirm a release.
-const RELEASED_WITHIN: std::time::Duration = std::time::Duration::from_secs(1);
+const RELEASED_WITHIN: Duration = Duration::from_secs(1);
+/// The longest wait for the electors to say whether they grant a long lease.
+const GRANTED_WITHIN: Duration = Duration::from_secs(5);

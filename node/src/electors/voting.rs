@@ -1,20 +1,28 @@
-//! An elector's task: it carries letters, queries and answers between the mesh and its [`Elector`].
+//! An elector's task: it carries letters, queries and answers between the mesh and its [`Elector`], and writes its file.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::May;
-use rolecast_quorum::{Action, Elector, Mail, Output, Query, QueryId, SEATS_MAX};
-use tokio::time::sleep_until;
+use rolecast_membership::{May, NodeId, Time};
+use rolecast_quorum::{
+    Action, Answer, Elector, LISTEN_FOR, Mail, Memory, Output, Query, QueryId, Request, SEATS_MAX,
+    Setup, Status,
+};
+use tokio::sync::oneshot;
+use tokio::time::{sleep, sleep_until, timeout};
 
-use super::elector_role;
-use super::seat::SeatNumber;
+use super::local::{CANNOT_WRITE, Deferred, Reporter, report_failed_write, report_rival};
+use super::{Store, elector_role, look_at};
 use crate::calls::responder::Responder;
 use crate::channel::Channel;
+use crate::driver::command::Command;
 use crate::driver::shared::Shared;
 use crate::inbox::{Inbox, InboxItem};
+use crate::runtime::clock::deadline_in;
 use crate::runtime::together::Together;
 use crate::runtime::{decode, encode, watch};
 
@@ -24,6 +32,14 @@ const LETTERS_WITHIN: Duration = Duration::from_secs(2);
 const LETTERS_MAX: usize = 64;
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
+/// The timeout of a query to another elector.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
+/// The pause after a write has failed.
+const REWRITE_AFTER: Duration = Duration::from_secs(1);
+/// The pause between two queries to another holder of the seat.
+const COMPARE_AFTER: Duration = Duration::from_millis(100);
+/// The longest delay of a shutdown, while the group shrinks or a write ends.
+const LEAVES_WITHIN: Duration = Duration::from_millis(1_500);
 
 async fn becomes_true(watch: &mut watch::Receiver<bool>) {
     // If the node is gone, it has stopped.
@@ -39,86 +55,130 @@ pub(super) enum End {
     Displaced,
 }
 
+/// Something that the task has waited for.
+enum Finished {
+    /// A packet of letters to this seat has arrived, or never will.
+    Letters(u8),
+    Forwarded(QueryId, Option<Answer>),
+    /// What another holder of this seat says of itself.
+    Compared(NodeId, Option<Box<Status>>),
+}
+
+/// Whether the node's shutdown waits for the group to shrink.
+enum Leaving {
+    No,
+    /// It would, and the driver has been told.
+    Deferrable(oneshot::Receiver<Deferred>),
+    /// It does, until this time at the latest.
+    Until(Time, Deferred),
+    /// It has been submitted again.
+    Done,
+}
+
 /// One process in one seat.
-pub(super) struct Voting {
+pub(super) struct Voting<'a> {
     shared: Arc<Shared>,
     own: Channel,
     elector: Elector,
+    store: Option<&'a mut Store>,
+    /// The write in flight, which resolves to what it was to write.
+    writing: Together<(Memory, io::Result<Store>)>,
+    has_write_failed: bool,
+    is_writing: bool,
     /// The channels to all seats, by their numbers.
     seats: Vec<Channel>,
     askers: BTreeMap<QueryId, Responder>,
     queries: u64,
     /// The group size of the last warning about a mismatch with this node's configuration.
     other_size: usize,
-    /// Letters in flight; each future resolves to its destination seat.
-    in_flight: Together<u8>,
+    in_flight: Together<Finished>,
     to_seat: [usize; SEATS_MAX as usize + 1],
+    /// The other holders of the seat that are being asked.
+    rivals: Vec<NodeId>,
+    leaving: Leaving,
+    reporter: Reporter,
 }
 
-impl Voting {
-    /// `started` is larger than for every process that had the seat before, and `seed` differs from that of all others.
-    /// If this process `has_waited` for the seat, another process may still have it across a partition.
-    pub(super) fn new(
-        shared: &Arc<Shared>,
-        SeatNumber { seat, seats }: SeatNumber,
-        (started, seed): (u64, u64),
-        has_waited: bool,
-    ) -> Self {
-        let now = shared.clock.now_with_sleep();
-        let elector = Elector::new(now, seat, seats, started, seed);
+impl<'a> Voting<'a> {
+    pub(super) fn new(shared: &Arc<Shared>, setup: Setup, store: Option<&'a mut Store>) -> Self {
         let to = |seat| Channel::new(Arc::clone(shared), Ok(elector_role(seat)));
+        let own = to(setup.seat);
+        let mut elector = Elector::new(shared.clock.now_with_sleep(), setup);
+        elector.set_taken(shared.electors().into_iter().collect());
         Voting {
             shared: Arc::clone(shared),
-            own: to(seat),
-            elector: match has_waited {
-                true => elector.only_joining(),
-                false => elector,
-            },
+            own,
+            elector,
+            store,
+            writing: Together::new(),
+            has_write_failed: false,
+            is_writing: false,
             seats: (0..=SEATS_MAX).map(to).collect(),
             askers: BTreeMap::new(),
             queries: 0,
             other_size: 0,
             in_flight: Together::new(),
             to_seat: [0; SEATS_MAX as usize + 1],
+            rivals: Vec::new(),
+            leaving: Leaving::No,
+            reporter: Reporter::default(),
         }
     }
 
     /// Votes until the node is closed, or another one has the seat.
-    pub(super) async fn run(mut self, mut inbox: Inbox) -> End {
+    pub(super) async fn run(mut self, inbox: Inbox) -> End {
+        let _shutdown_guard = self.shared.delay_shutdown();
+        let end = self.vote(inbox).await;
+        self.askers.clear();
+        self.resume_shutdown();
+        // The next elector with this directory writes the same draft file.
+        if self.is_writing
+            && let Ok(written) = timeout(LEAVES_WITHIN, self.writing.next()).await
+        {
+            written.into_iter().for_each(|done| self.on_written(done));
+        }
+        end
+    }
+
+    async fn vote(&mut self, mut inbox: Inbox) -> End {
         let Ok(mut holders) = self.own.holder_changes() else {
             return End::Closed;
         };
         let mut stopping = self.shared.watch_stopping();
+        let mut taken = self.shared.watch_electors();
         let mut items = Vec::new();
         loop {
-            let beat = self
-                .shared
-                .clock
-                .instant_with_sleep(self.elector.poll_timeout());
+            let due = (self.shared.clock).instant_with_sleep(self.elector.poll_timeout());
             tokio::select! {
                 biased;
                 () = becomes_true(&mut stopping) => return End::Closed,
-                arrived = self.in_flight.next() => {
-                    for seat in arrived {
-                        self.to_seat[usize::from(seat)] -= 1;
+                deferred = self.leaving.deferred() => self.begin_leaving(deferred),
+                written = self.writing.next() => {
+                    written.into_iter().for_each(|done| self.on_written(done));
+                }
+                finished = self.in_flight.next() => {
+                    for finished in finished {
+                        if self.on_finished(finished).await == Some(End::Displaced) {
+                            return End::Displaced;
+                        }
                     }
                 }
-                taken = inbox.next_many(&mut items, ITEMS_MAX) => {
-                    if taken == 0 {
-                        return End::Closed;
-                    }
+                _ = taken.changed() => {
+                    taken.mark_unchanged();
+                    self.elector.set_taken(self.shared.electors().into_iter().collect());
                 }
                 change = holders.next() => {
                     if change.is_none() {
                         return End::Closed;
                     }
-                    // Both holders see each other, and agree on which one stays.
-                    let holders = self.own.holders().await.unwrap_or_default();
-                    if holders.first().is_some_and(|first| *first < self.shared.id) {
-                        return End::Displaced;
+                    self.ask_rivals(Duration::ZERO).await;
+                }
+                count = inbox.next_many(&mut items, ITEMS_MAX) => {
+                    if count == 0 {
+                        return End::Closed;
                     }
                 }
-                () = sleep_until(beat) => {}
+                () = sleep_until(due) => {}
             }
             let now = self.shared.clock.now_with_sleep();
             self.elector.handle_timeout(now);
@@ -127,16 +187,140 @@ impl Voting {
             }
             self.carry_out();
             self.compare_sizes();
+            self.follow_leaving(now);
+            self.reporter
+                .report(now, &self.elector, &self.shared.elector);
+        }
+    }
+
+    async fn on_finished(&mut self, finished: Finished) -> Option<End> {
+        match finished {
+            Finished::Letters(seat) => self.to_seat[usize::from(seat)] -= 1,
+            Finished::Forwarded(id, answer) => self.elector.handle_forwarded(id, answer),
+            Finished::Compared(rival, status) => {
+                self.rivals.retain(|asked| *asked != rival);
+                if status.is_some_and(|status| self.gives_way(rival, &status)) {
+                    return Some(End::Displaced);
+                }
+                self.ask_rivals(COMPARE_AFTER).await;
+            }
+        }
+        None
+    }
+
+    /// Asks the other holders of this seat how they are doing. Each asks the other, so they agree on which one stays.
+    async fn ask_rivals(&mut self, after: Duration) {
+        for rival in self.own.holders().await.unwrap_or_default() {
+            if rival == self.shared.id || self.rivals.contains(&rival) {
+                continue;
+            }
+            self.rivals.push(rival);
+            let (own, within) = (self.own.clone(), ANSWERED_WITHIN + self.shared.pace.slack);
+            self.in_flight.push(async move {
+                sleep(after).await;
+                let request = own.request(encode(&Request::from(Query::Status)));
+                let reply = request.to(rival).timeout(within).await;
+                let status = match reply.ok().and_then(|reply| decode(&reply.payload)) {
+                    Some(Answer::Status(status)) => Some(Box::new(status)),
+                    _ => None,
+                };
+                Finished::Compared(rival, status)
+            });
+        }
+    }
+
+    /// Whether another holder keeps the seat: a member of a working group does, then a member of any group, then the smaller id.
+    fn gives_way(&self, rival: NodeId, theirs: &Status) -> bool {
+        let ours = self.elector.status();
+        let precedence = |status: &Status| status.health.as_ref()?.precedence;
+        let rank = |status: &Status, id| (status.has_quorum, precedence(status), Reverse(id));
+        // A legacy elector goes by the ids alone.
+        let gives_way = match theirs.health {
+            Some(_) => rank(theirs, rival) > rank(&ours, self.shared.id),
+            None => rival < self.shared.id,
+        };
+        let groups = precedence(&ours).zip(precedence(theirs));
+        let are_two = groups.is_some_and(|(ours, theirs)| !ours.is_related_to(theirs));
+        if are_two && ours.has_quorum && theirs.has_quorum {
+            report_rival(ours.voter.seat, gives_way);
+        }
+        gives_way
+    }
+
+    fn write(&mut self, memory: Memory, after: Duration) {
+        if let Some(store) = self.store.as_deref().cloned() {
+            self.is_writing = true;
+            self.writing.push(async move {
+                if !after.is_zero() {
+                    sleep(after).await;
+                }
+                (memory.clone(), store.write(memory).await)
+            });
+        }
+    }
+
+    fn on_written(&mut self, (memory, result): (Memory, io::Result<Store>)) {
+        self.is_writing = false;
+        let had_failed = std::mem::replace(&mut self.has_write_failed, result.is_err());
+        match (result, &mut self.store) {
+            (Ok(written), Some(store)) => {
+                **store = written;
+                let now = self.shared.clock.now_with_sleep();
+                self.elector.handle_stored(now);
+            }
+            (Ok(_), None) => {}
+            (Err(error), _) => {
+                if !had_failed {
+                    report_failed_write(&error);
+                }
+                self.write(memory, REWRITE_AFTER);
+            }
+        }
+    }
+
+    fn begin_leaving(&mut self, deferred @ (_, patience): Deferred) {
+        self.elector.announce_leaving();
+        let until = self.shared.clock.now_with_sleep() + LEAVES_WITHIN.min(patience);
+        self.leaving = Leaving::Until(until, deferred);
+    }
+
+    /// A group shrinks only with the votes of a majority, so a seat that it is to lose stays for a moment when its node shuts down.
+    fn follow_leaving(&mut self, now: Time) {
+        let seat = self.elector.seat();
+        match &self.leaving {
+            Leaving::No if seat.may_be_shrunk_away() => {
+                self.leaving = Leaving::Deferrable(self.shared.elector.defer_shutdown());
+            }
+            Leaving::Until(until, _) => {
+                let is_sent = !self.is_writing && self.to_seat[1] == 0;
+                let is_out = seat.group().is_none() && is_sent;
+                if is_out || now >= *until {
+                    self.resume_shutdown();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn resume_shutdown(&mut self) {
+        let deferred = match std::mem::replace(&mut self.leaving, Leaving::Done) {
+            Leaving::Until(_, deferred) => Some(deferred),
+            Leaving::Deferrable(mut deferred) => {
+                deferred.close();
+                deferred.try_recv().ok()
+            }
+            Leaving::No | Leaving::Done => None,
+        };
+        if let Some((reason, patience)) = deferred {
+            // A node that is closed needs no shutdown.
+            let _ = self.shared.submit(Command::Shutdown { reason, patience });
         }
     }
 
     /// Warns if the group's size differs from this node's configuration.
     fn compare_sizes(&mut self) {
         let seat = self.elector.seat();
-        let (told, size) = (
-            usize::from(seat.seats()),
-            seat.group().map_or(0, |(_, members)| members.len()),
-        );
+        let (told, size) = (usize::from(seat.seats()), seat.members().len());
         if size != self.other_size && size != told && size > 0 {
             tracing::warn!(
                 told,
@@ -162,11 +346,12 @@ impl Voting {
             return;
         };
         // A malformed or forbidden query is refused when its responder is dropped.
-        if let Some(query) = decode(&payload).filter(|query| allows(&may, query)) {
+        let request = decode(&payload).filter(|request: &Request| allows(&may, &request.query));
+        if let Some(request) = request {
             self.queries += 1;
             let id = QueryId(self.queries);
             self.askers.insert(id, responder);
-            self.elector.handle_query(now, id, query);
+            self.elector.handle_query(now, id, request);
         }
     }
 
@@ -175,17 +360,36 @@ impl Voting {
         while let Some(output) = self.elector.poll_output() {
             match output {
                 Output::Send(seat, sent) => mail.entry(seat).or_default().push(sent),
-                Output::Answer(id, answer) => {
+                Output::Answer(id, mut answer) => {
+                    if let Answer::Status(Status {
+                        health: Some(health),
+                        ..
+                    }) = &mut answer
+                        && self.has_write_failed
+                    {
+                        health.hindrance = Some(CANNOT_WRITE.to_owned());
+                    }
                     if let Some(responder) = self.askers.remove(&id) {
                         // A client that gets no answer repeats its query.
                         let _ = responder.send_reply(encode(&answer));
                     }
                 }
+                Output::Forward(id, seat, query) => self.forward(id, seat, query),
+                Output::Store(memory) => self.write(memory, Duration::ZERO),
+                Output::Rival(rival) => report_rival(self.elector.voter().seat, rival.prevails),
             }
         }
         for (seat, mail) in mail {
             self.send(seat, encode(&mail));
         }
+    }
+
+    fn forward(&mut self, id: QueryId, leader: u8, query: Query) {
+        let shared = Arc::clone(&self.shared);
+        self.in_flight.push(async move {
+            let deadline = deadline_in(LISTEN_FOR + ANSWERED_WITHIN + shared.pace.slack);
+            Finished::Forwarded(id, look_at(&shared, leader, query.into(), deadline).await)
+        });
     }
 
     fn send(&mut self, seat: u8, letters: Bytes) {
@@ -195,11 +399,25 @@ impl Voting {
         }
         self.to_seat[place] += 1;
         let channel = self.seats[place].clone();
+        let within = LETTERS_WITHIN + self.shared.pace.slack;
         self.in_flight.push(async move {
             // The protocol repeats lost letters.
-            let _ = channel.anycast(letters).timeout(LETTERS_WITHIN).await;
-            seat
+            let _ = channel.anycast(letters).timeout(within).await;
+            Finished::Letters(seat)
         });
+    }
+}
+
+impl Leaving {
+    /// The shutdown that the driver has deferred. Cancel safe.
+    async fn deferred(&mut self) -> Deferred {
+        if let Leaving::Deferrable(deferred) = self {
+            match deferred.await {
+                Ok(deferred) => return deferred,
+                Err(_) => *self = Leaving::No,
+            }
+        }
+        std::future::pending().await
     }
 }
 
@@ -211,6 +429,11 @@ fn allows(may: &May, query: &Query) -> bool {
             Action::Append { channel, .. } => may.send_to(channel),
         },
         Query::Listen(listen) => listen.channels.iter().all(|(role, _)| may.hold(role)),
-        Query::Begin { .. } | Query::Renew(_) | Query::Owner(_) | Query::Status => true,
+        Query::Recover(_) => may.is_all(),
+        Query::Begin { .. }
+        | Query::Renew(_)
+        | Query::Owner(_)
+        | Query::Owners(_)
+        | Query::Status => true,
     }
 }

@@ -101,7 +101,9 @@ pub(crate) async fn hold(
     }
 }
 
-/// Takes a role up, with totally ordered messages from an exact position on, if an elector reports that position in time.
+/// Takes a role up, with every totally ordered message that is sent after this returns.
+///
+/// If no elector reports the first position in time, the role begins with what was ordered since, as soon as one does.
 pub(crate) async fn take_up(
     shared: &Arc<Shared>,
     role: RoleName,
@@ -110,15 +112,22 @@ pub(crate) async fn take_up(
 ) -> Result<Inbox, RegisterError> {
     let (begun, begins) = oneshot::channel();
     let agent = shared.agent();
+    let patience = match shared.electors().is_empty() {
+        true => Duration::ZERO,
+        false => begun_within + shared.pace.slack,
+    };
+    // The timeout below runs on the runtime's clock, which may differ from the node's.
+    let held_from = shared.clock.now_with_sleep() + patience * 3 / 4;
     let begin = AgentCommand::Begin {
         role: role.clone(),
         back: replay,
+        held_from,
         begun,
     };
     agent.send(begin).map_err(|_| shared.closed_reason())?;
-    if !shared.electors().is_empty() {
+    if !patience.is_zero() {
         // A sender that sees this holder reaches it from its first message on.
-        let deadline = deadline_in(begun_within);
+        let deadline = deadline_in(patience);
         let _ = timeout_at(shared, deadline, begins).await;
     }
     let result = hold(shared, role.clone(), replay).await;

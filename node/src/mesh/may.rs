@@ -42,6 +42,11 @@ impl Restrictions {
         self.peers().get(&node).cloned().unwrap_or_default()
     }
 
+    /// Whether this process may do everything.
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.own.is_all()
+    }
+
     /// The driver reports what a peer may do.
     pub(crate) fn set(&self, node: NodeId, may: &May) {
         match may.is_all() {

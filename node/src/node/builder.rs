@@ -261,8 +261,8 @@ impl NodeBuilder {
     ///
     /// Electors agree on who owns a role ([`Node::register_unique`]) and on one order for messages ([`Channel::total_order`](crate::Channel::total_order)); no other node needs any setting for that.
     /// One elector is enough to try it. Three on three machines tolerate the loss of one, five of two, seven of three.
-    /// Electors keep everything in memory, and a restarted one gets its state from the others.
-    /// Start a seat on another machine only when its former process is dead.
+    /// Electors vote in memory, and a restarted one gets its state from the others.
+    /// Give each one a [`state_dir`](Self::state_dir) in production: then a majority of them works again after a power cut, fences rise whatever the clock says, and a replaced seat founds no second group.
     pub fn elector(self, seat: u8, seats: u8) -> Self {
         NodeBuilder {
             elector: Some((seat, seats)),
@@ -276,6 +276,13 @@ impl NodeBuilder {
     #[cfg(feature = "simulation")]
     pub fn environment(mut self, environment: Environment) -> Self {
         self.surroundings.simulated = Some(environment);
+        self
+    }
+
+    /// Has an elector keep its state directory on this disk: for simulators.
+    #[cfg(feature = "simulation")]
+    pub fn disk(mut self, disk: crate::simulation::Disk) -> Self {
+        self.surroundings.disk = Some(disk);
         self
     }
 

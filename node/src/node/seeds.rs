@@ -345,6 +345,7 @@ mod tests {
             &rolecast_membership::Record::new(identity),
             Limits::default(),
             Clock::start(None),
+            rolecast_quorum::Pace::NEAR,
             agent,
         )
     }

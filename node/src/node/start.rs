@@ -30,7 +30,7 @@ use super::seeds::Seeds;
 use super::state_dir::{StateDir, beside_the_runtime};
 use crate::driver::shared::Shared;
 use crate::driver::{Driver, Network};
-use crate::electors::{Agent, SeatNumber, serve};
+use crate::electors::{Agent, SeatNumber, pace, serve};
 use crate::error::StartError;
 use crate::runtime::clock::{Clock, deadline_in};
 use crate::runtime::surroundings::Surroundings;
@@ -71,6 +71,14 @@ async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let id = trust.node_id();
     let mut record = record(&builder, id, listen);
     record.check()?;
+    let store = match elector {
+        Some(_) => {
+            surroundings
+                .elector_store(state.clone(), builder.state_dir.clone())
+                .await?
+        }
+        None => None,
+    };
     let epoch = next_epoch(state.clone(), &mut surroundings).await?;
 
     let seed = surroundings.engine_seed();
@@ -90,7 +98,7 @@ async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let clock = Clock::start(own_clock);
     let (agent, agent_commands) = mpsc::unbounded_channel();
     let limits = builder.limits.clone();
-    let shared = Shared::new(&record, limits, clock.clone(), agent);
+    let shared = Shared::new(&record, limits, clock.clone(), pace(builder.profile), agent);
     shared.set_unknown_seeds(seeds.unknown());
     let config = Config::new(record, seeds.addrs(), builder.profile, builder.limits);
     #[cfg(feature = "canaries")]
@@ -121,7 +129,8 @@ async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
         );
     }
     if let Some(number) = elector {
-        tasks.spawn(serve(Arc::clone(&shared), number, seed).instrument(span));
+        shared.elector.open();
+        tasks.spawn(serve(Arc::clone(&shared), number, store, seed).instrument(span));
     }
     Ok(Node::new(shared))
 }

@@ -1,4 +1,4 @@
-//! What a node remembers from one incarnation to the next: its key and its epoch.
+//! What a node remembers from one incarnation to the next: its key and its epoch, and the file of its elector.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -13,7 +13,7 @@ use crate::error::StartError;
 use crate::runtime::clock::wall_clock_ms;
 use crate::runtime::entropy;
 
-/// A directory with two files, each written atomically.
+/// A directory of small files, each written atomically.
 #[derive(Clone, Debug)]
 pub(crate) struct StateDir {
     path: PathBuf,
@@ -82,8 +82,13 @@ impl StateDir {
         Ok(())
     }
 
+    /// The path of one of its files.
+    pub(crate) fn file(&self, name: &str) -> PathBuf {
+        self.path.join(name)
+    }
+
     /// Replaces a file as a whole: after a crash it holds either the former or the new text.
-    fn write(&self, name: &str, text: &str) -> io::Result<()> {
+    pub(crate) fn write(&self, name: &str, text: &str) -> io::Result<()> {
         let draft = self.path.join(format!("{name}.new"));
         let mut file = create_private(&draft)?;
         file.write_all(text.as_bytes())?;
@@ -107,7 +112,8 @@ pub(crate) fn fresh_epoch() -> Epoch {
     Epoch(wall_clock_ms().max(1))
 }
 
-fn read(path: &Path) -> Result<Option<String>, StartError> {
+/// The text of a file; `None` if there is no such file.
+pub(crate) fn read(path: &Path) -> Result<Option<String>, StartError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -11,11 +11,13 @@ use rolecast_transport::{NodeKey, TransportConfig, Trust};
 
 use super::entropy;
 use crate::driver::Witnessed;
+use crate::electors::Store;
+use crate::error::StartError;
 use crate::node::resolve::Resolver;
-use crate::node::state_dir::fresh_epoch;
-#[cfg(feature = "simulation")]
-use crate::simulation::Environment;
+use crate::node::state_dir::{StateDir, fresh_epoch};
 use crate::simulation::OwnClock;
+#[cfg(feature = "simulation")]
+use crate::simulation::{Disk, Environment};
 
 /// The source of everything that a node cannot determine by itself.
 #[derive(Debug, Default)]
@@ -23,6 +25,8 @@ pub(crate) struct Surroundings {
     pub(crate) resolver: Resolver,
     #[cfg(feature = "simulation")]
     pub(crate) simulated: Option<Environment>,
+    #[cfg(feature = "simulation")]
+    pub(crate) disk: Option<Disk>,
 }
 
 impl Surroundings {
@@ -46,6 +50,23 @@ impl Surroundings {
             return None;
         }
         path
+    }
+
+    /// Where an elector stores what it remembers: in the state directory, or at its `path` on a simulated disk.
+    #[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
+    pub(crate) async fn elector_store(
+        &mut self,
+        state: Option<StateDir>,
+        path: Option<PathBuf>,
+    ) -> Result<Option<Store>, StartError> {
+        #[cfg(feature = "simulation")]
+        if let Some((disk, path)) = self.disk.clone().zip(path) {
+            return Store::simulated(disk, path, self.engine_seed()).map(Some);
+        }
+        match state {
+            Some(state) => Store::open(state, self.engine_seed()).await.map(Some),
+            None => Ok(None),
+        }
     }
 
     /// The key of a node that remembers none.

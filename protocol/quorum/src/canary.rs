@@ -51,6 +51,18 @@ mod list {
         DecidedByTwo,
         /// A command that is repeated counts again.
         RepeatCounts,
+        /// Electors found a group whatever members they remember.
+        RosterIgnored,
+        /// A change of members takes effect before it is stored.
+        RosterStoredLate,
+        /// A founding numbers its fences by the clock alone.
+        CeilingIgnored,
+        /// A new group waits only for leases of the default length.
+        LongLeaseForgotten,
+        /// A role that was lost is owned again under the same grant.
+        FenceReused,
+        /// A holder begins where the channel is when it first reaches an elector.
+        LateHolderSkips,
     }
 
     thread_local! {

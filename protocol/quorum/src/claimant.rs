@@ -10,21 +10,24 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::batch::Batch;
+use crate::canary::planted;
 use crate::contact::{Ask, Contact, Open, pause_after};
-use crate::elector::{Answer, Query};
-use crate::leases::LEASE;
+use crate::leases::{Lease, STOPS_WITHIN};
 use crate::listeners::{LISTEN_FOR, Listen, News};
 use crate::owners::Grant;
+use crate::pace::Pace;
+use crate::query::{Answer, Query};
+use crate::renewals::Renewals;
 use crate::state::{Action, Client, Done};
 
-/// The time between two renewals.
-const RENEW_EVERY: Duration = Duration::from_millis(500);
-/// A renewal that is not answered within this time is resent to another elector.
-const RENEWED_WITHIN: Duration = Duration::from_millis(400);
-/// As [`RENEWED_WITHIN`], for actions, which may be large.
+/// How long past its deadline the answer to a query for grants is awaited.
+const GRACE: Duration = Duration::from_millis(400);
+/// An action that is not answered within this time is resent to another elector.
 const DONE_WITHIN: Duration = Duration::from_millis(1_000);
 /// Without an answer from the electors for this long, the owners of roles count as unknown.
 const SILENCE_MAX: Duration = Duration::from_millis(900);
+/// A lease that was refused is asked for again after this long.
+const REFUSED_FOR: Duration = Duration::from_secs(1);
 /// An idle process keeps its client name for this long, so that its next message need not wait for another one.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
@@ -41,6 +44,8 @@ pub enum Change {
     NoQuorum,
     /// The electors have no room for the claim.
     Refused(RoleName),
+    /// Whether the electors grant the long lease that this process wants. While they do not, it owns nothing.
+    LongLease(bool),
     /// What became of messages.
     Appended(Ticket, Outcome),
 }
@@ -83,6 +88,8 @@ struct Doing {
     number: u64,
     task: Task,
     open: Option<Open>,
+    /// When a renewal finds out whether its elector still leads, if no answer has come.
+    doubt_at: Option<Time>,
     /// How often it was sent.
     times: u32,
 }
@@ -92,20 +99,25 @@ struct Doing {
 pub struct Claimant {
     node: NodeId,
     contact: Contact,
-    /// The largest fence or position of which it has heard.
+    /// The lease that it wants.
+    lease: Lease,
+    /// The largest fence of which it has heard.
     heard: u64,
     /// The name that the electors gave it.
     client: Option<Client>,
     lease_until: Time,
     wishes: BTreeMap<RoleName, Wish>,
+    /// How many of these roles it owns.
+    owned: usize,
+    /// No role is released before this, so that the program has stopped using those that it lost.
+    release_at: Time,
     /// Claims and releases, which go before messages.
     orders: VecDeque<Task>,
     appends: VecDeque<Task>,
     doing: Option<Doing>,
     numbers: u64,
     tickets: u64,
-    renewal: Option<Open>,
-    renew_at: Time,
+    renewals: Renewals,
     act_at: Time,
     listening: Option<Open>,
     listen_at: Time,
@@ -122,11 +134,14 @@ pub struct Claimant {
 }
 
 impl Claimant {
-    /// A process on this node.
-    pub fn new(node: NodeId) -> Self {
+    /// A process on this node. A node has one claimant for each lease that it wants.
+    pub fn new(node: NodeId, lease: Lease, pace: Pace) -> Self {
         Claimant {
             node,
-            contact: Contact::default(),
+            contact: Contact::new(pace),
+            lease,
+            owned: 0,
+            release_at: Time::ZERO,
             heard: 0,
             client: None,
             lease_until: Time::ZERO,
@@ -136,8 +151,7 @@ impl Claimant {
             doing: None,
             numbers: 0,
             tickets: 0,
-            renewal: None,
-            renew_at: Time::ZERO,
+            renewals: Renewals::new(lease, pace),
             act_at: Time::ZERO,
             listening: None,
             listen_at: Time::ZERO,
@@ -156,7 +170,12 @@ impl Claimant {
         self.handle_timeout(now);
     }
 
-    /// The process has heard of this fence or position.
+    /// The largest fence of which the process has heard.
+    pub fn heard(&self) -> u64 {
+        self.heard
+    }
+
+    /// The process has heard of this fence.
     pub fn hear(&mut self, number: u64) {
         self.heard = self.heard.max(number);
     }
@@ -173,7 +192,8 @@ impl Claimant {
 
     /// Releases a role, or withdraws its claim. The program has stopped acting as its owner.
     pub fn release(&mut self, now: Time, role: &RoleName) {
-        if self.wishes.remove(role).is_some() {
+        if let Some(wish) = self.wishes.remove(role) {
+            self.owned -= usize::from(wish.owned.is_some());
             self.wake(now);
             let claim = Action::Claim(role.clone());
             let unsent = self.orders.iter().rposition(|task| task.action == claim);
@@ -222,6 +242,11 @@ impl Claimant {
         self.has_said_no_quorum
     }
 
+    /// Whether the electors have given it a name, and so the lease that it wants or a longer one.
+    pub fn has_begun(&self) -> bool {
+        self.client.is_some()
+    }
+
     /// Whether all that it wanted is done.
     pub fn is_done(&self) -> bool {
         self.orders.is_empty() && self.appends.is_empty() && self.doing.is_none()
@@ -257,15 +282,16 @@ impl Claimant {
         }
         let lease = self.owns_any().then_some(self.lease_until);
         let silence = self.may_say_no_quorum();
-        let silence = silence.then(|| self.helped_at + SILENCE_MAX);
+        let silence = silence.then(|| self.silent_at());
         if self.contact.electors() == 0 {
             return Time::first_of([lease, silence]);
         }
-        let renewal = self.renewal.map_or(self.renew_at, |open| open.due);
-        let doing = self.doing.as_ref().and_then(|doing| doing.open);
+        let renewal = self.renewals.due();
+        let doing = self.doing.as_ref();
+        let action =
+            doing.and_then(|doing| doing.open.map(|open| doing.doubt_at.unwrap_or(open.due)));
         let may_act = self.client.is_some() && !self.is_done();
-        let action = doing.map(|open| open.due);
-        let action = action.or(may_act.then_some(self.act_at));
+        let action = action.or(may_act.then(|| self.next_action_at()));
         let listens = self.client.is_some() && self.waits_for_any();
         let listening = self.listening.map_or(self.listen_at, |open| open.due);
         let listening = listens.then_some(listening);
@@ -275,7 +301,7 @@ impl Claimant {
     /// Handles timeouts. Call this before any action as an owner.
     pub fn handle_timeout(&mut self, now: Time) {
         if now >= self.lease_until {
-            self.lose_all();
+            self.on_lapsed();
         }
         let wants = !self.wishes.is_empty() || !self.is_done();
         self.is_in_use = wants || now < self.wanted_until;
@@ -283,15 +309,22 @@ impl Claimant {
             self.client = None;
             return;
         }
-        if self.may_say_no_quorum() && now >= self.helped_at + SILENCE_MAX {
+        if self.may_say_no_quorum() && now >= self.silent_at() {
             self.say_no_quorum();
         }
+        if let Some(doing) = &mut self.doing
+            && doing.doubt_at.take_if(|at| now >= *at).is_some()
+        {
+            self.renewals.hurry(now);
+        }
+        while let Some(seat) = self.renewals.poll_overdue(now) {
+            self.contact.on_silence(now, seat);
+        }
         let doing = self.doing.as_mut().map(|doing| &mut doing.open);
-        let open = [&mut self.renewal, &mut self.listening];
-        for open in open.into_iter().chain(doing) {
+        for open in doing.into_iter().chain([&mut self.listening]) {
             if let Some(late) = open.filter(|open| now >= open.due) {
                 *open = None;
-                self.contact.give_up(late.seat);
+                self.contact.on_silence(now, late.seat);
             }
         }
         if self.contact.electors() > 0 {
@@ -302,21 +335,30 @@ impl Claimant {
     }
 
     fn renew(&mut self, now: Time) {
-        if self.renewal.is_none() && now >= self.renew_at {
+        if self.renewals.is_due(now) {
             let query = match self.client {
                 Some(client) => Query::Renew(client),
                 None => Query::Begin {
                     node: self.node,
                     heard: self.heard,
+                    lease: self.lease,
                 },
             };
-            self.renewal = Some(self.contact.ask(now, query, RENEWED_WITHIN));
+            let open = self.contact.ask(now, query, self.renewals.timeout());
+            self.renewals.on_sent(open, self.client.is_some());
+        }
+    }
+
+    fn next_action_at(&self) -> Time {
+        match self.doing.is_none() && !self.orders.is_empty() {
+            true => self.act_at.max(self.release_at),
+            false => self.act_at,
         }
     }
 
     /// Asks for the next thing to be done, or again for the current one.
     fn act(&mut self, now: Time) {
-        let Some(client) = self.client.filter(|_| now >= self.act_at) else {
+        let Some(client) = self.client.filter(|_| now >= self.next_action_at()) else {
             return;
         };
         if self.doing.is_none() {
@@ -334,6 +376,7 @@ impl Claimant {
                 number: self.numbers,
                 task,
                 open: None,
+                doubt_at: None,
                 times: 0,
             });
         }
@@ -344,7 +387,10 @@ impl Claimant {
                 action: doing.task.action.clone(),
             };
             doing.times += 1;
-            doing.open = Some(self.contact.ask(now, query, DONE_WITHIN));
+            let patience = self.renewals.patience();
+            let within = DONE_WITHIN + patience + self.contact.slack();
+            doing.open = Some(self.contact.ask(now, query, within));
+            doing.doubt_at = Some(now + patience);
         }
     }
 
@@ -355,36 +401,25 @@ impl Claimant {
             return;
         }
         let query = Query::Listen(Listen {
-            listener: (self.node, LISTENER),
+            listener: (self.node, LISTENER + self.lease.to_byte()),
             client: self.client,
             fence: self.fence,
             bytes_max: 0,
             channels: Vec::new(),
+            overdue_ms: BTreeMap::new(),
         });
-        let within = LISTEN_FOR + RENEWED_WITHIN;
+        let within = LISTEN_FOR + GRACE + self.contact.slack();
         self.listening = Some(self.contact.ask(now, query, within));
     }
 
     /// Handles an elector's answer; `None` if the elector was unreachable.
     pub fn handle_answer(&mut self, now: Time, id: u64, answer: Option<Answer>) {
+        if now >= self.lease_until {
+            self.on_lapsed();
+        }
         let doing = self.doing.as_ref().and_then(|doing| doing.open);
-        if let Some(open) = self.renewal.filter(|open| open.id == id) {
-            self.renewal = None;
-            self.renew_at = now + pause_after(answer.as_ref());
-            match answer {
-                Some(Answer::Begun(client)) => {
-                    self.client = Some(client);
-                    self.renew_at = now;
-                    self.note_help(now);
-                }
-                Some(Answer::Renewed { owned, ahead }) => {
-                    self.on_renewed(now, open.sent, (owned, ahead));
-                    // The electors that have this process's other queries may be unresponsive too.
-                    self.ask_where(now, open.seat);
-                }
-                Some(Answer::Gone) => self.begin_anew(),
-                answer => self.look_elsewhere(open.seat, answer.as_ref()),
-            }
+        if self.renewals.has(id) {
+            self.on_renewal_answer(now, id, answer);
         } else if let Some(open) = doing.filter(|open| open.id == id) {
             match answer {
                 Some(Answer::Done(Done::Unknown)) => {
@@ -406,7 +441,7 @@ impl Claimant {
                         doing.open = None;
                     }
                     self.act_at = now + pause_after(answer.as_ref());
-                    self.look_elsewhere(open.seat, answer.as_ref());
+                    self.look_elsewhere(now, open.seat, answer.as_ref());
                 }
             }
         } else if let Some(open) = self.listening.filter(|open| open.id == id) {
@@ -415,28 +450,61 @@ impl Claimant {
                 Some(Answer::News(news)) => self.on_news(now, news),
                 answer => {
                     self.listen_at = now + pause_after(answer.as_ref());
-                    self.look_elsewhere(open.seat, answer.as_ref());
+                    self.look_elsewhere(now, open.seat, answer.as_ref());
                 }
             }
         }
         self.handle_timeout(now);
     }
 
+    fn on_renewal_answer(&mut self, now: Time, id: u64, answer: Option<Answer>) {
+        match answer {
+            Some(Answer::Begun(client)) => {
+                let seat = self.renewals.on_success(now, id).1;
+                seat.into_iter().for_each(|seat| self.contact.turn_to(seat));
+                self.on_begun(now, client);
+            }
+            Some(Answer::Renewed { owned, ahead }) if self.client.is_some() => {
+                let (sent, seat) = self.renewals.on_success(now, id);
+                self.on_renewed(now, sent, (owned, ahead));
+                // The electors that have this process's other queries may be unresponsive too.
+                seat.into_iter().for_each(|seat| self.ask_where(now, seat));
+            }
+            Some(Answer::Gone) => self.begin_anew(),
+            answer => {
+                let retry_at = now + pause_after(answer.as_ref());
+                if let Some(seat) = self.renewals.on_failure(id, retry_at) {
+                    self.look_elsewhere(now, seat, answer.as_ref());
+                }
+            }
+        }
+    }
+
+    fn on_begun(&mut self, now: Time, client: Client) {
+        self.note_help(now);
+        // A longer lease at the electors than here only delays the next owner.
+        let is_granted = client.lease() >= self.lease;
+        if self.lease.is_long() {
+            self.changes.push_back(Change::LongLease(is_granted));
+        }
+        self.client = is_granted.then_some(client);
+        self.renewals
+            .start_over(if is_granted { now } else { now + REFUSED_FOR });
+    }
+
     fn on_news(&mut self, now: Time, news: News) {
-        self.handle_timeout(now);
         self.fence = self.fence.max(news.fence);
         if now < self.lease_until {
             news.grants.into_iter().for_each(|grant| self.own(grant));
         } else {
             // They come again with the next renewal.
-            self.renew_at = now;
+            self.renewals.hurry(now);
         }
     }
 
     fn on_renewed(&mut self, now: Time, sent: Time, (owned, ahead): (Vec<Grant>, Vec<Grant>)) {
         self.note_help(now);
-        self.renew_at = sent + RENEW_EVERY;
-        self.lease_until = self.lease_until.max(sent + LEASE);
+        self.lease_until = self.lease_until.max(sent + self.lease.length());
         if now < self.lease_until {
             owned.into_iter().for_each(|grant| self.own(grant));
         }
@@ -457,6 +525,7 @@ impl Claimant {
         let wish = self.wishes.get_mut(&grant.role);
         let wish = wish.filter(|wish| wish.claim == Some(grant.claim) && wish.owned.is_none());
         if let Some(wish) = wish.filter(|_| Some(grant.client) == self.client) {
+            self.owned += 1;
             wish.owned = Some(grant.clone());
             wish.taken = None;
             self.changes.push_back(Change::Owner(grant));
@@ -470,11 +539,12 @@ impl Claimant {
         match (task.action, task.ticket) {
             (Action::Claim(role), _) if done == Done::Full => {
                 let refused = self.wishes.remove_entry(&role);
+                self.owned -= (refused.iter().filter(|(_, wish)| wish.owned.is_some())).count();
                 self.changes
                     .extend(refused.map(|(role, _)| Change::Refused(role)));
             }
-            // The renewal says who owns it.
-            (Action::Claim(_), _) => self.renew_at = now,
+            // The renewal says who owns them.
+            (Action::Claim(_), _) if self.orders.is_empty() => self.renewals.hurry(now),
             (_, Some(ticket)) => {
                 let outcome = match done {
                     Done::Appended { first } => Outcome::At(first),
@@ -486,20 +556,38 @@ impl Claimant {
         }
     }
 
-    fn lose_all(&mut self) {
-        let lost = self
-            .wishes
-            .values_mut()
-            .filter_map(|wish| wish.owned.take());
-        self.changes.extend(lost.map(Change::Lost));
+    /// The lease has ended. Each role that it covered is claimed again, so that its next grant has a new fence.
+    fn on_lapsed(&mut self) {
+        let lost = self.lose_all();
+        if lost.is_empty() || planted!(FenceReused) {
+            return;
+        }
+        self.release_at = self.lease_until + STOPS_WITHIN;
+        for role in lost {
+            self.order(Action::Release(role.clone()));
+            self.order(Action::Claim(role.clone()));
+            self.wishes.insert(role, Wish::default());
+        }
+    }
+
+    /// Returns the roles that it owned.
+    fn lose_all(&mut self) -> Vec<RoleName> {
+        if mem::take(&mut self.owned) == 0 {
+            return Vec::new();
+        }
+        let wishes = self.wishes.values_mut();
+        let lost: Vec<Grant> = wishes.filter_map(|wish| wish.owned.take()).collect();
+        let roles = lost.iter().map(|grant| grant.role.clone()).collect();
+        self.changes.extend(lost.into_iter().map(Change::Lost));
+        roles
     }
 
     fn owns_any(&self) -> bool {
-        self.wishes.values().any(|wish| wish.owned.is_some())
+        self.owned > 0
     }
 
     fn waits_for_any(&self) -> bool {
-        self.wishes.values().any(|wish| wish.owned.is_none())
+        self.owned < self.wishes.len()
     }
 
     /// It wants something, possibly after a long time.
@@ -519,6 +607,17 @@ impl Claimant {
         }
     }
 
+    /// When the electors count as silent.
+    fn silent_at(&self) -> Time {
+        let is_refused = self.client.is_none() && self.lease.is_long();
+        let pause = if is_refused {
+            REFUSED_FOR
+        } else {
+            Duration::ZERO
+        };
+        self.helped_at + SILENCE_MAX + self.contact.slack() + pause
+    }
+
     fn may_say_no_quorum(&self) -> bool {
         !self.has_said_no_quorum && self.waits_for_any()
     }
@@ -533,9 +632,9 @@ impl Claimant {
         self.lose_all();
         self.client = None;
         self.lease_until = Time::ZERO;
-        self.renew_at = Time::ZERO;
+        self.renewals.start_over(Time::ZERO);
         self.act_at = Time::ZERO;
-        (self.renewal, self.listening) = (None, None);
+        self.listening = None;
         self.orders.clear();
         self.numbers = 0;
         if let Some(doing) = self.doing.take()
@@ -559,15 +658,16 @@ impl Claimant {
     }
 
     /// Turns to the leader, or to the next elector.
-    fn look_elsewhere(&mut self, seat: u8, answer: Option<&Answer>) {
+    fn look_elsewhere(&mut self, now: Time, seat: u8, answer: Option<&Answer>) {
         match answer {
             Some(answer) => self.contact.heed(seat, answer),
-            None => self.contact.give_up(seat),
+            None => self.contact.on_silence(now, seat),
         }
     }
 
-    /// Resends the queries that are pending at electors other than this one.
+    /// Turns to an elector that has answered, and resends the queries that are pending at others.
     fn ask_where(&mut self, now: Time, seat: u8) {
+        self.contact.turn_to(seat);
         if let Some(doing) = &mut self.doing
             && doing.open.is_some_and(|open| open.seat != seat)
         {
@@ -580,5 +680,5 @@ impl Claimant {
     }
 }
 
-/// Distinguishes this listener from those of a [`Receiver`](crate::Receiver).
+/// Distinguishes the listeners of claimants, with their leases added, from those of a [`Receiver`](crate::Receiver).
 const LISTENER: u8 = 2;

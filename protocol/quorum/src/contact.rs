@@ -1,13 +1,18 @@
 //! Which elector a process asks.
 //!
 //! The process stays with the elector that it believes to lead, and moves to the next one when that does not answer.
+//! For a while after that it asks followers to forward its queries, since only its own link to the leader may be dead.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use rolecast_membership::Time;
 
-use crate::elector::{Answer, Query};
+use crate::pace::Pace;
+use crate::query::{Answer, Query, Request};
+
+/// For how long queries are forwarded after an elector was silent.
+const DETOUR: Duration = Duration::from_secs(5);
 
 /// How long to wait before the next attempt when this one has not led to anything.
 pub(crate) fn pause_after(answer: Option<&Answer>) -> Duration {
@@ -25,7 +30,7 @@ pub struct Ask {
     /// The elector to ask.
     pub seat: u8,
     /// The query.
-    pub query: Query,
+    pub request: Request,
     /// How long an answer is waited for.
     pub within: Duration,
 }
@@ -41,8 +46,11 @@ pub(crate) struct Open {
 }
 
 /// The electors as one process sees them.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Contact {
+    pace: Pace,
+    /// Until when followers are asked to forward.
+    detour_until: Time,
     /// The seats that are taken.
     seats: Vec<u8>,
     /// The elector to ask.
@@ -52,6 +60,22 @@ pub(crate) struct Contact {
 }
 
 impl Contact {
+    pub(crate) fn new(pace: Pace) -> Self {
+        Contact {
+            pace,
+            detour_until: Time::ZERO,
+            seats: Vec::new(),
+            seat: 0,
+            ids: 0,
+            asks: VecDeque::new(),
+        }
+    }
+
+    /// How much longer an answer may take than in one data centre.
+    pub(crate) fn slack(&self) -> Duration {
+        self.pace.slack
+    }
+
     /// Says which seats are taken.
     pub(crate) fn set_seats(&mut self, seats: &[u8]) {
         self.seats = seats.to_vec();
@@ -68,10 +92,11 @@ impl Contact {
     pub(crate) fn ask(&mut self, now: Time, query: Query, within: Duration) -> Open {
         self.ids += 1;
         let (id, seat) = (self.ids, self.seat);
+        let forward = now < self.detour_until;
         self.asks.push_back(Ask {
             id,
             seat,
-            query,
+            request: Request { query, forward },
             within,
         });
         Open {
@@ -87,7 +112,12 @@ impl Contact {
     }
 
     /// This elector does not answer.
-    pub(crate) fn give_up(&mut self, seat: u8) {
+    pub(crate) fn on_silence(&mut self, now: Time, seat: u8) {
+        self.detour_until = now + DETOUR;
+        self.give_up(seat);
+    }
+
+    fn give_up(&mut self, seat: u8) {
         // Another query may have led elsewhere.
         if self.seat == seat {
             self.go_on();

@@ -1,8 +1,8 @@
 //! One elector: a voter that answers clients.
 //!
-//! Every elector can be asked. One that does not lead names the leader, and one that reaches no majority says so at once.
-//! Of three electors, those that follow know of a decision before the leader does: holders of ordered channels get their messages from them.
-//! The leader answers a renewal, or a read of the decided state, only after a majority has confirmed its leadership since the query arrived.
+//! This file drives the seat: its beats, its mail and its writes. `elector/serving.rs` has the queries.
+
+mod serving;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -10,118 +10,45 @@ use std::time::Duration;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
-use rolecast_membership::{NodeId, RoleName, Time};
+use rolecast_membership::{NodeId, Time};
 use serde::{Deserialize, Serialize};
 
+use self::serving::{Confirming, Service, Ticket};
+use crate::ages::{Ages, Moment, Timestamps};
 use crate::canary::planted;
 use crate::feed::Feed;
-use crate::leases::Leases;
-use crate::listeners::{Listen, News};
-use crate::owners::Grant;
+use crate::hindrance::Hindrance;
+use crate::leases::{Lease, Leases};
+use crate::machine::Machine as _;
+use crate::memory::Memory;
+use crate::pace::Pace;
+use crate::query::{Answer, Health, Query, Status};
 use crate::recall::Recall;
 use crate::replica::Replica;
-use crate::seat::{Letter, Seat};
-use crate::state::{Action, Client, Command, Done, Effect, State};
-use crate::voter::{SEATS_MAX, Voter};
+use crate::seat::{Directory, Letter, Rival, Seat};
+use crate::state::{Command, Effect, State};
+use crate::voter::{GroupId, SEATS_MAX, Seats, Voter};
 
-/// The time between two beats of an elector.
-const BEAT: Duration = Duration::from_millis(50);
-/// The most pending queries.
-const QUERIES_MAX: usize = 32_768;
-/// The driver's id for a pending query.
+/// The time between two beats of a group that rests.
+const RESTING_BEAT: Duration = Duration::from_millis(1_500);
+/// A leader wakes its group if a confirmation takes this many beats.
+const UNCONFIRMED_BEATS: u32 = 3;
+
+/// The driver's id for a pending query; each one is larger than the one before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueryId(pub u64);
 
-/// What a client asks.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Query {
-    /// To become a client.
-    Begin {
-        /// The node of the process.
-        node: NodeId,
-        /// The largest fence or position of which it has heard.
-        heard: u64,
-    },
-    /// To keep its lease.
-    Renew(Client),
-    /// To have something done.
-    Do {
-        /// The client.
-        client: Client,
-        /// The client's sequence number for this action, from 1: see [`Command::Do`].
-        number: u64,
-        /// The action.
-        action: Action,
-    },
-    /// Who owns a role.
-    Owner(RoleName),
-    /// To be told when there is something new.
-    Listen(Listen),
-    /// What this elector knows of itself and the others.
-    Status,
-}
-
-/// What an elector answers.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
-    /// The name of the new client, which renews its lease from now on.
-    Begun(Client),
-    /// The lease goes on.
-    Renewed {
-        /// The roles that the client owns.
-        owned: Vec<Grant>,
-        /// The owners of those for which it waits.
-        ahead: Vec<Grant>,
-    },
-    /// The client is not known: its lease has run out, and it begins anew under another name.
-    Gone,
-    /// What became of the action.
-    Done(Done),
-    /// Who owns the role.
-    Owner {
-        /// The owner, if there is one.
-        grant: Option<Grant>,
-        /// Whether the role has an owner or a waiting claim.
-        is_claimed: bool,
-    },
-    /// What is new; `None` if there was none for a while.
-    News(News),
-    /// What this elector knows.
-    Status(Status),
-    /// Ask the elector in this seat.
-    Ask(u8),
-    /// No majority of the electors is in reach. What the client wanted may still be done: it asks again with the same number.
-    NoQuorum,
-    /// The electors are choosing a leader, or have no room: ask again in a moment.
-    Later,
-}
-
-/// What an elector knows of itself and the others.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
-    /// Its own name.
-    pub voter: Voter,
-    /// How many seats it was told that there are.
-    pub seats: u8,
-    /// The members of its group; empty if it belongs to none.
-    pub members: Vec<Voter>,
-    /// The seat of the leader, as far as it knows.
-    pub leader: Option<u8>,
-    /// Whether it reaches a majority of the group.
-    pub has_quorum: bool,
-    /// How many entries of the log are decided.
-    pub decided: u64,
-    /// How many clients there are, claims to roles, and channels with an order.
-    pub counts: [usize; 3],
-}
-
-/// What an elector sends to another one.
+/// What an elector sends to another one. A legacy elector is sent the first two variants only.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Mail {
     /// A message of the consensus protocol.
     Letter(Box<Letter<State>>),
     /// A transfer of kept messages, with the seat of the sender.
     Recall(u8, Recall),
+    /// The same, with the age of each batch in milliseconds.
+    AgedRecall(u8, Recall, Vec<u64>),
+    /// What a newcomer needs to know of the past.
+    Ages(Ages),
 }
 
 /// What an elector wants done.
@@ -131,44 +58,74 @@ pub enum Output {
     Send(u8, Mail),
     /// Answer a query.
     Answer(QueryId, Answer),
+    /// Ask the elector in this seat, and report the result with [`Elector::handle_forwarded`].
+    Forward(QueryId, u8, Query),
+    /// Write this to the state directory, sync it, and call [`Elector::handle_stored`].
+    Store(Memory),
+    /// Tell the operator that two groups have met.
+    Rival(Rival),
 }
 
-/// Matches the effect of a command to its query.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Ticket {
-    /// The random number of a process that becomes a client.
-    Join(u64),
-    /// A client, and the sequence number of its action.
-    Do(Client, u64),
+/// What a process brings to its seat.
+#[derive(Clone, Debug)]
+pub struct Setup {
+    /// Which seat, from 1.
+    pub seat: u8,
+    /// How many seats it was told that there are.
+    pub seats: u8,
+    /// Larger than that of every process that had this seat before; the wall clock's milliseconds serve.
+    pub number: u64,
+    /// Differs from that of every other process.
+    pub seed: u64,
+    /// Its node.
+    pub node: Option<NodeId>,
+    /// Its timing.
+    pub pace: Pace,
+    /// Its state directory.
+    pub directory: Option<Directory>,
+    /// Another process had the seat and may only be cut off, so this one founds no group before it has joined one.
+    pub only_joins: bool,
 }
 
-/// What an elector can answer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Service {
-    /// Only redirections.
-    Redirects,
-    /// What comes next in a channel: see [`Replica::is_informed`].
-    Tells,
-    /// Everything.
-    Leads,
-}
-
-/// A query that is answered once the leadership is confirmed.
-struct Confirming {
-    round: u64,
-    id: QueryId,
-    query: Query,
+impl Setup {
+    /// A process without a state directory, near the other electors.
+    pub fn new(seat: u8, seats: u8, number: u64, seed: u64) -> Self {
+        Setup {
+            seat,
+            seats,
+            number,
+            seed,
+            node: None,
+            pace: Pace::NEAR,
+            directory: None,
+            only_joins: false,
+        }
+    }
 }
 
 /// One elector.
 pub struct Elector {
     seat: Seat<State>,
-    next_beat: Time,
+    node: Option<NodeId>,
+    pace: Pace,
+    /// When the last beat was; `None` if the next one is due at once.
+    beaten_at: Option<Time>,
+    /// When this elector was last called.
+    now: Time,
+    /// Its group when it was last called.
+    group: Option<GroupId>,
+    /// Since when this process has been in no group.
+    free_since: Time,
     leases: Leases,
     confirming: VecDeque<Confirming>,
     /// Queries whose commands are not decided yet.
     deciding: BTreeMap<Ticket, QueryId>,
+    /// Queries that were forwarded, with the seat of the leader and their size in bytes.
+    forwarded: BTreeMap<QueryId, (u8, usize)>,
+    /// Queries about this elector, which wait until its group has woken up.
+    inquiries: Vec<(QueryId, Query)>,
     feed: Feed,
+    timestamps: Timestamps,
     /// What this elector could answer when something happened last.
     service: Service,
     rng: ChaCha8Rng,
@@ -176,27 +133,35 @@ pub struct Elector {
 }
 
 impl Elector {
-    /// A process that has just taken a seat: see [`Seat::new`].
-    pub fn new(now: Time, seat: u8, seats: u8, number: u64, seed: u64) -> Self {
-        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    /// A process that has just taken a seat. Its clock has started with the process.
+    pub fn new(now: Time, setup: Setup) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(setup.seed);
+        let mut seat = Seat::new(setup.seat, setup.seats, setup.number, rng.random());
+        if let Some(directory) = setup.directory {
+            seat.use_directory(directory);
+        }
+        if setup.only_joins {
+            seat.only_join();
+        }
         Elector {
-            seat: Seat::new(seat, seats, number, rng.random()),
-            rng,
-            next_beat: now,
+            seat,
+            node: setup.node,
+            pace: setup.pace,
+            beaten_at: None,
+            now,
+            group: None,
+            free_since: Time::ZERO,
             leases: Leases::default(),
             confirming: VecDeque::new(),
             deciding: BTreeMap::new(),
+            forwarded: BTreeMap::new(),
+            inquiries: Vec::new(),
             feed: Feed::default(),
+            timestamps: Timestamps::default(),
             service: Service::Redirects,
+            rng,
             outputs: VecDeque::new(),
         }
-    }
-
-    /// Forbids founding a group, so that the process only joins one: another process had the seat while this one waited for it, and may be cut off.
-    #[must_use]
-    pub fn only_joining(mut self) -> Self {
-        self.seat.only_join();
-        self
     }
 
     /// The voter, its group and its log.
@@ -209,9 +174,102 @@ impl Elector {
         self.seat.voter()
     }
 
+    /// What keeps this elector from being a full member of a working group.
+    pub fn hindrance(&self) -> Option<Hindrance> {
+        let is_catching_up = self.group.is_some() && self.feed.is_recalling();
+        match self.seat.hindrance() {
+            None | Some(Hindrance::Electing) if is_catching_up => Some(Hindrance::CatchingUp),
+            hindrance => hindrance,
+        }
+    }
+
+    /// Whether an orchestrator may go on to the next elector: this one is a full member, or no group counts on it until further seats are taken.
+    pub fn is_ready(&self) -> bool {
+        self.hindrance()
+            .is_none_or(|why| why.awaits_others() && self.seat.has_looked_around())
+    }
+
+    /// What this elector knows of itself and the others.
+    pub fn status(&self) -> Status {
+        let (replica, hindrance) = (self.seat.replica(), self.hindrance());
+        let is_full_member = !matches!(hindrance, Some(Hindrance::CatchingUp | Hindrance::Storing));
+        let members = if is_full_member {
+            self.seat.members()
+        } else {
+            &[]
+        };
+        Status {
+            voter: self.voter(),
+            seats: self.seat.seats(),
+            members: members.to_vec(),
+            leader: self.seat.leader(),
+            has_quorum: self.seat.has_quorum(),
+            decided: replica.map_or(0, Replica::decided),
+            counts: replica.map_or([0; 3], |replica| replica.state().counts()),
+            health: Some(Health {
+                precedence: self.seat.precedence(),
+                seats: self
+                    .seat
+                    .members()
+                    .iter()
+                    .map(|member| member.seat)
+                    .collect(),
+                hindrance: (hindrance.map(|why| why.to_string())).or_else(|| self.why_closed()),
+            }),
+        }
+    }
+
+    /// As the leader of a new group, says for how long it waits out a long lease.
+    fn why_closed(&self) -> Option<String> {
+        let longest = self.seat.memory().inherited;
+        (self.is_waiting_to_open() && longest.is_long()).then(|| {
+            let left = self.leases.settled_at(longest).since(self.now).as_secs() + 1;
+            format!("this new group grants no role for another {left} s, until the longest lease of the former group has run out")
+        })
+    }
+
+    /// Says which seats are held by nodes of the mesh.
+    pub fn set_taken(&mut self, taken: Seats) {
+        self.seat.set_taken(taken);
+    }
+
+    /// This node is about to shut down; it votes meanwhile, in case the group shrinks without it.
+    pub fn announce_leaving(&mut self) {
+        self.seat.announce_leaving();
+    }
+
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub fn poll_timeout(&self) -> Time {
-        self.next_beat
+        let others = [
+            self.leases.due(self.is_waiting_to_open()),
+            self.feed.listeners.next_due(),
+            self.unconfirmed_at(),
+        ];
+        let due = others
+            .into_iter()
+            .flatten()
+            .fold(self.next_beat(), Time::min);
+        due.max(self.now)
+    }
+
+    /// Whether this elector leads a group that waits out the leases of earlier foundings.
+    fn is_waiting_to_open(&self) -> bool {
+        let replica = self.seat.replica();
+        replica.is_some_and(|replica| replica.is_leader() && !replica.state().is_open())
+    }
+
+    fn next_beat(&self) -> Time {
+        let pause = match self.seat.is_resting() {
+            true => RESTING_BEAT,
+            false => self.pace.beat,
+        };
+        self.beaten_at.map_or(Time::ZERO, |at| at + pause)
+    }
+
+    /// When a resting leader begins to doubt that its followers are there.
+    fn unconfirmed_at(&self) -> Option<Time> {
+        let oldest = self.confirming.front().filter(|_| self.seat.is_resting())?;
+        Some(oldest.since + self.pace.beat * UNCONFIRMED_BEATS)
     }
 
     /// What is to be done next.
@@ -221,15 +279,16 @@ impl Elector {
 
     /// Time has passed.
     pub fn handle_timeout(&mut self, now: Time) {
-        if now < self.next_beat {
+        if now < self.poll_timeout() {
             return;
         }
-        self.next_beat = now + BEAT;
-        self.seat.beat();
         self.follow(now);
-        let state = self.seat.replica().map(Replica::state);
-        let recall = state.and_then(|state| self.feed.beat(state));
-        self.send_recall(recall);
+        if self.unconfirmed_at().is_some_and(|at| now >= at) {
+            self.seat.wake();
+        }
+        if now >= self.next_beat() {
+            self.beat(now);
+        }
         self.expire_clients(now);
         self.follow(now);
         for id in self.feed.listeners.due(now) {
@@ -237,23 +296,72 @@ impl Elector {
         }
     }
 
+    fn beat(&mut self, now: Time) {
+        self.beaten_at = Some(now);
+        let state = self.seat.replica().map(Replica::state);
+        state
+            .into_iter()
+            .for_each(|state| self.timestamps.prune(state));
+        if self.feed.is_recalling() {
+            self.seat.wake();
+        }
+        self.seat.beat();
+        self.lift_fences();
+        self.follow(now);
+        if self.group.is_some() {
+            let in_reach = self.seat.members_in_reach().map(|member| member.seat);
+            let query = self.feed.beat(in_reach.collect());
+            self.send_recall(query);
+        }
+    }
+
+    /// As the leader, has fences go on above those of a founding that this group's founders did not know of.
+    fn lift_fences(&mut self) {
+        let replica = self.seat.replica().filter(|replica| replica.is_drained());
+        if let Some((replica, heard)) = replica.zip(self.seat.foreign_ceiling())
+            && replica.state().is_lifted_by(heard)
+            && !planted!(FenceStartsOver)
+        {
+            // It reports the fence as a client would, which every release understands. That client expires unused.
+            let (node, lot) = (NodeId::from_bytes([0; 32]), self.rng.random());
+            self.seat.append([Command::Join { node, lot, heard }]);
+        }
+    }
+
+    /// The last [`Output::Store`] is synced.
+    pub fn handle_stored(&mut self, now: Time) {
+        self.seat.handle_stored();
+        self.follow(now);
+    }
+
     /// Another seat has sent something.
     pub fn handle_mail(&mut self, now: Time, mail: Mail) {
         match mail {
             Mail::Letter(letter) => self.seat.handle(*letter),
-            Mail::Recall(from, recall) if (1..=SEATS_MAX).contains(&from) => {
-                self.on_recall(from, recall);
-            }
-            Mail::Recall(..) => {}
+            Mail::Recall(from, recall) => self.on_recall(now, from, recall, &[]),
+            Mail::AgedRecall(from, recall, ages_ms) => self.on_recall(now, from, recall, &ages_ms),
+            Mail::Ages(ages) => self.timestamps.learn(now, ages),
         }
         self.follow(now);
     }
 
     /// Another elector asks for messages that this one keeps, or has them.
-    fn on_recall(&mut self, from: u8, recall: Recall) {
-        let state = self.seat.replica().map(Replica::state);
-        let answer = state.and_then(|state| self.feed.on_recall(state, from, recall));
-        self.send_recall(answer);
+    fn on_recall(&mut self, now: Time, from: u8, recall: Recall, ages_ms: &[u64]) {
+        if self.group.is_none() || !(1..=SEATS_MAX).contains(&from) {
+            return;
+        }
+        if !recall.is_query() {
+            let moments: Vec<Moment> = ages_ms.iter().map(|ms| Moment::before(now, *ms)).collect();
+            let next = self.feed.on_recalled(from, recall, &moments);
+            return self.send_recall(next);
+        }
+        let (own, (answer, ages_ms)) = (self.voter().seat, self.feed.recall(now, &recall));
+        let mut members = self.seat.members().iter();
+        let mail = match members.any(|member| member.seat == from && !member.is_legacy()) {
+            true => Mail::AgedRecall(own, answer, ages_ms),
+            false => Mail::Recall(own, answer),
+        };
+        self.outputs.push_back(Output::Send(from, mail));
     }
 
     fn send_recall(&mut self, recall: Option<(u8, Recall)>) {
@@ -262,215 +370,29 @@ impl Elector {
         self.outputs.extend(sent);
     }
 
-    /// The seats of the other members.
-    fn others(&self) -> Vec<u8> {
-        let members = self.seat.group().map_or(&[][..], |(_, members)| members);
-        let seats = members.iter().map(|member| member.seat);
-        seats.filter(|seat| *seat != self.voter().seat).collect()
-    }
-
-    /// A client asks something. Every query gets one answer.
-    pub fn handle_query(&mut self, now: Time, id: QueryId, query: Query) {
-        self.follow(now);
-        if query == Query::Status {
-            let status = self.status();
-            return self.answer(id, Answer::Status(status));
-        }
-        let refusal = match &query {
-            Query::Listen(listen) if self.tells_as_follower(listen) => None,
-            _ => self.redirect(),
-        };
-        let has_room = self.has_room(&query) && !self.has_to_wait(now, &query);
-        let refusal = refusal.or((!has_room).then_some(Answer::Later));
-        if let Some(answer) = refusal {
-            self.answer(id, answer);
-            return;
-        }
-        match query {
-            Query::Begin { node, heard } => {
-                let lot = self.rng.random();
-                let join = Command::Join { node, lot, heard };
-                self.append(id, Ticket::Join(lot), join);
-            }
-            // Of two foundings, only the one that can decide something is the current one.
-            Query::Listen(listen) if self.is_of_another_founding(&listen) => {
-                self.confirm(now, id, Query::Listen(listen));
-            }
-            Query::Listen(listen) => {
-                if let Some(earlier) = self.feed.listeners.push(now, id, listen) {
-                    self.answer(earlier, Answer::Later);
-                }
-                self.tell(now, id, false);
-            }
-            Query::Do {
-                client,
-                number,
-                action,
-            } => {
-                let command = Command::Do {
-                    client,
-                    number,
-                    action,
-                };
-                self.append(id, Ticket::Do(client, number), command);
-            }
-            query => self.confirm(now, id, query),
-        }
-        self.follow(now);
-    }
-
-    /// Whether a query is well-formed, and there is room for it to wait.
-    fn has_room(&self, query: &Query) -> bool {
-        let waiting = self.confirming.len() + self.deciding.len() + self.feed.listeners.len();
-        let is_taken = match query {
-            Query::Listen(listen) => self.feed.listeners.has_room(listen.channels.len()),
-            Query::Do {
-                action: Action::Append { batch, .. },
-                ..
-            } => batch.is_sound(),
-            _ => true,
-        };
-        is_taken && waiting < QUERIES_MAX
-    }
-
-    /// Whether messages would come faster than clients can get them.
-    fn has_to_wait(&mut self, now: Time, query: &Query) -> bool {
-        let appends = matches!(
-            query,
-            Query::Do {
-                action: Action::Append { .. },
-                ..
-            }
-        );
-        appends && self.feed.is_behind(now)
-    }
-
-    fn is_of_another_founding(&self, listen: &Listen) -> bool {
-        let founded = self.seat.replica().map(|replica| replica.state().founded());
-        founded.is_some_and(|founded| !listen.is_of(founded))
-    }
-
-    fn status(&self) -> Status {
-        let replica = self.seat.replica();
-        Status {
-            voter: self.voter(),
-            seats: self.seat.seats(),
-            members: (self.seat.group()).map_or_else(Vec::new, |(_, members)| members.to_vec()),
-            leader: self.seat.leader(),
-            has_quorum: replica.is_some_and(Replica::reaches_quorum),
-            decided: replica.map_or(0, Replica::decided),
-            counts: replica.map_or([0; 3], |replica| replica.state().counts()),
-        }
-    }
-
-    /// Tells a listener what is new, if there is something or it has waited long enough.
-    fn tell(&mut self, now: Time, id: QueryId, is_due: bool) {
-        let Some(listen) = self.feed.listeners.get(id) else {
-            return;
-        };
-        let state = self.seat.replica().map(Replica::state);
-        let may_tell = self.service == Service::Leads || self.tells_as_follower(listen);
-        let news = state.filter(|_| may_tell);
-        let news = news.and_then(|state| self.feed.news(state, listen));
-        let answer = match news {
-            Some(news) if news.is_empty() && !is_due => return,
-            Some(mut news) => {
-                let (listener, is_claimant) = (listen.listener, listen.client.is_some());
-                let is_near = self.feed.note_told(now, listener, &news);
-                if is_near && !is_claimant {
-                    news.sooner = self.sooner_for(listener.0);
-                }
-                Answer::News(news)
-            }
-            None => self.redirect().unwrap_or(Answer::Later),
-        };
-        self.feed.listeners.remove(id);
-        self.answer(id, answer);
-    }
-
-    /// As the leader, the follower that can serve this node's listeners sooner. The nodes are spread over the followers.
-    fn sooner_for(&self, node: NodeId) -> Option<u8> {
-        let seats = self.seat.informed_seats();
-        let lot = usize::from(node.as_bytes()[0]);
-        seats.get(lot % seats.len().max(1)).copied()
-    }
-
-    /// Whether this voter follows, and has all that a client wants to hear of.
-    fn tells_as_follower(&self, listen: &Listen) -> bool {
-        let state = self.seat.replica().map(Replica::state);
-        let has_all = state.is_some_and(|state| self.feed.has_all(state, listen));
-        self.service == Service::Tells && has_all
-    }
-
-    fn service(&self) -> Service {
-        match self.seat.replica() {
-            Some(replica) if !replica.reaches_quorum() => Service::Redirects,
-            Some(replica) if replica.is_leader() => Service::Leads,
-            Some(replica) if replica.is_informed() => Service::Tells,
-            _ => Service::Redirects,
-        }
-    }
-
-    /// What a voter answers that does not lead.
-    fn redirect(&self) -> Option<Answer> {
-        let replica = self.seat.replica();
-        match replica {
-            None => Some(Answer::NoQuorum),
-            Some(replica) if !replica.reaches_quorum() => Some(Answer::NoQuorum),
-            Some(replica) if replica.is_leader() => None,
-            Some(_) => {
-                let leader = self.seat.leader().filter(|seat| *seat != self.voter().seat);
-                Some(leader.map_or(Answer::Later, Answer::Ask))
-            }
-        }
-    }
-
-    fn append(&mut self, id: QueryId, ticket: Ticket, command: Command) {
-        // The effect may follow at once, where one elector decides alone.
-        if let Some(earlier) = self.deciding.insert(ticket, id) {
-            // The query was repeated, and the repetition gets the real answer.
-            self.answer(earlier, Answer::Later);
-        }
-        if self.seat.append([command]) == 0 {
-            self.deciding.remove(&ticket);
-            self.answer(id, Answer::Later);
-        }
-    }
-
-    /// Asks a majority whether this voter still leads, and keeps the query until then.
-    fn confirm(&mut self, now: Time, id: QueryId, query: Query) {
-        if let Query::Renew(client) = query
-            && !self.leases.renew(now, client)
-        {
-            return self.answer(id, Answer::Gone);
-        }
-        match self.seat.confirm() {
-            Some(round) => self.confirming.push_back(Confirming { round, id, query }),
-            None => self.answer(id, Answer::Later),
-        }
-    }
-
-    /// Passes on the seat's letters and effects.
+    /// Passes on the seat's effects, letters and writes.
     fn follow(&mut self, now: Time) {
-        let group = self.seat.group().map(|(group, _)| group);
-        let ballot = self.seat.replica().and_then(|replica| replica.leads_in());
-        self.leases.look(now, group.zip(ballot));
-        let letters = self.seat.take_letters().into_iter();
-        self.outputs.extend(
-            letters.map(|(seat, letter)| Output::Send(seat, Mail::Letter(Box::new(letter)))),
-        );
+        self.now = now;
+        let effects = self.seat.take_effects();
+        self.follow_group(now);
         let mut awaited = BTreeSet::new();
-        for effect in self.seat.take_effects() {
-            self.on_effect(effect, &mut awaited);
+        for effect in effects {
+            self.on_effect(now, effect, &mut awaited);
         }
+        self.look_for_holes(now);
+        let ballot = self.seat.replica().and_then(Replica::leads_in);
+        self.leases.look(now, self.group.zip(ballot));
+        self.answer_confirmed(now);
+        self.send_letters(now);
         for id in awaited {
             self.tell(now, id, false);
         }
-        let others = self.others().into_iter();
-        if let Some(replica) = self.seat.replica() {
-            self.feed.look_for_holes(replica.state(), others);
-        }
-        self.answer_confirmed();
+        self.outputs
+            .extend(self.seat.poll_store().map(Output::Store));
+        self.outputs
+            .extend(self.seat.take_rival().map(Output::Rival));
+        self.answer_inquiries();
+        self.recall_forwarded();
         let service = self.service();
         if mem::replace(&mut self.service, service) != service {
             // Clients ask again, and are redirected.
@@ -479,8 +401,56 @@ impl Elector {
         }
     }
 
+    /// Notices that the seat has entered or left a group.
+    fn follow_group(&mut self, now: Time) {
+        let group = self.seat.group().map(|(group, _)| group);
+        let before = mem::replace(&mut self.group, group);
+        if before == group {
+            return;
+        }
+        // Confirmations count within one group.
+        self.give_up_confirming(&Answer::Later);
+        let Some(group) = group else {
+            self.free_since = now;
+            return;
+        };
+        // The members learn from its heartbeats that they reach each other.
+        self.beaten_at = None;
+        // A single elector knows when its former group ended. Of several, any one may have been the last to stop.
+        let is_alone = self.seat.members().len() == 1 && self.seat.seats() == 1;
+        let ended_by = Moment::of(if is_alone { self.free_since } else { now });
+        let origin = self.seat.may_have_predecessor().then_some(ended_by);
+        self.timestamps.follow(group.founding.number, origin);
+        if before.is_none() {
+            self.look_for_holes(now);
+        }
+    }
+
+    fn look_for_holes(&mut self, now: Time) {
+        let Some(state) = self.seat.replica().map(Replica::state) else {
+            return;
+        };
+        let me = self.voter();
+        let others = self.seat.members().iter().filter(|member| **member != me);
+        let others = others
+            .filter(|member| !member.is_vacant())
+            .map(|member| member.seat);
+        self.feed
+            .look_for_holes(now, (state.founded(), state.ordered()), others);
+    }
+
+    fn send_letters(&mut self, now: Time) {
+        for (seat, letter) in self.seat.take_letters() {
+            let newcomer = letter.admits(seat).filter(|voter| !voter.is_legacy());
+            let ages = newcomer.map(|_| Mail::Ages(self.timestamps.ages(now)));
+            let mail = [Mail::Letter(Box::new(letter))].into_iter().chain(ages);
+            self.outputs
+                .extend(mail.map(|mail| Output::Send(seat, mail)));
+        }
+    }
+
     /// Answers the query that caused an effect, and collects the listeners that wait for it.
-    fn on_effect(&mut self, effect: Effect, awaited: &mut BTreeSet<QueryId>) {
+    fn on_effect(&mut self, now: Time, effect: Effect, awaited: &mut BTreeSet<QueryId>) {
         let Effect {
             joined,
             answer,
@@ -498,68 +468,13 @@ impl Elector {
             }
         }
         for grant in grants {
+            self.timestamps.age_ms(now, grant.fence);
             awaited.extend(self.feed.listeners.of_client(grant.client));
         }
         if let Some(ordered) = ordered {
             awaited.extend(self.feed.listeners.of_channel(&ordered.channel));
-            self.feed.push(ordered);
+            self.feed.push(now, ordered);
         }
-    }
-
-    fn answer_confirmed(&mut self) {
-        let Some(replica) = self.seat.replica() else {
-            return;
-        };
-        let confirmed = match planted!(RenewedAlone) {
-            true => u64::MAX,
-            false => replica.confirmed(),
-        };
-        let state = replica.state();
-        let mut heard = Vec::new();
-        while let Some(next) = self.confirming.front() {
-            if next.round > confirmed {
-                break;
-            }
-            let answer = match &next.query {
-                Query::Renew(client) if state.knows(*client) => Answer::Renewed {
-                    owned: state.owned_by(*client).cloned().collect(),
-                    ahead: state.ahead_of(*client).cloned().collect(),
-                },
-                Query::Renew(_) => Answer::Gone,
-                Query::Owner(role) => Answer::Owner {
-                    grant: state.owner(role).cloned(),
-                    is_claimed: state.is_claimed(role),
-                },
-                Query::Listen(listen) => {
-                    let ahead = listen.ahead_of(state);
-                    let news = self.feed.news(state, listen);
-                    let news = news.filter(|_| ahead.is_empty());
-                    heard.extend(ahead);
-                    news.map_or(Answer::Later, Answer::News)
-                }
-                // They wait for something else.
-                _ => Answer::Later,
-            };
-            self.outputs.push_back(Output::Answer(next.id, answer));
-            self.confirming.pop_front();
-        }
-        if !heard.is_empty() {
-            self.seat.append([Command::Hear(heard)]);
-        }
-    }
-
-    /// Answers all pending queries, because this voter has stopped leading.
-    fn give_up_queries(&mut self, answer: &Answer) {
-        let confirming = mem::take(&mut self.confirming).into_iter();
-        let deciding = mem::take(&mut self.deciding).into_values();
-        let listening = self.feed.listeners.ids();
-        listening
-            .iter()
-            .for_each(|id| self.feed.listeners.remove(*id));
-        let ids = confirming.map(|confirming| confirming.id);
-        let ids = ids.chain(deciding).chain(listening);
-        self.outputs
-            .extend(ids.map(|id| Output::Answer(id, answer.clone())));
     }
 
     /// As the leader, expires the clients whose leases have run out, and begins to grant roles once all earlier leases have.
@@ -569,7 +484,11 @@ impl Elector {
         };
         let state = replica.state();
         let gone = self.leases.expired(now, state.clients());
-        let opens = !state.is_open() && self.leases.are_settled(now);
+        let longest = match planted!(LongLeaseForgotten) {
+            true => Lease::DEFAULT,
+            false => self.seat.memory().inherited,
+        };
+        let opens = !state.is_open() && self.leases.are_settled(now, longest);
         let commands = gone.iter().copied().map(Command::Expire);
         let commands = commands.chain(opens.then_some(Command::Open));
         let commands: Vec<Command> = commands.collect();
@@ -579,24 +498,22 @@ impl Elector {
             self.leases.expire(client);
         }
     }
-
-    fn answer(&mut self, id: QueryId, answer: Answer) {
-        self.outputs.push_back(Output::Answer(id, answer));
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use rolecast_membership::Epoch;
+    use rolecast_membership::{Epoch, RoleName};
 
     use super::*;
     use crate::batch::BatchBuilder;
-    use crate::listeners::Since;
+    use crate::leases::Lease;
+    use crate::listeners::{Listen, Since};
+    use crate::state::Action;
     use crate::state::Ordered;
 
     /// Asks the only elector something, and gives its answer if there is one.
     fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<Answer> {
-        elector.handle_query(now, QueryId(id), query);
+        elector.handle_query(now, QueryId(id), query.into());
         let mut answers = std::iter::from_fn(|| elector.poll_output());
         answers.find_map(|output| match output {
             Output::Answer(QueryId(of), answer) if of == id => Some(answer),
@@ -609,12 +526,16 @@ mod tests {
         let node = NodeId::from_bytes([1; 32]);
         let ledger = RoleName::new("ledger").expect("it is a name");
         let mut now = Time::from_micros(1);
-        let mut elector = Elector::new(now, 1, 1, 1, 1);
+        let mut elector = Elector::new(now, Setup::new(1, 1, 1, 1));
         for _ in 0..20 {
-            now = now + BEAT;
+            now = now + Pace::NEAR.beat;
             elector.handle_timeout(now);
         }
-        let begin = Query::Begin { node, heard: 0 };
+        let begin = Query::Begin {
+            node,
+            heard: 0,
+            lease: Lease::DEFAULT,
+        };
         let Some(Answer::Begun(client)) = ask(&mut elector, now, 1, begin) else {
             panic!("it leads alone");
         };
@@ -634,6 +555,7 @@ mod tests {
                 client: None,
                 fence: 0,
                 bytes_max: u32::MAX,
+                overdue_ms: BTreeMap::new(),
                 channels: vec![(
                     ledger.clone(),
                     Since::Position {

@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
+use crate::ages::Moment;
+use crate::canary::planted;
 use crate::history::History;
 use crate::listeners::{Listen, Listeners, News, Since};
 use crate::recall::{Recall, Recalling};
-use crate::state::{Ordered, State};
+use crate::state::{Ordered, State, first_position};
+use crate::voter::Seats;
 
 /// Senders wait while a listener lags by this much, which is well before the history drops what it lacks.
 const BEHIND_BYTES_MAX: usize = 24 << 20;
@@ -25,6 +28,8 @@ const NEWS_BYTES_FULL: usize = 4 << 20;
 #[derive(Debug, Default)]
 pub(crate) struct Feed {
     pub(crate) listeners: Listeners,
+    /// The number of the founding to which the history belongs.
+    founded: u64,
     history: History,
     /// If this elector lacks messages that others may have.
     recalling: Option<Recalling>,
@@ -34,39 +39,57 @@ pub(crate) struct Feed {
 
 impl Feed {
     /// Something has come into the order of a channel.
-    pub(crate) fn push(&mut self, ordered: Ordered) {
-        self.history.push(ordered);
+    pub(crate) fn push(&mut self, now: Time, ordered: Ordered) {
+        self.history.push(Moment::of(now), ordered);
     }
 
     /// Notices if this elector has not seen all that was put in order, which the electors in the other seats may have.
-    pub(crate) fn look_for_holes(&mut self, state: &State, others: impl Iterator<Item = u8>) {
-        if self.history.next() != state.ordered() {
-            self.history.begin(state.ordered());
+    ///
+    /// `ordered` is the number of the next batch of the founding with the number `founded`.
+    pub(crate) fn look_for_holes(
+        &mut self,
+        now: Time,
+        (founded, ordered): (u64, u64),
+        others: impl Iterator<Item = u8>,
+    ) {
+        if self.history.next() != ordered || self.founded != founded {
+            self.founded = founded;
+            self.history.begin(Moment::of(now), ordered);
             let recalling = Recalling::new(others.collect());
-            self.recalling = (state.ordered() > 0).then_some(recalling);
+            self.recalling = (ordered > 0).then_some(recalling);
         }
     }
 
+    /// Whether this elector is fetching messages from the others.
+    pub(crate) fn is_recalling(&self) -> bool {
+        self.recalling.is_some()
+    }
+
     /// One beat of the clock: whom to ask for messages that this elector lacks.
-    pub(crate) fn beat(&mut self, state: &State) -> Option<(u8, Recall)> {
+    pub(crate) fn beat(&mut self, in_reach: Seats) -> Option<(u8, Recall)> {
         let recalling = self.recalling.as_mut()?;
-        let asked = recalling.beat(state.founded(), &self.history);
+        let asked = recalling.beat(self.founded, &self.history, in_reach);
         self.recalling.take_if(|recalling| recalling.is_over());
         asked
     }
 
-    /// Another elector asks for messages, or has them; returns what to send to whom.
-    pub(crate) fn on_recall(
+    /// Answers another elector's query for messages, with the age of each batch in milliseconds.
+    pub(crate) fn recall(&self, now: Time, query: &Recall) -> (Recall, Vec<u64>) {
+        let answer = query.answer(self.founded, &self.history);
+        let moments = answer.moments(&self.history);
+        let ages_ms = moments.map(|moment| moment.least_age_ms(now)).collect();
+        (answer, ages_ms)
+    }
+
+    /// Takes another elector's messages; returns the next query and its destination.
+    pub(crate) fn on_recalled(
         &mut self,
-        state: &State,
         from: u8,
-        recall: Recall,
+        answer: Recall,
+        moments: &[Moment],
     ) -> Option<(u8, Recall)> {
-        if recall.is_query() {
-            return Some((from, recall.answer(state.founded(), &self.history)));
-        }
         let recalling = self.recalling.as_mut()?;
-        let next = recalling.take(from, recall, (state.founded(), &mut self.history));
+        let next = recalling.take(from, answer, moments, (self.founded, &mut self.history));
         self.recalling.take_if(|recalling| recalling.is_over());
         next
     }
@@ -107,7 +130,13 @@ impl Feed {
     }
 
     /// What a client does not know yet; `None` if this elector is about to get messages that it lacks.
-    pub(crate) fn news(&self, state: &State, listen: &Listen) -> Option<News> {
+    pub(crate) fn news(
+        &self,
+        now: Time,
+        state: &State,
+        origin: Option<Moment>,
+        listen: &Listen,
+    ) -> Option<News> {
         let mut news = News {
             fence: state.last_fence(),
             founded: state.founded(),
@@ -121,14 +150,22 @@ impl Feed {
             news.grants = granted.cloned().collect();
         }
         let mut bytes = 0;
-        for (channel, since) in &listen.channels {
+        for (index, (channel, since)) in (0..).zip(&listen.channels) {
             let next = state.next_position(channel);
+            let overdue_ms = listen.overdue_ms.get(&index);
+            let overdue_ms = overdue_ms.filter(|_| !planted!(LateHolderSkips));
+            let held_since = overdue_ms.map(|ms| Moment::no_later_than(now, *ms));
             let wanted = match since {
                 Since::Position { founded, position } if *founded == state.founded() => *position,
-                Since::Position { .. } => next,
-                Since::Back(messages) => next.saturating_sub(u64::from(*messages)),
+                // Of an earlier founding: the position in between says that something may be lost.
+                Since::Position { position, .. } => next.min(position.saturating_add(1)),
+                Since::Back(messages) => {
+                    let first = held_since.and_then(|at| self.history.first_since(channel, at));
+                    first.unwrap_or(next).saturating_sub(u64::from(*messages))
+                }
             };
-            let has_all = self.history.has_all_since(channel, wanted, next);
+            let lacks_held = held_since.is_some_and(|at| self.history.lacks_any_since(at));
+            let has_all = self.history.has_all_since(channel, wanted, next) && !lacks_held;
             if !has_all && self.recalling.is_some() {
                 return None;
             }
@@ -144,6 +181,13 @@ impl Feed {
             if *since != known {
                 news.begins.push((channel.clone(), begin));
             }
+            let lost_from = match held_since.is_some_and(|at| Some(at) <= origin) {
+                true => Some(0),
+                false => lacks_held.then(|| first_position(state.founded())),
+            };
+            let lost_from = lost_from.filter(|from| *from < begin);
+            news.missed
+                .extend(lost_from.map(|from| (channel.clone(), from)));
             for ordered in self.history.since(channel, begin) {
                 if bytes >= NEWS_BYTES_FULL.min(listen.bytes_max as usize) {
                     break;

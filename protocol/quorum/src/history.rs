@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use rolecast_membership::RoleName;
 
+use crate::ages::Moment;
 use crate::state::Ordered;
 
 /// The memory bound for the messages of all channels.
@@ -16,6 +17,10 @@ const BATCH_BYTES: usize = 256;
 pub(crate) struct History {
     /// The last batches of the founding, one after the other.
     batches: VecDeque<Ordered>,
+    /// For each batch, a moment by which it had been ordered.
+    moments: VecDeque<Moment>,
+    /// A moment by which the batches before the first one had been ordered.
+    forgotten_by: Moment,
     /// The number of the first batch. A peer may send any number, so no value may cause an overflow.
     first: u64,
     /// The numbers of the batches of each channel.
@@ -35,18 +40,20 @@ impl History {
     }
 
     /// Forgets everything, and goes on with this batch.
-    pub(crate) fn begin(&mut self, number: u64) {
+    pub(crate) fn begin(&mut self, now: Moment, number: u64) {
         *self = History {
             first: number,
+            forgotten_by: now,
             ..History::default()
         };
     }
 
     /// Keeps what has just been put in order, and forgets the oldest if there is too much.
-    pub(crate) fn push(&mut self, ordered: Ordered) {
+    pub(crate) fn push(&mut self, now: Moment, ordered: Ordered) {
         if ordered.number != self.next() {
-            self.begin(ordered.number);
+            self.begin(now, ordered.number);
         }
+        self.moments.push_back(now);
         self.kept_bytes += bytes(&ordered);
         let numbers = self.channels.entry(ordered.channel.clone()).or_default();
         numbers.push_back(ordered.number);
@@ -60,6 +67,7 @@ impl History {
         let Some(oldest) = self.batches.pop_front() else {
             return;
         };
+        self.forgotten_by = self.moments.pop_front().unwrap_or(self.forgotten_by);
         self.first = self.first.wrapping_add(1);
         self.kept_bytes -= bytes(&oldest);
         if let Some(numbers) = self.channels.get_mut(&oldest.channel) {
@@ -89,12 +97,17 @@ impl History {
     }
 
     /// Puts batches before the first one; returns false if they do not fit there, or there is no room for more.
-    pub(crate) fn prepend(&mut self, batches: Vec<Ordered>) -> bool {
-        for ordered in batches.into_iter().rev() {
+    ///
+    /// `moments` says when each one had been ordered, as far as that is known.
+    pub(crate) fn prepend(&mut self, batches: Vec<Ordered>, moments: &[Moment]) -> bool {
+        for (index, ordered) in batches.into_iter().enumerate().rev() {
             let fits = ordered.number.wrapping_add(1) == self.first;
             if !fits || self.kept_bytes + bytes(&ordered) > KEPT_BYTES {
                 return false;
             }
+            let moment = moments.get(index).copied().unwrap_or(self.forgotten_by);
+            self.forgotten_by = self.forgotten_by.min(moment);
+            self.moments.push_front(self.forgotten_by);
             self.first = ordered.number;
             self.kept_bytes += bytes(&ordered);
             let numbers = self.channels.entry(ordered.channel.clone()).or_default();
@@ -123,7 +136,24 @@ impl History {
         position >= next || oldest.is_some_and(|oldest| oldest.first <= position)
     }
 
-    /// How much memory that takes.
+    /// The first kept position of a channel that may have been given at this moment or later.
+    pub(crate) fn first_since(&self, channel: &RoleName, moment: Moment) -> Option<u64> {
+        let numbers = self.channels.get(channel)?;
+        let earlier = numbers.partition_point(|number| self.moment_of(*number) < moment);
+        Some(self.batch(*numbers.get(earlier)?).first)
+    }
+
+    /// Whether a batch that is not kept may have been ordered at this moment or later.
+    pub(crate) fn lacks_any_since(&self, moment: Moment) -> bool {
+        self.first > 0 && self.forgotten_by >= moment
+    }
+
+    /// A moment by which a kept batch had been ordered.
+    pub(crate) fn moment_of(&self, number: u64) -> Moment {
+        self.moments[self.place(number)]
+    }
+
+    /// How much memory the messages of a channel take from a position on.
     pub(crate) fn bytes_since(&self, channel: &RoleName, position: u64) -> usize {
         self.since(channel, position).map(bytes).sum()
     }
@@ -149,6 +179,8 @@ mod tests {
     use super::*;
     use crate::batch::BatchBuilder;
     use crate::state::Client;
+
+    const NOW: Moment = Moment::of(rolecast_membership::Time::ZERO);
 
     fn ordered(number: u64, channel: &str, first: u64, messages: &[Vec<u8>]) -> Ordered {
         let mut builder = BatchBuilder::default();
@@ -180,7 +212,7 @@ mod tests {
         let mut history = History::default();
         let two = vec![vec![1], vec![2]];
         for (number, first) in [10, 12, 14].into_iter().enumerate() {
-            history.push(ordered(number as u64, "ledger", first, &two));
+            history.push(NOW, ordered(number as u64, "ledger", first, &two));
         }
         for (since, expected) in [
             (0, vec![10, 12, 14]),
@@ -192,7 +224,7 @@ mod tests {
         }
         assert!(firsts(&history, "other", 0).is_empty());
         // What comes after a hole is all that is known.
-        history.push(ordered(7, "ledger", 20, &two));
+        history.push(NOW, ordered(7, "ledger", 20, &two));
         assert_eq!(firsts(&history, "ledger", 0), [20]);
         for (position, has_all) in [(19, false), (20, true), (22, true)] {
             assert_eq!(
@@ -208,20 +240,20 @@ mod tests {
         let large = vec![vec![0; 1 << 20]];
         for number in 0..40 {
             let channel = ["one", "two"][number as usize % 2];
-            old.push(ordered(number, channel, number, &large));
+            old.push(NOW, ordered(number, channel, number, &large));
         }
-        new.begin(40);
-        new.push(ordered(40, "one", 40, &large));
-        assert!(new.prepend(old.before(new.first(), 4 << 20)));
+        new.begin(NOW, 40);
+        new.push(NOW, ordered(40, "one", 40, &large));
+        assert!(new.prepend(old.before(new.first(), 4 << 20), &[]));
         assert_eq!(firsts(&new, "one", 0), [36, 38, 40]);
         assert_eq!(firsts(&new, "two", 0), [37, 39]);
         while new.first() > 0 {
-            assert!(new.prepend(old.before(new.first(), 4 << 20)));
+            assert!(new.prepend(old.before(new.first(), 4 << 20), &[]));
         }
         assert_eq!(firsts(&new, "two", 0), firsts(&old, "two", 0));
         assert!(old.before(0, 1).is_empty());
         assert!(old.before(41, 1).is_empty(), "it does not know that one");
-        assert!(!new.prepend(vec![ordered(7, "one", 7, &large)]));
+        assert!(!new.prepend(vec![ordered(7, "one", 7, &large)], &[]));
     }
 
     #[test]
@@ -229,8 +261,8 @@ mod tests {
         let mut history = History::default();
         let large = vec![vec![0; 1 << 20]];
         for position in 0..40 {
-            history.push(ordered(2 * position, "one", position, &large));
-            history.push(ordered(2 * position + 1, "two", position, &large));
+            history.push(NOW, ordered(2 * position, "one", position, &large));
+            history.push(NOW, ordered(2 * position + 1, "two", position, &large));
         }
         assert!(history.kept_bytes <= KEPT_BYTES);
         let (one, two) = (firsts(&history, "one", 0), firsts(&history, "two", 0));

@@ -7,7 +7,7 @@
 use serde::{Deserialize, Serialize};
 
 /// A voter that is silent for this many beats is unreachable.
-const SILENT_BEATS: u8 = 4;
+pub(crate) const SILENT_BEATS: u8 = 4;
 /// How many beats a candidate, or a leader that has just won, has to find followers.
 const TRIAL_BEATS: u8 = 8;
 
@@ -55,6 +55,8 @@ pub(crate) struct Leadership {
     /// After how many such beats this voter tries to lead.
     patience_beats: u8,
     trial_beats: u8,
+    /// What this voter said at the last beat: see [`Heartbeat::is_content`].
+    is_content: bool,
 }
 
 /// The last heartbeat of a voter, and how long ago it came.
@@ -88,6 +90,7 @@ impl Leadership {
             // The first voters try first, so that a new group has its leader soon.
             patience_beats: 1 + me as u8,
             trial_beats: 0,
+            is_content: false,
         }
     }
 
@@ -110,6 +113,17 @@ impl Leadership {
         let others = self.heard.iter().enumerate();
         let others = others.filter(|(voter, heard)| *voter != self.me && heard.is_in_reach());
         1 + others.count() >= self.quorum
+    }
+
+    pub(crate) fn is_content(&self) -> bool {
+        self.is_content
+    }
+
+    /// Counts the silence of the voters in reach from here on.
+    pub(crate) fn renew_patience(&mut self) {
+        for heard in self.heard.iter_mut().filter(|heard| heard.is_in_reach()) {
+            heard.beats_ago = 0;
+        }
     }
 
     /// The largest ballot of which this voter has heard.
@@ -148,6 +162,7 @@ impl Leadership {
             Office::Candidate => has_time,
             Office::Leader => has_time || reaches_quorum && self.is_followed(promised),
         };
+        self.is_content = is_content;
         let in_reach = self.heard.iter().filter(|heard| heard.is_in_reach());
         let is_led = is_content || in_reach.into_iter().any(|heard| heard.said.is_content);
         self.leaderless_beats = match is_led || !reaches_quorum {

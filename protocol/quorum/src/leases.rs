@@ -1,36 +1,106 @@
-//! When a leader expires a client.
+//! The length of leases, and when a leader expires a client.
 //!
 //! A client counts its lease from when it *sent* the renewal, and the leader from when the renewal arrived, so the client's lease ends first.
-//! The two spans leave room for clocks that run a fifth apart: 2 s on the slowest clock are over before 3.5 s on the fastest.
+//! The leader waits a quarter longer, for clocks that run a fifth apart, and 250 ms more, in which the owner's program stops.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::time::Duration;
 
 use rolecast_membership::Time;
+use serde::{Deserialize, Serialize};
 
 use crate::canary::planted;
 use crate::leadership::Ballot;
 use crate::state::Client;
 use crate::voter::GroupId;
 
-/// How long a client owns its roles after it sent a renewal that was confirmed.
-pub const LEASE: Duration = Duration::from_millis(2_000);
-/// How long after its last renewal a client is expired.
-pub const EXPIRY: Duration = Duration::from_millis(3_500);
-/// A leader that checks less often than this was paused, and may have missed renewals.
-const STOOD_STILL: Duration = Duration::from_millis(1_000);
+/// How long a client owns its roles after it sent a renewal that was confirmed, in steps of 250 ms.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(from = "u8", into = "u8")]
+pub struct Lease(u8);
+
+const STEP: Duration = Duration::from_millis(250);
+/// After the end of a lease, no other client gets its roles for this long.
+pub(crate) const STOPS_WITHIN: Duration = Duration::from_millis(250);
+
+impl Lease {
+    /// One second.
+    pub const MIN: Lease = Lease(4);
+    /// Two seconds, which every elector waits out without having to remember anything.
+    pub const DEFAULT: Lease = Lease(8);
+    /// One minute.
+    pub const MAX: Lease = Lease(240);
+
+    /// The longest lease that is no longer than this; `None` outside the limits.
+    pub fn new(length: Duration) -> Option<Self> {
+        let is_valid = (Lease::MIN.length()..=Lease::MAX.length()).contains(&length);
+        is_valid.then(|| Lease((length.as_millis() / STEP.as_millis()) as u8))
+    }
+
+    /// How long it lasts.
+    pub fn length(self) -> Duration {
+        STEP * u32::from(self.0)
+    }
+
+    /// Whether electors have to remember it across a restart.
+    pub fn is_long(self) -> bool {
+        self > Lease::DEFAULT
+    }
+
+    /// How long after its last renewal a client with this lease is expired.
+    pub(crate) fn expiry(self) -> Duration {
+        self.length() * 5 / 4 + STOPS_WITHIN
+    }
+
+    /// Zero is the default, which is what the clients of legacy electors have.
+    pub(crate) fn from_byte(byte: u8) -> Self {
+        match byte {
+            0 => Lease::DEFAULT,
+            steps => Lease(steps).clamp(Lease::MIN, Lease::MAX),
+        }
+    }
+
+    pub(crate) fn to_byte(self) -> u8 {
+        if self == Lease::DEFAULT { 0 } else { self.0 }
+    }
+}
+
+impl Default for Lease {
+    fn default() -> Self {
+        Lease::DEFAULT
+    }
+}
+
+impl From<u8> for Lease {
+    fn from(byte: u8) -> Self {
+        Lease::from_byte(byte)
+    }
+}
+
+impl From<Lease> for u8 {
+    fn from(lease: Lease) -> u8 {
+        lease.to_byte()
+    }
+}
+
+/// A leader with clients reads its clock this often, and takes a longer gap than the second for a pause.
+const LOOK_EVERY: Duration = Duration::from_millis(100);
+const GAP_MAX: Duration = Duration::from_millis(200);
 
 /// Which leadership it is: of which group, in which ballot.
 pub(crate) type Term = (GroupId, Ballot);
 
-/// When each client renewed its lease last, as one leader knows.
+/// When each client expires, as one leader knows.
 #[derive(Default)]
 pub(crate) struct Leases {
     term: Option<Term>,
-    /// No client is expired sooner than [`EXPIRY`] after this.
+    /// When the term began.
     since: Time,
     looked_at: Time,
-    renewed: BTreeMap<Client, Time>,
+    expires: BTreeMap<Client, Time>,
+    /// No client expires before this.
+    due: Option<Time>,
     /// Clients that the log is about to declare gone.
     expiring: BTreeSet<Client>,
 }
@@ -40,29 +110,46 @@ impl Leases {
     ///
     /// An earlier leader may have renewed leases just before: a new one gives all clients their full time.
     pub(crate) fn look(&mut self, now: Time, term: Option<Term>) {
-        let stood_still = now.since(self.looked_at) >= STOOD_STILL;
-        if self.term != term || stood_still {
-            self.since = match planted!(ExpiredAtOnce) {
-                true => Time::ZERO,
-                false => now,
+        if self.term != term {
+            *self = Leases {
+                term,
+                since: now,
+                looked_at: now,
+                ..Leases::default()
             };
-            self.renewed.clear();
-            self.expiring.clear();
         }
-        self.term = term;
-        self.looked_at = now;
+        let gap = now.since(mem::replace(&mut self.looked_at, now));
+        // The leader was paused and may have missed renewals, or its clock has jumped: that time does not count.
+        if gap > GAP_MAX {
+            let shift = |at: &mut Time| *at = *at + gap.saturating_sub(LOOK_EVERY);
+            let times = self.expires.values_mut().chain(&mut self.due);
+            times.chain([&mut self.since]).for_each(shift);
+        }
     }
 
-    /// Whether every lease that an earlier leader may have given has run out.
-    pub(crate) fn are_settled(&self, now: Time) -> bool {
-        self.term.is_some() && now.since(self.since) >= EXPIRY
+    /// Whether every lease up to this length has run out that an earlier leader may have given.
+    pub(crate) fn are_settled(&self, now: Time, longest: Lease) -> bool {
+        self.term.is_some() && now >= self.settled_at(longest)
+    }
+
+    /// When that is.
+    pub(crate) fn settled_at(&self, longest: Lease) -> Time {
+        self.since + longest.expiry()
+    }
+
+    /// When to look again, if there are clients or the leader `waits` for [`are_settled`](Self::are_settled).
+    pub(crate) fn due(&self, waits: bool) -> Option<Time> {
+        let look = self.looked_at + LOOK_EVERY;
+        self.due.map(|due| due.min(look)).or(waits.then_some(look))
     }
 
     /// A client has renewed its lease; returns false if it comes too late.
     pub(crate) fn renew(&mut self, now: Time, client: Client) -> bool {
         let is_in_time = !self.expiring.contains(&client);
         if is_in_time {
-            self.renewed.insert(client, now);
+            let expires = now + client.lease().expiry();
+            self.expires.insert(client, expires);
+            self.due = Time::first_of([self.due, Some(expires)]);
         }
         is_in_time
     }
@@ -74,21 +161,18 @@ impl Leases {
         clients: impl Iterator<Item = Client>,
     ) -> Vec<Client> {
         let clients: BTreeSet<Client> = clients.collect();
-        self.renewed.retain(|client, _| clients.contains(client));
+        self.expires.retain(|client, _| clients.contains(client));
         self.expiring.retain(|client| clients.contains(client));
         // A client that has just begun, or that an earlier leader knew, gets a full lease from here on.
-        let from = match planted!(ExpiredAtOnce) {
-            true => Time::ZERO,
-            false => now,
-        };
-        for client in &clients {
-            self.renewed.entry(*client).or_insert(from);
+        for client in clients {
+            let expires = match planted!(ExpiredAtOnce) {
+                true => now,
+                false => now + client.lease().expiry(),
+            };
+            self.expires.entry(client).or_insert(expires);
         }
-        if !self.are_settled(now) {
-            return Vec::new();
-        }
-        let renewed = self.renewed.iter();
-        let late = renewed.filter(|(_, renewed)| now.since(**renewed) >= EXPIRY);
+        self.due = self.expires.values().copied().filter(|at| *at > now).min();
+        let late = self.expires.iter().filter(|(_, at)| **at <= now);
         let gone = late.map(|(client, _)| *client);
         gone.filter(|client| !self.expiring.contains(client))
             .collect()
@@ -97,5 +181,29 @@ impl Leases {
     /// The log is about to declare a client gone.
     pub(crate) fn expire(&mut self, client: Client) {
         self.expiring.insert(client);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_are_rounded_down_and_expire_after_they_end_on_a_slow_clock() {
+        for (ms, granted) in [
+            (999, None),
+            (1_000, Some(1_000)),
+            (1_499, Some(1_250)),
+            (2_000, Some(2_000)),
+            (60_000, Some(60_000)),
+            (60_001, None),
+        ] {
+            let lease = Lease::new(Duration::from_millis(ms));
+            assert_eq!(lease.map(Lease::length), granted.map(Duration::from_millis));
+            if let Some(lease) = lease {
+                assert_eq!(Lease::from_byte(lease.to_byte()), lease);
+                assert!(lease.expiry() >= (lease.length() + STOPS_WITHIN) * 6 / 5);
+            }
+        }
     }
 }

@@ -4,18 +4,24 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `elector.rs` | the queries of clients, and their answers |
+//! | `query.rs` | the queries of clients, and their answers |
+//! | `elector.rs` | one elector, which answers them |
+//! | `hindrance.rs` | why an elector does not vote |
+//! | `ages.rs` | when roles were granted and the group was founded |
 //! | `listeners.rs`, `history.rs` | waiting clients, and the kept messages |
 //! | `claimant.rs` | the client that claims roles and submits messages |
+//! | `renewals.rs` | when that client renews its lease |
 //! | `receiver.rs` | the client that receives ordered messages |
 //! | `contact.rs` | which elector a client asks |
-//! | `leases.rs` | the expiry of clients |
+//! | `leases.rs`, `pace.rs` | the expiry of clients, and the timing for near and far electors |
 //! | `state.rs`, `owners.rs` | the replicated state machine |
 //! | `seat.rs` | the membership of the voting group |
+//! | `memory.rs` | what an elector remembers across a restart |
 //! | `replica.rs` | log replication |
 //! | `leadership.rs` | detecting a failed leader |
 //! | `log.rs` | one voter's log, and the state that it leads to |
 
+mod ages;
 mod batch;
 #[cfg(feature = "canaries")]
 pub mod canary;
@@ -25,6 +31,7 @@ mod claimant;
 mod contact;
 mod elector;
 mod feed;
+mod hindrance;
 mod history;
 #[cfg(test)]
 mod interleavings;
@@ -33,27 +40,36 @@ mod leases;
 mod listeners;
 mod log;
 mod machine;
+mod memory;
 mod owners;
+mod pace;
+mod query;
 mod recall;
 mod receiver;
+mod renewals;
 mod replica;
 mod seat;
 mod state;
 mod voter;
 
+pub use ages::Ages;
 pub use batch::{Batch, BatchBuilder, MESSAGE_BYTES_MAX, Messages};
 pub use claimant::{Change, Claimant, Outcome, Ticket};
 pub use contact::Ask;
-pub use elector::{Answer, Elector, Mail, Output, Query, QueryId, Status};
+pub use elector::{Elector, Mail, Output, QueryId, Setup};
+pub use hindrance::Hindrance;
 pub use leadership::{Ballot, Heartbeat};
-pub use leases::{EXPIRY, LEASE};
+pub use leases::Lease;
 pub use listeners::{LISTEN_FOR, Listen, News, Since};
 pub use log::Suffix;
 pub use machine::{Entry, Machine};
+pub use memory::{Footprint, Lineup, Memory, Roster};
 pub use owners::Grant;
+pub use pace::Pace;
+pub use query::{Answer, Health, Owned, Query, Request, Status};
 pub use recall::Recall;
 pub use receiver::{Receipt, Receiver};
 pub use replica::{Message, Replica, Report};
-pub use seat::{Letter, Seat};
+pub use seat::{Directory, Letter, Precedence, Rival, Seat};
 pub use state::{Action, Client, Command, Done, Effect, Ordered, State};
-pub use voter::{Founding, GroupId, SEATS_MAX, Voter};
+pub use voter::{DirectoryId, Founding, GroupId, SEATS_MAX, Seats, Voter};

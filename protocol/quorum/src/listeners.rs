@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::elector::QueryId;
 use crate::owners::Grant;
+use crate::query::or_default;
 use crate::state::{Client, Ordered, POSITION_MAX, State};
 
 /// After this long a client is told that there is no news, so that it notices when its elector has stopped leading.
@@ -31,6 +32,9 @@ pub struct Listen {
     pub bytes_max: u32,
     /// Channels, and from where on.
     pub channels: Vec<(RoleName, Since)>,
+    /// The channels, by their indices, that have to begin this many milliseconds ago, because the program has held their roles since.
+    #[serde(deserialize_with = "or_default")]
+    pub overdue_ms: BTreeMap<u32, u64>,
 }
 
 impl Listen {
@@ -84,6 +88,9 @@ pub struct News {
     pub sooner: Option<u8>,
     /// Messages, in their order for each channel. If they begin later than the client asked, what comes before is not kept.
     pub messages: Vec<Ordered>,
+    /// The overdue channels that may have had messages which are not kept, from this position up to where they begin.
+    #[serde(deserialize_with = "or_default")]
+    pub missed: BTreeMap<RoleName, u64>,
 }
 
 impl News {
@@ -155,6 +162,11 @@ impl Listeners {
         let waiting = self.waiting.iter();
         let waiting = waiting.filter(move |(_, (_, listen))| listen.client == Some(client));
         waiting.map(|(id, _)| *id)
+    }
+
+    /// When the oldest query times out.
+    pub(crate) fn next_due(&self) -> Option<Time> {
+        self.waiting.values().next().map(|(until, _)| *until)
     }
 
     /// The queries that have timed out.

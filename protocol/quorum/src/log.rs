@@ -84,12 +84,17 @@ impl<M: Machine> Log<M> {
         matches!(self.entries.back(), Some(Entry::Next(_)))
     }
 
-    /// The entry that closed this log, once it is decided.
-    pub(crate) fn successor(&self) -> Option<&[crate::Voter]> {
+    /// The members that the last entry proposes for the next group.
+    pub(crate) fn proposed(&self) -> Option<&[crate::Voter]> {
         match self.entries.back() {
-            Some(Entry::Next(voters)) if self.decided == self.end() => Some(voters),
+            Some(Entry::Next(voters)) => Some(voters),
             _ => None,
         }
+    }
+
+    /// The entry that closed this log, once it is decided.
+    pub(crate) fn successor(&self) -> Option<&[crate::Voter]> {
+        self.proposed().filter(|_| self.decided == self.end())
     }
 
     /// The memory that entries take which are not decided.

@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::hash::Hash;
 
+use crate::memory::Footprint;
 use crate::voter::Voter;
 
 /// A deterministic state that every voter brings forward with the same commands in the same order.
@@ -24,6 +25,16 @@ pub trait Machine: Clone + Debug {
 
     /// How much memory a command takes, roughly.
     fn bytes(command: &Self::Command) -> usize;
+
+    /// What the next founding has to respect of this state.
+    fn footprint(&self) -> Footprint {
+        Footprint::default()
+    }
+
+    /// Whether the leases of earlier foundings have run out.
+    fn is_open(&self) -> bool {
+        true
+    }
 }
 
 /// One entry of a log.

@@ -2,6 +2,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 
 use rolecast_membership::RoleName;
 use serde::{Deserialize, Serialize};
@@ -101,6 +102,13 @@ impl Owners {
     /// Who owns a role.
     pub(crate) fn owner(&self, role: &RoleName) -> Option<&Grant> {
         self.roles.get(role)?.owner.as_ref()
+    }
+
+    /// The owners of the roles after this one, each with the number of claims that wait.
+    pub(crate) fn after(&self, role: Option<&RoleName>) -> impl Iterator<Item = (&Grant, usize)> {
+        let from = role.map_or(Bound::Unbounded, Bound::Excluded);
+        let roles = self.roles.range::<RoleName, _>((from, Bound::Unbounded));
+        roles.filter_map(|(_, claims)| Some((claims.owner.as_ref()?, claims.waiting.len())))
     }
 
     /// What a client owns.

@@ -5,13 +5,16 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::ages::Moment;
 use crate::history::History;
 use crate::state::Ordered;
+use crate::voter::Seats;
 
 /// The approximate size of one piece.
 const PIECE_BYTES: usize = 4 << 20;
-/// How many beats to wait for a member's answer.
-const PATIENCE_BEATS: u8 = 6;
+/// How many beats to wait for an answer at first, and at most: on a slow link, repeated queries would only delay it.
+const PATIENCE_BEATS: u8 = 10;
+const PATIENCE_BEATS_MAX: u8 = 160;
 
 /// What electors say to each other about kept messages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -30,6 +33,7 @@ pub(crate) struct Recalling {
     /// The members that it has not asked yet, by their seats; the last one is asked.
     whom: Vec<u8>,
     silent_beats: u8,
+    patience_beats: u8,
 }
 
 impl Recalling {
@@ -37,6 +41,7 @@ impl Recalling {
         Recalling {
             whom,
             silent_beats: 0,
+            patience_beats: PATIENCE_BEATS,
         }
     }
 
@@ -46,10 +51,25 @@ impl Recalling {
     }
 
     /// Handles a beat; returns the next query and its destination, if one is due.
-    pub(crate) fn beat(&mut self, founded: u64, history: &History) -> Option<(u8, Recall)> {
-        let is_late = self.silent_beats >= PATIENCE_BEATS;
+    ///
+    /// A member is asked until it answers, however slowly, or is not `in_reach`.
+    pub(crate) fn beat(
+        &mut self,
+        founded: u64,
+        history: &History,
+        in_reach: Seats,
+    ) -> Option<(u8, Recall)> {
+        let is_late = self.silent_beats >= self.patience_beats;
         if is_late {
-            self.whom.pop();
+            match self.whom.pop_if(|seat| !in_reach.contains(*seat)) {
+                Some(_) => self.patience_beats = PATIENCE_BEATS,
+                None => {
+                    self.patience_beats = self
+                        .patience_beats
+                        .saturating_mul(2)
+                        .min(PATIENCE_BEATS_MAX);
+                }
+            }
         }
         let asks = is_late || self.silent_beats == 0;
         self.silent_beats = if is_late { 1 } else { self.silent_beats + 1 };
@@ -70,6 +90,7 @@ impl Recalling {
         &mut self,
         from: u8,
         answer: Recall,
+        moments: &[Moment],
         (founded, history): (u64, &mut History),
     ) -> Option<(u8, Recall)> {
         let is_awaited = self.whom.last() == Some(&from) && answer.before == history.first();
@@ -81,7 +102,7 @@ impl Recalling {
         let is_sound = batches.iter().all(|ordered| ordered.batch.is_sound());
         if has_none || !is_sound {
             self.whom.pop();
-        } else if !history.prepend(batches) || history.first() == 0 {
+        } else if !history.prepend(batches, moments) || history.first() == 0 {
             self.whom.clear();
         }
         self.silent_beats = 1;
@@ -93,6 +114,12 @@ impl Recall {
     /// Whether it asks for something.
     pub(crate) fn is_query(&self) -> bool {
         self.batches.is_none()
+    }
+
+    /// For each batch of an answer, a moment by which it had been ordered.
+    pub(crate) fn moments(&self, history: &History) -> impl Iterator<Item = Moment> {
+        let batches = self.batches.iter().flatten();
+        batches.map(|ordered| history.moment_of(ordered.number))
     }
 
     /// What an elector answers that has this history.

@@ -2,6 +2,9 @@
 //!
 //! It asks an elector for what comes next in each channel, and knows of each how far it is.
 //! So it does not matter which elector answers, how often, or whether an answer is lost.
+//!
+//! A program may hold a role before any elector has said where its channel begins.
+//! Then the query says for how long it has, and the channel begins with what was ordered since.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -10,14 +13,17 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::contact::{Ask, Contact, Open, pause_after};
-use crate::elector::{Answer, Query};
 use crate::listeners::{LISTEN_FOR, Listen, News, Since};
+use crate::pace::Pace;
+use crate::query::{Answer, Query};
 use crate::state::Ordered;
 
 /// How long past its deadline an elector's answer is awaited.
 const GRACE: Duration = Duration::from_millis(500);
 /// A channel without a message for this long counts as quiet; all quiet channels share one query.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
+/// The first guess of how long the answer takes that says where a channel begins.
+const TRANSIT_MIN: Duration = Duration::from_millis(10);
 
 /// No channel reaches this position.
 const POSITION_MAX: u64 = 1 << 62;
@@ -37,6 +43,8 @@ pub enum Receipt {
 #[derive(Debug)]
 struct Progress {
     since: Since,
+    /// From when on the program may hold the role, whether or not the channel has begun.
+    held_from: Time,
     /// When its last messages came, if it is busy.
     heard: Option<Time>,
     /// The process has no room for more.
@@ -50,6 +58,8 @@ struct Progress {
 struct Listening {
     open: Option<Open>,
     ask_at: Time,
+    /// The open query asks for enough earlier messages if its answer comes by this time.
+    covers_until: Time,
 }
 
 /// The ordered channels of one process.
@@ -62,16 +72,19 @@ pub struct Receiver {
     channels: BTreeMap<RoleName, Progress>,
     /// For quiet channels, and for busy ones.
     listening: [Listening; 2],
+    /// How long the answer is expected to take that says where a channel begins.
+    transit: Duration,
     receipts: VecDeque<Receipt>,
 }
 
 impl Receiver {
     /// A process on this node that takes about so many bytes of messages at once.
-    pub fn new(node: NodeId, bytes_max: u32) -> Self {
+    pub fn new(node: NodeId, bytes_max: u32, pace: Pace) -> Self {
         Receiver {
             node,
             bytes_max,
-            contact: Contact::default(),
+            contact: Contact::new(pace),
+            transit: TRANSIT_MIN,
             channels: BTreeMap::new(),
             listening: [Listening::default(); 2],
             receipts: VecDeque::new(),
@@ -85,15 +98,18 @@ impl Receiver {
     }
 
     /// Begins to receive a channel, with so many of its last messages.
-    pub fn begin(&mut self, now: Time, channel: RoleName, back: u32) {
+    ///
+    /// Every message that is sent after [`Receipt::Begins`], or after `held_from` if that is earlier, is received or reported as missed.
+    /// Call [`handle_timeout`](Self::handle_timeout) next.
+    pub fn begin(&mut self, now: Time, channel: RoleName, back: u32, held_from: Time) {
         let progress = Progress {
             since: Since::Back(back),
+            held_from,
             heard: None,
             is_full: false,
         };
         self.channels.insert(channel, progress);
         self.ask_anew(now, false);
-        self.handle_timeout(now);
     }
 
     /// Receives a channel no longer.
@@ -159,7 +175,7 @@ impl Receiver {
     fn listen(&mut self, now: Time, busy: bool) {
         let listening = &mut self.listening[usize::from(busy)];
         if let Some(open) = listening.open.filter(|open| now >= open.due) {
-            self.contact.give_up(open.seat);
+            self.contact.on_silence(now, open.seat);
             listening.open = None;
         }
         if listening.open.is_some() || now < listening.ask_at {
@@ -169,6 +185,15 @@ impl Receiver {
             let is_busy = progress.heard.is_some();
             is_busy == busy && !progress.is_full
         });
+        listening.covers_until = now + self.transit;
+        let overdue = (0..)
+            .zip(wanted.clone())
+            .filter_map(|(index, (_, progress))| {
+                let overdue = listening.covers_until.since(progress.held_from);
+                let has_begun = matches!(progress.since, Since::Position { .. });
+                (!has_begun && !overdue.is_zero()).then(|| (index, overdue.as_millis() as u64 + 1))
+            });
+        let overdue_ms = overdue.collect();
         let channels: Vec<_> = wanted
             .map(|(channel, progress)| (channel.clone(), progress.since))
             .collect();
@@ -180,8 +205,10 @@ impl Receiver {
                 fence: 0,
                 bytes_max: self.bytes_max,
                 channels,
+                overdue_ms,
             });
-            listening.open = Some(self.contact.ask(now, query, LISTEN_FOR + GRACE));
+            let within = LISTEN_FOR + GRACE + self.contact.slack();
+            listening.open = Some(self.contact.ask(now, query, within));
         }
     }
 
@@ -196,35 +223,57 @@ impl Receiver {
             match &answer {
                 Some(Answer::News(_)) => listening.ask_at = now,
                 Some(answer) => self.contact.heed(open.seat, answer),
-                None => self.contact.give_up(open.seat),
+                None => self.contact.on_silence(now, open.seat),
             }
             if let Some(Answer::News(news)) = answer {
-                self.on_news(now, news);
+                let covers_until = listening.covers_until;
+                self.on_begins(now, open.sent, covers_until, &news);
+                self.on_messages(now, news);
             }
             break;
         }
         self.handle_timeout(now);
     }
 
-    fn on_news(&mut self, now: Time, news: News) {
+    fn on_begins(&mut self, now: Time, sent: Time, covers_until: Time, news: &News) {
+        for (channel, position) in &news.begins {
+            let Some(progress) = self.channels.get_mut(channel) else {
+                continue;
+            };
+            let (founded, position) = (news.founded, *position);
+            let has_begun = matches!(progress.since, Since::Position { .. });
+            if !has_begun {
+                self.transit = TRANSIT_MIN.max(2 * now.since(sent));
+                // What was ordered while the query was in flight may be missing, so the next one reaches further back.
+                if now > covers_until.max(progress.held_from) {
+                    continue;
+                }
+            }
+            let next =
+                match mem::replace(&mut progress.since, Since::Position { founded, position }) {
+                    Since::Position { position: next, .. } => next,
+                    Since::Back(_) => {
+                        let first = news
+                            .missed
+                            .get(channel)
+                            .map_or(position, |from| position.min(*from));
+                        let begins = Receipt::Begins(channel.clone(), first);
+                        self.receipts.push_back(begins);
+                        first
+                    }
+                };
+            // What is not kept any more, or was decided last in an earlier founding.
+            if next < position {
+                let missed = Receipt::Missed(channel.clone(), next..position);
+                self.receipts.push_back(missed);
+            }
+        }
+    }
+
+    fn on_messages(&mut self, now: Time, news: News) {
         let founded = news.founded;
         let sooner = news.sooner.into_iter();
         sooner.for_each(|seat| self.contact.turn_to(seat));
-        for (channel, position) in news.begins {
-            let Some(progress) = self.channels.get_mut(&channel) else {
-                continue;
-            };
-            let since = Since::Position { founded, position };
-            let receipt = match mem::replace(&mut progress.since, since) {
-                Since::Back(_) => Receipt::Begins(channel, position),
-                // What is not kept any more, or was decided last in an earlier founding.
-                Since::Position { position: next, .. } if next < position => {
-                    Receipt::Missed(channel, next..position)
-                }
-                _ => continue,
-            };
-            self.receipts.push_back(receipt);
-        }
         for ordered in news.messages {
             let Some(progress) = self.channels.get_mut(&ordered.channel) else {
                 continue;
@@ -259,6 +308,7 @@ impl Receiver {
         self.listening[usize::from(busy)] = Listening {
             open: None,
             ask_at: now,
+            covers_until: now,
         };
     }
 }

@@ -206,6 +206,27 @@ impl<M: Machine> Replica<M> {
         self.leadership.reaches_quorum()
     }
 
+    /// Whether this voter leads a majority, or hears a leader that does.
+    pub(crate) fn is_led(&self) -> bool {
+        let is_synced = self.accepted == self.promised;
+        is_synced && self.leadership.is_content()
+    }
+
+    /// Whether this voter hears the one that it follows.
+    pub(crate) fn hears_leader(&self) -> bool {
+        self.leadership.hears_leader(self.promised)
+    }
+
+    /// Whether every entry that this voter has is decided.
+    pub(crate) fn is_drained(&self) -> bool {
+        self.log.decided() == self.log.end()
+    }
+
+    /// Heartbeats become faster: the voters in reach get time to notice that.
+    pub(crate) fn renew_patience(&mut self) {
+        self.leadership.renew_patience();
+    }
+
     /// The place behind the last entry that is known to be decided.
     pub fn decided(&self) -> u64 {
         self.log.decided()

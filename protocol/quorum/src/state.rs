@@ -7,7 +7,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::Batch;
 use crate::canary::planted;
+use crate::leases::Lease;
 use crate::machine::Machine;
+use crate::memory::{Footprint, NUMBER_MAX};
 use crate::owners::{Grant, Owners};
 
 /// The most clients at one time.
@@ -27,10 +29,40 @@ const POSITIONS_PER_NUMBER: u64 = 1 << 11;
 /// A process that starts again is another client, and so is one whose lease has run out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
 pub struct Client {
-    /// Larger than that of every client before.
+    /// Its [`ordinal`](Self::ordinal), with its [`lease`](Self::lease) in the top byte.
+    ///
+    /// So the state holds every lease, in a format that release `49012fe` reads too.
     pub number: u64,
     /// Its node.
     pub node: NodeId,
+}
+
+const LEASE_SHIFT: u32 = 56;
+
+impl Client {
+    /// Larger than that of every client before.
+    pub fn ordinal(self) -> u64 {
+        self.number % (1 << LEASE_SHIFT)
+    }
+
+    /// The lease that the electors have granted it.
+    pub fn lease(self) -> Lease {
+        Lease::from_byte((self.number >> LEASE_SHIFT) as u8)
+    }
+}
+
+/// The smallest number of a founding whose positions all lie at or above this one.
+pub(crate) fn number_of_position(position: u64) -> u64 {
+    position.div_ceil(POSITIONS_PER_NUMBER)
+}
+
+/// The position of the first message of every channel in a founding.
+///
+/// It is above all positions of earlier foundings, unless electors without state directories had their clocks set back: then holders say how far they are.
+pub(crate) fn first_position(founded: u64) -> u64 {
+    founded
+        .saturating_mul(POSITIONS_PER_NUMBER)
+        .min(POSITION_MAX)
 }
 
 /// What the log of the electors holds.
@@ -59,6 +91,17 @@ pub enum Command {
         number: u64,
         /// The action.
         action: Action,
+    },
+    /// As [`Join`](Self::Join), with a lease other than the default. No legacy voter may be in the group.
+    JoinWithLease {
+        /// Its node.
+        node: NodeId,
+        /// A random number, drawn by the elector that was asked.
+        lot: u64,
+        /// The largest fence of which the process has heard.
+        heard: u64,
+        /// Its lease.
+        lease: Lease,
     },
 }
 
@@ -164,11 +207,6 @@ impl State {
         self.clients.contains_key(&client)
     }
 
-    /// Whether roles are granted yet.
-    pub fn is_open(&self) -> bool {
-        self.owners.is_open()
-    }
-
     /// Who owns a role.
     pub fn owner(&self, role: &RoleName) -> Option<&Grant> {
         self.owners.owner(role)
@@ -192,16 +230,7 @@ impl State {
     /// The position that the next message of a channel gets.
     pub fn next_position(&self, channel: &RoleName) -> u64 {
         let next = self.channels.get(channel).copied();
-        next.unwrap_or_else(|| self.first_position())
-    }
-
-    /// The position of the first message of a channel.
-    ///
-    /// It is above all positions of earlier foundings, unless a clock was set back: then holders say how far they are.
-    fn first_position(&self) -> u64 {
-        self.founded
-            .saturating_mul(POSITIONS_PER_NUMBER)
-            .min(POSITION_MAX)
+        next.unwrap_or_else(|| first_position(self.founded))
     }
 
     /// Goes on with a channel above a position that it had in an earlier founding.
@@ -236,7 +265,32 @@ impl State {
         self.owners.last_fence()
     }
 
-    fn join(&mut self, node: NodeId, heard: u64) -> Option<Client> {
+    /// Whether fences would go on above this one, if a process reported it.
+    pub(crate) fn is_lifted_by(&self, fence: u64) -> bool {
+        fence > self.last_fence() && fence < self.founded.saturating_add(HEARD_MAX)
+    }
+
+    /// The ordinal of the last client.
+    pub(crate) fn joined(&self) -> u64 {
+        self.joined
+    }
+
+    /// The owners of the roles after this one in the order of their names, each with the number of claims that wait.
+    pub(crate) fn owners_after(
+        &self,
+        role: Option<&RoleName>,
+    ) -> impl Iterator<Item = (&Grant, usize)> {
+        self.owners.after(role)
+    }
+
+    fn join(&mut self, node: NodeId, lot: u64, heard: u64, lease: Lease) -> Effect {
+        Effect {
+            joined: self.admit(node, heard, lease).map(|client| (lot, client)),
+            ..Effect::of(None)
+        }
+    }
+
+    fn admit(&mut self, node: NodeId, heard: u64, lease: Lease) -> Option<Client> {
         if heard < self.founded.saturating_add(HEARD_MAX) {
             self.owners.go_above(heard);
         }
@@ -245,7 +299,7 @@ impl State {
         }
         self.joined = self.joined.saturating_add(1);
         let client = Client {
-            number: self.joined,
+            number: self.joined | u64::from(lease.to_byte()) << LEASE_SHIFT,
             node,
         };
         let last = Last {
@@ -345,10 +399,13 @@ impl Machine for State {
 
     fn apply(&mut self, command: &Command) -> Effect {
         match command {
-            Command::Join { node, lot, heard } => Effect {
-                joined: self.join(*node, *heard).map(|client| (*lot, client)),
-                ..Effect::of(None)
-            },
+            Command::Join { node, lot, heard } => self.join(*node, *lot, *heard, Lease::DEFAULT),
+            Command::JoinWithLease {
+                node,
+                lot,
+                heard,
+                lease,
+            } => self.join(*node, *lot, *heard, *lease),
             Command::Hear(positions) => {
                 for (channel, position) in positions {
                     self.hear(channel, *position);
@@ -377,6 +434,23 @@ impl Machine for State {
             Command::Hear(positions) => 64 * positions.len(),
             _ => 64,
         }
+    }
+
+    fn footprint(&self) -> Footprint {
+        let position = self.channels.values().max().copied().unwrap_or(0);
+        let number = number_of_position(position).max(self.joined);
+        // Clients sort by their leases first.
+        let long = self.clients.keys().rev();
+        let long = long.take_while(|client| client.lease().is_long());
+        Footprint {
+            number: number.max(self.last_fence()).min(NUMBER_MAX),
+            lease: (long.clone().next()).map_or(Lease::DEFAULT, |client| client.lease()),
+            long_client: long.map(|client| client.ordinal()).max().unwrap_or(0),
+        }
+    }
+
+    fn is_open(&self) -> bool {
+        self.owners.is_open()
     }
 }
 

@@ -15,7 +15,106 @@ pub struct Voter {
     /// Larger than the name of every earlier voter of this seat, and than every fence of which its process had heard.
     pub number: u64,
     /// A random number, so that no two voters have the same name even if a clock was set back.
+    ///
+    /// Its upper bits tell the voter's release and its state directory.
+    /// The log names the members of a group by `Voter` alone, in a format that release `49012fe` reads too.
     pub lot: u64,
+}
+
+/// The id of an elector's state directory.
+///
+/// A process that runs with a directory proves that every earlier process with that directory is gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct DirectoryId(u32);
+
+/// The upper 23 bits of `Voter::lot` in every release after `49012fe`, which draws all bits at random.
+const RELEASE_MARK: u64 = 0x2e_52b8;
+const RELEASE_SHIFT: u32 = 41;
+const HAS_DIRECTORY: u64 = 1 << 40;
+const DIRECTORY_SHIFT: u32 = 16;
+const DIRECTORY_MAX: u32 = (1 << 24) - 1;
+
+impl DirectoryId {
+    /// Stands for a directory that no process has.
+    pub(crate) const LOST: DirectoryId = DirectoryId(0);
+
+    /// The id of a fresh directory, from a random number.
+    pub fn from_random(random: u64) -> Self {
+        DirectoryId(1 + (random % u64::from(DIRECTORY_MAX)) as u32)
+    }
+
+    /// The id with this number, if there is one.
+    pub fn new(number: u32) -> Option<Self> {
+        (1..=DIRECTORY_MAX)
+            .contains(&number)
+            .then_some(DirectoryId(number))
+    }
+
+    /// Its number.
+    pub fn number(self) -> u32 {
+        self.0
+    }
+}
+
+impl Voter {
+    /// A voter of this release.
+    pub(crate) fn new(seat: u8, number: u64, directory: Option<DirectoryId>, random: u64) -> Self {
+        let low = match directory {
+            Some(DirectoryId(id)) => {
+                HAS_DIRECTORY | u64::from(id) << DIRECTORY_SHIFT | u64::from(random as u16)
+            }
+            None => random % HAS_DIRECTORY,
+        };
+        let lot = RELEASE_MARK << RELEASE_SHIFT | low;
+        Voter { seat, number, lot }
+    }
+
+    /// Stands for a member that was absent when its group was founded. It never votes.
+    pub(crate) fn vacant(seat: u8, directory: Option<DirectoryId>) -> Self {
+        Voter::new(seat, 0, directory, 0)
+    }
+
+    pub(crate) fn is_vacant(self) -> bool {
+        self.number == 0
+    }
+
+    /// Whether the voter is of release `49012fe`, which must not be sent the messages that were added later.
+    pub fn is_legacy(self) -> bool {
+        self.lot >> RELEASE_SHIFT != RELEASE_MARK
+    }
+
+    /// The state directory in which the voter stores what it has to remember.
+    pub fn directory(self) -> Option<DirectoryId> {
+        let id = (self.lot >> DIRECTORY_SHIFT) as u32 & DIRECTORY_MAX;
+        (!self.is_legacy() && self.lot & HAS_DIRECTORY != 0).then_some(DirectoryId(id))
+    }
+}
+
+/// A set of seats.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Seats(u8);
+
+impl Seats {
+    /// Whether this seat is one of them.
+    pub fn contains(self, seat: u8) -> bool {
+        (1..=SEATS_MAX).contains(&seat) && self.0 & 1 << seat != 0
+    }
+
+    /// The seats, in ascending order.
+    pub fn iter(self) -> impl Iterator<Item = u8> {
+        (1..=SEATS_MAX).filter(move |seat| self.contains(*seat))
+    }
+
+    pub(crate) fn is_empty(self) -> bool {
+        self.iter().next().is_none()
+    }
+}
+
+impl FromIterator<u8> for Seats {
+    fn from_iter<I: IntoIterator<Item = u8>>(seats: I) -> Self {
+        let seats = seats.into_iter().filter(|seat| *seat <= SEATS_MAX);
+        Seats(seats.fold(0, |bits, seat| bits | 1 << seat))
+    }
 }
 
 /// A group of voters that decides the entries of one log.

@@ -31,6 +31,7 @@ struct Inner {
     seed: u64,
     network: Network,
     secret: MeshSecret,
+    disk: rolecast::simulation::Disk,
     state: Mutex<State>,
 }
 
@@ -76,6 +77,7 @@ impl Sim {
             seed,
             network: Network::start(seed, shape),
             secret: MeshSecret::from_bytes(seeded_bytes(seed, Purpose::Key, u64::MAX)),
+            disk: rolecast::simulation::Disk::default(),
             state: Mutex::new(State {
                 places: Vec::new(),
                 rules: 0,
@@ -402,6 +404,7 @@ impl Sim {
             .secret(&self.0.secret)
             .listen(next.addr)
             .seeds(seeds.into_iter().filter(|seed| *seed != next.addr))
+            .disk(self.0.disk.clone())
             .environment(next.environment(&self.0.network, Some(witness)))
     }
 

@@ -1,19 +1,27 @@
 //! Programs that want to own one role and keep copies of one ledger, on nodes of which the first ones are electors.
 //!
 //! At no true moment do two of them own the role, whatever their clocks show; and all copies have the same messages at the same positions.
+//! If the electors have state directories, positions only rise, and a copy begins no later than what was sent after it had registered.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use rolecast::simulation::Disk;
 use rolecast::{InboxItem, Node, NodeBuilder, Owner, Ownership};
-use rolecast_membership::Time;
+use rolecast_membership::{Profile, Time};
 
 use super::process::Process;
+use super::run::operator::directory;
 use super::watch::Watch;
 use crate::check::{Broken, ProcessId};
-use crate::scenario::plan::Slot;
+use crate::random::{Purpose, Stream};
+use crate::scenario::plan::{Breakage, Slot};
+use crate::scenario::{Level, Scenario};
 
+/// How many electors a mesh of three nodes or more has.
+pub(super) const ELECTORS: Slot = 3;
 const ROLE: &str = "master";
 const LEDGER: &str = "ledger";
 /// How often the ownership of the role is checked.
@@ -23,6 +31,20 @@ const SEND_EVERY: Duration = Duration::from_millis(200);
 /// When nothing is broken, a copy has a message so soon after its sender was told of its position.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(2);
 
+/// The scenario as it is run: one in eight with electors has round trips of 300 ms.
+pub(super) fn spread(scenario: &Scenario) -> Cow<'_, Scenario> {
+    let is_far = Stream::new(scenario.seed, Purpose::Operator, 2).index(8) == 0;
+    if scenario.level != Level::Electors || !is_far {
+        return Cow::Borrowed(scenario);
+    }
+    let mut far = scenario.clone();
+    far.profile = Profile::Wan;
+    far.network.latency_us = (150_000, 150_000);
+    far.network.jitter_us = far.network.jitter_us.min(5_000);
+    far.bound_us = far.bound_us.max(120_000_000);
+    Cow::Owned(far)
+}
+
 /// What is known of all programs; cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Electorate(Arc<Inner>);
@@ -30,6 +52,10 @@ pub(crate) struct Electorate(Arc<Inner>);
 struct Inner {
     watch: Watch,
     electors: Slot,
+    /// Where the electors have their state directories, if they have any.
+    disk: Option<Disk>,
+    /// Whether a clock jumps ahead, which makes a message look older than it is.
+    has_jumps: bool,
     state: Mutex<State>,
 }
 
@@ -48,14 +74,28 @@ struct State {
     copies: BTreeMap<ProcessId, Option<u64>>,
     /// The positions of which senders were told, and when.
     promised: Vec<(Time, u64)>,
+    /// The same positions, and when their messages were sent.
+    sent: Vec<(Time, u64)>,
+    /// When each copy had registered, and the first position of which it was told.
+    begun: Vec<(Time, u64)>,
+    /// The places whose nodes are told of another seat than their own.
+    misplaced: BTreeMap<Slot, (u8, u8)>,
 }
 
 impl Electorate {
-    /// Of a mesh of so many nodes.
-    pub(crate) fn new(watch: &Watch, nodes: Slot) -> Self {
+    pub(crate) fn new(watch: &Watch, scenario: &Scenario) -> Self {
+        let has_directories = Stream::new(scenario.seed, Purpose::Operator, 0).index(3) > 0;
+        let mut faults = scenario.plan.faults.iter();
+        let has_jumps = faults.any(|fault| matches!(fault.what, Breakage::Jump { by_us: 1.., .. }));
         let electorate = Electorate(Arc::new(Inner {
             watch: watch.clone(),
-            electors: if nodes < 3 { 1 } else { 3 },
+            electors: if scenario.nodes < ELECTORS {
+                1
+            } else {
+                ELECTORS
+            },
+            disk: has_directories.then(Disk::default),
+            has_jumps,
             state: Mutex::default(),
         }));
         let this = electorate.clone();
@@ -73,10 +113,34 @@ impl Electorate {
     /// Describes the node at a place.
     pub(crate) fn seat(&self, slot: Slot, builder: NodeBuilder) -> NodeBuilder {
         let electors = u8::try_from(self.0.electors).expect("there are three");
-        match u8::try_from(slot + 1) {
-            Ok(seat) if seat <= electors => builder.elector(seat, electors),
-            _ => builder,
+        let own = u8::try_from(slot + 1).ok().filter(|seat| *seat <= electors);
+        let misplaced = self.state().misplaced.get(&slot).copied();
+        let Some((seat, seats)) = misplaced.or(own.map(|seat| (seat, electors))) else {
+            return builder;
+        };
+        match self.0.disk.clone() {
+            Some(disk) => builder
+                .elector(seat, seats)
+                .state_dir(directory(slot))
+                .disk(disk),
+            None => builder.elector(seat, seats),
         }
+    }
+
+    pub(super) fn has_directories(&self) -> bool {
+        self.0.disk.is_some()
+    }
+
+    /// The disk with the electors' state directories.
+    pub(super) fn disk(&self) -> Disk {
+        self.0.disk.clone().unwrap_or_default()
+    }
+
+    /// Has the next node at a place started with this seat and number of seats, or with its own again.
+    pub(super) fn misplace(&self, slot: Slot, seat: Option<(u8, u8)>) {
+        let mut state = self.state();
+        state.misplaced.remove(&slot);
+        state.misplaced.extend(seat.map(|seat| (slot, seat)));
     }
 
     /// Starts the programs on a node.
@@ -91,16 +155,19 @@ impl Electorate {
         process.spawn(self.clone().send(id, node.clone()));
     }
 
-    /// What is still missing: the role has no owner, or a copy lacks a message that was sent after `since`.
-    ///
-    /// Nothing is asked of a mesh in which an elector is gone for good: after a majority was lost, all have to be there.
+    /// As [`lacks_work`](Self::lacks_work), but nothing is asked of a mesh in which an elector is gone for good: it may never have founded a group.
     pub(crate) fn lacks(&self, since: Time) -> Option<&'static str> {
         let state = self.state();
-        let is_alive = |id: &ProcessId| state.is_alive(*id);
         let mut seats = (0..self.0.electors).map(|slot| state.seats.get(&slot));
-        if !seats.all(|id| id.is_some_and(is_alive)) {
-            return None;
-        }
+        let is_whole = seats.all(|id| id.is_some_and(|id| state.is_alive(*id)));
+        drop(state);
+        self.lacks_work(since).filter(|_| is_whole)
+    }
+
+    /// What is still missing: the role has no owner, or a copy lacks a message that was sent after `since`.
+    pub(super) fn lacks_work(&self, since: Time) -> Option<&'static str> {
+        let state = self.state();
+        let is_alive = |id: &ProcessId| state.is_alive(*id);
         let owners = state.owners.iter();
         let mut owners = owners.filter(|(id, owner)| is_alive(id) && owner.is_owner());
         let now = self.0.watch.now();
@@ -135,7 +202,19 @@ impl Electorate {
         let Ok(mut inbox) = node.register(LEDGER).await else {
             return;
         };
+        let mut registered = Some(self.0.watch.now());
         while let Some(item) = inbox.next().await {
+            let first = match &item {
+                InboxItem::Message(message) => message.position(),
+                InboxItem::Missed(positions) => Some(positions.start),
+                _ => None,
+            };
+            if let Some(first) = first
+                && let Some(registered) = registered.take()
+            {
+                self.state().begun.push((registered, first));
+                self.check_beginnings(id);
+            }
             let result = match item {
                 InboxItem::Message(message) => {
                     let text = String::from_utf8_lossy(message.payload()).into_owned();
@@ -159,6 +238,8 @@ impl Electorate {
         let ledger = node.channel(LEDGER).total_order();
         for number in 0_u64.. {
             let text = format!("{number} of {id:?}");
+            let sent_at = self.0.watch.now();
+            let before = self.state().promised.iter().map(|(_, at)| *at).max();
             let sent = ledger
                 .multicast(text.clone())
                 .timeout(Duration::from_secs(2));
@@ -166,13 +247,45 @@ impl Electorate {
                 let now = self.0.watch.now();
                 let mut state = self.state();
                 state.promised.push((now, receipt.position()));
-                let placed = state.place(receipt.position(), text);
+                state.sent.push((sent_at, receipt.position()));
+                let mut placed = state.place(receipt.position(), text);
                 drop(state);
+                if self.has_directories() && before >= Some(receipt.position()) {
+                    placed = Err(format!(
+                        "position {} comes after {before:?}",
+                        receipt.position()
+                    ));
+                }
+                self.check_beginnings(id);
                 if let Err(what) = placed {
                     return self.complain(id, Broken::Order { what });
                 }
             }
             tokio::time::sleep(SEND_EVERY).await;
+        }
+    }
+
+    /// Complains if the newest copy or the newest message shows that a copy began too late.
+    fn check_beginnings(&self, id: ProcessId) {
+        let state = self.state();
+        let newest_copy = state.begun.last().into_iter();
+        let pairs = newest_copy.flat_map(|copy| state.sent.iter().map(move |sent| (copy, sent)));
+        let mut pairs = pairs.chain(
+            state
+                .begun
+                .iter()
+                .flat_map(|copy| state.sent.last().map(|sent| (copy, sent))),
+        );
+        let skipped = pairs
+            .find(|((registered, first), (sent, position))| sent > registered && position < first);
+        if let Some(((_, first), (_, position))) = skipped
+            && self.has_directories()
+            && !self.0.has_jumps
+        {
+            let what = format!(
+                "a copy began at {first}, although {position} was sent after it had registered"
+            );
+            self.complain(id, Broken::Order { what });
         }
     }
 

@@ -1,6 +1,7 @@
 //! One scenario with whole nodes: started, broken and asked through the public library, until the mesh is at rest.
 
 mod breaking;
+pub(super) mod operator;
 mod rest;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,7 +106,7 @@ impl<'a> World<'a> {
             scenario,
             workload,
             schedule: Schedule::default(),
-            electorate: has_electors.then(|| Electorate::new(&watch, scenario.nodes)),
+            electorate: has_electors.then(|| Electorate::new(&watch, scenario)),
             watch,
             network,
             secret: MeshSecret::from_bytes(bytes(scenario.seed, Purpose::Key, u64::MAX)),
@@ -186,7 +187,7 @@ impl<'a> World<'a> {
             tokio::time::sleep_until(self.network.started() + at.since(Time::ZERO)).await;
             self.step(happening).await?;
         }
-        Ok(())
+        self.make_mistakes().await
     }
 
     async fn step(&mut self, happening: Happening) -> Result<(), Violation> {

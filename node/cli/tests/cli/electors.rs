@@ -1,5 +1,6 @@
 //! Roles with one owner, and messages in one order, among real processes with three electors.
 
+use std::io::Write as _;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -240,3 +241,61 @@ fn seats_that_cannot_be_are_refused_with_the_reason() {
 
 /// How many lines each sender sends.
 const LINES: usize = 500;
+
+#[test]
+fn positions_name_their_lines_after_a_line_has_failed() {
+    let place = Place::new();
+    let elector = place.start(&["node", "--listen", "127.0.0.1:0", "--elector", "1/1"]);
+    let seed = elector.event("started")["addr"]
+        .as_str()
+        .unwrap()
+        .to_owned();
+    let mesh = ["--seed", &seed, "--secret-file", "mesh.secret", "--json"];
+    let send = place.command(&[&["send", "ledger", "--total-order"][..], &mesh].concat());
+    let (input, mut lines) = std::io::pipe().unwrap();
+    let mut sender = Running::spawn_with(send, input);
+    writeln!(lines, "one").unwrap();
+    assert_eq!(sender.event("position")["line"], 1);
+    // The third line is too long, and the fourth is in flight when that is reported. The fifth fills the pipe, so the others have been read.
+    elector.signal(Signal::SIGSTOP);
+    let long = "x".repeat((1 << 20) + 1);
+    writeln!(
+        lines,
+        "two
+{long}
+four
+{long}"
+    )
+    .unwrap();
+    elector.signal(Signal::SIGCONT);
+    for line in [2, 4] {
+        assert_eq!(sender.event("position")["line"], line);
+    }
+    assert_eq!(sender.wait(), Some(1));
+}
+
+#[test]
+fn a_lost_majority_fails_the_check_until_it_is_recovered() {
+    let place = Place::new();
+    let (mut electors, seed) = start_electors(&place);
+    settled(&place, &seed);
+    assert_eq!(place.visit(&seed, &["electors", "--check"]).code, Some(0));
+    place
+        .visit(&seed, &["electors", "recover"])
+        .assert_error(1, &["nothing to recover"]);
+    for elector in &mut electors[1..] {
+        elector.signal(Signal::SIGTERM);
+        assert_eq!(elector.wait(), Some(0));
+    }
+    let checked = place.visit(&seed, &["electors", "--check"]);
+    assert!(
+        checked.code == Some(1) && checked.stdout.contains("electors recover"),
+        "{checked:?}"
+    );
+    let recovered = place.visit(&seed, &["electors", "recover"]);
+    assert!(
+        recovered.code == Some(0) && recovered.stderr.contains("two owners"),
+        "{recovered:?}"
+    );
+    assert_eq!(place.visit(&seed, &["electors", "--check"]).code, Some(0));
+}

@@ -203,7 +203,7 @@ fn readers_own_a_unique_role() {
     let served = Served::start(&place, &["--elector", "1/1"]);
     let own = || {
         Reader(Running::spawn(
-            served.curl("v1/roles/db:master/messages?unique=true", &[]),
+            served.curl("v1/roles/db:master/messages?unique=true&lease=1s", &[]),
         ))
     };
     let first = own();
@@ -214,6 +214,38 @@ fn readers_own_a_unique_role() {
     assert_eq!(second.next("owner").1["fence"], fence);
     served.post("v1/roles/db:master/messages?to=one", "add 1");
     assert_eq!(second.next("message").1["payload"], "add 1");
+
+    let owners: Value = serde_json::from_str(&served.get("v1/owners", &[]).body).unwrap();
+    assert_eq!(owners["owners"][0]["fence"], fence);
+    assert_eq!(owners["owners"][0]["lease_ms"], 1_000);
+    let lease = |query| served.get(&format!("v1/roles/other/messages?{query}"), &[]);
+    lease("unique=true&lease=10").is_problem(409, "lease-refused", false);
+    lease("unique=true&lease=500ms").is_problem(400, "malformed", false);
+    lease("lease=1").is_problem(400, "malformed", false);
+    let recover = served.get("v1/electors/recover", &["-X", "POST"]);
+    recover.is_problem(403, "no-token", false);
+}
+
+#[test]
+fn probes_and_metrics_show_that_the_electors_are_gone() {
+    let place = Place::new();
+    let (_seed_node, seed) = place.start_mesh();
+    let elector = |number| Served::start(&place, &["--seed", &seed, "--elector", number]);
+    let mut electors = [elector("1/3"), elector("2/3"), elector("3/3")];
+    let [survivor, others @ ..] = &mut electors;
+    let has = |part: &str| survivor.get("metrics", &[]).body.contains(part);
+    eventually("one leads", || {
+        has("rolecast_electors_leader{") && survivor.figure("rolecast_electors_leader") == 1.0
+    });
+    eventually("it is ready", || survivor.get("readyz", &[]).status == 200);
+    for other in others {
+        other.node.signal(nix::sys::signal::Signal::SIGTERM);
+        other.node.wait();
+    }
+    eventually("it is not ready", || {
+        survivor.get("readyz", &[]).body.contains("no majority")
+    });
+    assert!(has("seat=\"3\"} 0") && survivor.figure("rolecast_electors_leader") == 0.0);
 }
 
 #[test]

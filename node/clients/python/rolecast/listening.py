@@ -107,10 +107,12 @@ class _RoleParser:
         return lambda payload: self._caller.tell(path, payload, self._timeout, what)
 
 
-def events_of_role(caller: Caller, role: str, unique: bool, timeout: float) -> Events:
+def events_of_role(
+    caller: Caller, role: str, unique: bool, lease: float | None, timeout: float
+) -> Events:
     """Hold a role, and read all that comes."""
     path = f"/v1/roles/{segment(role)}/messages"
-    call = Call("GET", path, query={"unique": True if unique else None})
+    call = Call("GET", path, query={"unique": True if unique else None, "lease": lease})
     return Events(EventSource(caller, call), _RoleParser(caller, timeout))
 
 

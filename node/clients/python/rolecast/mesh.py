@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import ssl
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
@@ -11,6 +12,9 @@ from .calls import Answer, Call, Caller, segment
 from .listening import Events, Messages, events_of_mesh, events_of_role
 from .payload import Body, Payload, Readable
 from .working import Job, do_jobs, jobs_of
+
+# The node waits 30 s for dead electors to be declared failed, and 30 s for the new group.
+_RECOVERED_WITHIN = 65.0
 
 
 @dataclass(frozen=True)
@@ -105,20 +109,22 @@ class Mesh:
         answer = self._post(f"/v1/roles/{segment(role)}/requests", payload, to, timeout)
         return Reply(answer.body, answer.headers.get("Rolecast-Node", ""))
 
-    def listen(self, role: str, unique: bool = False) -> Messages:
+    def listen(self, role: str, unique: bool = False, lease: float | None = None) -> Messages:
         """Hold a role, and give the messages to it; requests among them wait for `reply`.
 
         The node holds the role when this returns; with `unique`, it does so when its turn comes, and
         messages come only while it is the only owner.
+        `lease` is for how many seconds the node owns it without word from the electors: 1 to 60, and 2
+        by default. More than 2 needs a state directory on every elector.
         What is missing between messages is logged as a warning; `events` gives it as objects.
         The stream goes on by itself when the node was away; only if it cannot be opened at first,
         or the node refuses it, there is an error.
         """
-        return Messages(self.events(role, unique), role)
+        return Messages(self.events(role, unique, lease), role)
 
-    def events(self, role: str, unique: bool = False) -> Events:
+    def events(self, role: str, unique: bool = False, lease: float | None = None) -> Events:
         """Hold a role, and give all that comes: messages, gaps, changes of the owner and so on."""
-        return events_of_role(self._caller, role, unique, self._timeout)
+        return events_of_role(self._caller, role, unique, lease, self._timeout)
 
     def watch(self) -> Events:
         """Give what happens in the mesh: who joins, leaves or is down."""
@@ -209,6 +215,19 @@ class Mesh:
     def electors(self) -> list[dict[str, Any]]:
         """List who decides about unique roles, each as from `rolecast electors --json`."""
         return self._list("electors")
+
+    def owners(self) -> list[dict[str, Any]]:
+        """List the unique roles that have an owner, each as from `rolecast owners --json`."""
+        return self._list("owners")
+
+    def recover_electors(self) -> list[int]:
+        """Have the electors in reach found a new group, and give their seats. It needs a token.
+
+        Call it only if the majority is gone for good: if it is merely cut off, a role can have two owners.
+        """
+        answer = self._caller.call(Call("POST", "/v1/electors/recover", timeout=_RECOVERED_WITHIN))
+        seats: list[int] = json.loads(answer.body)["seats"]
+        return seats
 
     def _list(self, what: str) -> list[dict[str, Any]]:
         said: list[dict[str, Any]] = self._caller.json(f"/v1/{what}", self._timeout)[what]

@@ -133,12 +133,12 @@ class Listening(NodeCase):
             event("message", "6", **message),
         ]
         self.node.on(READ, Stream(pieces))
-        with self.mesh.events("chat", unique=True) as events:
+        with self.mesh.events("chat", unique=True, lease=1.5) as events:
             holding, owner, first, *_, last = itertools.islice(events, 6)
         self.assertIsInstance(holding, Holding)
         self.assertIsInstance(owner, Owner)
         self.assertEqual((first.fence, last.fence), (7, 9))
-        self.assertEqual(self.node.of(READ)[0].query, {"unique": "true"})
+        self.assertEqual(self.node.of(READ)[0].query, {"unique": "true", "lease": "1.500"})
 
     def test_the_mesh_is_watched(self):
         self.node.on("GET /v1/events", Stream([event("down", node="f")]))

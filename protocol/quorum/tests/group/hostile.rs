@@ -4,7 +4,8 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
-    Answer, BatchBuilder, Claimant, Elector, Mail, Output, Query, QueryId, Receiver,
+    Answer, BatchBuilder, Claimant, Directory, DirectoryId, Elector, Lease, Mail, Memory, Output,
+    Pace, QueryId, Receiver, Request, Setup,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -38,19 +39,26 @@ impl Mesh {
     fn new(seed: u64) -> Self {
         let node = NodeId::from_bytes([1; 32]);
         let now = Time::from_micros(1_000);
-        let elector = |seat: u8| Elector::new(now, seat, SEATS, 1, seed + u64::from(seat));
+        let elector = |seat: u8| {
+            let mut setup = Setup::new(seat, SEATS, 1, seed + u64::from(seat));
+            setup.directory = seed.is_multiple_of(2).then(|| Directory {
+                id: DirectoryId::from_random(u64::from(seat)),
+                stored: Memory::default(),
+            });
+            Elector::new(now, setup)
+        };
         let mut mesh = Mesh {
             rng: ChaCha8Rng::seed_from_u64(seed),
             now,
             electors: (1..=SEATS).map(elector).collect(),
-            claimant: Claimant::new(node),
-            receiver: Receiver::new(node, 1_000),
+            claimant: Claimant::new(node, Lease::MIN, Pace::NEAR),
+            receiver: Receiver::new(node, 1_000, Pace::NEAR),
             spoilt: 0,
         };
         mesh.claimant.set_seats(now, &[1, 2, 3]);
         mesh.receiver.set_seats(now, &[1, 2, 3]);
         let name = |text| RoleName::new(text).expect("it is a name");
-        mesh.receiver.begin(now, name("ledger"), 3);
+        mesh.receiver.begin(now, name("ledger"), 3, now);
         mesh.claimant.claim(now, name("master"));
         mesh
     }
@@ -74,11 +82,11 @@ impl Mesh {
             let Some(elector) = self.electors.get_mut(usize::from(ask.seat).wrapping_sub(1)) else {
                 continue;
             };
-            if let Some(query) = spoil::<Query>(&mut self.rng, &ask.query) {
+            if let Some(query) = spoil::<Request>(&mut self.rng, &ask.request) {
                 elector.handle_query(now, QueryId(u64::MAX - self.spoilt), query);
                 self.spoilt += 1;
             }
-            elector.handle_query(now, QueryId(ask.id * 2 + part), ask.query);
+            elector.handle_query(now, QueryId(ask.id * 2 + part), ask.request);
         }
         let mut mails: Vec<(u8, Mail)> = Vec::new();
         let mut answers: Vec<(u64, Answer)> = Vec::new();
@@ -88,6 +96,9 @@ impl Mesh {
                 match output {
                     Output::Send(seat, mail) => mails.push((seat, mail)),
                     Output::Answer(QueryId(id), answer) => answers.push((id, answer)),
+                    Output::Forward(id, ..) => elector.handle_forwarded(id, None),
+                    Output::Store(_) => elector.handle_stored(now),
+                    Output::Rival(_) => {}
                 }
             }
         }

@@ -2,6 +2,7 @@
 //!
 //! `QUORUM_SEEDS=100000 cargo test -p rolecast-quorum --test group` tries more seeds.
 
+mod directed;
 mod hostile;
 mod network;
 mod owners;

@@ -1,26 +1,31 @@
 //! Two processes never own a role at the same true time, and all receivers of a channel have the same messages in the same order.
-//! The faults are clocks that run a fifth apart, paused processes, partitions, and crashes of any process.
+//! The faults are clocks that run a fifth apart, paused processes, partitions, and crashes of any process, and the mistakes of an operator.
 
 mod clock;
 mod ledger;
 mod world;
 
+use std::collections::BTreeSet;
+
 use rolecast_quorum::canary::{Canary, plant};
 
-use self::world::World;
+use self::world::{MS, ROLES, SECOND, Shape, World, name};
 
 /// Seconds with faults in each run.
 const SECONDS: u64 = 60;
 
-fn sweep(electors: usize) {
+/// Returns the mistakes that were made.
+fn sweep(shape: impl Fn(u64) -> Shape) -> BTreeSet<&'static str> {
+    let (electors, mut mistakes) = (shape(0).electors, BTreeSet::new());
     let (mut grants, mut losses, mut received) = (0, 0, 0);
     let seeds = crate::seeds(200);
     let count = seeds.end - seeds.start;
     for seed in seeds {
-        let mut world = World::new(electors, 4, seed);
+        let mut world = World::new(shape(seed), 4, seed);
         if let Err(broken) = world.run(SECONDS) {
             panic!("{electors} electors, seed {seed}: {broken}");
         }
+        mistakes.extend(world.mistakes.keys());
         grants += world.grants;
         losses += world.losses;
         received += world.ledger.received;
@@ -32,28 +37,112 @@ fn sweep(electors: usize) {
         grants > 2 * count && losses > 0 && received > 20 * count,
         "hardly anything happened"
     );
+    mistakes
 }
 
 #[test]
 fn three_electors_grant_a_role_to_one() {
-    sweep(3);
+    sweep(|_| Shape::plain(3));
 }
 
 #[test]
 fn five_electors_grant_a_role_to_one() {
-    sweep(5);
+    sweep(|_| Shape::plain(5));
+}
+
+#[test]
+fn three_electors_survive_their_operator() {
+    let mistakes = sweep(|seed| Shape::operated(3, seed));
+    assert_eq!(mistakes.len(), 7, "{mistakes:?}");
+}
+
+#[test]
+fn five_electors_survive_their_operator() {
+    sweep(|seed| Shape::operated(5, seed));
+}
+
+/// Three electors and an owner on this machine, which has a lease of 1, 2 or 10 s on machine 3, 4 or 5.
+fn owned_on(machine: usize, is_far: bool, seed: u64) -> World {
+    let shape = Shape {
+        is_far,
+        ..Shape::operated(3, seed)
+    };
+    let mut world = World::new(shape, 3, seed);
+    world.claim(machine, ROLES[0]);
+    world.pass_calmly(15 * SECOND + seed * 37 * MS).unwrap();
+    assert_eq!(world.grants, 1, "seed {seed}");
+    world
+}
+
+#[test]
+fn an_owner_keeps_its_role_without_its_link_to_the_leader() {
+    for seed in 0..12 {
+        let owner = 3 + seed as usize % 3;
+        let mut world = owned_on(owner, false, seed);
+        world.cut_link(owner, world.leader().unwrap());
+        world.pass_calmly(30 * SECOND).unwrap();
+        assert_eq!(world.losses, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn an_owner_keeps_its_role_when_the_leader_of_a_resting_group_dies() {
+    for seed in 0..20 {
+        let mut world = owned_on(4, false, seed);
+        world.kill(world.leader().unwrap());
+        world.pass_calmly(10 * SECOND).unwrap();
+        assert_eq!(world.losses, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn an_owner_keeps_its_role_across_continents() {
+    for seed in 0..6 {
+        let mut world = owned_on(3 + seed as usize % 3, true, seed);
+        world.pass_calmly(30 * SECOND).unwrap();
+        assert_eq!(world.losses, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn the_shortest_lease_has_its_next_owner_within_1_8_seconds() {
+    for seed in 0..10 {
+        let mut world = owned_on(3, false, seed);
+        world.claim(4, ROLES[0]);
+        world.pass_calmly(3 * SECOND).unwrap();
+        world.kill(3);
+        world.pass_calmly(1_800 * MS).unwrap();
+        assert_eq!(world.owners(&name(ROLES[0])).len(), 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn idle_electors_rest() {
+    let mut world = World::new(Shape::operated(3, 0), 0, 0);
+    world.pass_calmly(10 * SECOND).unwrap();
+    world.mails = 0;
+    world.pass_calmly(60 * SECOND).unwrap();
+    // A greeting and a heartbeat in each direction every 1.5 s, and a few empty entries.
+    assert!(world.mails < 60 * 10, "{} mails", world.mails);
 }
 
 #[test]
 fn planted_bugs_are_found() {
     // The first takes more than a thousand seeds: the search begins shortly before one that shows it.
-    for (canary, first) in [
-        (Canary::RenewedAlone, 1_650),
-        (Canary::ExpiredAtOnce, 0),
-        (Canary::FenceStartsOver, 0),
+    let plain: fn(u64) -> Shape = |_| Shape::plain(3);
+    let operated: fn(u64) -> Shape = |seed| Shape::operated(3, seed);
+    for (canary, shape, first) in [
+        (Canary::RenewedAlone, plain, 0),
+        (Canary::ExpiredAtOnce, plain, 0),
+        (Canary::FenceStartsOver, plain, 0),
+        (Canary::FenceReused, plain, 0),
+        (Canary::RosterIgnored, operated, 0),
+        (Canary::CeilingIgnored, operated, 0),
+        (Canary::LongLeaseForgotten, operated, 0),
+        (Canary::LateHolderSkips, operated, 0),
     ] {
         plant(Some(canary));
-        let broken = |seed| World::new(3, 4, seed).run(SECONDS).err();
+        let broken = |seed| World::new(shape(seed), 4, seed).run(SECONDS).err();
         let found = (first..first + 3_000).find_map(|seed| Some((seed, broken(seed)?)));
         plant(None);
         println!("{canary:?}: {found:?}");

@@ -99,7 +99,7 @@ impl World<'_> {
     }
 
     /// The process dies without notice.
-    fn crash(&self, node: Slot) -> bool {
+    pub(super) fn crash(&self, node: Slot) -> bool {
         let Some(running) = self.mesh.current(node) else {
             return false;
         };

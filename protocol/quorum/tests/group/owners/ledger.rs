@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use rolecast_quorum::{Outcome, Receipt};
 
+use super::clock::Instant;
+
 /// A process: its machine, and which of that machine's processes it is.
 type Process = (usize, u64);
 
@@ -17,14 +19,36 @@ pub(crate) struct Ledger {
     next: BTreeMap<Process, u64>,
     /// The positions of messages that senders were told of.
     promised: BTreeSet<u64>,
+    /// When each message was sent, and the highest position that had been promised by then.
+    sent: BTreeMap<u64, (Instant, Option<u64>)>,
+    /// Since when each receiver holds the role, and where it began.
+    holders: BTreeMap<Process, (Instant, Option<u64>)>,
     pub(crate) received: u64,
 }
 
 impl Ledger {
     /// A message that has not been sent before.
-    pub(crate) fn next_text(&mut self) -> u64 {
+    pub(crate) fn next_text(&mut self, now: Instant) -> u64 {
         self.texts += 1;
+        let promised = self.promised.last().copied();
+        self.sent.insert(self.texts, (now, promised));
         self.texts
+    }
+
+    /// A process holds the role from now on.
+    pub(crate) fn hold(&mut self, process: Process, now: Instant) {
+        self.holders.insert(process, (now, None));
+    }
+
+    /// No holder began after a message that was sent while it held the role.
+    pub(crate) fn check_beginnings(&self) -> Result<(), String> {
+        for (process, (since, first)) in &self.holders {
+            let mut skipped = self.known.range(..first.unwrap_or(0));
+            if let Some((position, text)) = skipped.find(|(_, text)| self.sent[text].0 >= *since) {
+                return Err(format!("{process:?} began after {text} at {position}"));
+            }
+        }
+        Ok(())
     }
 
     /// A sender is told where its messages are, the first of which is this one.
@@ -40,6 +64,11 @@ impl Ledger {
     }
 
     fn place(&mut self, position: u64, text: u64) -> Result<(), String> {
+        if let (_, Some(before)) = self.sent[&text]
+            && position <= before
+        {
+            return Err(format!("the position fell from {before} to {position}"));
+        }
         let known = *self.known.entry(position).or_insert(text);
         if known != text {
             return Err(format!("{known} and {text} are both at {position}"));
@@ -61,6 +90,7 @@ impl Ledger {
                     ));
                 }
                 self.next.insert(process, position);
+                self.holders.entry(process).or_default().1 = Some(position);
             }
             Receipt::Missed(_, positions) => {
                 if next != Some(positions.start) || positions.end <= positions.start {

@@ -1,32 +1,72 @@
 //! Electors and processes that want to own roles, on machines whose clocks run apart, on a network that is cut.
 
+mod operator;
+
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
-    Answer, BatchBuilder, Change, Claimant, Elector, Grant, Mail, Output, Query, QueryId, Receiver,
-    Ticket,
+    Answer, BatchBuilder, Change, Claimant, Directory, Elector, Grant, Lease, Mail, Memory, Output,
+    Pace, QueryId, Receiver, Request, Setup, Ticket,
 };
 
 use super::clock::{Clock, Instant};
 use super::ledger::Ledger;
 
-const MS: u64 = 1_000;
-const SECOND: u64 = 1_000 * MS;
-const ROLES: [&str; 2] = ["db:master", "scheduler"];
+pub(crate) const MS: u64 = 1_000;
+pub(crate) const SECOND: u64 = 1_000 * MS;
+pub(crate) const ROLES: [&str; 2] = ["db:master", "scheduler"];
 const CHANNEL: &str = "ledger";
 /// How far clocks run apart, in thousandths: a fifth.
 const PER_MILLE: std::ops::RangeInclusive<u64> = 913..=1_095;
+
+/// The wall clock at the start, in milliseconds.
+const WALL_CLOCK_MS: u64 = 100_000_000;
+
+/// What kind of mesh it is.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Shape {
+    pub(crate) electors: usize,
+    /// The electors have state directories, leases differ, and an operator makes mistakes.
+    pub(crate) is_operated: bool,
+    /// A round trip takes 300 ms.
+    pub(crate) is_far: bool,
+}
+
+impl Shape {
+    pub(crate) fn plain(electors: usize) -> Self {
+        Shape {
+            electors,
+            is_operated: false,
+            is_far: false,
+        }
+    }
+
+    pub(crate) fn operated(electors: usize, seed: u64) -> Self {
+        Shape {
+            electors,
+            is_operated: true,
+            is_far: seed % 4 == 3,
+        }
+    }
+
+    fn pace(self) -> Pace {
+        if self.is_far { Pace::FAR } else { Pace::NEAR }
+    }
+}
 
 /// What reaches a machine.
 enum Event {
     /// Counts the wakes of a machine: an earlier one takes the place of a later one.
     Wake(u64),
     Mail(Mail),
-    Query(Asker, Query),
+    Query(Asker, Request),
     Answer(Asker, Answer),
+    /// A write has reached the disk.
+    Stored(Memory),
 }
 
 /// Which machine asks, which part of its program, and what that calls the query.
@@ -36,6 +76,7 @@ type Asker = (usize, Part, u64);
 enum Part {
     Claimant,
     Receiver,
+    Forwarder,
 }
 
 enum Program {
@@ -53,6 +94,12 @@ struct Process {
 
 struct Machine {
     program: Program,
+    /// Which seat its elector takes, and of how many it is told.
+    seat: Option<(u8, u8)>,
+    directory: Option<Directory>,
+    backup: Option<Directory>,
+    /// By how much its wall clock is behind, in milliseconds.
+    behind_ms: u64,
     clock: Clock,
     stands_still_until: Instant,
     /// When it is woken next.
@@ -65,7 +112,10 @@ struct Machine {
 pub(crate) struct World {
     rng: ChaCha8Rng,
     now: Instant,
+    shape: Shape,
     electors: usize,
+    /// The machines from this one on are spares, on which an operator may start further electors.
+    spares: usize,
     machines: Vec<Machine>,
     events: BTreeMap<(Instant, u64), (usize, u64, Event)>,
     count: u64,
@@ -75,15 +125,24 @@ pub(crate) struct World {
     fences: BTreeMap<RoleName, Grant>,
     pub(crate) grants: u64,
     pub(crate) losses: u64,
+    pub(crate) mails: u64,
+    /// How often the operator has made each mistake.
+    pub(crate) mistakes: BTreeMap<&'static str, u64>,
     pub(crate) ledger: Ledger,
 }
 
 impl World {
-    pub(crate) fn new(electors: usize, claimants: usize, seed: u64) -> Self {
+    pub(crate) fn new(shape: Shape, claimants: usize, seed: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
-        let machines = electors + claimants;
+        let electors = shape.electors;
+        let spares = electors + claimants;
+        let machines = spares + electors;
         let mut machine = || Machine {
             program: Program::Dead,
+            seat: None,
+            directory: None,
+            backup: None,
+            behind_ms: 0,
             clock: Clock::new(rng.random_range(0..SECOND), rng.random_range(PER_MILLE)),
             stands_still_until: 0,
             wakes_at: None,
@@ -94,7 +153,11 @@ impl World {
             machines: (0..machines).map(|_| machine()).collect(),
             rng,
             now: SECOND,
+            shape,
             electors,
+            spares,
+            mails: 0,
+            mistakes: BTreeMap::new(),
             events: BTreeMap::new(),
             count: 0,
             cut: vec![vec![false; machines]; machines],
@@ -104,7 +167,11 @@ impl World {
             losses: 0,
             ledger: Ledger::default(),
         };
-        (0..machines).for_each(|machine| world.start(machine));
+        for place in 0..electors {
+            world.machines[place].seat = Some((place as u8 + 1, electors as u8));
+            world.machines[place].directory = shape.is_operated.then(|| world.empty_directory());
+        }
+        (0..spares).for_each(|machine| world.start(machine));
         world
     }
 
@@ -114,12 +181,15 @@ impl World {
         let mut trouble_at = self.now + 5 * SECOND;
         while self.now < end {
             self.go_to(trouble_at.min(end))?;
-            self.trouble();
+            match self.shape.is_operated && self.rng.random_range(0..4) == 0 {
+                true => self.make_mistake(),
+                false => self.trouble(),
+            }
             trouble_at = self.now + self.rng.random_range(MS..2 * SECOND);
         }
         self.heals = true;
-        self.cut.iter_mut().for_each(|row| row.fill(false));
-        for machine in 0..self.machines.len() {
+        self.connect_all();
+        for machine in 0..self.spares {
             self.machines[machine].stands_still_until = 0;
             if matches!(self.machines[machine].program, Program::Dead) {
                 self.start(machine);
@@ -128,17 +198,70 @@ impl World {
                 self.claim(machine, role);
             }
         }
-        self.go_to(self.now + 8 * SECOND)?;
-        let machines = self.electors..self.machines.len();
+        // A long lease is waited out, and far electors take their time.
+        let settled = if self.shape.is_operated { 40 } else { 8 };
+        self.go_to(self.now + settled * SECOND)?;
+        let machines = self.electors..self.spares;
         machines.clone().for_each(|machine| self.append(machine));
         self.go_to(self.now + 7 * SECOND)?;
-        self.ledger.check_complete(machines.len())?;
+        let complete = self.ledger.check_complete(machines.len());
+        complete.map_err(|what| format!("{what}; {}", self.describe_electors()))?;
+        if self.shape.is_operated {
+            self.ledger.check_beginnings()?;
+        }
         for role in ROLES.map(name) {
             if self.owners(&role).is_empty() {
-                return Err(format!("{role} has no owner after all is well"));
+                let electors = self.describe_electors();
+                return Err(format!("{role} has no owner after all is well; {electors}"));
             }
         }
         Ok(())
+    }
+
+    fn describe_electors(&self) -> String {
+        let states = self
+            .machines
+            .iter()
+            .filter_map(|machine| match &machine.program {
+                Program::Elector(elector, ..) => {
+                    let (seat, status) = (elector.seat(), elector.status());
+                    Some((
+                        seat.seats(),
+                        seat.members().len(),
+                        status.counts,
+                        elector.hindrance(),
+                    ))
+                }
+                _ => None,
+            });
+        format!("the electors are {:?}", states.collect::<Vec<_>>())
+    }
+
+    /// Lets time pass on a network that loses and delays nothing.
+    pub(crate) fn pass_calmly(&mut self, time: u64) -> Result<(), String> {
+        self.heals = true;
+        self.go_to(self.now + time)
+    }
+
+    /// The machine of the elector that leads.
+    pub(crate) fn leader(&self) -> Option<usize> {
+        (0..self.electors).find(|place| match &self.machines[*place].program {
+            Program::Elector(elector, ..) => elector.seat().leader() == Some(elector.voter().seat),
+            _ => false,
+        })
+    }
+
+    pub(crate) fn cut_link(&mut self, one: usize, other: usize) {
+        (self.cut[one][other], self.cut[other][one]) = (true, true);
+    }
+
+    pub(crate) fn kill(&mut self, machine: usize) {
+        self.machines[machine].program = Program::Dead;
+    }
+
+    fn connect_all(&mut self) {
+        self.cut.iter_mut().for_each(|row| row.fill(false));
+        self.stop_spares();
     }
 
     fn go_to(&mut self, end: Instant) -> Result<(), String> {
@@ -166,6 +289,7 @@ impl World {
             clock,
             wakes_at,
             wakes,
+            directory,
             ..
         } = &mut self.machines[machine];
         let now = clock.at(self.now);
@@ -185,6 +309,13 @@ impl World {
                 askers.insert(*count, asker);
                 elector.handle_query(now, QueryId(*count), query);
             }
+            (Program::Elector(elector, ..), Event::Answer((_, Part::Forwarder, id), answer)) => {
+                elector.handle_forwarded(QueryId(id), Some(answer));
+            }
+            (Program::Elector(elector, ..), Event::Stored(memory)) => {
+                directory.as_mut().expect("it has one").stored = memory;
+                elector.handle_stored(now);
+            }
             (Program::Process(process), event) => {
                 // It notices what time it is before it does anything.
                 process.claimant.handle_timeout(now);
@@ -194,6 +325,7 @@ impl World {
                     match part {
                         Part::Claimant => process.claimant.handle_answer(now, id, answer),
                         Part::Receiver => process.receiver.handle_answer(now, id, answer),
+                        Part::Forwarder => {}
                     }
                 }
             }
@@ -205,7 +337,7 @@ impl World {
     /// Sends what a program says, and checks what it believes.
     fn carry(&mut self, machine: usize) -> Result<(), String> {
         let mut sent = Vec::new();
-        let mut changes = Vec::new();
+        let (mut answers, mut changes, mut write) = (Vec::new(), Vec::new(), None);
         let Machine {
             program,
             clock,
@@ -218,12 +350,19 @@ impl World {
                 while let Some(output) = elector.poll_output() {
                     match output {
                         Output::Send(seat, mail) => {
-                            sent.push((usize::from(seat) - 1, Event::Mail(mail)));
+                            self.mails += 1;
+                            sent.push((seat, Event::Mail(mail)));
                         }
                         Output::Answer(QueryId(id), answer) => {
                             let asker = askers.remove(&id).expect("it is answered once");
-                            sent.push((asker.0, Event::Answer(asker, answer)));
+                            answers.push((asker, answer));
                         }
+                        Output::Forward(QueryId(id), seat, query) => {
+                            let asker = (machine, Part::Forwarder, id);
+                            sent.push((seat, Event::Query(asker, query.into())));
+                        }
+                        Output::Store(memory) => write = Some(memory),
+                        Output::Rival(_) => {}
                     }
                 }
                 Some(elector.poll_timeout())
@@ -240,7 +379,7 @@ impl World {
                 let receives = receives.map(|ask| (Part::Receiver, ask));
                 for (part, ask) in claims.chain(receives) {
                     let asker = (machine, part, ask.id);
-                    sent.push((usize::from(ask.seat) - 1, Event::Query(asker, ask.query)));
+                    sent.push((ask.seat, Event::Query(asker, ask.request)));
                 }
                 while let Some(change) = claimant.poll_change() {
                     match change {
@@ -262,13 +401,39 @@ impl World {
             let at = clock.shows(wake).max(self.now + 1);
             self.wake(machine, at);
         }
-        for (to, event) in sent {
-            self.send(machine, to, event);
+        for (seat, event) in sent {
+            if let Some(to) = self.holder_of(seat, machine) {
+                self.send(machine, to, event);
+            }
+        }
+        for (asker, answer) in answers {
+            self.send(machine, asker.0, Event::Answer(asker, answer));
+        }
+        if let Some(memory) = write {
+            self.write(machine, memory);
         }
         for change in changes {
             self.check_change(change)?;
         }
         self.check_owners()
+    }
+
+    /// The machine in a seat that another one reaches.
+    fn holder_of(&self, seat: u8, from: usize) -> Option<usize> {
+        let own = usize::from(seat) - 1;
+        let places = [own, self.spares + own].into_iter();
+        let mut places = places.filter(|_| own < self.electors);
+        places.find(|place| !self.cut[from][*place])
+    }
+
+    /// Writes to a machine's disk, which stalls now and then.
+    fn write(&mut self, machine: usize, memory: Memory) {
+        let stalls = !self.heals && self.rng.random_range(0..10) == 0;
+        let delay = self
+            .rng
+            .random_range(MS..if stalls { 3 * SECOND } else { 20 * MS });
+        let process = self.machines[machine].process;
+        self.put(self.now + delay, machine, process, Event::Stored(memory));
     }
 
     fn check_change(&mut self, change: Change) -> Result<(), String> {
@@ -277,12 +442,9 @@ impl World {
                 self.grants += 1;
                 let before = self.fences.insert(grant.role.clone(), grant.clone());
                 match before {
-                    Some(before) if before.fence > grant.fence => {
-                        Err(format!("the fence fell from {before:?} to {grant:?}"))
-                    }
-                    Some(before) if before.fence == grant.fence && before != grant => {
-                        Err(format!("{before:?} and {grant:?} have one fence"))
-                    }
+                    Some(before) if before.fence >= grant.fence => Err(format!(
+                        "the fence did not rise from {before:?} to {grant:?}"
+                    )),
                     _ => Ok(()),
                 }
             }
@@ -306,7 +468,7 @@ impl World {
         Ok(())
     }
 
-    fn owners(&self, role: &RoleName) -> Vec<(usize, u64)> {
+    pub(crate) fn owners(&self, role: &RoleName) -> Vec<(usize, u64)> {
         let machines = self.machines.iter().enumerate();
         let owns = machines.filter_map(|(place, machine)| match &machine.program {
             Program::Process(process) => {
@@ -321,20 +483,20 @@ impl World {
 
     /// Injects a fault, or makes a process change its claims.
     fn trouble(&mut self) {
-        let machine = self.rng.random_range(0..self.machines.len());
+        let machine = self.rng.random_range(0..self.spares);
         let role = ROLES[self.rng.random_range(0..ROLES.len())];
         match self.rng.random_range(0..15) {
-            0 => self.machines[machine].program = Program::Dead,
+            0 => self.kill(machine),
             1 | 2 => {
                 let length = self.rng.random_range(MS..8 * SECOND);
                 self.machines[machine].stands_still_until = self.now + length;
             }
             3 => self.cut_anew(),
-            4 => self.cut.iter_mut().for_each(|row| row.fill(false)),
+            4 => self.connect_all(),
             5 => self.release(machine, role),
             6 => {
                 let dead = |machine: &Machine| matches!(machine.program, Program::Dead);
-                if let Some(machine) = self.machines.iter().position(dead) {
+                if let Some(machine) = self.machines[..self.spares].iter().position(dead) {
                     self.start(machine);
                 }
             }
@@ -352,10 +514,10 @@ impl World {
     /// Has a process append one to three messages.
     fn append(&mut self, machine: usize) {
         let count = self.rng.random_range(1..=3);
-        let mut texts = Vec::new();
+        let (mut texts, sent) = (Vec::new(), self.now);
         self.at_process(machine, |process, now, ledger| {
             let mut batch = BatchBuilder::default();
-            texts.extend((0..count).map(|_| ledger.next_text()));
+            texts.extend((0..count).map(|_| ledger.next_text(sent)));
             for text in &texts {
                 batch.push(&u64::to_le_bytes(*text));
             }
@@ -366,6 +528,7 @@ impl World {
     }
 
     fn cut_anew(&mut self) {
+        self.stop_spares();
         let (one, sides): (usize, u32) = (self.rng.random_range(0..8), self.rng.random());
         let alone = self.rng.random_range(0..3) == 0;
         for (from, row) in self.cut.iter_mut().enumerate() {
@@ -381,22 +544,35 @@ impl World {
     fn start(&mut self, place: usize) {
         let seed: u64 = self.rng.random();
         let now = self.machines[place].clock.at(self.now);
-        let program = match place < self.electors {
-            true => {
-                let (seat, seats) = (place as u8 + 1, self.electors as u8);
-                let elector = Elector::new(now, seat, seats, self.now / MS, seed);
-                Program::Elector(Box::new(elector), BTreeMap::new(), 0)
+        let pace = self.shape.pace();
+        let machine = &self.machines[place];
+        let program = match machine.seat {
+            Some((seat, seats)) => {
+                let number = WALL_CLOCK_MS + self.now / MS - machine.behind_ms;
+                let setup = Setup {
+                    pace,
+                    directory: machine.directory.clone(),
+                    ..Setup::new(seat, seats, number, seed)
+                };
+                Program::Elector(Box::new(Elector::new(now, setup)), BTreeMap::new(), 0)
             }
-            false => {
+            None => {
+                self.ledger.hold((place, machine.process + 1), self.now);
+                let seconds = if self.shape.is_operated {
+                    [1, 2, 10][place % 3]
+                } else {
+                    2
+                };
+                let lease = Lease::new(Duration::from_secs(seconds)).expect("it is a lease");
                 let seats: Vec<u8> = (1..=self.electors as u8).collect();
                 let mut process = Process {
-                    claimant: Claimant::new(node_of(place)),
-                    receiver: Receiver::new(node_of(place), 1_000),
+                    claimant: Claimant::new(node_of(place), lease, pace),
+                    receiver: Receiver::new(node_of(place), 1_000, pace),
                     appended: BTreeMap::new(),
                 };
                 process.claimant.set_seats(now, &seats);
                 process.receiver.set_seats(now, &seats);
-                process.receiver.begin(now, name(CHANNEL), 0);
+                process.receiver.begin(now, name(CHANNEL), 0, now);
                 Program::Process(Box::new(process))
             }
         };
@@ -418,7 +594,7 @@ impl World {
         }
     }
 
-    fn claim(&mut self, machine: usize, role: &str) {
+    pub(crate) fn claim(&mut self, machine: usize, role: &str) {
         self.at_process(machine, |process, now, _| {
             process.claimant.claim(now, name(role));
         });
@@ -442,7 +618,7 @@ impl World {
 
     fn send(&mut self, from: usize, to: usize, event: Event) {
         let is_lost = !self.heals && self.rng.random_range(0..30) == 0;
-        if to >= self.machines.len() || self.cut[from][to] || is_lost {
+        if self.cut[from][to] || is_lost {
             return;
         }
         let slow = !self.heals && self.rng.random_range(0..20) == 0;
@@ -450,8 +626,9 @@ impl World {
             true => self.rng.random_range(0..3 * SECOND),
             false => self.rng.random_range(100..5 * MS),
         };
+        let distance = if self.shape.is_far { 148 * MS } else { 0 };
         let process = self.machines[to].process;
-        self.put(self.now + delay, to, process, event);
+        self.put(self.now + distance + delay, to, process, event);
     }
 
     fn put(&mut self, at: Instant, machine: usize, process: u64, event: Event) {
@@ -461,7 +638,7 @@ impl World {
     }
 }
 
-fn name(role: &str) -> RoleName {
+pub(crate) fn name(role: &str) -> RoleName {
     RoleName::new(role).expect("it is a name")
 }
 

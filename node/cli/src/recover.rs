@@ -1,0 +1,65 @@
+//! `rolecast electors recover`: founds a new group when the majority of the electors is gone for good.
+
+use std::io::{self, IsTerminal as _};
+
+use clap::Args;
+use rolecast::{ElectorState, Node, RecoverError};
+use serde_json::json;
+
+use crate::failure::Failure;
+use crate::output::Output;
+
+/// What `rolecast electors recover` is told.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct RecoverArgs {
+    /// Do not ask for confirmation on a terminal
+    #[arg(long, short)]
+    yes: bool,
+}
+
+const RISK: &str = "recovering risks two owners of one role, if the missing electors still run beyond a partition or start there with their state directories; every role is granted again, and ordered messages that no holder has taken are lost";
+
+/// States the risk, asks a person for confirmation, and has the electors in reach found a group.
+pub(crate) async fn run(args: &RecoverArgs, node: &Node, output: &Output) -> Result<(), Failure> {
+    let failed = |error: RecoverError| Failure::failed(error.to_string());
+    let electors = node.electors().await;
+    if electors
+        .iter()
+        .any(|elector| elector.state == ElectorState::Leads)
+    {
+        return Err(failed(RecoverError::NotNeeded));
+    }
+    output.warn(RISK);
+    if !args.yes && !output.is_json() && io::stdin().is_terminal() {
+        output.note("Are the missing electors gone for good? Type yes to recover.");
+        let answer = tokio::task::spawn_blocking(|| io::stdin().lines().next()).await;
+        let answer = answer
+            .ok()
+            .flatten()
+            .and_then(Result::ok)
+            .unwrap_or_default();
+        if !answer.trim().eq_ignore_ascii_case("yes") {
+            return Err(Failure::failed("nothing was changed"));
+        }
+    }
+    let seats = node.recover_electors().await.map_err(failed)?;
+    if output.is_json() {
+        return output.object(&json!({ "event": "recovered", "seats": seats }));
+    }
+    let seats: Vec<String> = seats.iter().map(u8::to_string).collect();
+    output.line(format_args!(
+        "a new group works with {} {}; it grows to its full size once all seats are taken",
+        if seats.len() == 1 { "seat" } else { "seats" },
+        seats.join(", ")
+    ))
+}
+
+const EXAMPLES: &str = "Example:
+  rolecast electors recover --seed 10.0.0.1:7400 --secret-file mesh.secret
+      the electors that are left found a new group; start the missing seats before or afterwards
+
+Electors with state directories need this only if most of those directories are lost, or will never be started again.
+Make sure of that first: electors that are merely cut off go on granting roles, so that a role can have two owners.
+Every role is granted again, and ordered messages that no holder has taken are lost.
+While a majority of the electors works, the command changes nothing and ends with exit code 1.";

@@ -1,0 +1,159 @@
+//! What an elector's task shares with its node, and what it tells its operator.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rolecast_membership::{NodeId, Time};
+use rolecast_quorum::{Elector, Hindrance, SEATS_MAX};
+use tokio::sync::oneshot;
+
+use super::info::{ElectorState, OwnElector, state_of};
+use crate::error::ClosedReason;
+
+/// A hindrance is logged once it has lasted this long, and a lost majority sooner.
+const LOGGED_AFTER: Duration = Duration::from_secs(4);
+const NO_QUORUM_LOGGED_AFTER: Duration = Duration::from_secs(1);
+
+/// What an elector says of itself while its writes fail.
+pub(super) const CANNOT_WRITE: &str = "it cannot write to its state directory, as its log shows; unless a majority can, no long lease is granted";
+
+/// A shutdown that waits for the elector: why, and with how much patience.
+pub(super) type Deferred = (ClosedReason, Duration);
+
+/// The state of this node's elector, for other tasks.
+#[derive(Default)]
+pub(crate) struct LocalElector(Mutex<Inner>);
+
+#[derive(Default)]
+struct Inner {
+    own: Option<OwnElector>,
+    /// Set while the group may need this elector's vote to shrink without it.
+    defer: Option<oneshot::Sender<Deferred>>,
+    /// Which seats are empty because their nodes were declared failed.
+    failed: [bool; SEATS_MAX as usize + 1],
+}
+
+impl LocalElector {
+    /// The node is an elector.
+    pub(crate) fn open(&self) {
+        self.wait("it is looking for the mesh".to_owned());
+    }
+
+    pub(super) fn wait_for_seat(&self, holder: NodeId) {
+        self.wait(format!(
+            "node {holder} has its seat: this one votes when that one is gone"
+        ));
+    }
+
+    fn wait(&self, reason: String) {
+        self.lock().own = Some(OwnElector {
+            state: ElectorState::Waits,
+            is_ready: false,
+            reason: Some(reason),
+        });
+    }
+
+    pub(super) fn own(&self) -> Option<OwnElector> {
+        self.lock().own.clone()
+    }
+
+    /// The holders of a seat have changed.
+    pub(crate) fn note_vacancy(&self, seat: u8, has_failed: bool) {
+        self.lock().failed[usize::from(seat)] = has_failed;
+    }
+
+    /// Whether a seat is empty because its node was declared failed.
+    pub(super) fn has_failed(&self, seat: u8) -> bool {
+        self.lock().failed[usize::from(seat)]
+    }
+
+    /// Has the next shutdown go to the elector first, until the receiver is dropped.
+    pub(super) fn defer_shutdown(&self) -> oneshot::Receiver<Deferred> {
+        let (defer, deferred) = oneshot::channel();
+        self.lock().defer = Some(defer);
+        deferred
+    }
+
+    /// Whether the elector takes over this shutdown, and submits it again when it is done.
+    pub(crate) fn defers_shutdown(&self, reason: ClosedReason, patience: Duration) -> bool {
+        let defer = self.lock().defer.take();
+        defer.is_some_and(|defer| defer.send((reason, patience)).is_ok())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        // Each field is well-formed at every point.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Publishes the state of an elector, and logs what keeps it from working.
+#[derive(Default)]
+pub(super) struct Reporter {
+    /// The hindrance, the readiness and the leader that were published last.
+    published: Option<(Option<Hindrance>, bool, Option<u8>)>,
+    since: Time,
+    logged: Option<Hindrance>,
+    /// The size of the last group in which the elector voted.
+    size: usize,
+}
+
+impl Reporter {
+    pub(super) fn report(&mut self, now: Time, elector: &Elector, local: &LocalElector) {
+        let (hindrance, is_ready) = (elector.hindrance(), elector.is_ready());
+        let current = (hindrance, is_ready, elector.seat().leader());
+        let before = self.published.replace(current);
+        if before != Some(current) {
+            local.lock().own = Some(OwnElector {
+                state: state_of(&elector.status()),
+                is_ready,
+                reason: hindrance.map(|why| why.to_string()),
+            });
+        }
+        if before.is_none_or(|(before, ..)| before != hindrance) {
+            self.since = now;
+        }
+        let size = elector.seat().members().len();
+        if size > 0 {
+            let before = std::mem::replace(&mut self.size, size);
+            if size < before {
+                tracing::warn!(before, size, "the group of electors has shrunk");
+            }
+        }
+        if self.logged != hindrance {
+            self.log(now.since(self.since), elector.voter().seat, hindrance);
+        }
+    }
+
+    fn log(&mut self, lasted: Duration, seat: u8, hindrance: Option<Hindrance>) {
+        match hindrance {
+            None => tracing::warn!(seat, "this elector votes with a majority"),
+            Some(why @ Hindrance::NoQuorum) if lasted >= NO_QUORUM_LOGGED_AFTER => {
+                tracing::warn!(seat, "this elector has lost the majority: {why}");
+            }
+            Some(why) if lasted >= LOGGED_AFTER => {
+                tracing::warn!(seat, "this elector does not vote: {why}");
+            }
+            Some(_) => return,
+        }
+        self.logged = hindrance;
+    }
+}
+
+/// Logs that two groups have met. They may have granted one role twice, and ordered different messages.
+pub(super) fn report_rival(seat: u8, prevails: bool) {
+    let outcome = match prevails {
+        true => "the other group goes on, and this elector leaves its own",
+        false => "this elector's group goes on, and the other one gives way",
+    };
+    tracing::error!(
+        seat,
+        "two groups of electors have met, so a role may have had two owners: {outcome}"
+    );
+}
+
+pub(super) fn report_failed_write(error: &std::io::Error) {
+    tracing::error!(
+        %error,
+        "this elector cannot write to its state directory, and keeps trying: free some space there"
+    );
+}

@@ -1,0 +1,205 @@
+//! The file `elector` in a state directory, with what an elector remembers across a restart.
+//!
+//! ```text
+//! rolecast elector 1
+//! directory 5741290
+//! ceiling 1798286536321
+//! leases-ms 2000 10000
+//! long-client 1798286470790
+//! group 1798286470785 3 1:1798286470785:6675760133412300163 2:…
+//! end
+//! ```
+//!
+//! A `group` line has the number of its founding, its step, and seat, number and lot of each member.
+//! `proposed` lines of the same form follow for later groups that may exist.
+
+use std::fmt::Write as _;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use rolecast_quorum::{Directory, DirectoryId, Lease, Lineup, Memory, Voter};
+
+use crate::error::StartError;
+use crate::node::state_dir::{StateDir, beside_the_runtime, read};
+
+const FILE: &str = "elector";
+const HEADER: &str = "rolecast elector 1";
+
+/// Where an elector stores what it remembers.
+#[derive(Clone, Debug)]
+pub(crate) struct Store {
+    medium: Medium,
+    directory: Directory,
+}
+
+#[derive(Clone, Debug)]
+enum Medium {
+    Real(StateDir),
+    #[cfg(feature = "simulation")]
+    Simulated(crate::simulation::Disk, PathBuf),
+}
+
+impl Store {
+    /// Reads the file. `random` names a directory that has none yet.
+    pub(crate) async fn open(state: StateDir, random: u64) -> Result<Self, StartError> {
+        let path = state.file(FILE);
+        let file = path.clone();
+        let text = beside_the_runtime(move || read(&file)).await?;
+        Store::new(Medium::Real(state), path, text, random)
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn simulated(
+        disk: crate::simulation::Disk,
+        path: PathBuf,
+        random: u64,
+    ) -> Result<Self, StartError> {
+        let text = disk.read(&path);
+        Store::new(Medium::Simulated(disk, path.clone()), path, text, random)
+    }
+
+    fn new(
+        medium: Medium,
+        path: PathBuf,
+        text: Option<String>,
+        random: u64,
+    ) -> Result<Self, StartError> {
+        let fresh = Directory {
+            id: DirectoryId::from_random(random),
+            stored: Memory::default(),
+        };
+        let directory = text.map_or(Some(fresh), |text| parse(&text));
+        let directory = directory.ok_or_else(|| StartError::State {
+            path,
+            problem: "is damaged, or was written by a later release: remove it, and this elector joins the others as a new one".to_owned(),
+            source: None,
+        })?;
+        Ok(Store { medium, directory })
+    }
+
+    /// The directory as it was last written.
+    pub(super) fn directory(&self) -> Directory {
+        self.directory.clone()
+    }
+
+    /// Writes and syncs the file; gives the store back with what it holds then.
+    pub(super) async fn write(mut self, memory: Memory) -> io::Result<Store> {
+        self.directory.stored = memory;
+        let text = render(&self.directory);
+        match self.medium.clone() {
+            Medium::Real(state) => {
+                let written = move || {
+                    state.write(FILE, &text).map_err(|error| {
+                        let path = state.file(FILE);
+                        io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+                    })
+                };
+                beside_the_runtime(written).await?;
+            }
+            #[cfg(feature = "simulation")]
+            Medium::Simulated(disk, path) => {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+                disk.write(&path, Some(text));
+            }
+        }
+        Ok(self)
+    }
+}
+
+fn render(Directory { id, stored }: &Directory) -> String {
+    let mut text = format!(
+        "{HEADER}\ndirectory {}\nceiling {}\nleases-ms {} {}\nlong-client {}\n",
+        id.number(),
+        stored.ceiling,
+        stored.inherited.length().as_millis(),
+        stored.lease.length().as_millis(),
+        stored.long_client
+    );
+    let group = stored.roster.group.iter().map(|lineup| ("group", lineup));
+    let proposed = stored.roster.proposed.iter();
+    // Writing to a string cannot fail.
+    for (key, lineup) in group.chain(proposed.map(|lineup| ("proposed", lineup))) {
+        let _ = write!(text, "{key} {} {}", lineup.founded, lineup.step);
+        for Voter { seat, number, lot } in &lineup.members {
+            let _ = write!(text, " {seat}:{number}:{lot}");
+        }
+        text.push('\n');
+    }
+    text + "end\n"
+}
+
+fn parse(text: &str) -> Option<Directory> {
+    let mut lines = text.lines();
+    lines.next().filter(|line| *line == HEADER)?;
+    lines.next_back().filter(|line| *line == "end")?;
+    let mut value = |key: &str| lines.next()?.strip_prefix(key)?.strip_prefix(' ');
+    let lease = |ms: &str| Lease::new(Duration::from_millis(ms.parse().ok()?));
+    let id = DirectoryId::new(value("directory")?.parse().ok()?)?;
+    let ceiling = value("ceiling")?.parse().ok()?;
+    let (inherited, own) = value("leases-ms")?.split_once(' ')?;
+    let mut stored = Memory {
+        ceiling,
+        inherited: lease(inherited)?,
+        lease: lease(own)?,
+        long_client: value("long-client")?.parse().ok()?,
+        ..Memory::default()
+    };
+    for line in lines {
+        match line.split_once(' ')? {
+            ("group", rest) => stored.roster.group = Some(parse_lineup(rest)?),
+            ("proposed", rest) => stored.roster.proposed.push(parse_lineup(rest)?),
+            _ => return None,
+        }
+    }
+    stored.is_sound().then_some(Directory { id, stored })
+}
+
+fn parse_lineup(text: &str) -> Option<Lineup> {
+    let member = |word: &str| {
+        let (seat, rest) = word.split_once(':')?;
+        let (number, lot) = rest.split_once(':')?;
+        Some(Voter {
+            seat: seat.parse().ok()?,
+            number: number.parse().ok()?,
+            lot: lot.parse().ok()?,
+        })
+    };
+    let mut words = text.split(' ');
+    Some(Lineup {
+        founded: words.next()?.parse().ok()?,
+        step: words.next()?.parse().ok()?,
+        members: words.map(member).collect::<Option<_>>()?,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Format 1, which every later release has to read.
+    const STORED: &str = "rolecast elector 1
+directory 7
+ceiling 70000
+leases-ms 2000 10000
+long-client 12
+group 9 3 1:9:5 2:8:6 3:0:7
+proposed 9 4 1:9:5
+end
+";
+
+    #[test]
+    fn the_file_is_read_as_it_was_written_and_no_part_of_it_is_taken_for_the_whole() {
+        let directory = parse(STORED).expect("it is whole");
+        assert_eq!(
+            (directory.id.number(), directory.stored.ceiling),
+            (7, 70_000)
+        );
+        assert_eq!(directory.stored.lease.length(), Duration::from_secs(10));
+        assert_eq!(render(&directory), STORED);
+        for length in 0..STORED.len() - 1 {
+            assert_eq!(parse(&STORED[..length]), None, "{length} bytes");
+        }
+        assert_eq!(parse(&STORED.replace("3:0:7", "9:0:7")), None);
+    }
+}

@@ -1,0 +1,112 @@
+//! When things happened, as one elector knows.
+//!
+//! The replicated state holds no times, since no two electors have the same clock.
+//! Each elector notes when it applies an entry, and tells a newcomer how long ago that was.
+
+use std::collections::BTreeMap;
+
+use rolecast_membership::Time;
+use serde::{Deserialize, Serialize};
+
+use crate::state::State;
+
+/// A point on this elector's clock in milliseconds, which may lie before its start.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Moment(i64);
+
+impl Moment {
+    pub(crate) const fn of(time: Time) -> Self {
+        Moment((time.as_micros() / 1_000).cast_signed())
+    }
+
+    /// So many milliseconds ago.
+    pub(crate) fn before(now: Time, ms: u64) -> Self {
+        Moment(Moment::of(now).0.saturating_sub_unsigned(ms))
+    }
+
+    /// At or before the moment that lies so many milliseconds back on another machine, whose clock may be slower.
+    pub(crate) fn no_later_than(now: Time, ms: u64) -> Self {
+        Moment::before(now, ms.saturating_add(ms / 5 + 1))
+    }
+
+    pub(crate) fn age_ms(self, now: Time) -> u64 {
+        u64::try_from(Moment::of(now).0.saturating_sub(self.0)).unwrap_or(0)
+    }
+
+    /// At most its age on another machine, whose clock may be slower.
+    pub(crate) fn least_age_ms(self, now: Time) -> u64 {
+        self.age_ms(now) / 6 * 5
+    }
+}
+
+/// What a member tells a newcomer about the past.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Ages {
+    founded: u64,
+    /// How many milliseconds ago earlier foundings had ended, if there were any.
+    origin_ms: Option<u64>,
+    /// Fences, and how many milliseconds ago they were given.
+    grants: Vec<(u64, u64)>,
+}
+
+/// The times of one founding.
+#[derive(Debug, Default)]
+pub(crate) struct Timestamps {
+    founded: u64,
+    /// By when earlier foundings had ordered their last message, if there were any.
+    origin: Option<Moment>,
+    /// When each fence was given. Fences that are out of use are pruned.
+    granted: BTreeMap<u64, Moment>,
+}
+
+impl Timestamps {
+    /// Begins with another founding, unless it is about that one.
+    pub(crate) fn follow(&mut self, founded: u64, origin: Option<Moment>) {
+        if self.founded != founded {
+            *self = Timestamps {
+                founded,
+                origin,
+                granted: BTreeMap::new(),
+            };
+        }
+    }
+
+    pub(crate) fn origin(&self) -> Option<Moment> {
+        self.origin
+    }
+
+    /// For how many milliseconds this elector has known of a fence; the first call notes it.
+    pub(crate) fn age_ms(&mut self, now: Time, fence: u64) -> u64 {
+        let granted = self.granted.entry(fence).or_insert(Moment::of(now));
+        granted.age_ms(now)
+    }
+
+    /// Forgets the fences of former owners, once they are many.
+    pub(crate) fn prune(&mut self, state: &State) {
+        let [_, claims, _] = state.counts();
+        if self.granted.len() > 2 * claims + 64 {
+            let fences = state.owners_after(None).map(|(grant, _)| grant.fence);
+            let kept = fences.filter_map(|fence| Some((fence, *self.granted.get(&fence)?)));
+            self.granted = kept.collect();
+        }
+    }
+
+    pub(crate) fn ages(&self, now: Time) -> Ages {
+        let grants = self.granted.iter();
+        Ages {
+            founded: self.founded,
+            origin_ms: self.origin.map(|origin| origin.least_age_ms(now)),
+            grants: grants.map(|(fence, at)| (*fence, at.age_ms(now))).collect(),
+        }
+    }
+
+    pub(crate) fn learn(&mut self, now: Time, ages: Ages) {
+        if ages.founded != self.founded {
+            return;
+        }
+        self.origin = (self.origin).min(ages.origin_ms.map(|ms| Moment::before(now, ms)));
+        for (fence, ms) in ages.grants {
+            self.granted.entry(fence).or_insert(Moment::before(now, ms));
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! What an elector remembers beyond its group, in its state directory if it has one.
+//!
+//! Votes stay in memory. These facts change rarely, so no renewal of a lease waits for a disk:
+//!
+//! - the **roster**: the members of the last group, and every change of them that may have taken effect;
+//! - a **ceiling** above all fences and positions that were handed out;
+//! - the longest **lease** that may be running.
+//!
+//! A majority stores each fact before it matters.
+//! The founders of the next group are a majority of the roster, so one of them knows it.
+
+use serde::{Deserialize, Serialize};
+
+use crate::leases::Lease;
+use crate::machine::Machine;
+use crate::voter::{DirectoryId, Founding, GroupId, SEATS_MAX, Voter};
+
+/// How far the stored ceiling is ahead: 65,536 fences, or 134 million positions in a channel.
+const RESERVE: u64 = 1 << 16;
+/// No founding has a larger number.
+pub(crate) const NUMBER_MAX: u64 = 1 << 54;
+/// The most changes of members that are remembered. Each one takes another replaced directory.
+const PROPOSED_MAX: usize = 16;
+
+/// What the next founding has to respect of a state.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Footprint {
+    /// The next founding needs a larger number than this.
+    pub number: u64,
+    /// The longest lease of any client, and at least the default.
+    pub lease: Lease,
+    /// The ordinal of the last client that has a long lease.
+    pub long_client: u64,
+}
+
+/// The members of one group.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Lineup {
+    /// The number of its founding.
+    pub founded: u64,
+    /// How many groups of that founding there were before.
+    pub step: u64,
+    /// Its members.
+    pub members: Vec<Voter>,
+}
+
+impl Lineup {
+    pub(crate) fn of(group: GroupId, members: &[Voter]) -> Self {
+        Lineup {
+            founded: group.founding.number,
+            step: group.step,
+            members: members.to_vec(),
+        }
+    }
+
+    /// The first group of these founders.
+    fn founded_by(members: &[Voter]) -> Self {
+        let founding = Founding::of(members);
+        Lineup::of(GroupId { founding, step: 0 }, members)
+    }
+
+    /// Whether it has members, in distinct seats that exist.
+    pub(crate) fn is_sound(&self) -> bool {
+        let mut seats = self.members.iter().map(|member| member.seat);
+        !self.members.is_empty()
+            && seats.clone().is_sorted_by(|one, next| one < next)
+            && seats.all(|seat| (1..=SEATS_MAX).contains(&seat))
+    }
+
+    /// A later group has a higher rank.
+    fn rank(&self) -> (u64, u64) {
+        (self.founded, self.step)
+    }
+
+    /// Whether both have the same directories in the same seats, so that only processes differ.
+    pub(crate) fn has_directories_of(&self, members: &[Voter]) -> bool {
+        let place = |member: &Voter| (member.seat, member.directory());
+        let theirs = members.iter().map(place);
+        self.members.iter().map(place).eq(theirs)
+    }
+
+    /// How many of its members are known to be gone if these voters are in no group.
+    ///
+    /// A member is gone if one of them has its directory.
+    /// One without a directory is assumed to be gone if one of them has its seat, and `trusts_seats`.
+    pub(crate) fn succeeded_by(&self, voters: &[Voter], trusts_seats: bool) -> usize {
+        let is_gone = |member: &&Voter| match member.directory() {
+            Some(id) => has_directory(voters, id),
+            None => trusts_seats && voters.iter().any(|voter| voter.seat == member.seat),
+        };
+        self.members.iter().filter(is_gone).count()
+    }
+}
+
+/// Whether one of these voters runs with this directory.
+pub(crate) fn has_directory(voters: &[Voter], id: DirectoryId) -> bool {
+    let mut present = voters.iter().filter(|voter| !voter.is_vacant());
+    present.any(|voter| voter.directory() == Some(id))
+}
+
+/// The groups that may exist, as far as an elector knows.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Roster {
+    /// The last group that is known to have existed.
+    pub group: Option<Lineup>,
+    /// Later groups that were proposed, and may have come about.
+    pub proposed: Vec<Lineup>,
+}
+
+impl Roster {
+    pub(crate) fn of(group: Lineup) -> Self {
+        Roster {
+            group: Some(group),
+            proposed: Vec::new(),
+        }
+    }
+
+    pub(crate) fn lineups(&self) -> impl Iterator<Item = &Lineup> {
+        self.group.iter().chain(&self.proposed)
+    }
+
+    /// Notes that a group may come about.
+    pub(crate) fn propose(&mut self, lineup: Lineup) {
+        let is_past = (self.group.as_ref()).is_some_and(|group| group.rank() >= lineup.rank());
+        if is_past || self.has_proposed(&lineup) {
+            return;
+        }
+        self.proposed
+            .retain(|known| !known.has_directories_of(&lineup.members));
+        if self.proposed.len() >= PROPOSED_MAX {
+            self.proposed.remove(0);
+        }
+        self.proposed.push(lineup);
+    }
+
+    fn has_proposed(&self, lineup: &Lineup) -> bool {
+        let mut known = self.proposed.iter();
+        known
+            .any(|known| known.rank() >= lineup.rank() && known.has_directories_of(&lineup.members))
+    }
+
+    /// Adds what another elector knows.
+    fn merge(&mut self, other: &Roster) {
+        let rank = |roster: &Roster| roster.group.as_ref().map(Lineup::rank);
+        if rank(other) > rank(self) {
+            self.group.clone_from(&other.group);
+            let rank = rank(self);
+            self.proposed.retain(|lineup| Some(lineup.rank()) > rank);
+        }
+        for lineup in &other.proposed {
+            self.propose(lineup.clone());
+        }
+    }
+
+    /// Whether this roster names all directories on which the groups of another one rest.
+    pub(crate) fn covers(&self, other: &Roster) -> bool {
+        let is_named = |group: &Lineup| {
+            let mut known = self.lineups();
+            known.any(|known| known.has_directories_of(&group.members))
+        };
+        let mut proposed = other.proposed.iter();
+        other.group.iter().all(is_named) && proposed.all(|lineup| self.has_proposed(lineup))
+    }
+}
+
+/// All that an elector remembers beyond its group.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Memory {
+    /// The groups that may exist.
+    pub roster: Roster,
+    /// The next founding needs a larger number than this.
+    pub ceiling: u64,
+    /// The longest lease of earlier foundings, until it has run out.
+    pub inherited: Lease,
+    /// The longest lease of the last group.
+    pub lease: Lease,
+    /// `lease` accounts for the clients up to this ordinal.
+    pub long_client: u64,
+}
+
+impl Memory {
+    /// Whether its lists and numbers are within the limits. A peer or a file may hold anything.
+    pub fn is_sound(&self) -> bool {
+        self.roster.proposed.len() <= PROPOSED_MAX
+            && self.roster.lineups().all(Lineup::is_sound)
+            && self.ceiling <= 2 * NUMBER_MAX
+    }
+
+    /// Follows the state of this elector's group.
+    ///
+    /// Only a ceiling that is stored stays ahead: the numbers of electors without a directory follow the wall clock, and must not overtake it.
+    pub(crate) fn follow(&mut self, machine: &impl Machine, is_stored: bool) {
+        let state = machine.footprint();
+        let reserve = if is_stored { RESERVE } else { 0 };
+        if state.number + reserve / 2 > self.ceiling {
+            self.ceiling = state.number + reserve;
+        }
+        if machine.is_open() {
+            self.inherited = Lease::DEFAULT;
+        }
+        self.lease = state.lease;
+        self.long_client = self.long_client.max(state.long_client);
+    }
+
+    /// Adds what another elector knows.
+    pub(crate) fn merge(&mut self, other: &Memory) {
+        self.roster.merge(&other.roster);
+        self.ceiling = self.ceiling.max(other.ceiling);
+        self.inherited = self.inherited.max(other.inherited);
+        self.lease = self.lease.max(other.lease);
+    }
+
+    /// Notes that this elector founds a group with these voters.
+    pub(crate) fn found(&mut self, founders: &[Voter]) {
+        self.roster.propose(Lineup::founded_by(founders));
+        self.inherited = self.inherited.max(self.lease);
+    }
+
+    /// Whether a lease may be running that an elector without a directory would not wait out.
+    pub(crate) fn has_long_lease(&self) -> bool {
+        self.lease.is_long() || self.inherited.is_long()
+    }
+
+    /// Moves the ceiling above what the lost majority is likely to have handed out unseen.
+    pub(crate) fn skip_ahead(&mut self) {
+        self.ceiling = (self.ceiling + 16 * RESERVE).min(NUMBER_MAX);
+    }
+
+    /// The last founding that this elector knows of, with the ceiling.
+    pub(crate) fn past(&self) -> Option<Past> {
+        let (founded, ceiling) = (self.roster.group.as_ref()?.founded, self.ceiling);
+        Some(Past { founded, ceiling })
+    }
+
+    pub(crate) fn reserved(&self) -> Reserved {
+        Reserved {
+            ceiling: self.ceiling,
+            long_client: self.long_client,
+        }
+    }
+}
+
+/// A founding in which an elector once was, and a ceiling for its numbers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Past {
+    pub(crate) founded: u64,
+    pub(crate) ceiling: u64,
+}
+
+/// What may be handed out, because it is stored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Reserved {
+    /// Fences, ordinals of clients, and the numbers of positions up to this.
+    pub(crate) ceiling: u64,
+    /// Long leases of the clients up to this ordinal.
+    pub(crate) long_client: u64,
+}
+
+impl Reserved {
+    /// An elector without a directory promises nothing, and holds nothing up.
+    pub(crate) const UNLIMITED: Reserved = Reserved {
+        ceiling: u64::MAX,
+        long_client: u64::MAX,
+    };
+}

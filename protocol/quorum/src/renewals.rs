@@ -1,0 +1,171 @@
+//! When a client renews its lease.
+//!
+//! Several renewals may be in flight, and each one counts whenever its answer comes.
+//! So a long round trip costs no lease, and a renewal that is later than usual can be hedged early, with another one to the next elector (Dean and Barroso, "The Tail at Scale").
+
+use std::time::Duration;
+
+use rolecast_membership::Time;
+
+use crate::contact::Open;
+use crate::leases::Lease;
+use crate::pace::Pace;
+
+/// The longest time between two renewals: they also tell a client who owns the roles for which it waits.
+const INTERVAL_MAX: Duration = Duration::from_millis(500);
+/// A renewal is overdue this long after the usual time for an answer.
+const MARGIN: Duration = Duration::from_millis(100);
+/// The usual time for an answer, until one has come.
+const FIRST_GUESS: Duration = Duration::from_millis(250);
+/// How long an answer is awaited.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A renewal in flight, or a request to become a client.
+#[derive(Clone, Copy, Debug)]
+struct Renewal {
+    open: Open,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// It is overdue from this time on.
+    Awaited(Time),
+    /// It was hedged.
+    Overdue,
+    /// Another elector has answered first.
+    Outrun,
+}
+
+#[derive(Debug)]
+pub(crate) struct Renewals {
+    interval: Duration,
+    timeout: Duration,
+    in_flight: Vec<Renewal>,
+    next_at: Time,
+    /// How long an answer takes: it rises with a slow one at once, and falls gradually.
+    usual: Duration,
+}
+
+impl Renewals {
+    pub(crate) fn new(lease: Lease, pace: Pace) -> Self {
+        Renewals {
+            interval: INTERVAL_MAX.min(lease.length() / 4),
+            timeout: TIMEOUT + pace.slack,
+            in_flight: Vec::new(),
+            next_at: Time::ZERO,
+            usual: FIRST_GUESS + pace.slack / 3,
+        }
+    }
+
+    /// How long an answer is awaited.
+    pub(crate) fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// After how long an answer is overdue.
+    pub(crate) fn patience(&self) -> Duration {
+        self.usual * 5 / 4 + MARGIN
+    }
+
+    /// When the next renewal is to be sent, or one in flight is overdue.
+    pub(crate) fn due(&self) -> Time {
+        let overdue = self
+            .in_flight
+            .iter()
+            .filter_map(|renewal| match renewal.stage {
+                Stage::Awaited(until) => Some(until),
+                Stage::Overdue | Stage::Outrun => None,
+            });
+        overdue.fold(self.next_at, Time::min)
+    }
+
+    pub(crate) fn is_due(&self, now: Time) -> bool {
+        now >= self.next_at
+    }
+
+    /// Has the next renewal sent at once.
+    pub(crate) fn hurry(&mut self, now: Time) {
+        self.next_at = self.next_at.min(now);
+    }
+
+    /// The client has another name, so no answer in flight counts.
+    pub(crate) fn start_over(&mut self, next_at: Time) {
+        self.in_flight.clear();
+        self.next_at = next_at;
+    }
+
+    /// A query is sent. Only renewals are sent at intervals: each request for a name makes a client.
+    pub(crate) fn on_sent(&mut self, open: Open, is_renewal: bool) {
+        let is_overdue = |renewal: &&Renewal| renewal.stage == Stage::Overdue;
+        // Electors that are slow from overload are not flooded.
+        let backoff = 1 + self.in_flight.iter().filter(is_overdue).count() as u32 / 3;
+        let patience = self.timeout.min(self.patience() * backoff);
+        let stage = Stage::Awaited(open.sent + patience);
+        self.in_flight.push(Renewal { open, stage });
+        self.next_at = open.sent
+            + if is_renewal {
+                self.interval
+            } else {
+                self.timeout
+            };
+    }
+
+    /// The seat of an elector whose answer has become overdue; the next renewal is due then.
+    pub(crate) fn poll_overdue(&mut self, now: Time) -> Option<u8> {
+        let is_late =
+            |renewal: &&mut Renewal| matches!(renewal.stage, Stage::Awaited(until) if now >= until);
+        let Some(late) = self.in_flight.iter_mut().find(is_late) else {
+            self.in_flight.retain(|renewal| now < renewal.open.due);
+            return None;
+        };
+        let seat = late.open.seat;
+        // One hedge stands for all that this elector has not answered.
+        for renewal in &mut self.in_flight {
+            if renewal.open.seat == seat && renewal.stage != Stage::Outrun {
+                renewal.stage = Stage::Overdue;
+            }
+        }
+        self.hurry(now);
+        Some(seat)
+    }
+
+    pub(crate) fn has(&self, id: u64) -> bool {
+        self.in_flight.iter().any(|renewal| renewal.open.id == id)
+    }
+
+    fn take(&mut self, id: u64) -> Option<Renewal> {
+        let index = self.in_flight.iter().position(|r| r.open.id == id)?;
+        Some(self.in_flight.remove(index))
+    }
+
+    /// A query has succeeded. Returns when it was sent, and the seat of its elector unless another one was faster.
+    pub(crate) fn on_success(&mut self, now: Time, id: u64) -> (Time, Option<u8>) {
+        let Some(Renewal { open, stage }) = self.take(id) else {
+            return (Time::ZERO, None);
+        };
+        if stage == Stage::Outrun {
+            return (open.sent, None);
+        }
+        let took = now.since(open.sent);
+        self.usual = took.max((self.usual + took) / 2);
+        self.in_flight.retain(|other| other.open.id > id);
+        let awaited = Stage::Awaited(now + self.patience());
+        for other in &mut self.in_flight {
+            other.stage = match other.open.seat == open.seat {
+                true => awaited,
+                false => Stage::Outrun,
+            };
+        }
+        (open.sent, Some(open.seat))
+    }
+
+    /// A query has failed. Returns the seat of its elector, unless the client has turned to another one already.
+    pub(crate) fn on_failure(&mut self, id: u64, retry_at: Time) -> Option<u8> {
+        let renewal = self.take(id)?;
+        matches!(renewal.stage, Stage::Awaited(_)).then(|| {
+            self.hurry(retry_at);
+            renewal.open.seat
+        })
+    }
+}

@@ -1,0 +1,286 @@
+//! Who may found a group, and with whom.
+//!
+//! A process that belongs to no group binds itself to a set of founders, and the group exists as soon as all of them are bound to it.
+//! A voter binds itself only once: a process that leaves a founding or a group continues under another name.
+//!
+//! The founders have to show that no earlier group can still decide anything. There are three ways:
+//!
+//! 1. **All seats** are taken, and the founders succeed a majority of every group in their roster.
+//! 2. **A majority of the roster** is back with its state directories. The other seats stay vacant until they are taken.
+//! 3. **An operator** says that the majority is gone for good.
+
+use super::peers::{Bond, Peer};
+use super::{Seat, State};
+use crate::canary::planted;
+use crate::hindrance::Hindrance;
+use crate::machine::Machine;
+use crate::memory::has_directory;
+use crate::voter::{DirectoryId, Founding, Seats, Voter};
+
+/// A majority waits this many beats for the remaining seats before it founds a group without them.
+const STRAGGLER_BEATS: u16 = 40;
+/// A founding that has not come about after this many beats is abandoned, and a group without a quorum may be.
+const STALLED_BEATS: u16 = 100;
+/// An operator's order to recover lapses after this many beats.
+const RECOVERY_BEATS: u16 = 300;
+
+/// An operator's order to found a group without the former majority.
+#[derive(Clone, Copy)]
+pub(super) struct Recovery {
+    pub(super) seats: Seats,
+    beats_left: u16,
+}
+
+impl<M: Machine> Seat<M> {
+    /// Founds a group with the processes in these seats, whatever groups they remember. Returns false if a majority is in reach, so that there is nothing to recover.
+    pub(crate) fn recover(&mut self, seats: Seats) -> bool {
+        if self.has_quorum() || self.hears_quorum() || !seats.contains(self.me.seat) {
+            return false;
+        }
+        if self.recovery.is_none_or(|known| known.seats != seats) {
+            self.memory.skip_ahead();
+            self.become_free();
+        }
+        let beats_left = RECOVERY_BEATS;
+        self.recovery = Some(Recovery { seats, beats_left });
+        self.wake();
+        true
+    }
+
+    /// Whether a peer in reach votes in a group that has its majority.
+    fn hears_quorum(&self) -> bool {
+        let mut standings = self.peers.near().filter_map(|peer| peer.standing.as_ref());
+        standings.any(|standing| standing.has_quorum)
+    }
+
+    /// Leaves a founding that cannot come about, and a group that can decide nothing any more.
+    pub(super) fn leave_if_hopeless(&mut self) {
+        self.recovery = self.recovery.and_then(|recovery| {
+            let beats_left = recovery.beats_left.checked_sub(1)?;
+            Some(Recovery {
+                beats_left,
+                ..recovery
+            })
+        });
+        let is_stalled = self.waited_beats > STALLED_BEATS;
+        let is_hopeless = match &self.state {
+            State::Free => false,
+            State::Founds(members) => {
+                let mut others = members.iter().filter(|member| !member.is_vacant());
+                is_stalled || others.any(|member| self.has_defected(*member, members))
+            }
+            State::Votes(group) => {
+                let members = group.members.iter();
+                let left = members.filter(|member| !self.peers.is_gone(**member));
+                left.count() <= group.members.len() / 2 || is_stalled && self.could_start_over()
+            }
+        };
+        if is_hopeless {
+            self.become_free();
+        }
+    }
+
+    /// Whether a voter will never found a group with these founders.
+    fn has_defected(&self, voter: Voter, founders: &[Voter]) -> bool {
+        let is_elsewhere = |peer: &Peer| match &peer.said.bond {
+            Bond::Free => false,
+            Bond::Founds(theirs) => theirs != founders,
+            Bond::Votes(group) => group.founding != Founding::of(founders),
+        };
+        self.peers.is_displaced(voter) || self.peers.get(voter).is_some_and(is_elsewhere)
+    }
+
+    /// Whether the processes in reach are a majority of the roster, and the mesh has declared all other electors failed.
+    fn could_start_over(&self) -> bool {
+        let near = self.peers.near().map(|peer| peer.voter);
+        let voters: Vec<Voter> = near.chain([self.me]).collect();
+        self.peers.silent().is_empty() && self.check_roster(&voters, false).is_ok()
+    }
+
+    /// Binds itself to the other founders, and begins their group once all are bound.
+    pub(super) fn found(&mut self) {
+        match &self.state {
+            State::Votes(_) => {}
+            State::Founds(members) => {
+                if members.iter().all(|member| self.is_bound(*member, members)) {
+                    self.enter_first(members.clone());
+                }
+            }
+            State::Free => match self.founders() {
+                Ok(all) if Founding::of(&all).number > self.ceiling() => {
+                    self.memory.found(&all);
+                    self.state = State::Founds(all);
+                    self.waited_beats = 0;
+                }
+                // Another elector has told it of higher fences than any founder's name exceeds.
+                Ok(_) => self.rename(),
+                Err(_) => {}
+            },
+        }
+    }
+
+    fn is_bound(&self, voter: Voter, members: &[Voter]) -> bool {
+        let bond = self.peers.get(voter).map(|peer| &peer.said.bond);
+        let has_said_so = matches!(bond, Some(Bond::Founds(theirs)) if theirs == members);
+        voter == self.me || voter.is_vacant() || has_said_so
+    }
+
+    /// With whom this free voter may found a group, or why it may not.
+    pub(super) fn founders(&self) -> Result<Vec<Voter>, Hindrance> {
+        if let Some(recovery) = self.recovery.filter(|_| !self.hears_quorum()) {
+            return self.recovering_founders(recovery.seats);
+        }
+        if let Some(hindrance) = self.living_group() {
+            return Err(hindrance);
+        }
+        if !self.peers.near().all(Peer::is_introduced) {
+            return Err(Hindrance::Unheard(self.peers.taken));
+        }
+        if !self.founds {
+            return Err(Hindrance::SeatWasTaken);
+        }
+        let hindrance = match self.all_seats() {
+            Ok(all) => return Ok(all),
+            Err(hindrance) => hindrance,
+        };
+        // A peer that is bound has waited already.
+        let is_bound = |peer: &Peer| matches!(peer.said.bond, Bond::Founds(_));
+        let has_waited = self.waited_beats > STRAGGLER_BEATS || self.peers.near().any(is_bound);
+        let majority = self.stored_majority().filter(|_| has_waited);
+        majority.ok_or(hindrance)
+    }
+
+    /// Why this voter is not in the group of which it hears, if it hears of one.
+    fn living_group(&self) -> Option<Hindrance> {
+        let votes = |peer: &&Peer| matches!(peer.said.bond, Bond::Votes(_));
+        let peer = self.peers.near().find(votes)?;
+        let Some(standing) = &peer.standing else {
+            return Some(Hindrance::Joining);
+        };
+        let group = standing.memory.roster.group.as_ref();
+        let members = group.map_or(&[][..], |group| &group.members);
+        let has_seat = members.iter().any(|member| member.seat == self.me.seat);
+        Some(if !self.hears_quorum() {
+            Hindrance::GroupWithoutQuorum
+        } else if !has_seat {
+            Hindrance::Surplus(members.len())
+        } else if standing.memory.has_long_lease() && self.directory.is_none() {
+            Hindrance::NeedsDirectory
+        } else {
+            Hindrance::Joining
+        })
+    }
+
+    /// The voters in all seats.
+    fn all_seats(&self) -> Result<Vec<Voter>, Hindrance> {
+        let in_seat = |seat| self.voter_in(seat);
+        let present: Vec<Voter> = (1..=self.seats).filter_map(in_seat).collect();
+        self.check_roster(&present, true)?;
+        // Whoever holds a seat may be in a group.
+        let silent = self.peers.silent();
+        if !silent.is_empty() {
+            return Err(Hindrance::Unheard(silent));
+        }
+        let empty: Seats = (1..=self.seats)
+            .filter(|seat| in_seat(*seat).is_none())
+            .collect();
+        if !empty.is_empty() {
+            return Err(Hindrance::EmptySeats(empty));
+        }
+        for peer in (1..=self.seats).filter_map(|seat| self.peers.near_in(seat)) {
+            let (seat, seats) = (peer.voter.seat, peer.said.seats);
+            if seats != self.seats {
+                return Err(Hindrance::OtherSize { seat, seats });
+            }
+            if !is_willing(peer, &present) {
+                return Err(Hindrance::Unwilling(seat));
+            }
+        }
+        let is_forgetful = present.iter().any(|voter| voter.directory().is_none());
+        match is_forgetful && self.memory.has_long_lease() {
+            true => Err(Hindrance::NeedsDirectory),
+            false => Ok(present),
+        }
+    }
+
+    /// The members of the last group, with vacancies for those that are not back.
+    fn stored_majority(&self) -> Option<Vec<Voter>> {
+        let last = self.memory.roster.group.as_ref()?;
+        let may_found = |voter: &Voter| {
+            let founds = self.peers.get(*voter).is_none_or(|peer| peer.said.founds);
+            founds && voter.directory().is_some()
+        };
+        let seated = last.members.iter();
+        let seated = seated.filter_map(|member| self.voter_in(member.seat));
+        let present: Vec<Voter> = seated.filter(may_found).collect();
+        self.check_roster(&present, false).ok()?;
+        let occupant = |member: &Voter| {
+            let voter = present.iter().find(|voter| voter.seat == member.seat);
+            // A directory that has moved to another seat must not count twice.
+            let directory = member
+                .directory()
+                .map(|id| match has_directory(&present, id) {
+                    true => DirectoryId::LOST,
+                    false => id,
+                });
+            voter.map_or_else(|| Voter::vacant(member.seat, directory), |voter| *voter)
+        };
+        let all: Vec<Voter> = last.members.iter().map(occupant).collect();
+        let mut peers = present.iter().filter_map(|voter| self.peers.get(*voter));
+        // A directory that was restored from a time when the group was smaller is no majority.
+        let is_known = |seat| last.members.iter().any(|member| member.seat == seat);
+        let is_majority =
+            present.len() > usize::from(self.seats) / 2 && self.peers.silent().iter().all(is_known);
+        let are_willing = peers.all(|peer| is_willing(peer, &all));
+        (is_majority && are_willing && present.contains(&self.me)).then_some(all)
+    }
+
+    /// The voters in the seats that the operator has named, once all have the same order.
+    fn recovering_founders(&self, seats: Seats) -> Result<Vec<Voter>, Hindrance> {
+        let all: Option<Vec<Voter>> = seats.iter().map(|seat| self.voter_in(seat)).collect();
+        let all = all.ok_or(Hindrance::Recovering)?;
+        let agrees = |peer: &Peer| {
+            let order = peer.standing.as_ref().and_then(|said| said.recovers_with);
+            order == Some(seats) && is_free_for(peer, &all)
+        };
+        let mut peers = all.iter().filter_map(|voter| self.peers.get(*voter));
+        match peers.all(agrees) {
+            true => Ok(all),
+            false => Err(Hindrance::Recovering),
+        }
+    }
+
+    /// Whether these voters succeed a majority of every group that may exist.
+    fn check_roster(&self, voters: &[Voter], trusts_seats: bool) -> Result<(), Hindrance> {
+        for lineup in self.memory.roster.lineups() {
+            let (back, of) = (
+                lineup.succeeded_by(voters, trusts_seats),
+                lineup.members.len(),
+            );
+            if back <= of / 2 && !planted!(RosterIgnored) {
+                return Err(Hindrance::FormerMajority { back, of });
+            }
+        }
+        Ok(())
+    }
+
+    /// The voter in a seat, if it is this one or in reach.
+    fn voter_in(&self, seat: u8) -> Option<Voter> {
+        match seat == self.me.seat {
+            true => Some(self.me),
+            false => self.peers.near_in(seat).map(|peer| peer.voter),
+        }
+    }
+}
+
+fn is_willing(peer: &Peer, founders: &[Voter]) -> bool {
+    peer.said.founds && is_free_for(peer, founders)
+}
+
+fn is_free_for(peer: &Peer, founders: &[Voter]) -> bool {
+    match &peer.said.bond {
+        Bond::Free => true,
+        Bond::Founds(theirs) => theirs == founders,
+        Bond::Votes(_) => false,
+    }
+}

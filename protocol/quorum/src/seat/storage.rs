@@ -1,0 +1,137 @@
+//! What a seat stores, and what waits until it is stored.
+//!
+//! A voter sends nothing while its directory lacks a change of members that it has agreed to.
+//! Fences, positions and long leases wait until a majority of the members has reserved them.
+
+use super::{Seat, State};
+use crate::canary::planted;
+use crate::machine::Machine;
+use crate::memory::{Lineup, Memory, Reserved};
+use crate::voter::{DirectoryId, GroupId, Voter};
+
+/// An elector's state directory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Directory {
+    /// Its id.
+    pub id: DirectoryId,
+    /// What it holds.
+    pub stored: Memory,
+}
+
+impl<M: Machine> Seat<M> {
+    /// What to write to the state directory and sync, if it differs from what is there. One write is in flight at a time.
+    pub(crate) fn poll_store(&mut self) -> Option<Memory> {
+        let directory = self.directory.as_ref()?;
+        if self.storing.is_some() || directory.stored == self.memory {
+            return None;
+        }
+        self.storing = Some(self.memory.clone());
+        self.storing.clone()
+    }
+
+    /// The last write is synced.
+    pub(crate) fn handle_stored(&mut self) {
+        if let Some((directory, stored)) = self.directory.as_mut().zip(self.storing.take()) {
+            directory.stored = stored;
+            self.wake();
+        }
+    }
+
+    /// Whether the directory lacks members that this voter knows of.
+    pub(crate) fn is_roster_unsynced(&self) -> bool {
+        let lacks = |directory: &Directory| !directory.stored.roster.covers(&self.memory.roster);
+        self.directory.as_ref().is_some_and(lacks) && !planted!(RosterStoredLate)
+    }
+
+    /// What this voter has stored.
+    pub(super) fn own_reserve(&self) -> Reserved {
+        let directory = self.directory.as_ref();
+        directory.map_or(Reserved::UNLIMITED, |directory| directory.stored.reserved())
+    }
+
+    /// What a majority of the members has stored.
+    pub(crate) fn reserved(&self) -> Reserved {
+        let of = |member: &Voter| {
+            if *member == self.me {
+                return self.own_reserve();
+            }
+            if member.directory().is_none() && !member.is_vacant() {
+                return Reserved::UNLIMITED;
+            }
+            let standing = self
+                .peers
+                .get(*member)
+                .and_then(|peer| peer.standing.as_ref());
+            standing.map_or_else(Reserved::default, |standing| standing.reserved)
+        };
+        let members = self.members();
+        let by_majority = |field: fn(Reserved) -> u64| {
+            let all = members.iter().map(|member| field(of(member)));
+            let is_common = |least: &u64| {
+                all.clone().filter(|number| number >= least).count() > members.len() / 2
+            };
+            all.clone().filter(is_common).max().unwrap_or(0)
+        };
+        Reserved {
+            ceiling: by_majority(|reserved| reserved.ceiling),
+            long_client: by_majority(|reserved| reserved.long_client),
+        }
+    }
+
+    /// The highest ceiling that an elector in reach has brought from another founding.
+    ///
+    /// It lies below this group's numbers, unless the founders did not know of it: two groups have met, or a directory was restored.
+    pub(crate) fn foreign_ceiling(&self) -> Option<u64> {
+        let founded = self.group()?.0.founding.number;
+        let pasts = self
+            .peers
+            .near()
+            .filter_map(|peer| peer.standing.as_ref()?.past);
+        let foreign = pasts
+            .chain(self.past)
+            .filter(|past| past.founded != founded);
+        foreign.map(|past| past.ceiling).max()
+    }
+
+    /// Whether every member has a state directory.
+    pub(crate) fn all_remember(&self) -> bool {
+        let mut members = self.members().iter();
+        members.all(|member| member.directory().is_some())
+    }
+
+    /// What this voter remembers.
+    pub(crate) fn memory(&self) -> &Memory {
+        &self.memory
+    }
+
+    /// Above which number a founding has to be.
+    pub(super) fn ceiling(&self) -> u64 {
+        match planted!(CeilingIgnored) {
+            true => 0,
+            false => self.memory.ceiling,
+        }
+    }
+
+    /// Raises the ceiling and the longest lease as the group's state requires.
+    pub(super) fn remember_state(&mut self) {
+        if let State::Votes(group) = &self.state {
+            let state = group.replica.state();
+            self.memory.follow(state, self.directory.is_some());
+        }
+    }
+
+    /// Notes the successor that the log proposes, unless only processes change.
+    pub(super) fn remember_proposal(&mut self) {
+        let State::Votes(group) = &self.state else {
+            return;
+        };
+        let Some(next) = group.replica.log().proposed() else {
+            return;
+        };
+        let step = group.id.step.saturating_add(1);
+        let next = Lineup::of(GroupId { step, ..group.id }, next);
+        if next.is_sound() && !next.has_directories_of(&group.members) {
+            self.memory.roster.propose(next);
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! Which members the leader proposes for the next group.
+
+use super::peers::Bond;
+use super::{Seat, State};
+use crate::canary::planted;
+use crate::machine::{Entry, Machine};
+use crate::voter::Voter;
+
+impl<M: Machine> Seat<M> {
+    /// Whether the group may need this voter's vote to shrink, because a member was told of too few seats to include this one.
+    pub fn may_be_shrunk_away(&self) -> bool {
+        let mut members = self.peers.near().filter(|peer| self.is_member(peer.voter));
+        self.has_quorum() && members.any(|peer| peer.said.seats < self.me.seat)
+    }
+
+    /// Tells the others that this node is about to shut down, so that its number of seats stops counting.
+    pub(crate) fn announce_leaving(&mut self) {
+        self.is_leaving = true;
+        self.wake();
+    }
+
+    /// As the leader, closes the group if its members have to change: one has restarted, or all want another number of seats.
+    pub(super) fn renew_members(&mut self) {
+        let State::Votes(group) = &self.state else {
+            return;
+        };
+        let replica = &group.replica;
+        // A proposal is remembered even if it is never decided, so it must not replace the majority.
+        let is_followed = replica.is_leader() && self.reaches_majority_of(&group.members);
+        if !is_followed || replica.log().is_closed() {
+            return;
+        }
+        let Some(next) = self.next_members(&group.members) else {
+            return;
+        };
+        let id = group.id;
+        if let State::Votes(group) = &mut self.state {
+            group.replica.append([Entry::Next(next.clone())]);
+        }
+        if planted!(NextGroupTooEarly) {
+            self.succeed(id, next);
+        }
+    }
+
+    /// The members that the group should have, if those are others.
+    fn next_members(&self, members: &[Voter]) -> Option<Vec<Voter>> {
+        let in_seat = |seat| {
+            let member = members.iter().find(|member| member.seat == seat);
+            self.newcomer_in(seat).or(member.copied())
+        };
+        // A group grows when all its new seats are taken, and replaces who has restarted before that too.
+        let resized = self.agreed_seats(members);
+        let resized = resized.and_then(|seats| (1..=seats).map(in_seat).collect());
+        let resized = resized.filter(|next: &Vec<Voter>| self.reaches_majority_of(next));
+        let renewed = || members.iter().map(|member| in_seat(member.seat)).collect();
+        resized.or_else(renewed).filter(|next| next != members)
+    }
+
+    fn reaches_majority_of(&self, voters: &[Voter]) -> bool {
+        let is_near = |voter: &&Voter| {
+            **voter == self.me || self.peers.near().any(|peer| peer.voter == **voter)
+        };
+        voters.iter().filter(is_near).count() > voters.len() / 2
+    }
+
+    /// The process in a seat, if it waits to be admitted and may be.
+    fn newcomer_in(&self, seat: u8) -> Option<Voter> {
+        let peer = self.peers.near_in(seat)?;
+        // An undecided entry may grant a long lease, unless the group has a member without a directory already.
+        let is_drained = self.replica().is_some_and(|replica| replica.is_drained());
+        let may_forget = !self.memory.has_long_lease() && (is_drained || !self.all_remember());
+        let is_fit = peer.voter.directory().is_some() || may_forget;
+        (peer.said.bond == Bond::Free && peer.is_introduced() && is_fit).then_some(peer.voter)
+    }
+
+    /// The number of seats that all members in reach were told, except for those that are leaving a seat beyond it.
+    fn agreed_seats(&self, members: &[Voter]) -> Option<u8> {
+        let peers = self.peers.near();
+        let peers = peers.filter(|peer| members.contains(&peer.voter));
+        let told = peers.map(|peer| (peer.voter.seat, peer.said.seats, peer.is_leaving()));
+        let mut told = told.chain([(self.me.seat, self.seats, self.is_leaving)]);
+        let fewest = told.clone().map(|(_, seats, _)| seats).min()?;
+        let agree = told.all(|(seat, seats, leaves)| seats == fewest || leaves && seat > fewest);
+        (agree && fewest > 0).then_some(fewest)
+    }
+}
