@@ -241,8 +241,11 @@ impl Receiver {
                 continue;
             };
             let (founded, position) = (news.founded, *position);
-            let has_begun = matches!(progress.since, Since::Position { .. });
-            if !has_begun {
+            // The answer to the other query may have taken the channel further.
+            if matches!(progress.since, Since::Position { position: next, .. } if next > position) {
+                continue;
+            }
+            if let Since::Back(_) = progress.since {
                 self.transit = TRANSIT_MIN.max(2 * now.since(sent));
                 // What was ordered while the query was in flight may be missing, so the next one reaches further back.
                 if now > covers_until.max(progress.held_from) {

@@ -57,6 +57,13 @@ fn three_electors_survive_their_operator() {
 }
 
 #[test]
+fn a_late_answer_takes_no_holder_back() {
+    World::new(Shape::operated(3, 375), 4, 375)
+        .run(SECONDS)
+        .unwrap();
+}
+
+#[test]
 fn five_electors_survive_their_operator() {
     sweep(|seed| Shape::operated(5, seed));
 }

@@ -69,8 +69,8 @@ enum Event {
     Stored(Memory),
 }
 
-/// Which machine asks, which part of its program, and what that calls the query.
-type Asker = (usize, Part, u64);
+/// Which machine asks with which of its processes, which part of its program, and what that calls the query.
+type Asker = ((usize, u64), Part, u64);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -116,6 +116,8 @@ pub(crate) struct World {
     electors: usize,
     /// The machines from this one on are spares, on which an operator may start further electors.
     spares: usize,
+    /// When spares were last seen running.
+    spares_ran_at: Option<Instant>,
     machines: Vec<Machine>,
     events: BTreeMap<(Instant, u64), (usize, u64, Event)>,
     count: u64,
@@ -156,6 +158,7 @@ impl World {
             shape,
             electors,
             spares,
+            spares_ran_at: None,
             mails: 0,
             mistakes: BTreeMap::new(),
             events: BTreeMap::new(),
@@ -358,7 +361,7 @@ impl World {
                             answers.push((asker, answer));
                         }
                         Output::Forward(QueryId(id), seat, query) => {
-                            let asker = (machine, Part::Forwarder, id);
+                            let asker = ((machine, *incarnation), Part::Forwarder, id);
                             sent.push((seat, Event::Query(asker, query.into())));
                         }
                         Output::Store(memory) => write = Some(memory),
@@ -378,7 +381,7 @@ impl World {
                 let receives = std::iter::from_fn(|| receiver.poll_ask());
                 let receives = receives.map(|ask| (Part::Receiver, ask));
                 for (part, ask) in claims.chain(receives) {
-                    let asker = (machine, part, ask.id);
+                    let asker = ((machine, *incarnation), part, ask.id);
                     sent.push((ask.seat, Event::Query(asker, ask.request)));
                 }
                 while let Some(change) = claimant.poll_change() {
@@ -407,7 +410,10 @@ impl World {
             }
         }
         for (asker, answer) in answers {
-            self.send(machine, asker.0, Event::Answer(asker, answer));
+            let (to, process) = asker.0;
+            if self.machines[to].process == process {
+                self.send(machine, to, Event::Answer(asker, answer));
+            }
         }
         if let Some(memory) = write {
             self.write(machine, memory);

@@ -3,7 +3,7 @@
 use rand::RngExt as _;
 use rolecast_quorum::{Directory, DirectoryId, Memory};
 
-use super::World;
+use super::{Program, SECOND, World};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -11,7 +11,12 @@ impl World {
     pub(super) fn make_mistake(&mut self) {
         let place = self.rng.random_range(0..self.electors);
         let seats = self.electors as u8;
-        let is_settled = self.directories_agree();
+        self.note_spares();
+        // A spare replaces a directory too, until its last letter has arrived and the last write is done.
+        let has_no_spare = self
+            .spares_ran_at
+            .is_none_or(|at| self.now > at + 7 * SECOND);
+        let is_settled = has_no_spare && self.directories_agree();
         let mistake = match self.rng.random_range(0..8) {
             0 if is_settled => {
                 self.machines[0].seat = Some((1, 1));
@@ -108,7 +113,15 @@ impl World {
         }
     }
 
+    fn note_spares(&mut self) {
+        let mut spares = self.machines[self.spares..].iter();
+        if spares.any(|spare| !matches!(spare.program, Program::Dead)) {
+            self.spares_ran_at = Some(self.now);
+        }
+    }
+
     pub(super) fn stop_spares(&mut self) {
+        self.note_spares();
         (self.spares..self.machines.len()).for_each(|spare| self.kill(spare));
     }
 }
