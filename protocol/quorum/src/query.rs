@@ -88,7 +88,7 @@ pub enum Answer {
         /// The owners of those for which it waits.
         ahead: Vec<Grant>,
     },
-    /// The client is not known: its lease has run out, and it begins anew under another name.
+    /// The client is not known: its lease has run out, and it starts over under another name.
     Gone,
     /// What became of the action.
     Done(Done),

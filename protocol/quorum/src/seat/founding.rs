@@ -176,7 +176,7 @@ impl<M: Machine> Seat<M> {
         let in_seat = |seat| self.voter_in(seat);
         let present: Vec<Voter> = (1..=self.seats).filter_map(in_seat).collect();
         self.check_roster(&present, true)?;
-        // Whoever holds a seat may be in a group.
+        // A silent node that holds a seat may be in a group.
         let silent = self.peers.silent();
         if !silent.is_empty() {
             return Err(Hindrance::Unheard(silent));
