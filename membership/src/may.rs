@@ -162,6 +162,10 @@ const ELECTOR_PREFIX: &str = "rolecast:elector:";
 pub const WORKER_PREFIX: &str = "rolecast:worker:";
 /// The prefix of a dispatcher's role; the name of the queue follows.
 pub const DISPATCHER_PREFIX: &str = "rolecast:dispatcher:";
+/// The prefix of the role that a client holds while no dispatcher knows of its jobs; the name of the queue follows.
+///
+/// No restriction covers it, because release `49012fe` would refuse the record of a restricted process that held it.
+pub const BACKLOG_PREFIX: &str = "rolecast:backlog:";
 /// The prefix of the role that a daemon holds for a role whose program it would start; that role follows.
 pub const START_PREFIX: &str = "rolecast:start:";
 const SERVING_PREFIXES: [&str; 3] = [WORKER_PREFIX, DISPATCHER_PREFIX, START_PREFIX];

@@ -8,28 +8,38 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `submit.rs` | a job at its client, from `submit` to its result |
+//! | `submit.rs`, `ticket.rs` | a job at its client, from `submit` to its result |
+//! | `attempt.rs` | one attempt at one worker, and the back-off after it |
 //! | `backlog.rs` | this node's waiting jobs, by priority |
-//! | `worker.rs` | the API of a worker |
-//! | `desk.rs` | a worker's capacity, and its reports to the dispatcher |
+//! | `announcing.rs` | showing them while the queue has no dispatcher |
+//! | `worker.rs`, `job.rs` | the API of a worker |
+//! | `desk.rs`, `reports.rs` | a worker's capacity, and its reports to the dispatcher |
+//! | `detached.rs` | retries of jobs whose clients do not wait |
 //! | `dispatching.rs` | choosing and running the dispatcher |
-//! | `keyed.rs`, `participation.rs` | a client's parts of a keyed job |
+//! | `keyed.rs`, `participation.rs`, `source.rs` | a client's parts of a keyed job |
 //! | `assembly.rs`, `parts.rs` | the parts of all clients at the worker |
 //! | `packet.rs` | the messages between client and worker |
 //! | `outcome.rs` | results and errors |
 //! | `info.rs` | the state of queues |
 
+mod announcing;
 mod assembly;
+mod attempt;
 mod backlog;
 mod desk;
+mod detached;
 mod dispatching;
 mod info;
+mod job;
 mod keyed;
 mod outcome;
 mod packet;
 mod participation;
 mod parts;
+mod reports;
+mod source;
 mod submit;
+mod ticket;
 mod worker;
 
 use std::sync::Arc;
@@ -39,19 +49,24 @@ use rolecast_membership::{DISPATCHER_PREFIX, RoleName, RoleNameError, WORKER_PRE
 use rolecast_protocol::Pick;
 use rolecast_queue::{Answer, Query, WAIT_FOR};
 
+use crate::calls::request::Reply;
 use crate::channel::Channel;
 use crate::driver::shared::Shared;
+use crate::error::SendError;
 use crate::mesh::on_demand::request_start;
 use crate::runtime::clock::{deadline_in, pause};
 use crate::runtime::{decode, encode};
 
+use backlog::Backlog;
 pub(crate) use backlog::Backlogs;
 pub use info::{QueueInfo, WorkerInfo};
+pub use job::Job;
 pub use keyed::KeyedJob;
 pub use outcome::{JobError, JobResult};
 pub use parts::{Part, Parts};
-pub use submit::{Queue, Submit, Ticket, TicketState};
-pub use worker::{Job, StartWorker, Worker};
+pub use submit::{Queue, Submit};
+pub use ticket::{Ticket, TicketState};
+pub use worker::{StartWorker, Worker};
 
 /// The channel to the workers of a queue.
 fn workers(shared: &Arc<Shared>, queue: &RoleName) -> Channel {
@@ -65,21 +80,34 @@ fn dispatcher(shared: &Arc<Shared>, queue: &RoleName) -> Channel {
 }
 
 /// Queries a dispatcher as a client, after asking a daemon for a worker if the queue has none.
-async fn ask_as_client(dispatcher: &Channel, queue: &RoleName, query: &Query) -> Option<Answer> {
-    let shared = &dispatcher.shared;
-    if shared.startable.has(queue) {
+async fn ask_as_client(
+    dispatcher: &Channel,
+    backlog: &Arc<Backlog>,
+    query: &Query,
+) -> Option<Answer> {
+    let (shared, queue) = (&dispatcher.shared, &backlog.queue);
+    let wants_worker = !matches!(query, Query::Demand(demand) if demand.heads.is_empty());
+    if wants_worker && shared.startable.has(queue) {
         let workers = workers(shared, queue).holders().await;
         if workers.is_ok_and(|workers| workers.is_empty()) {
             request_start(shared, queue, deadline_in(WAIT_FOR)).await;
         }
     }
-    ask(dispatcher, query, WAIT_FOR).await
+    let reply = dispatcher.request(encode(query));
+    let reply = reply.timeout(WAIT_FOR + GRACE).await;
+    backlog.note_dispatcher(shared, reply.is_ok());
+    answer_in(dispatcher, reply).await
 }
 
-/// Queries a dispatcher. Returns `None` if there is none or it does not answer in time; the caller may then retry at once.
-async fn ask(dispatcher: &Channel, query: &Query, within: Duration) -> Option<Answer> {
-    let request = dispatcher.request(encode(query));
-    match request.timeout(within + GRACE).await {
+/// Queries a dispatcher as a worker. Returns `None` if there is none or it does not answer in time; the caller may then retry at once.
+async fn ask(dispatcher: &Channel, query: &Query) -> Option<Answer> {
+    let reply = dispatcher.request(encode(query)).timeout(GRACE).await;
+    answer_in(dispatcher, reply).await
+}
+
+/// The answer in a reply; without one, returns when it is time to ask again.
+async fn answer_in(dispatcher: &Channel, reply: Result<Reply, SendError>) -> Option<Answer> {
+    match reply {
         Ok(reply) => decode(&reply.payload),
         Err(error) => {
             if !error.may_have_arrived() {

@@ -6,7 +6,7 @@
 //!
 //! Begin with `run`, which plays a scenario.
 //! `network`, `rule` and `strays` are the UDP network and its faults; `place`, `process` and `panics` start, pause and kill nodes and notice their panics.
-//! `program` and `electorate` are the programs on the nodes.
+//! `program`, `electorate` and `workforce` are the programs on the nodes.
 //! `witness`, `watch`, `journal` and `traffic` observe them for the checker, and `bench` measures speed.
 
 mod bench;
@@ -23,6 +23,7 @@ mod strays;
 mod traffic;
 mod watch;
 mod witness;
+mod workforce;
 
 use std::io::Write;
 

@@ -88,7 +88,9 @@ fn start(
 ) -> Outcome {
     timed(scenario, || match scenario.level {
         Level::Engine => World::new(scenario, sink, record, film).run(),
-        Level::Quic | Level::Electors => quic::run(scenario, sink, record, film.is_on()),
+        Level::Quic | Level::Electors | Level::Queues => {
+            quic::run(scenario, sink, record, film.is_on())
+        }
     })
 }
 

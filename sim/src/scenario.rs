@@ -78,6 +78,8 @@ pub enum Level {
     Quic,
     /// The same, with electors, unique roles and messages in one order in the place of what is asked for otherwise.
     Electors,
+    /// The same, with workers and clients of a queue.
+    Queues,
 }
 
 /// How the network behaves when nothing is broken.
@@ -206,6 +208,7 @@ impl Level {
             Level::Engine => "engine",
             Level::Quic => "quic",
             Level::Electors => "electors",
+            Level::Queues => "queues",
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep;
 
 use crate::failure::Failure;
 
@@ -17,6 +17,14 @@ pub(crate) struct Interrupt {
     /// The number of the last signal.
     asked: watch::Receiver<Option<i32>>,
     is_patient: Arc<AtomicBool>,
+    /// Has a receiver for each piece of work that is to be finished first.
+    unfinished: watch::Sender<()>,
+}
+
+/// Work that the process finishes before it ends, however long that takes.
+#[derive(Debug)]
+pub(crate) struct Postponement {
+    _counted: watch::Receiver<()>,
 }
 
 impl Interrupt {
@@ -39,15 +47,32 @@ impl Interrupt {
             _ => None,
         };
         let (ask, asked) = watch::channel(None);
-        let is_patient = Arc::default();
+        let (is_patient, unfinished) = (Arc::default(), watch::Sender::new(()));
         tokio::spawn(obey(
             interrupt,
             terminate,
             hangup,
             ask,
             Arc::clone(&is_patient),
+            unfinished.clone(),
         ));
-        Ok(Interrupt { asked, is_patient })
+        Ok(Interrupt {
+            asked,
+            is_patient,
+            unfinished,
+        })
+    }
+
+    /// Postpones the end that a first signal asks for, until the result is dropped. A second signal still ends the process at once.
+    pub(crate) fn postpone(&self) -> Postponement {
+        Postponement {
+            _counted: self.unfinished.subscribe(),
+        }
+    }
+
+    /// Resolves when nothing postpones the end. Cancel safe.
+    pub(crate) async fn unpostponed(&self) {
+        self.unfinished.closed().await;
     }
 
     /// Leaves every signal to the command: none ends the process, however long the command takes.
@@ -137,8 +162,15 @@ async fn obey(
     mut hangup: Option<Signal>,
     ask: watch::Sender<Option<i32>>,
     is_patient: Arc<AtomicBool>,
+    unfinished: watch::Sender<()>,
 ) {
-    let mut end_at = None;
+    let mut asked = ask.subscribe();
+    let mut stuck = std::pin::pin!(async {
+        // The sender is here.
+        let _ = asked.wait_for(Option::is_some).await;
+        unfinished.closed().await;
+        sleep(STUCK_AFTER).await;
+    });
     loop {
         let number = tokio::select! {
             biased;
@@ -147,12 +179,10 @@ async fn obey(
             () = received(&mut hangup) => {
                 // A shell and the kernel each say so, which is no second wish.
                 ask.send_replace(Some(SignalKind::hangup().as_raw_value()));
-                end_at.get_or_insert_with(|| Instant::now() + STUCK_AFTER);
                 continue;
             }
-            () = sleep_until(end_at.unwrap_or_else(Instant::now)), if end_at.is_some() && !is_patient.load(Ordering::Relaxed) => end_unread(),
+            () = &mut stuck, if !is_patient.load(Ordering::Relaxed) => end_unread(),
         };
-        end_at.get_or_insert_with(|| Instant::now() + STUCK_AFTER);
         if ask.send_replace(Some(number)).is_some() && !is_patient.load(Ordering::Relaxed) {
             // As a shell says it of a process that a signal ended.
             std::process::exit(128 + number);

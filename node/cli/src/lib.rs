@@ -20,12 +20,12 @@ mod duration;
 mod elector_number;
 mod electors;
 mod failure;
-mod groups;
 mod http;
 mod human;
 mod in_one_order;
 mod in_order;
 mod interrupt;
+mod job_log;
 mod larges;
 mod lines;
 mod listen;
@@ -50,11 +50,13 @@ mod program_logs;
 mod programs;
 mod queues;
 mod recover;
+mod replay;
 mod request;
 mod secret;
 mod secret_source;
 mod send;
 mod session;
+mod shell;
 mod singles;
 mod style;
 mod submit;
@@ -83,7 +85,10 @@ pub fn main() -> ExitCode {
         Err((failure, output)) => return output.fail(&failure),
     };
     let output = Output::new(cli.json);
-    log::init(cli.verbose, matches!(cli.command, Command::Lock(_)));
+    log::init(
+        cli.verbose,
+        matches!(cli.command, Command::Lock(_) | Command::Work(_)),
+    );
     match run(cli.command, cli.verbose, &output) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => output.fail(&failure),

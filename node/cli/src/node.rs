@@ -18,7 +18,8 @@ use crate::arrivals::{Arrivals, batches};
 use crate::elector_number::{ElectorNumber, watch_seat};
 use crate::failure::Failure;
 use crate::http::{HttpOptions, open};
-use crate::human::shell_word;
+use crate::human::{number_of, shell_word};
+use crate::interrupt::{Interrupt, Postponement};
 use crate::listen::{LOOK_PERIOD, take_up};
 use crate::mesh_log::{MeshLog, names};
 use crate::node_options::{NodeOptions, Part};
@@ -107,7 +108,13 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         let socket = daemon.map(|daemon| daemon.socket);
         banner.show(node, (gateway.as_ref().map(Gateway::url), socket), output)?;
         if let Some(gateway) = gateway {
-            tokio::spawn(gateway.serve(node.clone()));
+            tokio::spawn(serve(
+                gateway,
+                node.clone(),
+                end.clone(),
+                end.postpone(),
+                output.clone(),
+            ));
         }
         if let Some(number) = banner.elector {
             watch_seat(node, number, end, output);
@@ -120,6 +127,29 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` ends one while a daemon runs");
     }
     Ok(())
+}
+
+/// Serves HTTP. After an interrupt, the node stays until its HTTP workers have ended their jobs.
+async fn serve(
+    gateway: Gateway,
+    node: Node,
+    mut end: Interrupt,
+    unfinished: Postponement,
+    output: Output,
+) {
+    let (serving, drain) = gateway.serve(node);
+    let draining = async {
+        end.wait().await;
+        if let jobs @ 1.. = drain.begin() {
+            output.note(format_args!(
+                "waiting for {} of HTTP workers",
+                number_of(jobs, "job")
+            ));
+        }
+        drain.finished().await;
+        drop(unfinished);
+    };
+    tokio::join!(serving, draining);
 }
 
 /// Shows what happens in the mesh, what the roles receive, and what becomes of the programs.

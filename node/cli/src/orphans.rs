@@ -11,7 +11,6 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
-use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The commands that a task awaits.
@@ -24,11 +23,14 @@ static LEFT_TO_DAEMON: AtomicBool = AtomicBool::new(false);
 pub(crate) struct Awaited(Option<u32>);
 
 /// Starts a command whose end is not taken for an orphan's.
-pub(crate) fn spawn(command: &mut Command) -> io::Result<(Child, Awaited)> {
+pub(crate) fn spawn<T>(
+    start: impl FnOnce() -> io::Result<T>,
+    id: impl FnOnce(&T) -> Option<u32>,
+) -> io::Result<(T, Awaited)> {
     // Locked from before it runs: it may end at once.
     let mut awaited = awaited();
-    let child = command.spawn()?;
-    let id = child.id();
+    let child = start()?;
+    let id = id(&child);
     awaited.extend(id);
     Ok((child, Awaited(id)))
 }
@@ -100,6 +102,7 @@ mod tests {
 
     use nix::sys::prctl::set_child_subreaper;
     use tokio::io::AsyncReadExt as _;
+    use tokio::process::{Child, Command};
 
     use super::*;
 
@@ -113,7 +116,7 @@ mod tests {
             .args(["-c", "exec 3<&0; cat <&3 >/dev/null & echo $!"])
             .stdin(Stdio::piped())
             .stdout(Stdio::piped());
-        let (mut shell, _awaited) = spawn(&mut command).unwrap();
+        let (mut shell, _awaited) = spawn(|| command.spawn(), Child::id).unwrap();
         let mut said = String::new();
         let mut stdout = shell.stdout.take().unwrap();
         stdout.read_to_string(&mut said).await.unwrap();

@@ -79,7 +79,7 @@ async fn look(node: &Node, name: Option<&str>) -> Result<Vec<QueueInfo>, Failure
         queues.retain(|queue| queue.name == name);
         if queues.is_empty() {
             return Err(Failure::failed(format!(
-                "no node works for the queue {name}; `rolecast work {} --with COMMAND` does",
+                "no node works for the queue {name}, and no job waits; `rolecast work {} --with COMMAND` is a worker",
                 human::shell_word(name)
             )));
         }
@@ -102,7 +102,8 @@ fn render(queues: &[QueueInfo], with_workers: bool) -> String {
         return format!("{DIM}no node works for a queue{DIM:#}\n");
     }
     let heads = [
-        "queue", "workers", "waiting", "oldest", "running", "done", "failed", "a second",
+        "queue", "workers", "waiting", "oldest", "retrying", "running", "done", "failed",
+        "a second",
     ];
     let mut table = Table::with_heads(heads);
     for queue in queues {
@@ -112,6 +113,7 @@ fn render(queues: &[QueueInfo], with_workers: bool) -> String {
             number(queue.workers.len() as u64),
             number(queue.waiting),
             Cell::plain(show_duration(queue.oldest)).right(),
+            number(queue.retrying),
             number(queue.running),
             number(queue.done),
             number(queue.failed),
@@ -132,9 +134,20 @@ fn render(queues: &[QueueInfo], with_workers: bool) -> String {
         let _ = write!(text, "\n{}", table.render());
     }
     for queue in queues {
+        let name = human::text(&queue.name);
+        if queue.workers.is_empty() {
+            let _ = writeln!(
+                text,
+                "{BAD}{name}: jobs wait, and the queue has no worker{BAD:#}"
+            );
+        } else if queue.is_partial {
+            let _ = writeln!(
+                text,
+                "{BAD}{name}: no dispatcher answers, so the workers' counts are unknown{BAD:#}"
+            );
+        }
         if let Some(failure) = last_failure(queue) {
-            let (name, failure) = (queue.name.as_bytes(), failure.as_bytes());
-            let (name, failure) = (human::payload(name), human::payload(failure));
+            let failure = human::text(failure);
             let _ = writeln!(text, "{BAD}{name}: the last failure was {failure}{BAD:#}");
         }
     }

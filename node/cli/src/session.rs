@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures_util::future::join;
 use rolecast::{Node, RoleName};
 use tokio::runtime::Builder;
+use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::failure::Failure;
@@ -71,9 +72,16 @@ pub(crate) fn with_node(
             tokio::select! {
                 biased;
                 () = interrupt.wait(), if on_interrupt != OnInterrupt::PassesOn => {
-                    output.note("leaving the mesh; a second Ctrl-C stops at once");
+                    let (output, note) = (output.clone(), "leaving the mesh; a second Ctrl-C stops at once");
+                    // A command of the user's may have filled the pipe of the standard error.
+                    let _ = timeout(NOTE_PATIENCE, spawn_blocking(move || output.note(note))).await;
                     match on_interrupt {
-                        OnInterrupt::Done => {
+                        OnInterrupt::Done => 'done: {
+                            tokio::select! {
+                                biased;
+                                () = interrupt.unpostponed() => {}
+                                result = &mut work => break 'done result,
+                            }
                             // The node refuses what no program has taken, and waits for the answers to the rest.
                             let leave = node.shutdown_within(LEAVE_PATIENCE);
                             let _ = timeout(LEAVE_PATIENCE + END_PATIENCE, join(leave, work)).await;
@@ -114,3 +122,4 @@ pub(crate) fn parse_roles(names: &[String]) -> Result<Vec<RoleName>, Failure> {
 const LEAVE_PATIENCE: Duration = Duration::from_secs(2);
 /// How long a command may take to say how far it came, once it was interrupted.
 const END_PATIENCE: Duration = Duration::from_secs(2);
+const NOTE_PATIENCE: Duration = Duration::from_millis(100);

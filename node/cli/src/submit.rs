@@ -1,6 +1,11 @@
 //! `rolecast submit`: a job for whichever worker of a queue is free.
 
-use std::path::PathBuf;
+use std::ffi::OsString;
+use std::io::{self, Cursor};
+use std::ops::Range;
+use std::os::unix::ffi::OsStringExt as _;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::time::Duration;
 
 use clap::Args;
@@ -8,8 +13,10 @@ use rolecast::{
     Bytes, ElectorInfo, ElectorState, JobError, JobResult, KeyedJob, Limits, Node, Submit,
 };
 use rolecast_gateway::describe::add_payload;
+use rolecast_gateway::units::parse_back_off;
 use serde_json::json;
-use tokio::io::AsyncReadExt as _;
+use tokio::fs::File;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::duration::parse_duration;
 use crate::failure::Failure;
@@ -19,6 +26,7 @@ use crate::lines::unreadable_input;
 use crate::node_options::{NodeOptions, Part};
 use crate::obstacles::refusal;
 use crate::output::Output;
+use crate::replay::Replay;
 use crate::session::{OnInterrupt, with_node};
 use crate::style::{DIM, NAME};
 use crate::view::{View, find_mesh};
@@ -31,19 +39,30 @@ pub(crate) struct SubmitArgs {
     queue: String,
     /// The file that is the job; without it, the whole standard input is
     file: Option<PathBuf>,
+    /// The job itself, instead of a file
+    #[arg(
+        long,
+        value_name = "TEXT",
+        conflicts_with = "file",
+        allow_hyphen_values = true
+    )]
+    text: Option<OsString>,
     /// Let the job go before all with a smaller priority
     #[arg(long, value_name = "0-255", default_value_t = 0)]
     priority: u8,
-    /// Give up if no worker has begun with the job after this long
+    /// Give up if no worker has begun with the job after this long; retries may come later
     #[arg(long, value_name = "DURATION", conflicts_with = "job", value_parser = parse_duration)]
     deadline: Option<Duration>,
     /// Give up after this long, also while a worker has the job
     #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
     timeout: Option<Duration>,
-    /// Try the job so often, if a worker fails or dies; with 1 it runs at most once
-    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
-    attempts: u32,
-    /// End as soon as a worker has taken the job, without its result; the job is lost if that worker dies
+    /// Try the job so often, if a worker fails or dies; with 1 it runs at most once [default: 3, and 1 with --no-wait]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    attempts: Option<u32>,
+    /// The pauses after failed attempts, which double from the first to the longest, with jitter: 1s..10m [default: from 100ms, fourfold, to 1m]
+    #[arg(long, value_name = "FIRST..LONGEST", value_parser = parse_back_off)]
+    back_off: Option<Range<Duration>>,
+    /// End as soon as a worker has taken the job, without its result; the job is lost if that worker dies, and retried only with --attempts or --back-off
     #[arg(long, conflicts_with = "job")]
     no_wait: bool,
     /// Send the file as one part of the job with this key, all parts of which come to one worker
@@ -52,6 +71,9 @@ pub(crate) struct SubmitArgs {
     /// How many parts that job has; with the last one it is complete
     #[arg(long, value_name = "N", requires = "job", value_parser = clap::value_parser!(u64).range(1..))]
     parts: Option<u64>,
+    /// The name of this part; a name counts once in its job, however often it is sent
+    #[arg(long, value_name = "NAME", requires = "job", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    part: Option<String>,
     /// Wait this long for the mesh
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_duration)]
     wait: Duration,
@@ -69,10 +91,11 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
         output,
         async |node, mut interrupt| {
             let mut view = View::of(node);
+            let source = Source::open(&args).await?;
             let job = match args.job {
                 // It may be longer than what travels in one piece.
                 Some(_) => Bytes::new(),
-                None => read_job(args.file.as_ref()).await?,
+                None => source.read_job(&args).await?,
             };
             tokio::select! {
                 biased;
@@ -82,35 +105,124 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
             }
             let queue = node.queue(&args.queue);
             if let (Some(key), Some(parts)) = (&args.job, args.parts) {
-                let job = queue.job(key).parts(parts).priority(args.priority);
-                let result = await_keyed(node, &args, &job, interrupt, output).await?;
+                let job = args.apply_to_keyed(queue.job(key).parts(parts));
+                let result = await_keyed(node, &args, job, &source, interrupt, output).await;
                 return show(&args, result, output);
             }
-            let mut submit = queue.submit(job);
-            submit = submit.priority(args.priority).attempts(args.attempts);
-            submit = args
-                .deadline
-                .map_or(submit.clone(), |time| submit.deadline(time));
-            submit = args
-                .timeout
-                .map_or(submit.clone(), |time| submit.timeout(time));
-            if args.no_wait {
-                submit = submit.until_taken();
-            }
+            let submit = args.apply_to(queue.submit(job));
             let result = await_result(submit, (node, &args.queue), interrupt, output).await;
             show(&args, result, output)
         },
     )
 }
 
+impl SubmitArgs {
+    fn apply_to(&self, mut job: Submit) -> Submit {
+        if let Some(attempts) = self.attempts {
+            job = job.attempts(attempts);
+        }
+        if let Some(pauses) = self.back_off.clone() {
+            job = job.back_off(pauses);
+        }
+        if let Some(deadline) = self.deadline {
+            job = job.deadline(deadline);
+        }
+        if let Some(timeout) = self.timeout {
+            job = job.timeout(timeout);
+        }
+        if self.no_wait {
+            job = job.until_taken();
+        }
+        job.priority(self.priority)
+    }
+
+    fn apply_to_keyed(&self, mut job: KeyedJob) -> KeyedJob {
+        if let Some(attempts) = self.attempts {
+            job = job.attempts(attempts);
+        }
+        if let Some(pauses) = self.back_off.clone() {
+            job = job.back_off(pauses);
+        }
+        if let Some(timeout) = self.timeout {
+            job = job.timeout(timeout);
+        }
+        if let Some(name) = &self.part {
+            job = job.part(name);
+        }
+        job.priority(self.priority)
+    }
+}
+
+/// Where the job comes from.
+enum Source {
+    /// A regular file, which is opened for each attempt.
+    File(PathBuf),
+    Once(Replay),
+}
+
+impl Source {
+    async fn open(args: &SubmitArgs) -> Result<Self, Failure> {
+        let Some(path) = &args.file else {
+            return Ok(Source::Once(match args.text.clone() {
+                Some(text) => Replay::new(Cursor::new(text.into_vec())),
+                None => Replay::new(tokio::io::stdin()),
+            }));
+        };
+        let file = File::open(path)
+            .await
+            .map_err(|error| unreadable_file(path, &error))?;
+        let about = file
+            .metadata()
+            .await
+            .map_err(|error| unreadable_file(path, &error))?;
+        Ok(match about.file_type() {
+            kind if kind.is_dir() => {
+                return Err(unreadable_file(path, &io::ErrorKind::IsADirectory.into()));
+            }
+            kind if kind.is_file() => Source::File(path.clone()),
+            _ => Source::Once(Replay::new(file)),
+        })
+    }
+
+    /// A reader of all of it.
+    async fn reader(&self) -> io::Result<Pin<Box<dyn AsyncRead + Send>>> {
+        Ok(match self {
+            Source::File(path) => Box::pin(File::open(path).await?),
+            Source::Once(input) => Box::pin(input.rewound()?),
+        })
+    }
+
+    /// All of it, or enough to show that it is too large.
+    async fn read_job(&self, args: &SubmitArgs) -> Result<Bytes, Failure> {
+        let unreadable = |error| match &args.file {
+            Some(path) => unreadable_file(path, &error),
+            None => unreadable_input(&error),
+        };
+        let bytes_max = Limits::default().payload_bytes_max as u64;
+        let mut reader = self.reader().await.map_err(unreadable)?.take(bytes_max + 1);
+        let mut job = Vec::new();
+        reader.read_to_end(&mut job).await.map_err(unreadable)?;
+        Ok(job.into())
+    }
+}
+
+fn unreadable_file(path: &Path, error: &io::Error) -> Failure {
+    let hint = match error.kind() {
+        io::ErrorKind::NotFound => "; to submit a text instead of a file, use --text",
+        _ => "",
+    };
+    Failure::usage(format!("{} cannot be read: {error}{hint}", path.display()))
+}
+
 /// Sends a part of a job, and waits for the result of all.
 async fn await_keyed(
     node: &Node,
     args: &SubmitArgs,
-    job: &KeyedJob,
+    job: KeyedJob,
+    source: &Source,
     mut interrupt: Interrupt,
     output: &Output,
-) -> Result<Result<JobResult, JobError>, Failure> {
+) -> Result<JobResult, JobError> {
     let told = async {
         tokio::time::sleep(NO_WORKER_AFTER).await;
         let queue = human::payload(args.queue.as_bytes());
@@ -119,75 +231,14 @@ async fn await_keyed(
             human::shell_word(&args.queue)
         );
         output.warn(why_it_waits(node).await.unwrap_or(usual));
-        std::future::pending::<()>().await;
+        std::future::pending().await
     };
-    let timeout = args.timeout.unwrap_or(Duration::MAX);
-    let result = tokio::select! {
+    tokio::select! {
         biased;
-        result = send_part(args, job) => return result,
-        () = interrupt.wait() => JobError::Cancelled { may_have_run: true },
-        () = tokio::time::sleep(timeout) => JobError::TooLate { may_have_run: true },
-        () = told => JobError::NoWorker,
-    };
-    Ok(Err(result))
-}
-
-/// Sends the file, and sends it again to the next worker if one dies.
-async fn send_part(
-    args: &SubmitArgs,
-    job: &KeyedJob,
-) -> Result<Result<JobResult, JobError>, Failure> {
-    let mut attempt = 1;
-    loop {
-        let sent = match &args.file {
-            Some(path) => {
-                let file = tokio::fs::File::open(path).await;
-                let unreadable =
-                    |error| Failure::usage(format!("{} cannot be read: {error}", path.display()));
-                job.send_reader(file.map_err(unreadable)?).await
-            }
-            None => job.send_reader(tokio::io::stdin()).await,
-        };
-        let result = match sent {
-            Ok(()) => job.result().await,
-            Err(error) => Err(error),
-        };
-        match result {
-            Err(JobError::SendAgain { .. } | JobError::Failed { .. })
-                if args.file.is_some() && attempt < args.attempts =>
-            {
-                attempt += 1;
-                tokio::time::sleep(PAUSE).await;
-            }
-            Err(JobError::SendAgain { worker }) if args.file.is_none() => {
-                return Err(Failure::failed(format!(
-                    "worker {worker} no longer has the job, and the standard input cannot be read twice: send it again, or name the file, with which that happens by itself"
-                )));
-            }
-            result => return Ok(result),
-        }
+        result = job.submit_reader(|| source.reader()) => result,
+        () = interrupt.wait() => Err(JobError::Cancelled { may_have_run: true }),
+        never = told => never,
     }
-}
-
-/// The whole file, or the standard input.
-async fn read_job(file: Option<&PathBuf>) -> Result<Bytes, Failure> {
-    let bytes_max = Limits::default().payload_bytes_max as u64;
-    let mut job = Vec::new();
-    match file {
-        Some(path) => {
-            let unreadable =
-                |error| Failure::usage(format!("{} cannot be read: {error}", path.display()));
-            let file = tokio::fs::File::open(path).await.map_err(unreadable)?;
-            let read = file.take(bytes_max + 1).read_to_end(&mut job).await;
-            read.map_err(unreadable)?;
-        }
-        None => {
-            let mut input = tokio::io::stdin().take(bytes_max + 1);
-            let read = input.read_to_end(&mut job).await;
-            read.map_err(|error| unreadable_input(&error))?;
-        }
-    }
-    Ok(job.into())
 }
 
 /// Waits for the end of a job, and says if it waits for lack of workers.
@@ -214,7 +265,7 @@ async fn await_result(
             }
             why = &mut no_worker, if !is_told => {
                 is_told = true;
-                if ticket.status() == rolecast::TicketState::Waits {
+                if ticket.status() == rolecast::TicketState::Waits && !is_retrying(node, queue).await {
                     let queue = (human::payload(queue.as_bytes()), human::shell_word(queue));
                     output.warn(why.unwrap_or_else(|| format!(
                         "the job waits until a worker of {} is free; `rolecast work {} --with COMMAND` is one",
@@ -224,6 +275,12 @@ async fn await_result(
             }
         }
     }
+}
+
+/// Whether the queue has workers and jobs that pause, so that this one may not wait for a worker at all.
+async fn is_retrying(node: &Node, queue: &str) -> bool {
+    let mut queues = node.queues().await.into_iter();
+    queues.any(|info| info.name == queue && !info.workers.is_empty() && info.retrying > 0)
 }
 
 /// The obstacle that blocks every queue, if there is one: without a majority of the electors no node may hand out jobs.
@@ -274,25 +331,8 @@ fn show(
                     "may_have_run": error.may_have_run(),
                 }))?;
             }
-            Err(Failure::failed(problem(&error)))
+            Err(Failure::failed(human::text(&error.to_string())))
         }
-    }
-}
-
-/// What people are told; a worker's words may hold anything.
-fn problem(error: &JobError) -> String {
-    match error {
-        JobError::Failed {
-            worker,
-            attempts,
-            reason,
-            ..
-        } => format!(
-            "it has failed {}, at last at {worker}: {}",
-            human::number_of(*attempts as usize, "time"),
-            human::payload(reason.as_bytes())
-        ),
-        error => error.to_string(),
     }
 }
 
@@ -300,8 +340,6 @@ fn not_begun() -> Failure {
     Failure::failed("interrupted before the job was submitted")
 }
 
-/// The pause before a part is sent again.
-const PAUSE: Duration = Duration::from_millis(100);
 /// People hear after so long that no worker is free.
 const NO_WORKER_AFTER: Duration = Duration::from_secs(1);
 
@@ -310,9 +348,11 @@ const EXAMPLES: &str = "Examples:
       waits until a worker is free, and gives its result and nothing else
   rolecast submit resize passport.jpg --priority 9 --deadline 30s ...
       goes before other jobs, and is not begun later than in half a minute
-  rolecast submit mail letter.txt --no-wait ...
-      ends as soon as a worker has taken the job
-  rolecast submit merge --job 2026-12-22 --parts 4 part-17.csv ...
+  rolecast submit resize --text 'job 17' --attempts 5 --back-off 1s..10m ...
+      retries after about 1, 2, 4 and 8 seconds, at another worker if there is one
+  rolecast submit mail letter.txt --no-wait --attempts 5 ...
+      ends as soon as a worker has taken the job, and leaves the retries to the workers
+  rolecast submit merge --job 2026-12-22 --parts 4 --part shop-17 sales.csv ...
       one of four parts, which may come from four machines: one worker gets all, and each client its result
 
 Exit code 1 means that there is no result; the message says why, and how often it was tried.";

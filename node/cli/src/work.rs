@@ -1,23 +1,30 @@
 //! `rolecast work`: a worker of a queue, whose jobs a command does.
 
-use std::process::{ExitStatus, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use rolecast::{Job, Node, NodeId, ReplyError};
+use rolecast_gateway::units::parse_rate;
+use rolecast_host::guardian::{Input, Leftovers};
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
-use tokio::process::{ChildStdin, Command};
 use tokio::task::JoinSet;
+use tokio::time::sleep;
 
-use crate::duration::show_duration;
+use crate::duration::{parse_duration, show_duration};
 use crate::failure::Failure;
 use crate::human;
 use crate::interrupt::Interrupt;
+use crate::job_log::JobLog;
 use crate::node_options::{NodeOptions, Part};
 use crate::output::Output;
 use crate::session::{OnInterrupt, with_node};
+use crate::shell::{Feed, Filter, FilterError};
 use crate::style::{BAD, DIM, GOOD, NAME};
+
+/// How long a worker that stops waits for the next part of a keyed job, before it leaves the job to another worker.
+const PART_WITHIN: Duration = Duration::from_secs(5);
 
 /// What `rolecast work` is told.
 #[derive(Debug, Args)]
@@ -31,15 +38,23 @@ pub(crate) struct WorkArgs {
     /// Do so many jobs at once
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     at_once: u32,
-    /// Let all workers of the queue together begin no more jobs a second
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    rate: Option<u32>,
+    /// Let all workers of the queue together begin no more jobs: 100 a second, or 30/m, 5/h, 1/10s; the lowest rate applies
+    #[arg(long = "rate", value_name = "N[/PERIOD]", value_parser = parse_rate)]
+    interval: Option<Duration>,
+    /// Kill a command that has had its job for this long, which is a failed attempt
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    time_limit: Option<Duration>,
+    /// An exit code after which the job is not tried again; may be repeated
+    #[arg(long = "reject-code", value_name = "CODE", value_delimiter = ',', value_parser = clap::value_parser!(i32).range(1..=255))]
+    reject_codes: Vec<i32>,
     #[command(flatten)]
     node: NodeOptions,
 }
 
 /// What became of a job.
 struct Worked {
+    /// Counts this worker's jobs, from 1.
+    number: u64,
     key: Option<String>,
     from: NodeId,
     attempt: u32,
@@ -48,10 +63,17 @@ struct Worked {
     bytes: u64,
     /// How many bytes its result has, or why it failed.
     result: Result<usize, String>,
+    is_rejected: bool,
 }
 
 /// Works until it is interrupted, and then finishes what it has.
 pub(crate) fn run(args: WorkArgs, output: &Output) -> Result<(), Failure> {
+    if args.with.trim().is_empty() {
+        return Err(Failure::usage(
+            "--with is empty, so every job would be done without any work: name a command",
+        ));
+    }
+    let args = Arc::new(args);
     let settings = args.node.settings(Part::Companion("work"), output)?;
     with_node(
         settings,
@@ -62,16 +84,20 @@ pub(crate) fn run(args: WorkArgs, output: &Output) -> Result<(), Failure> {
 }
 
 async fn work(
-    args: &WorkArgs,
+    args: &Arc<WorkArgs>,
     node: &Node,
     mut interrupt: Interrupt,
     output: &Output,
 ) -> Result<(), Failure> {
-    let worker = node.worker(&args.queue).at_once(args.at_once);
-    let worker = match args.rate {
-        Some(rate) => worker.rate(rate),
-        None => worker,
-    };
+    let log = JobLog::start(output.is_json());
+    let log = log.map_err(|error| Failure::failed(format!("no thread can be started: {error}")))?;
+    let mut worker = node.worker(&args.queue).at_once(args.at_once);
+    if let Some(interval) = args.interval {
+        worker = worker.rate_per(1, interval);
+    }
+    if let Some(limit) = args.time_limit {
+        worker = worker.time_limit(limit);
+    }
     let started = worker.await;
     let mut jobs = started.map_err(|error| Failure::failed(error.to_string()))?;
     if output.is_json() {
@@ -86,7 +112,7 @@ async fn work(
         ));
     }
     let mut running = JoinSet::new();
-    let mut ends = false;
+    let (mut ends, mut number) = (false, 0);
     loop {
         tokio::select! {
             biased;
@@ -100,123 +126,151 @@ async fn work(
                 }
             }
             job = jobs.next(), if !ends => match job {
-                Some(job) => drop(running.spawn(run_command(args.with.clone(), job))),
+                Some(job) => {
+                    number += 1;
+                    running.spawn(run_job(Arc::clone(args), job, number, log.clone(), interrupt.clone()));
+                }
                 None => ends = true,
             },
-            else => return Ok(()),
+            else => break,
         }
     }
+    log.flush().await;
+    Ok(())
 }
 
-/// Runs the command for a job, and sends its result; ends the command if the job is cancelled.
-async fn run_command(command: String, job: Job) -> Worked {
-    let began = Instant::now();
-    let key = job.key().map(str::to_owned);
-    let (from, attempt) = (job.origin(), job.attempt());
-    let mut bytes = 0;
-    let result = tokio::select! {
-        biased;
-        () = job.cancelled() => Err("nobody waits for it any more".to_owned()),
-        result = output_of(&command, &job, &mut bytes) => result,
+/// Runs the command for a job, and ends the job when nothing of the command runs any more.
+async fn run_job(
+    args: Arc<WorkArgs>,
+    job: Job,
+    number: u64,
+    log: JobLog,
+    interrupt: Interrupt,
+) -> Worked {
+    let (began, _unfinished) = (Instant::now(), interrupt.postpone());
+    let (key, from, attempt) = (job.key().map(str::to_owned), job.origin(), job.attempt());
+    let mut errors = log.of(number);
+    let mut input = JobInput {
+        job: &job,
+        interrupt,
+        bytes: 0,
+        is_given_up: false,
     };
-    let took = began.elapsed();
-    let (sent, result) = match result {
-        Ok(result) => {
-            let bytes = result.len();
-            (job.done(result).await, Ok(bytes))
+    let filter = Filter {
+        line: &args.with,
+        variables: &[
+            ("ROLECAST_ATTEMPT", Some(attempt.to_string())),
+            ("ROLECAST_JOB", Some(key.clone().unwrap_or_default())),
+        ],
+        leftovers: Leftovers::Killed,
+        errors: Some(&mut errors),
+    };
+    let outcome = filter.run(&mut input, job.cancelled()).await;
+    let JobInput {
+        bytes, is_given_up, ..
+    } = input;
+    let (took, last_line) = (began.elapsed(), errors.finish());
+    let mut is_rejected = match &outcome {
+        Err(FilterError::Failed(status)) => status
+            .code()
+            .is_some_and(|code| args.reject_codes.contains(&code)),
+        outcome => matches!(outcome, Err(FilterError::TooLarge)),
+    };
+    let overdue = args
+        .time_limit
+        .filter(|_| job.time_left() == Some(Duration::ZERO));
+    let outcome = match overdue {
+        Some(limit) => Err(format!("the time limit of {limit:?} was exceeded")),
+        None => outcome.map_err(|error| reason(&error, last_line)),
+    };
+    let mut result = outcome.clone().map(|result| result.len());
+    let sent = match outcome {
+        Ok(result) => job.done(result).await,
+        Err(_) if is_given_up => {
+            job.give_back();
+            Ok(())
         }
-        Err(reason) => (job.failed(&reason).await, Err(reason)),
+        Err(reason) if is_rejected => job.reject(reason).await,
+        Err(reason) => job.failed(reason).await,
     };
-    let result = match sent {
-        Err(error @ ReplyError::TooLarge { .. }) => Err(error.to_string()),
-        _ => result,
-    };
+    if let Err(error @ ReplyError::TooLarge { .. }) = sent {
+        (result, is_rejected) = (Err(error.to_string()), true);
+    }
     Worked {
+        number,
         key,
         from,
         attempt,
         took,
         bytes,
         result,
+        is_rejected,
     }
 }
 
-async fn output_of(command: &str, job: &Job, bytes: &mut u64) -> Result<Vec<u8>, String> {
-    let mut shell = Command::new("sh");
-    shell
-        .args(["-c", command])
-        .env("ROLECAST_ATTEMPT", job.attempt().to_string())
-        .env("ROLECAST_JOB", job.key().unwrap_or_default())
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        // Ctrl-C is for this worker, which lets the command end.
-        .process_group(0)
-        .kill_on_drop(true);
-    let child = shell.spawn();
-    let mut child = child.map_err(|error| format!("the shell cannot be started: {error}"))?;
-    let input = child.stdin.take();
-    let write = async {
-        match input {
-            Some(input) => write_job(job, input, bytes).await,
-            None => Ok(()),
-        }
-    };
-    let (written, ended) = tokio::join!(write, child.wait_with_output());
-    written?;
-    let ended = ended.map_err(|error| format!("its output cannot be read: {error}"))?;
-    match ended.status.success() {
-        true => Ok(ended.stdout),
-        false => Err(reason(ended.status, &ended.stderr)),
-    }
+/// A job's payload, or its parts as they come.
+struct JobInput<'a> {
+    job: &'a Job,
+    interrupt: Interrupt,
+    /// How many bytes the command has got.
+    bytes: u64,
+    /// Whether the worker stops, and has left the job to another one.
+    is_given_up: bool,
 }
 
-/// Gives a command its job, or the parts of one as they come; counts the bytes.
-async fn write_job(job: &Job, mut input: ChildStdin, bytes: &mut u64) -> Result<(), String> {
-    if job.key().is_none() {
-        *bytes = job.payload().len() as u64;
-        // A command need not read what it does not want.
-        let _ = input.write_all(job.payload()).await;
-        return Ok(());
-    }
-    let mut parts = job.parts();
-    while let Some(mut part) = parts.next().await {
+impl Feed for JobInput<'_> {
+    async fn feed(&mut self, input: &mut Input) -> Result<(), String> {
+        self.bytes = self.job.payload().len() as u64;
+        (&self.job.payload()[..]).feed(input).await?;
+        let mut parts = self.job.parts();
         loop {
-            let chunk = part.chunk().await;
-            let Some(chunk) = chunk.map_err(|error| error.to_string())? else {
-                break;
+            let part = tokio::select! {
+                biased;
+                part = parts.next() => part,
+                () = async { self.interrupt.wait().await; sleep(PART_WITHIN).await } => {
+                    self.is_given_up = true;
+                    return Err("this worker stops, and leaves the job to another one".to_owned());
+                }
             };
-            *bytes += chunk.len() as u64;
-            let _ = input.write_all(&chunk).await;
+            let Some(mut part) = part else { break };
+            while let Some(chunk) = part.chunk().await.map_err(|_| "a part was cut short")? {
+                self.bytes += chunk.len() as u64;
+                // A command need not read what it does not want.
+                let _ = input.0.write_all(&chunk).await;
+            }
+        }
+        match parts.is_complete() {
+            true => Ok(()),
+            false => Err("its clients have gone, or send their parts again".to_owned()),
         }
     }
-    Ok(())
 }
 
-/// Why a command has failed: the last line that it wrote about it, or how it ended.
-fn reason(status: ExitStatus, errors: &[u8]) -> String {
-    let errors = String::from_utf8_lossy(errors);
-    let last = errors.lines().map(str::trim).rfind(|line| !line.is_empty());
-    match last {
-        Some(line) => format!("{line} ({status})"),
-        None => status.to_string(),
+/// Why a job has failed: the last line that its command wrote about it, or how that ended.
+fn reason(error: &FilterError, last_line: Option<String>) -> String {
+    match (error, last_line) {
+        (FilterError::Failed(status), Some(line)) => format!("{line} ({status})"),
+        (FilterError::Failed(status), None) => status.to_string(),
+        (error, _) => format!("the command {error}"),
     }
 }
 
 fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure> {
     let Worked {
+        number,
         key,
         from,
         attempt,
         took,
         bytes,
         result,
+        is_rejected,
     } = worked;
     if output.is_json() {
         return output.object(&json!({
             "event": "job", "queue": args.queue, "key": key, "origin": from.to_hex(), "attempt": attempt,
             "bytes": bytes, "result_bytes": result.as_ref().ok(), "failure": result.as_ref().err(),
-            "ms": took.as_secs_f64() * 1_000.0,
+            "ms": took.as_secs_f64() * 1_000.0, "job": number, "rejected": is_rejected,
         }));
     }
     let time = human::time_of_day(human::unix_ms());
@@ -224,23 +278,37 @@ fn show(args: &WorkArgs, worked: Worked, output: &Output) -> Result<(), Failure>
     let end = match result {
         Ok(_) => format!("{GOOD}done{GOOD:#} in {took}"),
         Err(reason) => format!(
-            "{BAD}failed{BAD:#} after {took}: {}",
+            "{BAD}{}{BAD:#} after {took}: {}",
+            if is_rejected { "rejected" } else { "failed" },
             human::payload(reason.as_bytes())
         ),
     };
     let what = match key {
-        Some(key) => format!("job {NAME}{}{NAME:#}", human::payload(key.as_bytes())),
-        None => format!("a job of {NAME}{from}{NAME:#}"),
+        Some(key) => format!(
+            "with the key {NAME}{}{NAME:#}",
+            human::payload(key.as_bytes())
+        ),
+        None => format!("of {NAME}{from}{NAME:#}"),
     };
-    output.line(format_args!("{DIM}{time}{DIM:#}  {what} {end}"))
+    let again = match attempt {
+        1 => String::new(),
+        _ => format!(", attempt {attempt},"),
+    };
+    output.line(format_args!(
+        "{DIM}{time}{DIM:#}  job {number} {what}{again} {end}"
+    ))
 }
 
 const EXAMPLES: &str = "Examples:
   rolecast work resize --with 'convert - -resize 50% -' --at-once 4 --seed 10.0.0.1:7400 --secret-file mesh.secret
       does four jobs at once; `rolecast submit resize < photo.jpg > small.jpg` has one done
-  rolecast work mail --with ./send-mail --rate 100 ...
-      all workers of the queue together begin at most 100 jobs a second
+  rolecast work mail --with ./send-mail --rate 30/m ...
+      all workers of the queue together begin one job every two seconds at most
+  rolecast work resize --with ./resize --time-limit 5m --reject-code 65 ...
+      kills a command after five minutes; a job whose command exits with 65 is not retried
 
-A command that ends with another exit code than 0 has failed, and the last line of its standard error says why; the job is tried again, up to as often as its client said.
-It finds the number of the attempt in ROLECAST_ATTEMPT.
-Of a job to which many clients send parts, it gets one part after the other, and the key in ROLECAST_JOB.";
+A command that exits with a code other than 0 has failed, and the last line of its standard error is the reason.
+The job is retried as often as its client allows; the command finds the number of the attempt in ROLECAST_ATTEMPT.
+Its standard error appears in the worker's own, line by line, with the job's number.
+Everything that a command has started is killed when its job ends or is cancelled, and when the worker dies.
+Of a keyed job, the command reads one part after the other, and finds the key in ROLECAST_JOB.";

@@ -208,7 +208,7 @@ async fn serve_mesh(secret: &str) -> Result<()> {
         url.trim_start_matches("http://").trim_end_matches('/'),
         node.addr()
     );
-    gateway.serve(node).await;
+    gateway.serve(node).0.await;
     Ok(())
 }
 

@@ -14,13 +14,14 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use rolecast::{ElectorState, LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName};
 use serde_json::{Value, json};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::backlog::{ALIVE, ALIVE_EVERY, event};
 use crate::body::{self, Body, full, pieces};
 use crate::describe::{self, unix_ms};
 use crate::figures::{self, Counts};
-use crate::jobs::{ALIVE_FOR, End, Handed, Jobs};
+use crate::jobs::{Handed, Jobs};
 use crate::page::page;
 use crate::payloads::{self, Payloads};
 use crate::problem::Problem;
@@ -31,7 +32,7 @@ use crate::requests::Requests;
 use crate::room::Room;
 
 /// The most that travels in one piece, as the node's own limits say unless its program changed them.
-const BODY_BYTES_MAX: usize = 16 << 20;
+pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
 /// A longer multicast is sent as it comes.
 const WHOLE_BYTES_MAX: usize = 64 << 10;
 /// Without a time of its own, a message or a request may take so long.
@@ -40,12 +41,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const NAMED_WITHIN: Duration = Duration::from_secs(1);
 /// The lease of a unique role, unless its reader names one.
 const LEASE: Duration = Duration::from_secs(2);
-/// One request waits for a job for at most so long.
-const WAIT_MAX: Duration = Duration::from_secs(60);
 
-const JOB: HeaderName = HeaderName::from_static("rolecast-job");
-const ATTEMPT: HeaderName = HeaderName::from_static("rolecast-attempt");
-const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
 const NODE: HeaderName = HeaderName::from_static("rolecast-node");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
@@ -54,20 +50,29 @@ pub(crate) type Answer = (Response<Body>, Option<Handed>);
 
 /// What all connections share.
 pub(crate) struct Api {
-    node: Node,
+    pub(crate) node: Node,
     /// Whether other nodes were named, so that the mesh is more than this one.
     expects_others: bool,
     readers: Arc<Readers>,
     requests: Arc<Requests>,
-    room: Room,
+    pub(crate) room: Room,
+    /// The room of jobs, requests and messages that are sent.
+    pub(crate) new_work: Room,
+    /// Bounds the requests that wait for the mesh.
+    callers: Semaphore,
     payloads: Arc<Payloads>,
-    jobs: Arc<Jobs>,
+    pub(crate) jobs: Arc<Jobs>,
     pub(crate) programs: Programs,
     pub(crate) counts: Counts,
 }
 
 impl Api {
-    pub(crate) fn new(node: Node, expects_others: bool, programs: Programs) -> Self {
+    pub(crate) fn new(
+        node: Node,
+        expects_others: bool,
+        programs: Programs,
+        callers: usize,
+    ) -> Self {
         let (requests, room) = (Arc::new(Requests::new()), Room::new());
         let payloads = Arc::new(Payloads::new());
         let kept = (Arc::clone(&requests), Arc::clone(&payloads));
@@ -75,6 +80,8 @@ impl Api {
         Api {
             readers: Arc::new(readers),
             jobs: Arc::new(Jobs::new(node.clone(), room.clone())),
+            new_work: room.for_new_work(),
+            callers: Semaphore::new(callers),
             room,
             payloads,
             requests,
@@ -83,6 +90,14 @@ impl Api {
             programs,
             counts: Counts::default(),
         }
+    }
+
+    /// Counts a request that waits for the mesh, until the result is dropped.
+    pub(crate) fn admit_caller(&self) -> Result<SemaphorePermit<'_>, Problem> {
+        let detail = "too many jobs and requests wait at this node: try again later";
+        self.callers
+            .try_acquire()
+            .map_err(|_| Problem::busy(detail))
     }
 
     /// Keeps what waits for readers within its limit.
@@ -140,12 +155,12 @@ impl Api {
                 self.reply(self::number(number)?, body).await?
             }
             ["v1", "queues", queue, "jobs"] => {
-                let query = query(&["priority", "attempts", "deadline", "timeout"])?;
+                let query = query(&["priority", "attempts", "back_off", "deadline", "timeout"])?;
                 self.submit(&parts.headers, role_name(queue)?, &query, body)
                     .await?
             }
             ["v1", "queues", queue, "take"] => {
-                let query = query(&["wait", "alive"])?;
+                let query = query(&["wait", "alive", "time_limit", "rate"])?;
                 // With a body unread, it would not be noticed that the client goes.
                 drop(body::read(body, BODY_BYTES_MAX, &self.room).await?);
                 return self.take(&parts.headers, role_name(queue)?, &query).await;
@@ -215,7 +230,11 @@ impl Api {
                 let name = role_name(name)?;
                 let queues = self.node.queues().await;
                 let queue = queues.iter().find(|queue| queue.name == name.as_str());
-                let missing = || Problem::not_found(format!("no node works for the queue {name}"));
+                let missing = || {
+                    Problem::not_found(format!(
+                        "no node works for the queue {name}, and no job waits"
+                    ))
+                };
                 object(&describe::queue(queue.ok_or_else(missing)?))
             }
             ["v1", "payloads", number] => self.fetch_payload(self::number(number)?)?,
@@ -265,6 +284,9 @@ impl Api {
         if members.is_empty() {
             return Err(not_ready("the node is closed".to_owned()));
         }
+        if self.jobs.is_draining() {
+            return Err(not_ready("the node is stopping".to_owned()));
+        }
         let is_alone = members
             .iter()
             .all(|member| member.link == LinkState::Myself);
@@ -293,12 +315,12 @@ impl Api {
         query: &Query,
         mut body: Incoming,
     ) -> Result<Response<Body>, Problem> {
-        let channel = self.node.channel(role.as_str());
+        let (channel, _caller) = (self.node.channel(role.as_str()), self.admit_caller()?);
         let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT);
         let to = query.text("to").filter(|to| *to != "all");
         if let Some(to) = to {
             let node = (to != "one").then(|| node_id(to)).transpose()?;
-            let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
+            let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
             let sending = match node {
                 Some(node) => channel.unicast(node, payload),
                 None => channel.anycast(payload),
@@ -352,7 +374,8 @@ impl Api {
         let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT);
         let to = query.text("to").filter(|to| *to != "one");
         let to = to.map(node_id).transpose()?;
-        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
+        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+        let _caller = self.admit_caller()?;
         let mut request = channel.request(payload).timeout(timeout);
         if let Some(node) = to {
             request = request.to(node);
@@ -376,90 +399,6 @@ impl Api {
         answered.ok_or_else(gone)??;
         Ok(nothing())
     }
-
-    async fn submit(
-        &self,
-        headers: &HeaderMap,
-        queue: RoleName,
-        query: &Query,
-        body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        let (priority, attempts) = (query.number("priority")?, query.number("attempts")?);
-        let (deadline, timeout) = (query.duration("deadline")?, query.duration("timeout")?);
-        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
-        let mut job = self.node.queue(queue.as_str()).submit(payload);
-        if let Some(priority) = priority {
-            job = job.priority(priority);
-        }
-        if let Some(attempts) = attempts {
-            job = job.attempts(attempts);
-        }
-        if let Some(deadline) = deadline {
-            job = job.deadline(deadline);
-        }
-        if let Some(timeout) = timeout {
-            job = job.timeout(timeout);
-        }
-        let done = job.await?;
-        let details = json!({ "attempts": done.attempts });
-        let mut response = payload_of(headers, done.payload, done.worker, details);
-        response
-            .headers_mut()
-            .insert(ATTEMPTS, done.attempts.into());
-        Ok(response)
-    }
-
-    async fn take(
-        &self,
-        headers: &HeaderMap,
-        queue: RoleName,
-        query: &Query,
-    ) -> Result<Answer, Problem> {
-        let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
-        let alive = query.duration("alive")?.unwrap_or(ALIVE_FOR);
-        let wants_bytes = accepts(headers, "application/octet-stream");
-        let taken = self.jobs.take(&queue, (wait, alive), |number, job| {
-            let mut response = match wants_bytes {
-                true => typed("application/octet-stream", job.payload().clone()),
-                false => {
-                    let mut taken = json!({
-                        "job": number, "attempt": job.attempt(), "priority": job.priority(),
-                        "origin": job.origin().to_hex(),
-                    });
-                    describe::add_payload(&mut taken, job.payload());
-                    object(&taken)
-                }
-            };
-            let headers = response.headers_mut();
-            headers.insert(JOB, number.into());
-            headers.insert(ATTEMPT, job.attempt().into());
-            response
-        });
-        Ok(match taken.await? {
-            Some((handed, response)) => (response, Some(handed)),
-            None => (nothing(), None),
-        })
-    }
-
-    async fn end_job(
-        &self,
-        number: u64,
-        end: &str,
-        body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        if end == "alive" {
-            self.jobs.stay(number).await?;
-            return Ok(nothing());
-        }
-        let (said, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
-        let end = match end {
-            "done" => End::Done(said),
-            "back" => End::Undone,
-            _ => End::Failed(String::from_utf8_lossy(&said).into_owned()),
-        };
-        self.jobs.end(number, end).await?;
-        Ok(nothing())
-    }
 }
 
 const DESCRIPTION: &str = include_str!("openapi.json");
@@ -481,7 +420,12 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         | ["v1", "electors", "recover"]
         | ["v1", "queues", _, "jobs" | "take"]
         | ["v1", "programs", _, "start" | "stop" | "restart" | "revert"]
-        | ["v1", "jobs", _, "done" | "failed" | "back" | "alive"] => "POST",
+        | [
+            "v1",
+            "jobs",
+            _,
+            "done" | "failed" | "reject" | "back" | "alive",
+        ] => "POST",
         _ => return None,
     })
 }
@@ -556,7 +500,7 @@ fn mesh_event(event: MeshEvent) -> Option<(&'static str, Value)> {
     })
 }
 
-fn accepts(headers: &HeaderMap, kind: &str) -> bool {
+pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
     let accepted = headers.get_all(ACCEPT).iter();
     let mut accepted = accepted.filter_map(|value| value.to_str().ok());
     let is_kind = |part: &[u8]| part.eq_ignore_ascii_case(kind.as_bytes());
@@ -564,7 +508,7 @@ fn accepts(headers: &HeaderMap, kind: &str) -> bool {
 }
 
 /// A payload from a node, as its bytes or in an object.
-fn payload_of(
+pub(crate) fn payload_of(
     headers: &HeaderMap,
     payload: Bytes,
     node: NodeId,
@@ -592,7 +536,7 @@ fn events(stream: impl Stream<Item = Bytes> + Send + 'static) -> Response<Body> 
     response
 }
 
-fn object(object: &Value) -> Response<Body> {
+pub(crate) fn object(object: &Value) -> Response<Body> {
     typed("application/json", format!("{object}\n"))
 }
 
@@ -600,14 +544,14 @@ fn text(text: impl Into<Bytes>) -> Response<Body> {
     typed("text/plain; charset=utf-8", text)
 }
 
-fn typed(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+pub(crate) fn typed(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(full(body));
     let kind = HeaderValue::from_static(kind);
     response.headers_mut().insert(CONTENT_TYPE, kind);
     response
 }
 
-fn nothing() -> Response<Body> {
+pub(crate) fn nothing() -> Response<Body> {
     let mut response = Response::new(full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
     response

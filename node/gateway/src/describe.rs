@@ -72,6 +72,7 @@ pub fn queue(queue: &QueueInfo) -> Value {
         "event": "queue", "queue": queue.name, "waiting": queue.waiting,
         "running": queue.running, "done": queue.done, "failed": queue.failed,
         "oldest_ms": queue.oldest.as_millis() as u64, "rate": rate(queue),
+        "retrying": queue.retrying, "partial": queue.is_partial,
         "last_failure": last_failure(queue), "workers": workers.collect::<Vec<_>>(),
     })
 }

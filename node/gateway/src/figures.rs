@@ -1,12 +1,17 @@
 //! What Prometheus reads: the node's own metrics, and those of queues, electors and this gateway.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 
-use rolecast::{ElectorInfo, ElectorState, Node};
+use rolecast::{ElectorInfo, ElectorState, Node, QueueInfo};
 use serde_json::Value;
 
 use crate::recorder::{self, Family, Kind, Registry};
+
+/// So many queues that have gone keep their figures.
+const QUEUES_MAX: usize = 10_000;
 
 /// What the gateway counts itself.
 #[derive(Debug, Default)]
@@ -16,12 +21,41 @@ pub(crate) struct Counts {
     by_class: [AtomicU64; 6],
     /// How many seats of electors there were at the last scrape.
     seats: AtomicU8,
+    /// The figures of every queue at the last scrape.
+    queues: Mutex<BTreeMap<String, QueueInfo>>,
 }
 
 impl Counts {
     pub(crate) fn note(&self, status: hyper::StatusCode) {
         let class = usize::from(status.as_u16() / 100);
         self.by_class[class.min(5)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Adds the queues that earlier scrapes have shown, so that no counter falls or vanishes, and no unknown gauge shows as 0.
+    fn with_earlier(&self, present: Vec<QueueInfo>) -> Vec<QueueInfo> {
+        // The map is well-formed at every point.
+        let mut known = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut earlier = std::mem::take(&mut *known);
+        for mut queue in present {
+            let before = earlier.remove(&queue.name).unwrap_or_default();
+            // Scrapes may overtake each other.
+            queue.done_total = queue.done_total.max(before.done_total);
+            queue.failed_total = queue.failed_total.max(before.failed_total);
+            if queue.is_partial {
+                queue.running = before.running;
+                if queue.waiting == 0 {
+                    (queue.waiting, queue.oldest) = (before.waiting, before.oldest);
+                }
+            }
+            known.insert(queue.name.clone(), queue);
+        }
+        for (name, before) in earlier.into_iter().take(QUEUES_MAX) {
+            let mut gone = QueueInfo::default();
+            (gone.name, gone.done_total, gone.failed_total) =
+                (before.name, before.done_total, before.failed_total);
+            known.insert(name, gone);
+        }
+        known.values().cloned().collect()
     }
 }
 
@@ -34,7 +68,7 @@ pub(crate) async fn text(
 ) -> String {
     let mut text = render(&recorder::GLOBAL);
     let me = node.id();
-    let queues = node.queues().await;
+    let queues = counts.with_earlier(node.queues().await);
     let mut figures = Figures {
         text: &mut text,
         node: me,
@@ -129,41 +163,35 @@ fn add_programs(figures: &mut Figures<'_, impl Display>, programs: &[Value]) {
 }
 
 /// Adds the figures of the queues.
-fn add_queues(figures: &mut Figures<'_, impl Display>, queues: &[rolecast::QueueInfo]) {
-    let each = |value: fn(&rolecast::QueueInfo) -> f64| {
-        let rows = queues.iter();
-        rows.map(move |queue| (vec![("queue", queue.name.clone())], value(queue)))
+fn add_queues(figures: &mut Figures<'_, impl Display>, queues: &[QueueInfo]) {
+    let mut add = |name, kind, value: fn(&QueueInfo) -> f64| {
+        let row = |queue: &QueueInfo| (vec![("queue", queue.name.clone())], value(queue));
+        figures.add(name, kind, queues.iter().map(row));
     };
-    figures.add(
-        "rolecast_queue_waiting",
-        Kind::Gauge,
-        each(|queue| queue.waiting as f64),
-    );
-    figures.add(
-        "rolecast_queue_running",
-        Kind::Gauge,
-        each(|queue| queue.running as f64),
-    );
-    figures.add(
-        "rolecast_queue_workers",
-        Kind::Gauge,
-        each(|queue| queue.workers.len() as f64),
-    );
-    figures.add(
-        "rolecast_queue_oldest_seconds",
-        Kind::Gauge,
-        each(|queue| queue.oldest.as_secs_f64()),
-    );
-    figures.add(
-        "rolecast_queue_done_total",
-        Kind::Counter,
-        each(|queue| queue.done as f64),
-    );
-    figures.add(
-        "rolecast_queue_failed_total",
-        Kind::Counter,
-        each(|queue| queue.failed as f64),
-    );
+    add("rolecast_queue_waiting", Kind::Gauge, |queue| {
+        queue.waiting as f64
+    });
+    add("rolecast_queue_retrying", Kind::Gauge, |queue| {
+        queue.retrying as f64
+    });
+    add("rolecast_queue_running", Kind::Gauge, |queue| {
+        queue.running as f64
+    });
+    add("rolecast_queue_workers", Kind::Gauge, |queue| {
+        queue.workers.len() as f64
+    });
+    add("rolecast_queue_oldest_seconds", Kind::Gauge, |queue| {
+        queue.oldest.as_secs_f64()
+    });
+    add("rolecast_queue_partial", Kind::Gauge, |queue| {
+        u8::from(queue.is_partial).into()
+    });
+    add("rolecast_queue_done_total", Kind::Counter, |queue| {
+        queue.done_total as f64
+    });
+    add("rolecast_queue_failed_total", Kind::Counter, |queue| {
+        queue.failed_total as f64
+    });
 }
 
 /// Writes figures, each with the node's id.
@@ -250,6 +278,20 @@ mod tests {
             "sent_total{node=\"b\"} 5000000002",
         ];
         assert_eq!(render(&registry).lines().collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn the_figures_of_a_queue_outlast_its_dispatcher_and_its_workers() {
+        let counts = Counts::default();
+        let mut queue = QueueInfo::default();
+        (queue.running, queue.done_total) = (2, 40);
+        counts.with_earlier(vec![queue]);
+        let mut stalled = QueueInfo::default();
+        stalled.is_partial = true;
+        for (present, running) in [(vec![stalled], 2), (vec![], 0)] {
+            let shown = &counts.with_earlier(present)[0];
+            assert_eq!((shown.running, shown.done_total), (running, 40));
+        }
     }
 
     #[test]

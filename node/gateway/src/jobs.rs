@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper::StatusCode;
 use rolecast::{Job, Node, ReplyError, RoleName};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::problem::Problem;
@@ -19,8 +19,6 @@ use crate::takers::{Offer, Taker, serve};
 
 /// So many jobs may be in the hands of workers.
 const JOBS_MAX: usize = 4_096;
-/// A worker is taken to be alive for so long, unless it asks for another time.
-pub(crate) const ALIVE_FOR: Duration = Duration::from_secs(600);
 /// Without a time to wait, a job comes within this time or not at all.
 const AT_ONCE: Duration = Duration::from_millis(200);
 
@@ -33,6 +31,21 @@ pub(crate) struct Jobs {
     queues: tokio::sync::Mutex<BTreeMap<RoleName, mpsc::Sender<Taker>>>,
     /// Where to say what becomes of each job that a worker has.
     taken: Mutex<BTreeMap<u64, mpsc::Sender<Word>>>,
+    /// Whether the node is about to leave.
+    is_draining: watch::Sender<bool>,
+    /// Has a receiver for each job that a worker has.
+    unfinished: watch::Sender<()>,
+}
+
+/// What a worker asks for when it takes a job.
+#[derive(Clone, Copy)]
+pub(crate) struct Take {
+    pub(crate) wait: Duration,
+    /// The job has failed if nothing is heard of it for this long.
+    pub(crate) alive: Duration,
+    pub(crate) time_limit: Option<Duration>,
+    /// The least time between the starts of two jobs of the queue.
+    pub(crate) interval: Option<Duration>,
 }
 
 /// What is said of a job.
@@ -48,6 +61,7 @@ enum Word {
 pub(crate) enum End {
     Done(Bytes),
     Failed(String),
+    Rejected(String),
     /// It was not done, and is for another worker.
     Undone,
 }
@@ -82,29 +96,53 @@ impl Jobs {
             numbers: Numbers::new(),
             queues: tokio::sync::Mutex::default(),
             taken: Mutex::default(),
+            is_draining: watch::Sender::new(false),
+            unfinished: watch::Sender::new(()),
         }
+    }
+
+    /// Hands out no more jobs; returns how many the workers have.
+    pub(crate) fn begin_to_drain(&self) -> usize {
+        self.is_draining.send_replace(true);
+        self.unfinished.receiver_count()
+    }
+
+    pub(crate) fn is_draining(&self) -> bool {
+        *self.is_draining.borrow()
+    }
+
+    /// Resolves when the workers have no job, to whether they had any. Cancel safe.
+    pub(crate) async fn drained(&self) -> bool {
+        let had_jobs = !self.unfinished.is_closed();
+        self.unfinished.closed().await;
+        had_jobs
     }
 
     /// Takes the next job of a queue, if one comes in time; `describe` says what the worker is to know of it.
     pub(crate) async fn take<T>(
         self: &Arc<Self>,
         queue: &RoleName,
-        (wait, patience): (Duration, Duration),
+        take: Take,
         describe: impl FnOnce(u64, &Job) -> T,
     ) -> Result<Option<(Handed, T)>, Problem> {
         if self.taken().len() >= JOBS_MAX {
             let detail = format!("workers have {JOBS_MAX} jobs, and none of these has ended");
-            return Err(Problem::new(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "busy",
-                detail,
-            ));
+            return Err(Problem::busy(detail));
         }
-        let asking = self.ask(queue);
-        let Ok(offer) = timeout(wait.max(AT_ONCE), asking).await else {
+        let mut is_draining = self.is_draining.subscribe();
+        let offer = tokio::select! {
+            biased;
+            _ = is_draining.wait_for(|is_draining| *is_draining) => return Err(Problem::draining()),
+            offer = timeout(take.wait.max(AT_ONCE), self.ask(queue, take.interval)) => offer,
+        };
+        let Ok(offer) = offer else {
             return Ok(None);
         };
-        let offer = offer?;
+        // Counted before the check, so that a drain that begins meanwhile waits for it.
+        let (offer, unfinished) = (offer?, self.unfinished.subscribe());
+        if self.is_draining() {
+            return Err(Problem::draining());
+        }
         // Without room, it goes back as it is dropped.
         let room = self.room.take(offer.job().payload().len())?;
         let number = self.numbers.next();
@@ -114,9 +152,9 @@ impl Jobs {
         let jobs = Arc::clone(self);
         tokio::spawn(async move {
             let (job, _busy) = offer.accept();
-            mind(job, patience, said).await;
+            mind(job, take, said).await;
             jobs.taken().remove(&number);
-            drop(room);
+            drop((room, unfinished));
         });
         let handed = Handed {
             words,
@@ -126,12 +164,12 @@ impl Jobs {
     }
 
     /// Cancel safe.
-    async fn ask(&self, queue: &RoleName) -> Result<Offer, Problem> {
+    async fn ask(&self, queue: &RoleName, interval: Option<Duration>) -> Result<Offer, Problem> {
         loop {
-            let (taker, offered) = oneshot::channel();
-            let takers = self.takers_of(queue).await?;
+            let (offer, offered) = oneshot::channel();
+            let takers = self.takers_of(queue, interval).await?;
             // After a while without requests, the node stops to work for the queue, perhaps at this very moment.
-            if takers.send(taker).await.is_ok()
+            if takers.send(Taker { offer, interval }).await.is_ok()
                 && let Ok(offer) = offered.await
             {
                 return Ok(offer);
@@ -140,15 +178,23 @@ impl Jobs {
     }
 
     /// Works for a queue, unless this node does already.
-    async fn takers_of(&self, queue: &RoleName) -> Result<mpsc::Sender<Taker>, Problem> {
+    async fn takers_of(
+        &self,
+        queue: &RoleName,
+        interval: Option<Duration>,
+    ) -> Result<mpsc::Sender<Taker>, Problem> {
         let mut queues = self.queues.lock().await;
         queues.retain(|_, takers| !takers.is_closed());
         if let Some(takers) = queues.get(queue) {
             return Ok(takers.clone());
         }
-        let worker = self.node.worker(queue.as_str()).await?;
+        let worker = self.node.worker(queue.as_str());
+        let worker = match interval {
+            Some(interval) => worker.rate_per(1, interval).await?,
+            None => worker.await?,
+        };
         let (takers, asked) = mpsc::channel(JOBS_MAX);
-        tokio::spawn(serve(worker, asked));
+        tokio::spawn(serve(worker, interval, asked));
         queues.insert(queue.clone(), takers.clone());
         Ok(takers)
     }
@@ -178,21 +224,28 @@ impl Jobs {
 
 /// What a worker hears that was too slow, or whose job was cancelled.
 fn gone() -> Problem {
-    let detail = "nobody waits for this job any more, or another worker has it";
+    let detail =
+        "nobody waits for this job any more, its time limit has passed, or another worker has it";
     Problem::new(StatusCode::NOT_FOUND, "gone", detail)
 }
 
-/// Keeps a job until its worker has ended it, was silent for too long, or its client no longer waits.
-async fn mind(job: Job, patience: Duration, mut said: mpsc::Receiver<Word>) {
+/// Keeps a job until its worker has ended it, was silent or slow for too long, or its client no longer waits.
+async fn mind(job: Job, take: Take, mut said: mpsc::Receiver<Word>) {
     if job.key().is_some() {
         let reason = "workers over HTTP get no parts: `rolecast work` and Rust programs do";
         // Its clients may have gone.
         let _ = job.failed(reason).await;
         return;
     }
+    let (patience, limit) = (take.alive, take.time_limit.unwrap_or(Duration::MAX));
+    let mut overdue = std::pin::pin!(sleep(limit));
     loop {
         let word = tokio::select! {
             biased;
+            () = &mut overdue => {
+                let _ = job.failed(format!("the time limit of {limit:?} was exceeded")).await;
+                return;
+            }
             word = said.recv() => word.unwrap_or(Word::Back),
             () = job.cancelled() => Word::Back,
             () = sleep(patience) => {
@@ -208,6 +261,7 @@ async fn mind(job: Job, patience: Duration, mut said: mpsc::Receiver<Word>) {
                 let heard = match end {
                     End::Done(result) => job.done(result).await,
                     End::Failed(reason) => job.failed(reason).await,
+                    End::Rejected(reason) => job.reject(reason).await,
                     End::Undone => {
                         job.give_back();
                         Ok(())

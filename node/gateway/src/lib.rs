@@ -17,13 +17,15 @@ mod payloads;
 mod problem;
 mod programs;
 mod query;
+mod queues;
 mod readers;
 mod recorder;
 mod requests;
 mod room;
 mod server;
 mod takers;
+pub mod units;
 
 pub use programs::{AskDaemon, LogRefusal};
 pub use recorder::collect_metrics;
-pub use server::{Gateway, OpenError, Settings};
+pub use server::{Drain, Gateway, OpenError, Settings};

@@ -1,6 +1,8 @@
 //! Errors as `application/problem+json` (RFC 9457), which say whether anything may have arrived.
 
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderName, HeaderValue, WWW_AUTHENTICATE};
+use hyper::header::{
+    ALLOW, CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+};
 use hyper::{Response, StatusCode};
 use rolecast::{
     JobError, NotSent, OwnersError, RecoverError, Refusal, RegisterError, ReplyError, SendError,
@@ -45,6 +47,23 @@ impl Problem {
     /// The request makes no sense.
     pub(crate) fn malformed(detail: impl Into<String>) -> Self {
         Problem::new(StatusCode::BAD_REQUEST, "malformed", detail)
+    }
+
+    /// A limit is reached. The connection is closed, since connections may be what is lacking.
+    pub(crate) fn busy(detail: impl Into<String>) -> Self {
+        Problem {
+            header: Some((CONNECTION, HeaderValue::from_static("close"))),
+            ..Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", detail)
+        }
+    }
+
+    /// The node is about to leave, and takes no new work.
+    pub(crate) fn draining() -> Self {
+        let detail = "this node stops as soon as its workers have ended their jobs";
+        Problem {
+            name: "closed",
+            ..Problem::busy(detail)
+        }
     }
 
     /// There is no such thing.
@@ -99,6 +118,9 @@ impl Problem {
         *response.status_mut() = self.status;
         let kind = HeaderValue::from_static("application/problem+json");
         response.headers_mut().insert(CONTENT_TYPE, kind);
+        if self.name == "busy" {
+            response.headers_mut().insert(RETRY_AFTER, 1.into());
+        }
         if let Some((name, value)) = &self.header {
             response.headers_mut().insert(name, value.clone());
         }

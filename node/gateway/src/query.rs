@@ -8,6 +8,7 @@ use std::time::Duration;
 use percent_encoding::percent_decode_str;
 
 use crate::problem::Problem;
+use crate::units::parse_time;
 
 /// Parameters, each of which the resource knows and has once.
 #[derive(Debug, Default)]
@@ -22,6 +23,10 @@ impl Query {
             let (name, value) = pair.split_once('=').unwrap_or((pair, "true"));
             let decoded = |text: &str| decode(&text.replace('+', " ")).map(Cow::into_owned);
             let (name, value) = (decoded(name)?, decoded(value)?);
+            // The flags of the command have hyphens.
+            let name = Some(name.replace('-', "_"))
+                .filter(|name| known.contains(&name.as_str()))
+                .unwrap_or(name);
             if !known.contains(&name.as_str()) {
                 let known = match known {
                     [] => "it takes none".to_owned(),
@@ -54,6 +59,17 @@ impl Query {
         self.text(name).map(number).transpose()
     }
 
+    /// A value with a parser of its own, whose error is a sentence.
+    pub(crate) fn parsed<T>(
+        &self,
+        name: &str,
+        parse: fn(&str) -> Result<T, String>,
+    ) -> Result<Option<T>, Problem> {
+        let parse =
+            |text| parse(text).map_err(|why| Problem::malformed(format!("{name}={text}: {why}")));
+        self.text(name).map(parse).transpose()
+    }
+
     pub(crate) fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.text(name).map(str::to_ascii_lowercase).as_deref() {
             None | Some("false" | "0" | "no") => Ok(false),
@@ -67,7 +83,7 @@ impl Query {
     /// A time: a number of seconds, or one with a unit.
     pub(crate) fn duration(&self, name: &str) -> Result<Option<Duration>, Problem> {
         let duration = |text: &str| {
-            parse_duration(text).ok_or_else(|| {
+            parse_time(text).ok_or_else(|| {
                 Problem::malformed(format!(
                     "{name}={text}: a time is a number of seconds, or one with a unit, such as 500ms or 2m"
                 ))
@@ -83,21 +99,6 @@ pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, Problem> {
     decoded.map_err(|_| Problem::malformed("the address is not UTF-8"))
 }
 
-fn parse_duration(text: &str) -> Option<Duration> {
-    let text = text.trim();
-    let unit_at = text.find(|c: char| c.is_ascii_alphabetic());
-    let (number, unit) = text.split_at(unit_at.unwrap_or(text.len()));
-    let factor = match unit {
-        "ms" => 0.001,
-        "" | "s" => 1.0,
-        "m" | "min" => 60.0,
-        "h" => 3_600.0,
-        _ => return None,
-    };
-    let number: f64 = number.trim().parse().ok()?;
-    Duration::try_from_secs_f64(number * factor).ok()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -111,14 +112,10 @@ mod tests {
             ("2m", 120_000),
             (" 1 h", 3_600_000),
         ] {
-            assert_eq!(
-                parse_duration(text),
-                Some(Duration::from_millis(ms)),
-                "{text}"
-            );
+            assert_eq!(parse_time(text), Some(Duration::from_millis(ms)), "{text}");
         }
-        for text in ["", "s", "-1", "1d", "NaN", "inf", "1e300"] {
-            assert_eq!(parse_duration(text), None, "{text}");
+        for text in ["", "s", "-1", "1w", "NaN", "inf", "1e300"] {
+            assert_eq!(parse_time(text), None, "{text}");
         }
     }
 

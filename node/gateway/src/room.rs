@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use hyper::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::problem::Problem;
@@ -14,24 +13,50 @@ const PIECE_BYTES: usize = 1 << 10;
 
 /// What is left of it.
 #[derive(Clone, Debug)]
-pub(crate) struct Room(Arc<Semaphore>);
+pub(crate) struct Room {
+    pieces: Arc<Semaphore>,
+    /// How many pieces this handle leaves free.
+    spared: usize,
+}
 
 /// A part of it, until this is dropped.
 pub(crate) type Taken = OwnedSemaphorePermit;
 
 impl Room {
     pub(crate) fn new() -> Self {
-        Room(Arc::new(Semaphore::new(BYTES_MAX / PIECE_BYTES)))
+        let pieces = Arc::new(Semaphore::new(BYTES_MAX / PIECE_BYTES));
+        Room { pieces, spared: 0 }
+    }
+
+    /// The same room for payloads that add to a backlog: they leave a quarter of it to those that work the backlog off.
+    pub(crate) fn for_new_work(&self) -> Self {
+        Room {
+            spared: BYTES_MAX / PIECE_BYTES / 4,
+            ..self.clone()
+        }
     }
 
     /// Takes room for so many bytes, or refuses.
     pub(crate) fn take(&self, bytes: usize) -> Result<Taken, Problem> {
         let pieces = u32::try_from(bytes.div_ceil(PIECE_BYTES)).unwrap_or(u32::MAX);
-        Arc::clone(&self.0)
-            .try_acquire_many_owned(pieces)
-            .map_err(|_| {
-                let detail = "too many payloads are in flight over HTTP: try again later";
-                Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", detail)
-            })
+        let taken = Arc::clone(&self.pieces).try_acquire_many_owned(pieces).ok();
+        let taken = taken.filter(|_| self.pieces.available_permits() >= self.spared);
+        taken.ok_or_else(|| {
+            Problem::busy("too many payloads are in flight over HTTP: try again later")
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_work_leaves_room_for_workers() {
+        let room = Room::new();
+        let new_work = room.for_new_work();
+        let waiting: Vec<Taken> = std::iter::from_fn(|| new_work.take(16 << 20).ok()).collect();
+        assert_eq!(waiting.len(), 48);
+        assert!(room.take(16 << 20).is_ok());
     }
 }

@@ -14,6 +14,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use nix::sys::resource::{Resource, getrlimit};
 use rolecast::Node;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
@@ -31,8 +32,14 @@ use crate::guard::Guard;
 use crate::problem::Problem;
 use crate::programs::{AskDaemon, LogRefusal, Programs};
 
-/// So many connections at once; more are refused.
-const CONNECTIONS_MAX: usize = 4_096;
+/// So many requests may wait for a job's result, a reply or a receipt; more are refused.
+const CALLERS_MAX: usize = 4_096;
+/// So many more connections may be open, so that workers, readers and health checks always find one.
+const SPARE_CONNECTIONS: usize = 512;
+/// So many file descriptors are left to the rest of the process.
+const OTHER_FILES: usize = 128;
+/// The response to the last job's client is written within this time.
+const WRITTEN_WITHIN: Duration = Duration::from_millis(200);
 /// A client has so long to say what it wants, also after its last request.
 const HEAD_WITHIN: Duration = Duration::from_secs(60);
 /// A client that is refused may read for so long why.
@@ -147,14 +154,22 @@ impl Gateway {
         format!("{scheme}://{}/", self.address)
     }
 
-    /// Answers for a node until that is closed.
-    pub async fn serve(self, node: Node) {
-        let api = Arc::new(Api::new(
+    /// Returns a future that answers for a node until that is closed, and a handle to drain it first.
+    pub fn serve(self, node: Node) -> (impl Future<Output = ()>, Drain) {
+        let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
+        let (connections, callers) = limits(usize::try_from(files).unwrap_or(usize::MAX));
+        let api = Api::new(
             node.clone(),
             self.expects_others,
             self.programs.clone(),
-        ));
-        let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+            callers,
+        );
+        let api = Arc::new(api);
+        (self.accept(node, Arc::clone(&api), connections), Drain(api))
+    }
+
+    async fn accept(self, node: Node, api: Arc<Api>, connections: usize) {
+        let room = Arc::new(Semaphore::new(connections));
         let mut tidying = interval(TIDY_EVERY);
         let closed = node.closed();
         tokio::pin!(closed);
@@ -198,11 +213,37 @@ impl Gateway {
     }
 }
 
+/// How many connections may be open, and how many of them may wait as callers, in a process that may open so many files.
+fn limits(files: usize) -> (usize, usize) {
+    let connections = files - OTHER_FILES.min(files / 2);
+    let connections = connections.min(CALLERS_MAX + SPARE_CONNECTIONS);
+    (
+        connections,
+        connections - SPARE_CONNECTIONS.min(connections / 4),
+    )
+}
+
+/// Lets the HTTP workers of a gateway end their jobs before its node leaves.
+pub struct Drain(Arc<Api>);
+
+impl Drain {
+    /// Takes and hands out no more jobs; returns how many the workers have.
+    #[must_use]
+    pub fn begin(&self) -> usize {
+        self.0.jobs.begin_to_drain()
+    }
+
+    /// Resolves when the workers have no job. Cancel safe.
+    pub async fn finished(&self) {
+        if self.0.jobs.drained().await {
+            sleep(WRITTEN_WITHIN).await;
+        }
+    }
+}
+
 /// Tells a client that there are too many.
 async fn refuse(mut stream: TcpStream) {
-    let text = format!(
-        "HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\nat most {CONNECTIONS_MAX} connections are open at once\n"
-    );
+    let text = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\ntoo many connections are open at once\n";
     let telling = async {
         stream.write_all(text.as_bytes()).await?;
         stream.shutdown().await?;

@@ -13,9 +13,31 @@ use tokio::time::{Instant, sleep_until};
 
 /// This node counts as a worker of a queue for so long after the last request for a job.
 const WORKS_FOR: Duration = Duration::from_secs(60);
+/// A rate holds for so long after the last request that asked for it: longer than a request waits.
+const RATE_HOLDS_FOR: Duration = Duration::from_secs(120);
 
 /// A worker's request for a job.
-pub(crate) type Taker = oneshot::Sender<Offer>;
+pub(crate) struct Taker {
+    pub(crate) offer: oneshot::Sender<Offer>,
+    /// The least time between the starts of two jobs, if the worker limits the rate.
+    pub(crate) interval: Option<Duration>,
+}
+
+/// The lowest rate that a worker has asked for. It holds while such workers keep asking.
+struct Rate {
+    interval: Option<Duration>,
+    until: Instant,
+}
+
+impl Rate {
+    /// A worker asks for a job.
+    fn note(&mut self, interval: Option<Duration>) {
+        let now = Instant::now();
+        if interval >= self.interval || now >= self.until {
+            (self.interval, self.until) = (interval, now + RATE_HOLDS_FOR);
+        }
+    }
+}
 
 /// A job in flight to a worker. If this is dropped, the job goes back to the queue.
 pub(crate) struct Offer(Option<(Job, Busy)>);
@@ -65,12 +87,18 @@ impl Drop for Busy {
 }
 
 /// Gives jobs to the workers that ask, in their order, until there was no request for a while or the node is closed.
-pub(crate) async fn serve(mut worker: Worker, mut takers: mpsc::Receiver<Taker>) {
+pub(crate) async fn serve(
+    mut worker: Worker,
+    interval: Option<Duration>,
+    mut takers: mpsc::Receiver<Taker>,
+) {
     let jobs = Arc::new(Jobs::default());
     let mut waiting: VecDeque<Taker> = VecDeque::new();
     let mut idle_at = Instant::now() + WORKS_FOR;
+    let until = Instant::now() + RATE_HOLDS_FOR;
+    let mut rate = Rate { interval, until };
     loop {
-        waiting.retain(|taker| !taker.is_closed());
+        waiting.retain(|taker| !taker.offer.is_closed());
         let has = jobs.count.load(Ordering::Relaxed);
         worker.at_once(has + waiting.len() as u32);
         let is_idle = waiting.is_empty() && has == 0;
@@ -78,6 +106,8 @@ pub(crate) async fn serve(mut worker: Worker, mut takers: mpsc::Receiver<Taker>)
             biased;
             taker = takers.recv() => match taker {
                 Some(taker) => {
+                    rate.note(taker.interval);
+                    worker.pace(rate.interval);
                     waiting.push_back(taker);
                     idle_at = Instant::now() + WORKS_FOR;
                 }
@@ -98,7 +128,7 @@ pub(crate) async fn serve(mut worker: Worker, mut takers: mpsc::Receiver<Taker>)
 fn hand_out(job: Job, jobs: &Arc<Jobs>, waiting: &mut VecDeque<Taker>) {
     let mut offer = Offer(Some((job, Busy::new(jobs))));
     while let Some(taker) = waiting.pop_front() {
-        match taker.send(offer) {
+        match taker.offer.send(offer) {
             Ok(()) => return,
             Err(back) => offer = back,
         }
@@ -108,7 +138,7 @@ fn hand_out(job: Job, jobs: &Arc<Jobs>, waiting: &mut VecDeque<Taker>) {
 /// Resolves when the first one no longer waits.
 async fn first_gone(waiting: &mut VecDeque<Taker>) {
     if let Some(first) = waiting.front_mut() {
-        first.closed().await;
+        first.offer.closed().await;
     }
 }
 

@@ -334,6 +334,12 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         let roles: BTreeMap<_, _> = members.map(|member| (member.id, member.roles)).collect();
         for attached in self.attached.values_mut() {
             attached.roles = roles.get(&attached.node).cloned().unwrap_or_default();
+            // A client that announces its jobs serves nothing.
+            attached.roles.retain(|role| {
+                !role
+                    .as_str()
+                    .starts_with(rolecast_membership::BACKLOG_PREFIX)
+            });
         }
     }
 

@@ -13,17 +13,18 @@ mod watch;
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, PipeReader, PipeWriter, Read as _, Write as _};
-use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::process::ExitStatusExt as _;
 use std::process::ExitStatus;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use nix::fcntl::{FcntlArg, FdFlag, OFlag, fcntl};
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, killpg};
 use nix::time::{ClockId, clock_gettime};
 use nix::unistd::{Pid, getpgrp};
-use tokio::process::{Child, Command};
+use tokio::net::unix::pipe;
+use tokio::process::{Child, ChildStderr, ChildStdout, Command};
 
 pub use self::watch::run_if_asked;
 
@@ -36,6 +37,8 @@ const AS_COMMAND: &str = "--as-guarded";
 pub struct Deadline(Duration);
 
 impl Deadline {
+    const NEVER: Deadline = Deadline(Duration::from_millis(u64::MAX));
+
     /// The present moment.
     #[must_use]
     pub fn now() -> Self {
@@ -60,6 +63,8 @@ enum Order {
     Until(Deadline),
     /// Send this signal to the command.
     Signal(Signal),
+    /// The command's input is complete, and may end.
+    EndInput,
 }
 
 impl Order {
@@ -67,6 +72,7 @@ impl Order {
         match self {
             Order::Until(Deadline(at)) => format!("until {}\n", at.as_millis()),
             Order::Signal(signal) => format!("signal {}\n", signal as i32),
+            Order::EndInput => "end input\n".to_owned(),
         }
     }
 
@@ -78,12 +84,51 @@ impl Order {
             ("signal", number) => Signal::try_from(number.parse::<i32>().ok()?)
                 .ok()
                 .map(Order::Signal),
+            ("end", "input") => Some(Order::EndInput),
             _ => None,
         }
     }
 }
 
-/// How a guarded command has ended. No process of its tree is left.
+/// How a guardian treats its command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mode {
+    /// The command shares the caller's process group, and gets SIGTERM before SIGKILL.
+    Foreground,
+    /// The command has a group of its own and an input that the guardian holds open. It is killed without warning.
+    Filter(Leftovers),
+}
+
+/// What becomes of the descendants that outlive a filter which has ended by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Leftovers {
+    /// They are killed after half a second.
+    Killed,
+    /// They go on running.
+    Stay,
+}
+
+impl Mode {
+    const WORDS: [(Mode, &str); 3] = [
+        (Mode::Foreground, "foreground"),
+        (Mode::Filter(Leftovers::Killed), "filter"),
+        (Mode::Filter(Leftovers::Stay), "filter-leaving"),
+    ];
+
+    fn word(self) -> &'static str {
+        let mut words = Mode::WORDS.into_iter();
+        words
+            .find(|(mode, _)| *mode == self)
+            .map_or("", |(_, word)| word)
+    }
+
+    fn parse(text: &OsStr) -> Option<Self> {
+        let mut words = Mode::WORDS.into_iter();
+        words.find(|(_, word)| text == *word).map(|(mode, _)| mode)
+    }
+}
+
+/// How a guarded command has ended. No process of its tree is left, unless its leftovers [stay](Leftovers::Stay).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ending {
     /// It ended before its deadline.
@@ -97,24 +142,65 @@ pub enum Ending {
     Expired,
 }
 
-/// A command that runs under a guardian. Dropping it sends the tree SIGTERM, and SIGKILL two seconds later or at the deadline.
+/// A command that runs under a guardian. Dropping it ends the tree.
 #[derive(Debug)]
 pub struct Guarded {
     guardian: Child,
     orders: PipeWriter,
     report: PipeReader,
+    mode: Mode,
 }
+
+/// The standard input of a filter.
+#[derive(Debug)]
+pub struct Input(pub pipe::Sender);
 
 impl Guarded {
     /// Starts a command in the caller's process group, so that it shares the terminal; must be called inside a tokio runtime.
     ///
     /// `prepare` sets its environment, directory and standard streams.
+    /// If the caller dies or drops this, the tree gets SIGTERM, and SIGKILL two seconds later or at the deadline.
     ///
     /// # Errors
     /// The guardian cannot be started, so nothing runs.
     pub fn spawn(
         words: &[OsString],
         deadline: Deadline,
+        prepare: impl FnOnce(&mut Command),
+    ) -> io::Result<Self> {
+        Guarded::start(words, deadline, Mode::Foreground, None, prepare)
+    }
+
+    /// Starts a command that reads its input from the caller, in a process group of its own; must be called inside a tokio runtime.
+    ///
+    /// The input ends only with [`end_input`](Self::end_input).
+    /// If the caller dies or drops this, the tree is stopped and then killed, so that none of it takes a part of the input for the whole.
+    ///
+    /// # Errors
+    /// The guardian cannot be started, so nothing runs.
+    pub fn spawn_filter(
+        words: &[OsString],
+        leftovers: Leftovers,
+        prepare: impl FnOnce(&mut Command),
+    ) -> io::Result<(Self, Input)> {
+        let (reader, writer) = io::pipe()?;
+        let prepare = |command: &mut Command| prepare(command.stdin(reader));
+        let mode = Mode::Filter(leftovers);
+        let guarded = Guarded::start(
+            words,
+            Deadline::NEVER,
+            mode,
+            Some(writer.try_clone()?),
+            prepare,
+        )?;
+        Ok((guarded, Input(pipe::Sender::from_owned_fd(writer.into())?)))
+    }
+
+    fn start(
+        words: &[OsString],
+        deadline: Deadline,
+        mode: Mode,
+        input: Option<PipeWriter>,
         prepare: impl FnOnce(&mut Command),
     ) -> io::Result<Self> {
         /// While it is held, descriptors are inheritable that only one guardian is to have.
@@ -131,24 +217,44 @@ impl Guarded {
         let numbers = [
             their_orders.as_raw_fd(),
             their_report.as_raw_fd(),
+            input.as_ref().map_or(-1, AsRawFd::as_raw_fd),
             getpgrp().as_raw(),
         ];
         command.arg0("guardian").arg(AS_GUARDIAN).process_group(0);
         command
             .args(numbers.map(|number| number.to_string()))
+            .arg(mode.word())
             .args(words);
         let _alone = SPAWNING.lock().unwrap_or_else(PoisonError::into_inner);
         let inherited = [their_orders.as_fd(), their_report.as_fd()];
-        for descriptor in inherited {
+        for descriptor in inherited.into_iter().chain(input.as_ref().map(AsFd::as_fd)) {
             fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
         }
         let guardian = command.spawn();
-        drop((their_orders, their_report));
+        drop((their_orders, their_report, input));
         Ok(Guarded {
             guardian: guardian?,
             orders,
             report,
+            mode,
         })
+    }
+
+    /// The id of the guardian process, until it has been awaited.
+    #[must_use]
+    pub fn id(&self) -> Option<u32> {
+        self.guardian.id()
+    }
+
+    /// The standard output and the standard error, if they are pipes and have not been taken.
+    pub fn take_output(&mut self) -> (Option<ChildStdout>, Option<ChildStderr>) {
+        (self.guardian.stdout.take(), self.guardian.stderr.take())
+    }
+
+    /// The command has got its whole input, and may read its end.
+    pub fn end_input(&mut self, input: Input) {
+        drop(input);
+        self.order(Order::EndInput);
     }
 
     /// Moves the deadline. The tree gets SIGTERM 100 ms before it, and SIGKILL when it comes.
@@ -166,7 +272,7 @@ impl Guarded {
         self.run_until(Deadline::now());
         if let Some(id) = self.guardian.id() {
             let guardian = Pid::from_raw(id.cast_signed());
-            tree::signal_descendants(guardian, Signal::SIGKILL);
+            tree::kill_at_once(guardian);
             // A guardian that has ended has nothing left to do.
             let _ = nix::sys::signal::kill(guardian, Signal::SIGCONT);
         }
@@ -179,23 +285,28 @@ impl Guarded {
 
     /// Waits until the command and all its descendants have ended.
     ///
-    /// Descendants that outlive the command by a second get SIGTERM, and SIGKILL two seconds later.
+    /// Descendants that outlive a foreground command by a second get SIGTERM, and SIGKILL two seconds later.
     /// Cancel safe.
     ///
     /// # Errors
-    /// The guardian was killed. The command has died with it, and its descendants may still run: see [`adopt_orphans`].
+    /// The guardian was killed. The command has died with it, and so has the group of a filter; other descendants may still run: see [`adopt_orphans`].
     pub async fn wait(&mut self) -> io::Result<Ending> {
         let status = self.guardian.wait().await?;
-        let mut report = [0; 32];
+        let mut report = [0; 64];
         let length = self.report.read(&mut report).unwrap_or(0);
         let report = String::from_utf8_lossy(&report[..length]);
+        let (command, report) = report.split_once('\n').unwrap_or(("", &report));
+        if let (Mode::Filter(_), Ok(group), "") = (self.mode, command.parse(), report) {
+            // A group that is gone needs no end.
+            let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
+        }
         let exited = report.split_once(' ').and_then(|(raw, left_behind)| {
             Some(Ending::Exited {
                 status: ExitStatus::from_raw(raw.parse().ok()?),
                 left_behind: left_behind.parse().ok()?,
             })
         });
-        match (&*report, exited) {
+        match (report, exited) {
             (watch::EXPIRED, _) => Ok(Ending::Expired),
             (_, Some(exited)) => Ok(exited),
             _ => Err(io::Error::other(format!(

@@ -8,12 +8,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Answer, Demand, Grants, HEADS_MAX, Head, Query};
+use rolecast_queue::{Answer, Demand, FailedAt, Grants, HEADS_MAX, Head, JobKey, Query};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
+use super::announcing::{Announcing, Waiting};
+use super::attempt::Avoids;
+use super::info::SeenTotals;
 use crate::channel::Channel;
 use crate::driver::shared::Shared;
+use crate::runtime::clock::timeout_at;
 use crate::runtime::together::Together;
 
 /// How long the task of an empty queue waits for the next job.
@@ -33,6 +37,7 @@ pub(crate) struct Backlogs {
     queues: Mutex<BTreeMap<RoleName, Weak<Backlog>>>,
     /// Bounds the jobs that have not ended.
     room: Arc<Semaphore>,
+    pub(super) totals: SeenTotals,
 }
 
 impl Default for Backlogs {
@@ -40,6 +45,7 @@ impl Default for Backlogs {
         Backlogs {
             queues: Mutex::default(),
             room: Arc::new(Semaphore::new(ROOM)),
+            totals: SeenTotals::default(),
         }
     }
 }
@@ -47,9 +53,24 @@ impl Default for Backlogs {
 impl Backlogs {
     /// Reserves room for a job of this size, until the permit is dropped. Cancel safe.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let cost = (1 + bytes / UNIT_BYTES).min(ROOM) as u32;
         // The semaphore is never closed.
-        Arc::clone(&self.room).acquire_many_owned(cost).await.ok()
+        Arc::clone(&self.room)
+            .acquire_many_owned(cost(bytes))
+            .await
+            .ok()
+    }
+
+    /// The same, if there is room at once.
+    pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.room)
+            .try_acquire_many_owned(cost(bytes))
+            .ok()
+    }
+
+    /// The backlogs that are in use.
+    pub(super) fn all(&self) -> Vec<Arc<Backlog>> {
+        let backlogs = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        backlogs.values().filter_map(Weak::upgrade).collect()
     }
 
     /// The backlog of a queue.
@@ -64,10 +85,15 @@ impl Backlogs {
             queue: queue.clone(),
             state: Mutex::default(),
             changed: Notify::new(),
+            announcing: Announcing::default(),
         });
         backlogs.insert(queue.clone(), Arc::downgrade(&backlog));
         backlog
     }
+}
+
+fn cost(bytes: usize) -> u32 {
+    (1 + bytes / UNIT_BYTES).min(ROOM) as u32
 }
 
 /// Room for one job at a worker.
@@ -91,25 +117,64 @@ impl Slot {
 pub(super) struct Backlog {
     /// Weak, because the node owns its backlogs.
     shared: Weak<Shared>,
-    queue: RoleName,
+    pub(super) queue: RoleName,
     state: Mutex<State>,
     changed: Notify,
+    pub(super) announcing: Announcing,
+}
+
+/// A job in the backlog.
+#[derive(Debug)]
+struct Waiter {
+    turn: oneshot::Sender<Box<Slot>>,
+    avoids: Option<Box<Avoids>>,
+}
+
+impl Waiter {
+    fn avoided(&self) -> Option<&FailedAt> {
+        self.avoids.as_ref()?.workers()
+    }
 }
 
 #[derive(Debug, Default)]
 struct State {
-    waiting: BTreeMap<Place, oneshot::Sender<Box<Slot>>>,
+    waiting: BTreeMap<Place, Waiter>,
+    /// How many jobs pause before their next attempt.
+    retrying: u64,
+    /// The keyed jobs that wait for a worker, and since when. Each asks the dispatcher by itself.
+    keyed: BTreeMap<u64, (JobKey, Instant)>,
+    /// Workers that take jobs, as the dispatcher last named them.
+    alternatives: Vec<NodeId>,
     /// Slots that may be reused; the most recently freed one is last.
     free: Vec<Slot>,
     /// Counts the jobs.
     jobs: u64,
     /// Whether the queue's task is running.
     is_served: bool,
-    /// The priority of the most urgent job of which the dispatcher knows.
+    /// The priority of the most urgent job of which the dispatcher knows, and which takes any worker.
     told: Option<Reverse<u8>>,
 }
 
 impl State {
+    /// When the oldest job was submitted, whatever its priority.
+    fn oldest(&self) -> Option<Instant> {
+        let first = self.waiting.keys().next().copied()?;
+        let first_of_each_priority = std::iter::successors(Some(first), |(priority, ..)| {
+            let after = (*priority, Instant::now(), u64::MAX);
+            let mut rest = self.waiting.range(after..).map(|(place, _)| *place);
+            rest.find(|(next, ..)| next != priority)
+        });
+        first_of_each_priority.map(|(_, since, _)| since).min()
+    }
+
+    /// Removes the most urgent job that does not avoid this worker, among those that a demand lists.
+    fn take_next(&mut self, worker: NodeId) -> Option<Waiter> {
+        let avoids = |failed_at: &FailedAt| failed_at.avoids(worker, &self.alternatives);
+        let mut heads = self.waiting.iter().take(HEADS_MAX);
+        let (&place, _) = heads.find(|(_, waiter)| !waiter.avoided().is_some_and(avoids))?;
+        self.waiting.remove(&place)
+    }
+
     /// A worker that may be used again.
     fn take_free(&mut self) -> Option<Slot> {
         let now = Instant::now();
@@ -125,12 +190,18 @@ impl State {
 
 impl Backlog {
     /// Queues a job that was submitted at this time.
-    pub(super) fn enter(self: &Arc<Self>, priority: u8, submitted: Instant) -> Turn {
+    pub(super) fn enter(
+        self: &Arc<Self>,
+        priority: u8,
+        submitted: Instant,
+        avoids: Option<Box<Avoids>>,
+    ) -> Turn {
         let (turn, worker) = oneshot::channel();
         let mut state = self.state();
         state.jobs += 1;
         let place = (Reverse(priority), submitted, state.jobs);
         if state.waiting.is_empty()
+            && avoids.is_none()
             && let Some(slot) = state.take_free()
         {
             drop(state);
@@ -142,8 +213,18 @@ impl Backlog {
                 worker,
             };
         }
-        state.waiting.insert(place, turn);
+        state.waiting.insert(place, Waiter { turn, avoids });
         let is_news = state.told.is_none_or(|told| Reverse(priority) < told);
+        self.wake_task(state, is_news);
+        Turn {
+            backlog: Arc::clone(self),
+            place,
+            worker,
+        }
+    }
+
+    /// Starts the queue's task, or wakes it if there is news.
+    fn wake_task(self: &Arc<Self>, mut state: MutexGuard<'_, State>, is_news: bool) {
         let is_served = std::mem::replace(&mut state.is_served, true);
         drop(state);
         if !is_served && let Some(shared) = self.shared.upgrade() {
@@ -152,10 +233,56 @@ impl Backlog {
         } else if is_news {
             self.changed.notify_one();
         }
-        Turn {
-            backlog: Arc::clone(self),
-            place,
-            worker,
+    }
+
+    /// Records that a job has failed at a worker.
+    pub(super) fn note_failure(&self, failed_at: &mut FailedAt, worker: NodeId) {
+        failed_at.add(worker, &self.state().alternatives);
+    }
+
+    /// Waits until a job's next attempt is due or the node is closed, and counts the job meanwhile. Cancel safe.
+    pub(super) async fn pause_until(self: &Arc<Self>, shared: &Shared, due: Instant) {
+        let _counted = {
+            let mut state = self.state();
+            state.retrying += 1;
+            self.wake_task(state, true);
+            Counted {
+                backlog: self,
+                keyed: None,
+            }
+        };
+        let mut closed = shared.watch_closed();
+        timeout_at(shared, due, closed.wait_for(|closed| *closed)).await;
+    }
+
+    /// Counts a keyed job as waiting, until the guard is dropped.
+    pub(super) fn count_keyed(&self, key: JobKey, since: Instant) -> Counted<'_> {
+        let mut state = self.state();
+        state.jobs += 1;
+        let number = state.jobs;
+        state.keyed.insert(number, (key, since));
+        Counted {
+            backlog: self,
+            keyed: Some(number),
+        }
+    }
+
+    /// What waits here.
+    pub(super) fn waiting(&self) -> Waiting {
+        let state = self.state();
+        let keyed = state.keyed.values();
+        let oldest = keyed.clone().map(|(_, since)| *since).chain(state.oldest());
+        Waiting {
+            jobs: state.waiting.len() as u64,
+            retrying: state.retrying,
+            oldest: oldest
+                .min()
+                .map(|since| since.elapsed())
+                .unwrap_or_default(),
+            keys: keyed
+                .take(Waiting::KEYS_MAX)
+                .map(|(key, _)| key.clone())
+                .collect(),
         }
     }
 
@@ -177,11 +304,11 @@ impl Backlog {
         }
     }
 
-    /// Gives a worker to the most urgent job; returns false if none waits.
+    /// Gives a worker to the most urgent job; returns false if none takes it.
     fn grant(&self, slot: Slot) -> bool {
         loop {
-            let next = self.state().waiting.pop_first();
-            let Some((_, turn)) = next else {
+            let next = self.state().take_next(slot.worker);
+            let Some(Waiter { turn, .. }) = next else {
                 return false;
             };
             // If that job has stopped waiting, the next one gets the slot.
@@ -195,17 +322,25 @@ impl Backlog {
     fn demand(&self, now: Instant) -> Demand {
         let mut state = self.state();
         let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
-        let places = state.waiting.keys().take(HEADS_MAX);
-        let heads = places.map(|(Reverse(priority), since, _)| Head {
+        let next = state.waiting.iter().take(HEADS_MAX);
+        let heads = next.clone().map(|((Reverse(priority), since, _), _)| Head {
             priority: *priority,
             age_ms: age_ms(*since),
         });
-        let heads: Vec<Head> = heads.collect();
-        state.told = heads.first().map(|head| Reverse(head.priority));
+        let heads = heads.collect();
+        let avoided = next.clone().map(|(_, waiter)| waiter.avoided());
+        let avoids = match avoided.clone().flatten().next() {
+            Some(_) => avoided.map(|at| at.cloned().unwrap_or_default()).collect(),
+            None => Vec::new(),
+        };
+        let takes_any = next.clone().find(|(_, waiter)| waiter.avoided().is_none());
+        state.told = takes_any.map(|((priority, ..), _)| *priority);
         Demand {
-            oldest_ms: heads.iter().map(|head| head.age_ms).max().unwrap_or(0),
+            oldest_ms: state.oldest().map_or(0, age_ms),
             heads,
+            avoids,
             waiting: state.waiting.len() as u64,
+            retrying: state.retrying,
             ..Demand::default()
         }
     }
@@ -220,6 +355,22 @@ impl Backlog {
     fn state(&self) -> MutexGuard<'_, State> {
         // A panic while the lock is held leaves a list that is still well-formed.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A job that counts in the figures of its backlog: a keyed one, or one that pauses.
+pub(super) struct Counted<'a> {
+    backlog: &'a Backlog,
+    keyed: Option<u64>,
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        let mut state = self.backlog.state();
+        match self.keyed {
+            Some(number) => drop(state.keyed.remove(&number)),
+            None => state.retrying -= 1,
+        }
     }
 }
 
@@ -268,16 +419,18 @@ async fn serve(backlog: Arc<Backlog>, shared: Arc<Shared>, mut served: Served) {
     let mut closed = shared.watch_closed();
     let mut asked: Together<Answered> = Together::new();
     let (mut open, mut seen, mut returned) = (0_u32, 0, Vec::new());
+    // How many jobs the dispatcher believes to be here.
+    let mut believed = 0_u64;
     loop {
         let demand = backlog.demand(Instant::now());
-        let has_some = !demand.heads.is_empty() || !returned.is_empty();
-        if has_some {
+        let jobs = demand.waiting + demand.retrying;
+        if std::mem::replace(&mut believed, jobs) > 0 || jobs > 0 || !returned.is_empty() {
             let demand = Demand {
                 seen,
                 returned: std::mem::take(&mut returned),
                 ..demand
             };
-            asked.push(ask(dispatcher.clone(), backlog.queue.clone(), demand));
+            asked.push(ask(dispatcher.clone(), Arc::clone(&backlog), demand));
             open += 1;
         }
         // The next query is due when there is an answer, or a job that is more urgent.
@@ -290,6 +443,10 @@ async fn serve(backlog: Arc<Backlog>, shared: Arc<Shared>, mut served: Served) {
                         open -= 1;
                         let Some(grants) = grants else { continue };
                         seen = seen.max(grants.number);
+                        if !grants.workers.is_empty() {
+                            believed = believed.saturating_sub(grants.workers.len() as u64);
+                            backlog.state().alternatives = grants.alternatives;
+                        }
                         let until = Instant::now() + Duration::from_millis(grants.reuse_ms.into());
                         let unused = grants.workers.into_iter().filter(|worker| {
                             !backlog.grant(Slot {
@@ -325,7 +482,7 @@ impl Backlog {
     /// Ends the task if no job waits.
     fn end_if_idle(&self) -> bool {
         let mut state = self.state();
-        state.is_served = !state.waiting.is_empty();
+        state.is_served = !state.waiting.is_empty() || state.retrying > 0;
         state.told = None;
         !state.is_served
     }
@@ -341,8 +498,8 @@ impl Backlog {
 }
 
 /// Asks the dispatcher for workers; waits for one if there is none.
-async fn ask(dispatcher: Channel, queue: RoleName, demand: Demand) -> Answered {
-    match super::ask_as_client(&dispatcher, &queue, &Query::Demand(demand)).await {
+async fn ask(dispatcher: Channel, backlog: Arc<Backlog>, demand: Demand) -> Answered {
+    match super::ask_as_client(&dispatcher, &backlog, &Query::Demand(demand)).await {
         Some(Answer::Grants(grants)) => Some(grants),
         _ => None,
     }

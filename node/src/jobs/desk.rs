@@ -1,4 +1,4 @@
-//! A worker's capacity for jobs, and its reports to the dispatcher.
+//! A worker's jobs, from their arrival to their end, and its room for more.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,73 +6,69 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Answer, JobKey, Query, Report, RunId};
+use rolecast_queue::{Details, JobKey, Report, RunId};
 use tokio::sync::{Notify, oneshot};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use super::assembly::{Assembly, BACK_WITHIN, Room, Submission, answer};
+use super::detached::Detached;
 use super::dispatching::dispatch;
+use super::job::Job;
 use super::packet::{
-    Attend, ChunkEnd, JobEnd, JobHead, REASON_BYTES_MAX, ToWorker, pack, shorten, unpack,
+    Attend, ChunkEnd, ChunkHead, JobEnd, JobHead, PartName, REASON_BYTES_MAX, REJECTED, ToWorker,
+    shorten, unpack,
 };
-use super::worker::Job;
 use crate::calls::responder::Responder;
 use crate::channel::Channel;
 use crate::driver::shared::Shared;
 use crate::error::RegisterError;
 use crate::inbox::message::Message;
 use crate::inbox::register::hold;
-use crate::inbox::{Inbox, InboxItem};
-use crate::runtime::encode;
-use crate::runtime::together::Together;
+use crate::runtime::{encode, watch};
 
 /// A program that has taken a job is expected to ask for the next one within this time.
 const COMES_WITHIN: Duration = Duration::from_millis(10);
-/// While no client waits, free slots are reported at this interval.
-const UNWANTED_EVERY: Duration = Duration::from_millis(2);
 /// How long a slot is kept for the next job of the same client.
 const KEPT_FOR: Duration = Duration::from_millis(1);
-/// The interval of reports that only update the statistics.
-const FIGURES_EVERY: Duration = Duration::from_millis(100);
-/// How long a worker counts as newly started.
-const NEW_FOR: Duration = Duration::from_secs(2);
-/// The interval of reports when nothing has changed.
-const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// A dropped worker without jobs gives up its role within this time.
 const FREE_WITHIN: Duration = Duration::from_millis(250);
 /// How many ended keyed jobs are remembered, because requests of clients may still be in flight to them.
 const ENDED_MAX: usize = 1_024;
-/// The most inbox items that one turn handles.
-const ITEMS_MAX: usize = 64;
 
 /// A worker's settings.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Terms {
     pub(super) at_once: u32,
-    pub(super) rate: Option<u32>,
+    /// The least time between the starts of two jobs of the queue.
+    pub(super) interval: Option<Duration>,
+    pub(super) time_limit: Option<Duration>,
 }
 
 impl Default for Terms {
     fn default() -> Self {
         Terms {
             at_once: 1,
-            rate: None,
+            interval: None,
+            time_limit: None,
         }
     }
 }
 
 /// How a job has ended.
 pub(super) enum Ended {
-    Done,
+    Done(Bytes),
     Failed(String),
+    /// It has failed, and is not to be tried again.
+    Rejected(String),
 }
 
 impl Ended {
     /// What its client hears.
-    pub(super) fn as_answer(&self) -> JobEnd {
+    pub(super) fn as_answer(&self) -> (JobEnd, &[u8]) {
         match self {
-            Ended::Done => JobEnd::Done,
-            Ended::Failed(reason) => JobEnd::Failed(reason.clone()),
+            Ended::Done(result) => (JobEnd::Done, result),
+            Ended::Failed(reason) => (JobEnd::Failed(reason.clone()), &[]),
+            Ended::Rejected(reason) => (JobEnd::Failed(reason.clone()), REJECTED),
         }
     }
 }
@@ -80,16 +76,18 @@ impl Ended {
 /// What the program and the task of one worker share.
 pub(super) struct Desk {
     pub(super) shared: Arc<Shared>,
-    dispatcher: Channel,
-    /// The limit on jobs started per second by all workers, if this worker sets one.
-    rate: Option<u32>,
+    pub(super) queue: RoleName,
+    pub(super) dispatcher: Channel,
+    pub(super) time_limit: Option<Duration>,
+    /// Whether the worker has stopped.
+    stops: watch::Sender<bool>,
     state: Mutex<State>,
     assemblies: Mutex<Assemblies>,
     room: Arc<Room>,
     /// There is a job for the program, or there will be none.
     arrived: Notify,
     /// There is something to report to the dispatcher.
-    changed: Notify,
+    pub(super) changed: Notify,
 }
 
 #[derive(Default)]
@@ -104,6 +102,7 @@ struct State {
     kept: VecDeque<Instant>,
     /// The next report, except for the number of free slots.
     report: Report,
+    details: Details,
 }
 
 enum Waiting {
@@ -112,6 +111,8 @@ enum Waiting {
         payload: Bytes,
         from: NodeId,
         responder: Responder,
+        /// Set if this worker sees to the further attempts.
+        detached: Option<Box<Detached>>,
     },
     Keyed {
         assembly: Arc<Assembly>,
@@ -176,6 +177,7 @@ impl Desk {
         terms: Terms,
     ) -> Result<Arc<Self>, RegisterError> {
         let role = super::role(super::WORKER_PREFIX, &queue)?;
+        super::role(super::DISPATCHER_PREFIX, &queue)?;
         let free_by = Instant::now() + FREE_WITHIN;
         let inbox = loop {
             match hold(shared, role.clone(), 0).await {
@@ -186,13 +188,19 @@ impl Desk {
         let desk = Arc::new(Desk {
             shared: Arc::clone(shared),
             dispatcher: super::dispatcher(shared, &queue),
-            rate: terms.rate,
+            queue: queue.clone(),
+            time_limit: terms.time_limit,
+            stops: watch::Sender::new(false),
             assemblies: Mutex::default(),
             room: Arc::new(Room::new(&shared.limits)),
             state: Mutex::new(State {
                 at_once: terms.at_once,
                 // A worker starts on the assumption that the program wants jobs.
                 program: Program::Left(Instant::now()),
+                details: Details {
+                    incarnation: shared.number_call().0,
+                    interval: terms.interval,
+                },
                 ..State::default()
             }),
             arrived: Notify::new(),
@@ -200,7 +208,7 @@ impl Desk {
         });
         let (ends, over) = oneshot::channel();
         shared.spawn(dispatch(Arc::clone(shared), queue.clone(), over));
-        shared.spawn(attend(Arc::clone(&desk), inbox, ends));
+        shared.spawn(super::reports::run(Arc::clone(&desk), inbox, ends));
         Ok(desk)
     }
 
@@ -231,19 +239,16 @@ impl Desk {
                 payload,
                 from,
                 responder,
-            } if head.is_awaited => {
-                let end = Awaited::By(responder);
-                Job::new((head, payload), from, Arc::clone(self), end)
-            }
-            Waiting::Single {
-                head,
-                payload,
-                from,
-                responder,
+                detached,
             } => {
-                // Its client may have gone: the job goes on.
-                let _ = responder.send_reply(pack(&JobEnd::Done, &[]));
-                Job::new((head, payload), from, Arc::clone(self), Awaited::Unawaited)
+                let awaited = if head.is_awaited {
+                    Awaited::By(responder)
+                } else {
+                    // Its client may have gone: the job goes on.
+                    answer(responder, &JobEnd::Done);
+                    detached.map_or(Awaited::Unawaited, Awaited::Detached)
+                };
+                Job::new(head, payload, from, Arc::clone(self), awaited)
             }
             Waiting::Keyed {
                 assembly,
@@ -251,13 +256,13 @@ impl Desk {
                 from,
             } => {
                 let end = Awaited::Together(assembly);
-                Job::new((head, Bytes::new()), from, Arc::clone(self), end)
+                Job::new(head, Bytes::new(), from, Arc::clone(self), end)
             }
         }
     }
 
     /// A job has ended that the program had.
-    pub(super) fn note_end(&self, ended: Ended, is_followed: bool) {
+    pub(super) fn note_end(&self, ended: &Ended, is_followed: bool) {
         let mut state = self.state();
         if is_followed {
             state.kept.push_back(Instant::now() + KEPT_FOR);
@@ -265,10 +270,10 @@ impl Desk {
         let report = &mut state.report;
         report.running = report.running.saturating_sub(1);
         match ended {
-            Ended::Done => report.done += 1,
-            Ended::Failed(reason) => {
+            Ended::Done(_) => report.done += 1,
+            Ended::Failed(reason) | Ended::Rejected(reason) => {
                 report.failed += 1;
-                report.last_failure = shorten(reason, REASON_BYTES_MAX / 8);
+                report.last_failure = shorten(reason.clone(), REASON_BYTES_MAX / 8);
             }
         }
         drop(state);
@@ -283,6 +288,25 @@ impl Desk {
         }
     }
 
+    /// Sets the least time between the starts of two jobs.
+    pub(super) fn set_interval(&self, interval: Option<Duration>) {
+        let before = std::mem::replace(&mut self.state().details.interval, interval);
+        if before != interval {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Keeps the slot of a job that is about to be ended without the program, until [`Desk::take_back`].
+    pub(super) fn keep_slot(&self) {
+        self.state().report.running += 1;
+    }
+
+    /// Resolves when the worker has stopped. Cancel safe.
+    pub(super) async fn stopped(&self) {
+        // `self` owns the sender, so the wait cannot fail.
+        let _ = self.stops.subscribe().wait_for(|stops| *stops).await;
+    }
+
     /// Takes no more jobs, and gives back what the program has not taken.
     pub(super) fn stop(self: &Arc<Self>) {
         let mut state = self.state();
@@ -290,41 +314,92 @@ impl Desk {
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
         waiting.into_iter().for_each(|job| self.give_back(job));
+        self.stops.send_replace(true);
         self.arrived.notify_one();
         self.changed.notify_one();
     }
 
     /// Handles a client's message.
-    fn receive(self: &Arc<Self>, message: Message, now: Instant) {
+    pub(super) fn receive(self: &Arc<Self>, message: Message, now: Instant) {
         let from = message.origin();
         // A malformed message is refused when its responder is dropped.
         let (packet, Some(responder)) = message.into_parts() else {
             return;
         };
-        match unpack::<ToWorker>(&packet) {
-            Some((ToWorker::Job(head), payload)) => self.take_in(
-                Waiting::Single {
+        let Some((head, payload)) = unpack::<ToWorker>(&packet) else {
+            return;
+        };
+        match head {
+            ToWorker::Job(head) => {
+                let job = Waiting::Single {
                     head,
                     payload,
                     from,
                     responder,
-                },
-                now,
-            ),
-            Some((ToWorker::Attend(head), _)) => self.attend(from, head, responder, now),
-            Some((ToWorker::Chunk(head), chunk)) => {
-                let submission = (from, head.submission);
-                let assembly = self.assemblies().by_submission.get(&submission).cloned();
-                match assembly {
-                    Some(assembly) => {
-                        assembly.receive(submission, head, chunk, responder, &self.room);
-                    }
-                    // Its client may have gone.
-                    None => drop(responder.send_reply(encode(&ChunkEnd::NotYet))),
-                }
+                    detached: None,
+                };
+                self.take_in(job, now);
             }
-            None => {}
+            ToWorker::Detached(head, retries) => {
+                let from = retries.origin;
+                let Some(detached) = Detached::new(&self.shared, head, retries, payload.clone())
+                else {
+                    self.state().report.arrived += u64::from(head.is_granted);
+                    return answer(responder, &JobEnd::Busy);
+                };
+                let job = Waiting::Single {
+                    head,
+                    payload,
+                    from,
+                    responder,
+                    detached: Some(detached),
+                };
+                self.take_in(job, now);
+            }
+            ToWorker::Adopt {
+                head,
+                retries,
+                pause_ms,
+            } => {
+                let job = Detached::new(&self.shared, head, retries, payload);
+                let Some(job) = job.filter(|_| !*self.stops.borrow()) else {
+                    return answer(responder, &JobEnd::Busy);
+                };
+                job.resubmit(self, Duration::from_millis(pause_ms));
+                answer(responder, &JobEnd::Done);
+            }
+            ToWorker::Attend(head) => self.attend(from, head, responder, now),
+            ToWorker::Chunk(head) => self.receive_chunk(from, head, None, payload, responder),
+            ToWorker::NamedChunk(head, name) => {
+                self.receive_chunk(from, head, Some(name), payload, responder);
+            }
+            ToWorker::Withdraw { submission } => {
+                if let Some(assembly) = self.assembly_of((from, submission)) {
+                    assembly.withdraw((from, submission));
+                }
+                // Its client may have gone.
+                let _ = responder.send_reply(Bytes::new());
+            }
         }
+    }
+
+    fn receive_chunk(
+        &self,
+        from: NodeId,
+        head: ChunkHead,
+        name: Option<PartName>,
+        chunk: Bytes,
+        responder: Responder,
+    ) {
+        match self.assembly_of((from, head.submission)) {
+            Some(assembly) => assembly.receive(from, head, name, chunk, responder),
+            // Its client may have gone.
+            None => drop(responder.send_reply(encode(&ChunkEnd::NotYet))),
+        }
+    }
+
+    fn assembly_of(&self, submission: Submission) -> Option<Arc<Assembly>> {
+        self.assemblies().by_submission.get(&submission).cloned()
     }
 
     /// Accepts a job, or gives it back if there is no room.
@@ -365,7 +440,11 @@ impl Desk {
             return answer(responder, &refusal);
         }
         let assembly = known.unwrap_or_else(|| {
-            let assembly = Arc::new(Assembly::new(head.key.clone(), head.run));
+            let assembly = Arc::new(Assembly::new(
+                head.key.clone(),
+                head.run,
+                Arc::clone(&self.room),
+            ));
             let key = head.key.clone();
             assemblies.by_key.insert(key, Arc::clone(&assembly));
             assembly
@@ -377,7 +456,9 @@ impl Desk {
             assemblies.by_submission.insert(submission, known);
             let assembly = Arc::clone(&assembly);
             self.shared.spawn(async move {
-                if (&mut visit.leaves).await.is_ok() {
+                // Its request ends when it is cancelled, and when it is answered.
+                let _ = (&mut visit.leaves).await;
+                if assembly.note_away(&visit) {
                     sleep(BACK_WITHIN).await;
                     assembly.give_up(&visit);
                 }
@@ -391,7 +472,7 @@ impl Desk {
                 self.forget(&earlier);
             }
             let head = JobHead {
-                attempt: 1,
+                attempt: head.failures.saturating_add(1),
                 priority: head.priority,
                 is_awaited: true,
                 is_granted: true,
@@ -436,6 +517,7 @@ impl Desk {
                     desk.forget(&assembly);
                 });
             }
+            Awaited::Detached(job) => job.resubmit(self, Duration::ZERO),
             Awaited::Unawaited => {}
         }
     }
@@ -445,19 +527,20 @@ impl Desk {
         self: &Arc<Self>,
         assembly: Arc<Assembly>,
         ended: Ended,
-        result: Bytes,
     ) -> oneshot::Receiver<bool> {
         let (told, hears) = oneshot::channel();
         let desk = Arc::clone(self);
         self.shared.spawn(async move {
-            let end = ended.as_answer();
-            let has_ended = assembly.end(&desk.dispatcher, &end, &result).await;
+            let (end, result) = ended.as_answer();
+            let has_ended = assembly.end(&desk.dispatcher, &end, result).await;
             desk.forget(&assembly);
             let ended = match has_ended {
                 true => ended,
-                false => Ended::Failed("another worker has the job".to_owned()),
+                false => {
+                    Ended::Failed("its clients have gone, or send their parts again".to_owned())
+                }
             };
-            desk.note_end(ended, false);
+            desk.note_end(&ended, false);
             // The program may have gone on.
             let _ = told.send(has_ended);
         });
@@ -478,7 +561,7 @@ impl Desk {
     }
 
     /// The dispatcher says that these keyed jobs are not this worker's.
-    fn lose(&self, keys: &[(JobKey, RunId)]) {
+    pub(super) fn lose(&self, keys: &[(JobKey, RunId)]) {
         for (key, run) in keys {
             let assembly = self.assemblies().by_key.get(key).cloned();
             if let Some(assembly) = assembly.filter(|assembly| assembly.run == *run) {
@@ -489,7 +572,7 @@ impl Desk {
     }
 
     /// Gives jobs back for which the program does not come.
-    fn give_back_late(self: &Arc<Self>, now: Instant) {
+    pub(super) fn give_back_late(self: &Arc<Self>, now: Instant) {
         let mut state = self.state();
         if !state.wants_jobs(now) {
             let waiting = std::mem::take(&mut state.waiting);
@@ -498,33 +581,38 @@ impl Desk {
         }
     }
 
-    fn report(&self, now: Instant) -> Report {
+    pub(super) fn report(&self, now: Instant) -> (Report, Details) {
         let mut state = self.state();
         state.kept.retain(|until| *until > now);
         let kept = state.kept.len() as u32;
-        Report {
+        let per_second = |interval: Duration| {
+            let rate = 1_000_000_000_u128.div_ceil(interval.as_nanos().max(1));
+            u32::try_from(rate).unwrap_or(u32::MAX)
+        };
+        let report = Report {
             free: state.free(now).saturating_sub(kept),
-            rate: self.rate,
+            rate: state.details.interval.map(per_second),
             ..state.report.clone()
-        }
+        };
+        (report, state.details)
     }
 
     /// The keyed jobs that have not ended here.
-    fn keys(&self) -> Vec<(JobKey, RunId)> {
+    pub(super) fn keys(&self) -> Vec<(JobKey, RunId)> {
         let assemblies = self.assemblies();
         let open = assemblies.by_key.values();
         open.map(|open| (open.key.clone(), open.run)).collect()
     }
 
     /// When the report may change without any event.
-    fn changes_at(&self) -> Option<Instant> {
+    pub(super) fn changes_at(&self) -> Option<Instant> {
         let state = self.state();
         let kept = state.kept.front().copied();
         state.comes_until().into_iter().chain(kept).min()
     }
 
     /// Whether the worker has stopped, and all its jobs have ended.
-    fn is_cleared(&self) -> bool {
+    pub(super) fn is_cleared(&self) -> bool {
         let state = self.state();
         state.is_over && state.report.running == 0
     }
@@ -546,6 +634,8 @@ impl Desk {
 pub(super) enum Awaited {
     /// The client stopped waiting when the program took the job.
     Unawaited,
+    /// The same, and this worker sees to the further attempts.
+    Detached(Box<Detached>),
     By(Responder),
     /// All clients that send parts of the job, or ask for its result.
     Together(Arc<Assembly>),
@@ -571,168 +661,6 @@ impl Drop for Waits<'_> {
     fn drop(&mut self) {
         self.0.state().program = Program::Left(Instant::now());
     }
-}
-
-/// Takes jobs in, and tells the dispatcher how many more there may be, until the worker has stopped and all its jobs have ended.
-async fn attend(desk: Arc<Desk>, mut inbox: Inbox, _ends: oneshot::Sender<()>) {
-    let Ok(mut dispatchers) = desk.dispatcher.holder_changes() else {
-        return;
-    };
-    let mut closed = desk.shared.watch_closed();
-    let mut stopping = desk.shared.watch_stopping();
-    let mut is_stopping = false;
-    let mut items = Vec::new();
-    let mut telling = Together::new();
-    let mut reports = Reports::new();
-    loop {
-        let now = Instant::now();
-        desk.give_back_late(now);
-        let report = desk.report(now);
-        let news_at = reports.due_at(&desk, &report, now);
-        if !reports.is_in_flight && news_at.is_some_and(|at| at <= now) {
-            let full = reports.begin(&desk, report, now);
-            telling.push(tell(desk.dispatcher.clone(), full));
-        }
-        if desk.is_cleared() && !reports.is_in_flight {
-            return;
-        }
-        let look_at = desk.changes_at().filter(|at| *at > now);
-        let news_at = news_at.filter(|at| *at > now);
-        let look_at = look_at
-            .into_iter()
-            .chain(news_at)
-            .fold(reports.refresh_at, Instant::min);
-        tokio::select! {
-            biased;
-            _ = closed.wait_for(|closed| *closed) => return desk.stop(),
-            _ = stopping.wait_for(|stopping| *stopping), if !is_stopping => {
-                is_stopping = true;
-                desk.stop();
-            }
-            taken = inbox.next_many(&mut items, ITEMS_MAX) => {
-                if taken == 0 {
-                    return desk.stop();
-                }
-                let now = Instant::now();
-                for item in items.drain(..) {
-                    if let InboxItem::Message(message) = item {
-                        desk.receive(message, now);
-                    }
-                }
-            }
-            heard = telling.next() => {
-                reports.is_in_flight = false;
-                for answer in heard {
-                    reports.on_answer(&desk, answer);
-                }
-            }
-            // Another dispatcher knows nothing yet.
-            change = dispatchers.next() => match change {
-                Some(_) => reports.told = None,
-                None => return desk.stop(),
-            },
-            () = desk.changed.notified() => {}
-            () = sleep_until(look_at) => reports.refresh_if_due(Instant::now()),
-        }
-    }
-}
-
-/// What a worker has reported to its dispatcher, and when the next report is due.
-struct Reports {
-    /// The last report; `None` if a full report is due.
-    told: Option<Report>,
-    told_at: Instant,
-    /// Whether a report awaits its answer.
-    is_in_flight: bool,
-    /// Whether the dispatcher's last answer asked for free workers.
-    is_wanted: bool,
-    /// Until then, full reports are more frequent: peers may learn late that a previous worker of this node has gone, and forget this worker with it.
-    new_until: Instant,
-    /// When the next full report is due.
-    refresh_at: Instant,
-}
-
-impl Reports {
-    fn new() -> Self {
-        Reports {
-            told: None,
-            told_at: Instant::now(),
-            is_in_flight: false,
-            is_wanted: true,
-            new_until: Instant::now() + NEW_FOR,
-            refresh_at: Instant::now() + FIGURES_EVERY,
-        }
-    }
-
-    /// When `report` should be sent; `None` if the dispatcher already has it.
-    fn due_at(&self, desk: &Desk, report: &Report, now: Instant) -> Option<Instant> {
-        match &self.told {
-            None => Some(now),
-            Some(told) if told == report => None,
-            Some(_) if desk.is_cleared() => Some(now),
-            Some(told) if is_urgent(told, report) => Some(match self.is_wanted {
-                true => now,
-                false => self.told_at + UNWANTED_EVERY,
-            }),
-            Some(_) => Some(self.told_at + FIGURES_EVERY),
-        }
-    }
-
-    /// Records `report` as sent, and returns what to send.
-    fn begin(&mut self, desk: &Desk, report: Report, now: Instant) -> Report {
-        // A full report lists the worker's keyed jobs, and the answer says which of them the worker has lost.
-        let keys = self.told.is_none().then(|| desk.keys());
-        let full = Report {
-            keys,
-            ..report.clone()
-        };
-        if full.keys.is_some() {
-            self.schedule_refresh(now);
-        }
-        (self.told, self.told_at, self.is_in_flight) = (Some(report), now, true);
-        full
-    }
-
-    fn on_answer(&mut self, desk: &Arc<Desk>, answer: Option<Answer>) {
-        match answer {
-            Some(Answer::Noted { lost, is_wanted }) => {
-                desk.lose(&lost);
-                self.is_wanted = is_wanted;
-            }
-            _ => self.told = None,
-        }
-    }
-
-    fn refresh_if_due(&mut self, now: Instant) {
-        if now >= self.refresh_at {
-            self.told = None;
-            self.schedule_refresh(now);
-        }
-    }
-
-    fn schedule_refresh(&mut self, now: Instant) {
-        self.refresh_at = now
-            + match now < self.new_until {
-                true => FIGURES_EVERY,
-                false => REPORT_EVERY,
-            };
-    }
-}
-
-/// Whether a report is urgent: the dispatcher underestimates the worker's free slots, or grants slots that the worker does not have.
-fn is_urgent(told: &Report, report: &Report) -> bool {
-    let arrived = report.arrived.saturating_sub(told.arrived);
-    let believed = u64::from(told.free).saturating_sub(arrived);
-    let free = u64::from(report.free);
-    match free {
-        0 => believed > 0,
-        _ => free > believed && free >= 2 * believed,
-    }
-}
-
-/// Sends a report to the dispatcher; `None` if it may not have arrived.
-async fn tell(dispatcher: Channel, report: Report) -> Option<Answer> {
-    super::ask(&dispatcher, &Query::Report(report), Duration::ZERO).await
 }
 
 /// The time between two attempts to take up a role.

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, RoleName};
+use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName};
 use rolecast_protocol::Gap;
-use rolecast_queue::{Dispatcher, Query, QueryId};
+use rolecast_queue::{Dispatcher, Predecessors, Query, QueryId};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -58,9 +58,12 @@ async fn serve_as_owner(shared: &Arc<Shared>, queue: &RoleName) {
     let Ok(mut role) = claim(shared, role).await else {
         return;
     };
+    let mut had_dispatcher = false;
     while let Some(ownership) = role.next().await {
-        if let Ownership::Owner(owner) = ownership {
-            serve(shared, queue, owner.inbox()).await;
+        match ownership {
+            Ownership::Owner(owner) => serve(shared, queue, owner.inbox(), had_dispatcher).await,
+            Ownership::Taken { .. } => had_dispatcher = true,
+            Ownership::NoQuorum => {}
         }
     }
 }
@@ -75,6 +78,7 @@ async fn serve_alone(shared: &Arc<Shared>, queue: &RoleName) {
         return;
     };
     let mut electors = shared.watch_electors();
+    let had_dispatcher = has_others(shared, &post).await;
     let others_went =
         async { while has_others(shared, &post).await && changes.next().await.is_some() {} };
     tokio::select! {
@@ -97,7 +101,7 @@ async fn serve_alone(shared: &Arc<Shared>, queue: &RoleName) {
     };
     tokio::select! {
         biased;
-        () = serve(shared, queue, inbox) => {}
+        () = serve(shared, queue, inbox, had_dispatcher) => {}
         () = is_displaced(shared, &post) => {}
         _ = electors.wait_for(|seats| *seats != 0) => {}
     }
@@ -134,19 +138,33 @@ fn rank(queue: &RoleName, worker: &NodeId) -> u64 {
 }
 
 /// Answers clients and workers until the inbox ends.
-async fn serve(shared: &Arc<Shared>, queue: &RoleName, mut inbox: Inbox) {
+async fn serve(shared: &Arc<Shared>, queue: &RoleName, mut inbox: Inbox, had_dispatcher: bool) {
     let Ok(mut workers) = super::workers(shared, queue).holder_changes() else {
         return;
     };
     let mut dispatcher = Dispatcher::new();
     let there = super::workers(shared, queue).holders().await;
-    dispatcher.expect(shared.clock.now(), there.unwrap_or_default());
+    let clients = Channel::new(Arc::clone(shared), super::role(BACKLOG_PREFIX, queue));
+    let Ok(mut announced) = clients.holder_changes() else {
+        return;
+    };
+    let before = Predecessors {
+        workers: there.unwrap_or_default(),
+        clients: clients.holders().await.unwrap_or_default(),
+        had_dispatcher,
+    };
+    dispatcher.expect(shared.clock.now(), before);
     let mut askers: BTreeMap<QueryId, Responder> = BTreeMap::new();
     let (mut items, mut queries) = (Vec::new(), 0);
     loop {
         let wake = shared.clock.instant(dispatcher.poll_timeout());
         tokio::select! {
             biased;
+            Some(change) = announced.next() => {
+                if let HolderChange::Came(node) = change {
+                    dispatcher.expect_client(shared.clock.now(), node);
+                }
+            }
             taken = inbox.next_many(&mut items, ITEMS_MAX) => {
                 if taken == 0 {
                     return;
@@ -154,7 +172,7 @@ async fn serve(shared: &Arc<Shared>, queue: &RoleName, mut inbox: Inbox) {
             }
             change = workers.next() => match change {
                 Some(HolderChange::Went(node)) => dispatcher.remove(node),
-                Some(_) => {}
+                Some(HolderChange::Came(node)) => dispatcher.expect_worker(shared.clock.now(), node),
                 None => return,
             },
             () = tokio::time::sleep_until(wake) => {}

@@ -1,11 +1,16 @@
 //! The state of queues and their workers.
 
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Answer, Query, Status};
+use bytes::Bytes;
+use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName, WORKER_PREFIX};
+use rolecast_queue::{Answer, Query, Report, Status, Totals, WorkerStatus};
+use tokio::time::Instant;
 
+use super::announcing::Waiting;
+use crate::channel::Channel;
 use crate::driver::shared::Shared;
 use crate::node::Node;
 use crate::runtime::together::Together;
@@ -13,6 +18,8 @@ use crate::runtime::{decode, encode};
 
 /// A dispatcher that does not answer within this time is assumed to be moving to another node.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
+/// For how many queues a node keeps totals; it forgets those that it has not seen for longest.
+const QUEUES_MAX: usize = 10_000;
 
 /// The state of a queue, as its workers and clients report it; see [`Node::queues`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,12 +31,20 @@ pub struct QueueInfo {
     pub waiting: u64,
     /// For how long the oldest of them has waited.
     pub oldest: Duration,
+    /// How many jobs have failed, and pause before their next attempt.
+    pub retrying: u64,
     /// How many jobs are worked on.
     pub running: u64,
     /// How many its current workers have done.
     pub done: u64,
     /// How many have failed at them.
     pub failed: u64,
+    /// How many jobs all workers have done that this node has seen in [`Node::queues`]. It never falls.
+    pub done_total: u64,
+    /// The same for failed attempts.
+    pub failed_total: u64,
+    /// Whether the queue has workers, but no dispatcher has answered: then their counts are unknown, and show as 0.
+    pub is_partial: bool,
     /// How many jobs ended in the last ten seconds.
     pub ended_lately: u64,
     /// Its workers.
@@ -53,7 +68,7 @@ pub struct WorkerInfo {
 }
 
 impl Node {
-    /// All queues that have a worker, by their names.
+    /// All queues that have a worker or a waiting job, by their names.
     ///
     /// Cancel safe.
     ///
@@ -79,36 +94,127 @@ impl Node {
     /// # }
     /// ```
     pub async fn queues(&self) -> Vec<QueueInfo> {
-        let members = self.members().await;
-        let roles = members.iter().flat_map(|member| &member.roles);
-        let names = roles.filter_map(|role| role.as_str().strip_prefix(super::WORKER_PREFIX));
-        let names = names.filter_map(|name| RoleName::new(name).ok());
-        let mut names: Vec<RoleName> = names.collect();
-        names.sort_unstable();
-        names.dedup();
+        let mut queues: BTreeMap<RoleName, Parties> = BTreeMap::new();
+        for member in self.members().await {
+            for role in &member.roles {
+                let queue = |prefix| RoleName::new(role.as_str().strip_prefix(prefix)?).ok();
+                if let Some(name) = queue(WORKER_PREFIX) {
+                    queues.entry(name).or_default().workers.insert(member.id);
+                } else if let Some(name) = queue(BACKLOG_PREFIX) {
+                    queues.entry(name).or_default().has_clients |= member.id != self.id();
+                }
+            }
+        }
+        for backlog in self.shared().backlogs.all() {
+            queues.entry(backlog.queue.clone()).or_default().own = backlog.waiting();
+        }
         let mut asked = Together::new();
-        let count = names.len();
-        for name in names {
-            asked.push(info(Arc::clone(self.shared()), name));
+        let count = queues.len();
+        for (name, parties) in queues {
+            asked.push(info(Arc::clone(self.shared()), name, parties));
         }
         let mut infos = Vec::new();
         while infos.len() < count {
             infos.extend(asked.next().await);
         }
-        infos.sort_unstable_by(|a: &QueueInfo, b| a.name.cmp(&b.name));
+        let mut infos: Vec<QueueInfo> = infos.into_iter().flatten().collect();
+        infos.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         infos
     }
 }
 
-async fn info(shared: Arc<Shared>, name: RoleName) -> QueueInfo {
-    let dispatcher = super::dispatcher(&shared, &name);
+/// Who takes part in a queue, as the membership shows it.
+#[derive(Default)]
+struct Parties {
+    workers: BTreeSet<NodeId>,
+    /// Whether another node announces jobs.
+    has_clients: bool,
+    /// The jobs of this node.
+    own: Waiting,
+}
+
+/// The totals of the queues that this node has looked at.
+#[derive(Debug, Default)]
+pub(super) struct SeenTotals(Mutex<BTreeMap<RoleName, (Totals, Instant)>>);
+
+impl SeenTotals {
+    /// Takes in a status, and returns how many jobs were done and how many have failed.
+    fn observe(&self, queue: &RoleName, status: &Status) -> (u64, u64) {
+        // A panic while the lock is held leaves counts that are still well-formed.
+        let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut totals, _) = queues
+            .remove(queue)
+            .unwrap_or((Totals::default(), Instant::now()));
+        totals.observe(status);
+        if queues.len() >= QUEUES_MAX {
+            let oldest = queues.iter().min_by_key(|(_, (_, seen_at))| *seen_at);
+            let oldest = oldest.map(|(name, _)| name.clone());
+            oldest.map(|name| queues.remove(&name));
+        }
+        let counts = (totals.done, totals.failed);
+        queues.insert(queue.clone(), (totals, Instant::now()));
+        counts
+    }
+}
+
+async fn ask_dispatcher(shared: &Arc<Shared>, name: &RoleName) -> Option<Status> {
+    let dispatcher = super::dispatcher(shared, name);
     let query = encode(&Query::Status);
     let reply = dispatcher.request(query).timeout(ANSWERED_WITHIN).await;
-    let answer = reply.ok().and_then(|reply| decode(&reply.payload));
-    let status = match answer {
-        Some(Answer::Status(status)) => status,
-        _ => Status::default(),
+    match decode(&reply.ok()?.payload)? {
+        Answer::Status(status) => Some(status),
+        _ => None,
+    }
+}
+
+/// What is known of a queue without its dispatcher.
+async fn ask_clients(shared: &Arc<Shared>, name: &RoleName, parties: Parties) -> Status {
+    let mut waiting = parties.own;
+    let clients = Channel::new(Arc::clone(shared), super::role(BACKLOG_PREFIX, name));
+    if parties.has_clients
+        && let Ok(mut answers) = clients
+            .request_all(Bytes::new())
+            .timeout(ANSWERED_WITHIN)
+            .await
+    {
+        while let Some(answer) = answers.next().await {
+            let of_other = answer.result.ok().filter(|_| answer.node != shared.id);
+            waiting.add(
+                of_other
+                    .and_then(|bytes| decode(&bytes))
+                    .unwrap_or_default(),
+            );
+        }
+    }
+    let workers = parties.workers.into_iter().map(|node| WorkerStatus {
+        node,
+        report: Report::default(),
+    });
+    Status {
+        waiting: waiting.jobs.saturating_add(waiting.keys.len() as u64),
+        retrying: waiting.retrying,
+        oldest_ms: u64::try_from(waiting.oldest.as_millis()).unwrap_or(u64::MAX),
+        workers: workers.collect(),
+        ..Status::default()
+    }
+}
+
+/// The state of a queue; `None` if it has neither workers nor jobs.
+async fn info(shared: Arc<Shared>, name: RoleName, parties: Parties) -> Option<QueueInfo> {
+    let has_workers = !parties.workers.is_empty();
+    let status = match has_workers {
+        true => ask_dispatcher(&shared, &name).await,
+        false => None,
     };
+    let is_partial = status.is_none() && has_workers;
+    let status = match status {
+        Some(status) => status,
+        None => ask_clients(&shared, &name, parties).await,
+    };
+    if !has_workers && status.waiting == 0 && status.retrying == 0 {
+        return None;
+    }
+    let (done_total, failed_total) = shared.backlogs.totals.observe(&name, &status);
     let workers = status.workers.into_iter();
     let workers: Vec<WorkerInfo> = workers
         .map(|worker| WorkerInfo {
@@ -119,16 +225,20 @@ async fn info(shared: Arc<Shared>, name: RoleName) -> QueueInfo {
             last_failure: worker.report.last_failure,
         })
         .collect();
-    QueueInfo {
+    Some(QueueInfo {
         name: name.to_string(),
         waiting: status.waiting,
         oldest: Duration::from_millis(status.oldest_ms),
         running: workers.iter().map(|worker| u64::from(worker.running)).sum(),
         done: total(&workers, |worker| worker.done),
         failed: total(&workers, |worker| worker.failed),
+        retrying: status.retrying,
+        done_total,
+        failed_total,
+        is_partial,
         ended_lately: status.ended_lately,
         workers,
-    }
+    })
 }
 
 /// Sums a count that the workers report, which may have any value.

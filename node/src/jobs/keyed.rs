@@ -1,29 +1,31 @@
 //! Jobs to which many clients send parts.
 
 use std::collections::BTreeSet;
-use std::future::poll_fn;
-use std::pin::Pin;
+use std::ops::Range;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use std::{fmt, io};
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::canary::{Canary, is_planted};
-use rolecast_queue::{Answer, Head, JobKey, KEY_BYTES_MAX, Place, Placed, Query, RunId};
-use tokio::io::{AsyncRead, ReadBuf};
+use rolecast_queue::{
+    Answer, BackOff, FailedAt, Head, JobKey, KEY_BYTES_MAX, Place, Placed, Query, RunId,
+};
+use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
+use super::attempt::{ATTEMPTS, Avoids, back_off};
 use super::outcome::{JobError, JobResult};
-use super::packet::{Attend, REASON_BYTES_MAX, shorten};
+use super::packet::{Attend, LONG_HEAD_BYTES_MAX, PartName, REASON_BYTES_MAX, shorten};
 use super::participation::{End, Participation};
-use super::submit::{ATTEMPTS, Queue, closed, pause_after};
+use super::source::{Source, unreadable};
+use super::submit::{Queue, closed};
 use super::{dispatcher, workers};
 use crate::error::NotSent;
-use crate::runtime::clock::pause;
+use crate::runtime::clock::{deadline_in, pause, timeout_at};
 
 impl Queue {
     /// A handle on the job with this key, to which many clients send parts. All parts go to one worker.
@@ -65,14 +67,13 @@ impl Queue {
     /// ```
     #[must_use]
     pub fn job(&self, key: impl Into<String>) -> KeyedJob {
-        let key = JobKey::try_from(key.into());
-        let key = key.map_err(|error| NotSent::KeyTooLong {
-            bytes: error.bytes,
-            max: KEY_BYTES_MAX,
-        });
         KeyedJob {
             queue: self.clone(),
-            key,
+            key: key_of(key.into()),
+            part: None,
+            back_off: BackOff::DEFAULT,
+            timeout: Duration::MAX,
+            is_conditional: false,
             priority: 0,
             parts: None,
             attempts: ATTEMPTS,
@@ -81,16 +82,33 @@ impl Queue {
     }
 }
 
+fn key_of(text: String) -> Result<JobKey, NotSent> {
+    JobKey::try_from(text).map_err(|error| NotSent::KeyTooLong {
+        bytes: error.bytes,
+        max: KEY_BYTES_MAX,
+    })
+}
+
 /// A job to which many clients send parts; see [`Queue::job`].
 ///
 /// Clones send for the same client, one part after the other.
+///
+/// A client that gives up waiting for the result **withdraws** its parts: the job starts over without them, and the other clients send theirs again.
+/// A client that only [sends](Self::send) leaves its parts in the job.
+/// A job that lacks parts is cancelled ten seconds after its last client has gone.
 #[derive(Clone)]
 pub struct KeyedJob {
     queue: Queue,
     key: Result<JobKey, NotSent>,
     priority: u8,
     parts: Option<u64>,
+    /// The name of the parts that this handle sends.
+    part: Option<Result<JobKey, NotSent>>,
     attempts: u32,
+    back_off: BackOff,
+    timeout: Duration,
+    /// Whether the parts count only while this client waits for the result.
+    is_conditional: bool,
     taking: Arc<Mutex<Taking>>,
 }
 
@@ -120,6 +138,57 @@ struct Taking {
     left: BTreeSet<RunId>,
     /// Whether the program has heard how the job ended, so that what it sends next is for the next one.
     is_told: bool,
+    failures: Failures,
+}
+
+/// This client's attempts that have failed since the job last had a result.
+#[derive(Default)]
+struct Failures {
+    count: u32,
+    failed_at: FailedAt,
+    /// The worker of the last one, until it is added to `failed_at`.
+    last_at: Option<NodeId>,
+    /// Whether the last one forbids another.
+    is_rejected: bool,
+}
+
+impl Taking {
+    /// Forgets a job whose end the program has heard.
+    fn turn_to_next_job(&mut self) {
+        if self.is_told {
+            let failures = std::mem::take(&mut self.failures);
+            *self = Taking {
+                failures,
+                ..Taking::default()
+            };
+        }
+    }
+
+    /// Takes back the parts of a job that has not ended, and forgets its failures.
+    fn withdraw(&mut self) {
+        self.failures = Failures::default();
+        let open = self.participation.take_if(|open| open.ended().is_none());
+        if let Some(mut open) = open.filter(Participation::has_begun) {
+            open.withdraws = true;
+            self.left.insert(open.run);
+        }
+    }
+}
+
+/// Withdraws a client's parts when it is dropped, unless the job has ended.
+struct Submission<'a>(&'a KeyedJob);
+
+impl Drop for Submission<'_> {
+    fn drop(&mut self) {
+        let KeyedJob { queue, taking, .. } = self.0;
+        if let Ok(mut taking) = taking.try_lock() {
+            return taking.withdraw();
+        }
+        let taking = Arc::clone(taking);
+        queue
+            .shared
+            .spawn(async move { taking.lock().await.withdraw() });
+    }
 }
 
 impl KeyedJob {
@@ -145,6 +214,31 @@ impl KeyedJob {
         KeyedJob { attempts, ..self }
     }
 
+    /// Sets the pauses between those attempts; as [`Submit::back_off`](super::Submit::back_off).
+    #[must_use]
+    pub fn back_off(self, pauses: Range<Duration>) -> Self {
+        let back_off = BackOff::doubling(pauses);
+        KeyedJob { back_off, ..self }
+    }
+
+    /// Sets when [`submit_all`](Self::submit_all) gives up and withdraws its parts; as [`Submit::timeout`](super::Submit::timeout).
+    #[must_use]
+    pub fn timeout(self, timeout: Duration) -> Self {
+        KeyedJob { timeout, ..self }
+    }
+
+    /// A clone that sends its part under this name. A name counts once in a job: a later part with the same name is skipped.
+    ///
+    /// The parts of one [`submit_all`](Self::submit_all) are told apart by their order.
+    #[must_use]
+    pub fn part(&self, name: impl Into<String>) -> Self {
+        let part = Some(key_of(name.into()));
+        KeyedJob {
+            part,
+            ..self.clone()
+        }
+    }
+
     /// Sends a part, and resolves when the worker's program has read it. Waits for a worker if none is free.
     ///
     /// Dropped before it resolved, the worker may have the part, or know that only its beginning came.
@@ -153,7 +247,7 @@ impl KeyedJob {
     /// [`JobError::SendAgain`]: the worker has gone or has ended the job, so that what this client sent before is to be sent again, too.
     /// [`JobError::Failed`]: the worker has given the job up.
     pub async fn send(&self, part: impl Into<Bytes>) -> Result<(), JobError> {
-        self.bring(Source::Whole(part.into())).await
+        self.bring(Source::Whole(part.into()), 0).await
     }
 
     /// Sends what a reader gives as one part, as fast as the worker's program reads it.
@@ -186,12 +280,12 @@ impl KeyedJob {
     /// As for [`send`](Self::send), and [`JobError::Unreadable`] if the reader fails.
     pub async fn send_reader(&self, reader: impl AsyncRead + Send) -> Result<(), JobError> {
         let mut reader = std::pin::pin!(reader);
-        self.bring(Source::Read(&mut reader)).await
+        self.bring(Source::Read(&mut reader), 0).await
     }
 
     /// Waits for the job's result. Every client that asks before the job ends gets it, even one that has sent nothing.
     ///
-    /// Cancel safe.
+    /// Cancel safe. From the first call on, dropping the last clone of this handle before the job ends withdraws the client's parts.
     ///
     /// # Errors
     /// [`JobError::SendAgain`]: the worker has gone, so that this client's parts are to be sent again.
@@ -201,6 +295,7 @@ impl KeyedJob {
         loop {
             let mut taking = self.taking.lock().await;
             if let Some(participation) = &mut taking.participation {
+                participation.withdraws = true;
                 // A part whose sending was given up would hold the job up.
                 participation.break_off().await;
             }
@@ -209,14 +304,14 @@ impl KeyedJob {
             drop(taking);
             let Some(mut end) = end else {
                 // Another client may begin the job meanwhile, and so may this one.
-                let found = self.find(None, without).await;
+                let found = self.find(None, without, FailedAt::default()).await;
                 if found.is_err() {
                     self.taking.lock().await.without = None;
                 }
                 if let Some(place) = found? {
                     let mut taking = self.taking.lock().await;
                     if taking.participation.is_none() {
-                        taking.participation = Some(self.take_part(place, false)?);
+                        taking.participation = Some(self.take_part(place, false, 0)?);
                     }
                 }
                 continue;
@@ -231,59 +326,145 @@ impl KeyedJob {
 
     /// Sends all of these parts, and gives the result; sends them again if the worker dies, or says that the job has failed.
     ///
-    /// Dropped before it resolved, the worker may have any of the parts.
+    /// The parts count only while this waits: dropped before it resolved, or if this node dies, they are withdrawn.
     ///
     /// # Errors
     /// [`JobError::WorkerLost`] and [`JobError::Failed`]: that was the last of its [attempts](Self::attempts).
+    /// [`JobError::TooLate`]: its [timeout](Self::timeout) has passed.
     /// Otherwise as for [`result`](Self::result).
     pub async fn submit_all<I>(&self, parts: impl Fn() -> I) -> Result<JobResult, JobError>
     where
         I: IntoIterator,
         I::Item: Into<Bytes>,
     {
-        let mut attempts = 1;
-        loop {
-            match self.submit_once(parts()).await {
-                Ok(result) => return Ok(JobResult { attempts, ..result }),
-                Err(JobError::SendAgain { .. }) if attempts < self.attempts => {}
-                Err(JobError::Failed { .. }) if attempts < self.attempts => {
-                    pause(&self.queue.shared, pause_after(attempts)).await;
-                }
-                Err(JobError::SendAgain { worker }) => {
-                    return Err(JobError::WorkerLost { worker, attempts });
-                }
-                Err(error) => return Err(error.after(attempts)),
-            }
-            attempts += 1;
-        }
+        let job = &KeyedJob {
+            is_conditional: true,
+            ..self.clone()
+        };
+        job.run_attempts(move || job.send_all(parts())).await
     }
 
-    async fn submit_once<I>(&self, parts: I) -> Result<JobResult, JobError>
+    /// As [`submit_all`](Self::submit_all), for one part of any length: `open` gives a reader of the whole part for each attempt.
+    ///
+    /// Dropped before it resolved, the part is withdrawn.
+    ///
+    /// # Errors
+    /// As for [`submit_all`](Self::submit_all), and [`JobError::Unreadable`] if `open` or the reader fails.
+    pub async fn submit_reader<Opening, Reader>(
+        &self,
+        open: impl Fn() -> Opening,
+    ) -> Result<JobResult, JobError>
     where
-        I: IntoIterator,
-        I::Item: Into<Bytes>,
+        Opening: Future<Output = io::Result<Reader>>,
+        Reader: AsyncRead + Send,
     {
-        for part in parts {
-            self.send(part).await?;
+        let job = &KeyedJob {
+            is_conditional: true,
+            ..self.clone()
+        };
+        let send = move || {
+            let opening = open();
+            async move {
+                job.send_reader(opening.await.map_err(|error| unreadable(&error))?)
+                    .await
+            }
+        };
+        job.run_attempts(send).await
+    }
+
+    async fn send_all(&self, parts: impl IntoIterator<Item: Into<Bytes>>) -> Result<(), JobError> {
+        for (index, part) in (0..).zip(parts) {
+            self.bring(Source::Whole(part.into()), index).await?;
         }
-        self.result().await
+        Ok(())
+    }
+
+    /// Sends this client's parts until the job has a result, or no attempt or no time is left.
+    async fn run_attempts<Sending>(
+        &self,
+        mut send: impl FnMut() -> Sending,
+    ) -> Result<JobResult, JobError>
+    where
+        Sending: Future<Output = Result<(), JobError>>,
+    {
+        let (shared, end_by) = (&self.queue.shared, deadline_in(self.timeout));
+        let _submission = Submission(self);
+        let mut last: Option<JobError> = None;
+        loop {
+            let attempt = self.taking.lock().await.failures.count + 1;
+            let sending = send();
+            let ending = async {
+                sending.await?;
+                self.result().await
+            };
+            let error = match timeout_at(shared, end_by, ending).await {
+                Some(Ok(result)) => {
+                    return Ok(JobResult {
+                        attempts: attempt,
+                        ..result
+                    });
+                }
+                Some(Err(error)) => error.after(attempt),
+                None if Instant::now() < end_by => return Err(closed(shared)),
+                None => {
+                    return Err(
+                        last.map_or(JobError::TooLate { may_have_run: true }, |last| {
+                            last.at_timeout(Some(attempt))
+                        }),
+                    );
+                }
+            };
+            let taking = self.taking.lock().await;
+            let may_retry = taking.failures.count < self.attempts && !taking.failures.is_rejected;
+            drop(taking);
+            match (error, last.as_ref()) {
+                (JobError::SendAgain { .. }, _) if may_retry => {}
+                (JobError::SendAgain { worker }, _) => {
+                    return Err(JobError::WorkerLost {
+                        worker,
+                        attempts: attempt,
+                    });
+                }
+                (error @ JobError::Failed { .. }, _) if may_retry => {
+                    let due = Instant::now() + back_off(shared, &self.back_off, attempt);
+                    let backlog = shared.backlogs.of(shared, self.name()?);
+                    backlog.pause_until(shared, due.min(end_by)).await;
+                    if due >= end_by {
+                        return Err(error.at_timeout(None));
+                    }
+                    last = Some(error);
+                }
+                (JobError::Unreadable { kind, message }, Some(last)) => {
+                    let message = format!("{message}; before that, {last}");
+                    return Err(JobError::Unreadable { kind, message });
+                }
+                (error, _) => return Err(error),
+            }
+        }
     }
 
     /// Brings a part to whichever worker has the job.
-    async fn bring(&self, mut part: Source<'_>) -> Result<(), JobError> {
+    async fn bring(&self, mut part: Source<'_>, index: u64) -> Result<(), JobError> {
+        let name = self.part.clone().transpose()?;
+        let name = name.map(|name| PartName { name, index });
         let mut taking = self.taking.lock().await;
-        let first_max = chunk_bytes_max(&self.queue.shared.limits).min(FIRST_CHUNK_BYTES_MAX);
+        let name_bytes = name.as_ref().map_or(0, |_| LONG_HEAD_BYTES_MAX);
+        let first_max = chunk_bytes_max(&self.queue.shared.limits).saturating_sub(name_bytes);
+        let first_max = first_max.clamp(1, FIRST_CHUNK_BYTES_MAX);
         let (mut chunk, mut ends) = part.next(first_max).await?;
         let mut begins = true;
         loop {
             let ended = taking.participation.as_ref();
             let ended = ended.and_then(Participation::ended);
-            if let (false, Some(End::Done(_) | End::Failed(_))) = (begins, ended) {
+            if let (false, Some(End::Done(_) | End::Failed { .. })) = (begins, ended) {
                 // The program has read as much of it as it wanted.
                 return Ok(());
             }
             let participation = self.participate(&mut taking).await?;
-            if participation.send(&chunk, begins, ends).await {
+            if participation
+                .send(&chunk, name.as_ref(), begins, ends)
+                .await
+            {
                 if ends {
                     return Ok(());
                 }
@@ -304,13 +485,9 @@ impl KeyedJob {
         &self,
         taking: &'a mut Taking,
     ) -> Result<&'a mut Participation, JobError> {
-        if std::mem::take(&mut taking.is_told) {
-            *taking = Taking::default();
-        }
+        taking.turn_to_next_job();
         if let Some(end) = self.hear_end(taking) {
-            if std::mem::take(&mut taking.is_told) {
-                *taking = Taking::default();
-            }
+            taking.turn_to_next_job();
             return Err(match end {
                 Ok(JobResult { worker, .. }) => JobError::SendAgain { worker },
                 Err(error) => error,
@@ -319,9 +496,15 @@ impl KeyedJob {
         let participation = match taking.participation.take() {
             Some(participation) => participation,
             None => {
-                let since = Instant::now();
+                let (shared, since) = (&self.queue.shared, Instant::now());
+                let backlog = shared.backlogs.of(shared, self.name()?);
+                let _counted = backlog.count_keyed(self.key.clone()?, since);
+                let avoids = self.avoids(&mut taking.failures).await?;
                 loop {
-                    let found = self.find(Some(since), taking.without).await;
+                    let avoided = avoids.as_ref().and_then(|avoids| avoids.workers()).cloned();
+                    let found = self
+                        .find(Some(since), taking.without, avoided.unwrap_or_default())
+                        .await;
                     // What the client knew of the previous job ends here.
                     if found.is_err() {
                         taking.without = None;
@@ -334,7 +517,7 @@ impl KeyedJob {
                                 asks_for_end: false,
                             });
                         }
-                        Some(place) => break self.take_part(place, true)?,
+                        Some(place) => break self.take_part(place, true, taking.failures.count)?,
                         None => {}
                     }
                 }
@@ -343,21 +526,41 @@ impl KeyedJob {
         Ok(taking.participation.insert(participation))
     }
 
+    /// The workers that the next attempt avoids.
+    async fn avoids(&self, failures: &mut Failures) -> Result<Option<Box<Avoids>>, JobError> {
+        if std::mem::take(&mut failures.is_rejected) {
+            *failures = Failures::default();
+        }
+        if let Some(worker) = failures.last_at.take() {
+            let workers = workers(&self.queue.shared, self.name()?).holders().await;
+            failures.failed_at.add(worker, &workers.unwrap_or_default());
+        }
+        let is_last = failures.count.saturating_add(1) >= self.attempts;
+        Ok(Avoids::new(&failures.failed_at, is_last))
+    }
+
     /// How the job has ended for this client, if it has.
     fn hear_end(&self, taking: &mut Taking) -> Option<Result<JobResult, JobError>> {
         let participation = taking.participation.as_ref()?;
         let (worker, run) = (participation.worker, participation.run);
         match participation.ended()? {
             End::Done(payload) => {
-                taking.is_told = true;
+                (taking.is_told, taking.failures) = (true, Failures::default());
                 Some(Ok(JobResult {
                     payload,
                     worker,
                     attempts: 1,
                 }))
             }
-            End::Failed(reason) => {
-                taking.is_told = true;
+            End::Failed {
+                reason,
+                is_rejected,
+            } => {
+                if !std::mem::replace(&mut taking.is_told, true) {
+                    let failures = &mut taking.failures;
+                    failures.count = failures.count.saturating_add(1);
+                    (failures.last_at, failures.is_rejected) = (Some(worker), is_rejected);
+                }
                 Some(Err(JobError::Failed {
                     worker,
                     attempts: 1,
@@ -378,6 +581,11 @@ impl KeyedJob {
                 if has_sent && !is_planted(Canary::SentTwice) {
                     taking.left.insert(run);
                 }
+                // With a single attempt, the program begins at most once.
+                let is_counted = end != End::Again { is_counted: false } || self.attempts == 1;
+                if has_sent && is_counted {
+                    taking.failures.count = taking.failures.count.saturating_add(1);
+                }
                 // A client that sent nothing has nothing to send again.
                 has_sent.then_some(Err(JobError::SendAgain { worker }))
             }
@@ -389,6 +597,7 @@ impl KeyedJob {
         &self,
         since: Option<Instant>,
         without: Option<Without>,
+        avoids: FailedAt,
     ) -> Result<Option<Placement>, JobError> {
         let shared = &self.queue.shared;
         let query = Query::Place(Place {
@@ -399,9 +608,11 @@ impl KeyedJob {
             }),
             without: without.map(|without| without.run),
             asks_for_end: without.is_some_and(|without| without.asks_for_end),
+            avoids,
         });
         let name = self.name()?;
-        let answer = super::ask_as_client(&dispatcher(shared, name), name, &query).await;
+        let backlog = shared.backlogs.of(shared, name);
+        let answer = super::ask_as_client(&dispatcher(shared, name), &backlog, &query).await;
         if *shared.watch_closed().borrow() {
             return Err(closed(shared));
         }
@@ -421,7 +632,12 @@ impl KeyedJob {
         }
     }
 
-    fn take_part(&self, (worker, run): Placement, begins: bool) -> Result<Participation, JobError> {
+    fn take_part(
+        &self,
+        (worker, run): Placement,
+        begins: bool,
+        failures: u32,
+    ) -> Result<Participation, JobError> {
         let shared = &self.queue.shared;
         let head = Attend {
             key: self.key.clone()?,
@@ -431,6 +647,8 @@ impl KeyedJob {
             parts: self.parts,
             begins,
             has_sent: false,
+            failures,
+            is_conditional: self.is_conditional,
         };
         let workers = workers(shared, self.name()?);
         Ok(Participation::begin(shared, workers, worker, head))
@@ -450,57 +668,5 @@ impl fmt::Debug for KeyedJob {
             .field("queue", &self.queue)
             .field("key", &self.key)
             .finish_non_exhaustive()
-    }
-}
-
-/// Where a part comes from.
-enum Source<'a> {
-    Whole(Bytes),
-    Read(&'a mut (dyn AsyncRead + Send + Unpin)),
-}
-
-impl Source<'_> {
-    /// The next chunk of at most so many bytes, and whether it is the last one.
-    async fn next(&mut self, bytes_max: usize) -> Result<(Bytes, bool), JobError> {
-        match self {
-            Source::Whole(rest) => {
-                let chunk = rest.split_to(bytes_max.min(rest.len()));
-                Ok((chunk, rest.is_empty()))
-            }
-            Source::Read(reader) => {
-                let mut chunk = vec![0; bytes_max];
-                let mut buf = ReadBuf::new(&mut chunk);
-                let read = poll_fn(|cx| poll_full(Pin::new(&mut **reader), cx, &mut buf));
-                let has_ended = read.await.map_err(|error| unreadable(&error))?;
-                let bytes = buf.filled().len();
-                chunk.truncate(bytes);
-                // Many short parts may wait at a time.
-                chunk.shrink_to_fit();
-                Ok((chunk.into(), has_ended))
-            }
-        }
-    }
-}
-
-/// Reads until the buffer is full or the reader has ended, and says whether it has.
-fn poll_full(
-    mut reader: Pin<&mut (dyn AsyncRead + Send + Unpin)>,
-    cx: &mut Context<'_>,
-    buf: &mut ReadBuf<'_>,
-) -> Poll<io::Result<bool>> {
-    while buf.remaining() > 0 {
-        let before = buf.filled().len();
-        ready!(reader.as_mut().poll_read(cx, buf))?;
-        if buf.filled().len() == before {
-            return Poll::Ready(Ok(true));
-        }
-    }
-    Poll::Ready(Ok(false))
-}
-
-fn unreadable(error: &io::Error) -> JobError {
-    JobError::Unreadable {
-        kind: error.kind(),
-        message: error.to_string(),
     }
 }

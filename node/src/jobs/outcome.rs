@@ -45,8 +45,8 @@ pub enum JobError {
     /// It was not submitted.
     #[error(transparent)]
     NotSent(#[from] NotSent),
-    /// Every attempt has failed.
-    #[error("it has failed {attempts} times, at last at {worker}: {reason}")]
+    /// Every attempt has failed, a worker has [rejected](super::Job::reject) the job, or the timeout has cut its retries short.
+    #[error("the job failed {}on worker {worker}: {reason}", times(*attempts))]
     Failed {
         /// The last worker.
         worker: NodeId,
@@ -125,6 +125,18 @@ impl JobError {
         }
     }
 
+    /// The error of a job whose time was up after this failure; `during` is the attempt that a worker had then.
+    pub(super) fn at_timeout(mut self, during: Option<u32>) -> Self {
+        let JobError::Failed { reason, .. } = &mut self else {
+            return JobError::TooLate { may_have_run: true };
+        };
+        reason.push_str(&match during {
+            Some(attempt) => format!("; the time was up during attempt {attempt}"),
+            None => "; the time was up before the next attempt".to_owned(),
+        });
+        self
+    }
+
     /// Sets the number of attempts.
     pub(super) fn after(mut self, count: u32) -> Self {
         if let JobError::Failed { attempts, .. } | JobError::WorkerLost { attempts, .. } = &mut self
@@ -135,5 +147,12 @@ impl JobError {
             *may_have_run |= count > 1;
         }
         self
+    }
+}
+
+fn times(attempts: u32) -> String {
+    match attempts {
+        1 => String::new(),
+        _ => format!("{attempts} times, last "),
     }
 }

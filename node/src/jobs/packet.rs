@@ -1,12 +1,21 @@
 //! How a job and its result travel: a short head, and the program's bytes behind it.
+//!
+//! A worker of release `49012fe` drops a request whose variant it does not know, so the client falls back to one that it does.
 
 use bytes::Bytes;
-use rolecast_queue::{JobKey, RunId};
+use rolecast_membership::NodeId;
+use rolecast_queue::{BackOff, FailedAt, JobKey, RunId, or_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The longest head, without a failure reason.
 pub(super) const HEAD_BYTES_MAX: usize = 64;
+/// The longest head with [`Retries`] or a [`PartName`].
+pub(super) const LONG_HEAD_BYTES_MAX: usize = 512;
+/// Follows [`JobEnd::Failed`] if the job is not to be tried again.
+pub(super) const REJECTED: &[u8] = &[1];
+/// Follows [`JobEnd::Again`] if the run counts as no attempt, because the program never had all its parts.
+pub(super) const UNCOUNTED: &[u8] = &[1];
 /// A failure reason is truncated to this many bytes.
 pub(super) const REASON_BYTES_MAX: usize = 4_096;
 
@@ -19,6 +28,36 @@ pub(super) enum ToWorker {
     Attend(Attend),
     /// A chunk of a part; its bytes follow. The answer is a [`ChunkEnd`].
     Chunk(ChunkHead),
+    /// As `Job`, from a client that does not wait for its end: the worker sees to the further attempts.
+    Detached(JobHead, Box<Retries>),
+    /// A worker that stops passes on a detached job, which is due after a pause; its payload follows. The answer is a [`JobEnd`].
+    Adopt {
+        head: JobHead,
+        retries: Box<Retries>,
+        pause_ms: u64,
+    },
+    /// As `Chunk`, for the first chunk of a part that has a name.
+    NamedChunk(ChunkHead, PartName),
+    /// A client takes back its parts of a keyed job. The answer is empty.
+    Withdraw { submission: u64 },
+}
+
+/// What the next attempts of a detached job need.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Retries {
+    /// The node that submitted the job.
+    pub(super) origin: NodeId,
+    pub(super) attempts: u32,
+    pub(super) back_off: BackOff,
+    pub(super) failed_at: FailedAt,
+}
+
+/// Names a part within its job.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) struct PartName {
+    pub(super) name: JobKey,
+    /// Its place among the parts that one call has submitted under that name.
+    pub(super) index: u64,
 }
 
 /// What a worker hears of a job.
@@ -48,6 +87,8 @@ pub(super) enum JobEnd {
     Again,
     /// The keyed job has ended while this client was away.
     Over,
+    /// The keyed job is about to be complete, and the client confirms its [conditional](Attend::is_conditional) parts by attending again.
+    Confirm,
 }
 
 /// A client takes part in a keyed job, and waits for its end.
@@ -64,6 +105,12 @@ pub(super) struct Attend {
     pub(super) begins: bool,
     /// Whether this worker may already have data from this client; if so, the run must be the same.
     pub(super) has_sent: bool,
+    /// How many attempts of this client have failed.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) failures: u32,
+    /// Whether the client's parts count only while it waits for the result.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) is_conditional: bool,
 }
 
 /// What precedes a chunk of a part.

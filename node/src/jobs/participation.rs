@@ -12,7 +12,10 @@ use rolecast_queue::RunId;
 use tokio::time::sleep;
 
 use super::assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
-use super::packet::{Attend, ChunkEnd, ChunkHead, JobEnd, ToWorker, pack, unpack};
+use super::attempt::{is_dropped, is_seen};
+use super::packet::{
+    Attend, ChunkEnd, ChunkHead, JobEnd, PartName, REJECTED, ToWorker, UNCOUNTED, pack, unpack,
+};
 use crate::calls::request::Reply;
 use crate::channel::Channel;
 use crate::driver::shared::Shared;
@@ -20,18 +23,25 @@ use crate::error::{NotSent, SendError};
 use crate::runtime::clock::{deadline_in, timeout_at};
 use crate::runtime::{decode, watch};
 
-/// A worker that this node does not see within this time has gone.
-const SEEN_WITHIN: Duration = Duration::from_millis(500);
-/// The time between two attempts to reach one.
+/// How long a withdrawal delays the shutdown of the node.
+const WITHDRAWN_WITHIN: Duration = Duration::from_secs(1);
+/// The longest time between two attempts to reach a worker.
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The first such time.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// How a keyed job has ended for a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum End {
     Done(Bytes),
-    Failed(String),
+    Failed {
+        reason: String,
+        is_rejected: bool,
+    },
     /// The worker does not have it any more, or has ended it without all that this client sent.
-    Again,
+    Again {
+        is_counted: bool,
+    },
     /// The job was about to end or had not begun, and this client has sent nothing.
     TooLate,
     /// The worker has gone, or the job has ended, while this client was out of reach.
@@ -51,6 +61,8 @@ pub(super) struct Participation {
     room: usize,
     /// Whether a part has begun and is not complete.
     is_open: bool,
+    /// Whether dropping the participation withdraws its parts.
+    pub(super) withdraws: bool,
     /// Whether the worker may have something.
     has_sent: Arc<AtomicBool>,
     /// Whether the `Attend` request is in flight, which has to precede the chunks.
@@ -70,7 +82,10 @@ impl Participation {
         let (asks, asked) = watch::channel(false);
         let has_sent = Arc::new(AtomicBool::new(false));
         let Attend {
-            run, submission, ..
+            run,
+            submission,
+            is_conditional,
+            ..
         } = head;
         shared.spawn(attend(
             workers.clone(),
@@ -88,6 +103,7 @@ impl Participation {
             next: 0,
             room: FIRST_CHUNK_BYTES_MAX,
             is_open: false,
+            withdraws: is_conditional,
             has_sent,
             asked,
             end,
@@ -97,6 +113,11 @@ impl Participation {
     /// Whether the worker may have something of this client.
     pub(super) fn has_sent(&self) -> bool {
         self.has_sent.load(Ordering::Relaxed)
+    }
+
+    /// Whether a chunk has been on its way.
+    pub(super) fn has_begun(&self) -> bool {
+        self.next > 0
     }
 
     /// How the job has ended, if it has.
@@ -121,7 +142,13 @@ impl Participation {
     /// Brings a chunk, and waits until the worker's program has read it; returns false if the job has ended before.
     ///
     /// Dropped before it resolved, it may be read or not, and the next chunk has to begin a part.
-    pub(super) async fn send(&mut self, chunk: &Bytes, begins: bool, ends: bool) -> bool {
+    pub(super) async fn send(
+        &mut self,
+        chunk: &Bytes,
+        name: Option<&PartName>,
+        begins: bool,
+        ends: bool,
+    ) -> bool {
         self.is_open = !ends;
         let head = ChunkHead {
             submission: self.submission,
@@ -130,7 +157,7 @@ impl Participation {
             ends,
             breaks: false,
         };
-        self.bring(head, chunk).await
+        self.bring(head, name.filter(|_| begins), chunk).await
     }
 
     /// Tells the worker that the rest of a part will not come, if one is not complete.
@@ -145,16 +172,18 @@ impl Participation {
                 ends: true,
                 breaks: true,
             };
-            self.bring(head, &Bytes::new()).await;
+            self.bring(head, None, &Bytes::new()).await;
             self.is_open = false;
         }
     }
 
-    async fn bring(&mut self, head: ChunkHead, chunk: &Bytes) -> bool {
-        let head = ToWorker::Chunk(head);
+    async fn bring(&mut self, head: ChunkHead, mut name: Option<&PartName>, chunk: &Bytes) -> bool {
         self.next += 1;
         let mut pause = PAUSE;
-        let packet = pack(&head, chunk);
+        let mut packet = match name {
+            Some(name) => pack(&ToWorker::NamedChunk(head, name.clone()), chunk),
+            None => pack(&ToWorker::Chunk(head), chunk),
+        };
         let mut end = self.end.clone();
         // If the node is closed, the job ends without having begun.
         let _ = self.asked.wait_for(|asked| *asked).await;
@@ -165,6 +194,10 @@ impl Participation {
                 reply = request.timeout(Duration::MAX) => reply,
                 _ = end.wait_for(Option::is_some) => return false,
             };
+            // A legacy worker knows no names. Any other has the chunk, and takes this one for a duplicate.
+            if reply.as_ref().is_err_and(is_dropped) && name.take().is_some() {
+                packet = pack(&ToWorker::Chunk(head), chunk);
+            }
             if reply
                 .as_ref()
                 .is_ok_and(|reply| room_after(reply).is_some())
@@ -186,8 +219,33 @@ impl Participation {
             if paused.await.is_some() {
                 return false;
             }
-            pause = (2 * pause).min(SEEN_WITHIN);
+            pause = (2 * pause).min(PAUSE_MAX);
         }
+    }
+}
+
+impl Drop for Participation {
+    fn drop(&mut self) {
+        if !self.withdraws || !self.has_begun() || self.ended().is_some() {
+            return;
+        }
+        let (workers, worker) = (self.workers.clone(), self.worker);
+        let notice = pack(
+            &ToWorker::Withdraw {
+                submission: self.submission,
+            },
+            &[],
+        );
+        let unfinished = self.shared.delay_shutdown();
+        self.shared.spawn(async move {
+            // Without the notice, the worker waits a while for conditional parts to be confirmed.
+            let _ = workers
+                .request(notice)
+                .to(worker)
+                .timeout(WITHDRAWN_WITHIN)
+                .await;
+            drop(unfinished);
+        });
     }
 }
 
@@ -225,14 +283,27 @@ async fn attend(
             match reply {
                 Ok(reply) => match unpack::<JobEnd>(&reply.payload) {
                     Some((JobEnd::Done, result)) => return End::Done(result),
-                    Some((JobEnd::Failed(reason), _)) => return End::Failed(reason),
+                    Some((JobEnd::Failed(reason), rest)) => {
+                        return End::Failed {
+                            reason,
+                            is_rejected: rest == REJECTED,
+                        };
+                    }
+                    Some((JobEnd::Confirm, _)) => {
+                        has_sent.store(true, Ordering::Relaxed);
+                        continue;
+                    }
                     Some((JobEnd::Busy, _)) if has_sent.load(Ordering::Relaxed) => {}
                     Some((JobEnd::Busy, _)) => {
                         sleep(PAUSE).await;
                         return End::TooLate;
                     }
                     Some((JobEnd::Over, _)) => return End::Lost,
-                    _ => return End::Again,
+                    other => {
+                        return End::Again {
+                            is_counted: other.is_none_or(|(_, rest)| rest != UNCOUNTED),
+                        };
+                    }
                 },
                 Err(SendError::NotSent(NotSent::Closed(_))) => return End::Lost,
                 Err(_) if !is_seen(&workers, worker).await => return End::Lost,
@@ -247,15 +318,4 @@ async fn attend(
         () = end.closed() => {}
         ended = until_end => drop(end.send_replace(Some(ended))),
     }
-}
-
-/// Whether a worker is there, or comes at once: the dispatcher may have heard of it before this node.
-async fn is_seen(workers: &Channel, worker: NodeId) -> bool {
-    let is_seen = async {
-        let mut changes = workers.holder_changes().ok()?;
-        while changes.next().await? != crate::mesh::holders::HolderChange::Came(worker) {}
-        Some(())
-    };
-    let seen = tokio::time::timeout(SEEN_WITHIN, is_seen).await;
-    seen.is_ok_and(|seen| seen.is_some())
 }

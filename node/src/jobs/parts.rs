@@ -55,7 +55,7 @@ impl Parts {
 
     /// The next part, as soon as it begins to come.
     ///
-    /// Returns `None` after the [announced number](super::KeyedJob::parts) of parts, after the job has ended, and if another worker has the job.
+    /// Returns `None` after the [announced number](super::KeyedJob::parts) of parts, after the job has ended, and if it is [cancelled](super::Job::cancelled); [`is_complete`](Self::is_complete) tells these apart.
     /// Cancel safe.
     pub async fn next(&mut self) -> Option<Part> {
         let part = self.assembly.as_ref()?.next_part().await?;
@@ -64,6 +64,14 @@ impl Parts {
             rest: Bytes::new(),
             is_complete: false,
         })
+    }
+
+    /// Whether the parts have ended because all of them have come. Check this before storing anything made of them.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.assembly
+            .as_ref()
+            .is_none_or(|assembly| assembly.is_complete())
     }
 }
 
@@ -88,6 +96,12 @@ impl Part {
     #[must_use]
     pub fn origin(&self) -> NodeId {
         self.incoming.submission.0
+    }
+
+    /// The [name](super::KeyedJob::part) that its client has given it.
+    #[must_use]
+    pub fn name(&self) -> Option<&str> {
+        Some(self.incoming.name.as_ref()?.name.as_str())
     }
 
     /// The next bytes, without copying them; `None` when all have been read.

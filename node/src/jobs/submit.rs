@@ -2,45 +2,31 @@
 
 use std::fmt;
 use std::future::{Future, IntoFuture, poll_fn};
+use std::ops::Range;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{NodeId, RoleName, RoleNameError};
-use rolecast_protocol::Refusal;
+use rolecast_membership::{RoleName, RoleNameError};
 use rolecast_queue::canary::{Canary, is_planted};
+use rolecast_queue::{BackOff, FailedAt};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
+use super::attempt::{ATTEMPTS, Attempt, Avoids, Handed, back_off};
+use super::backlog::{Backlog, Slot};
 use super::outcome::{JobError, JobResult};
-use super::packet::{
-    HEAD_BYTES_MAX, JobEnd, JobHead, REASON_BYTES_MAX, ToWorker, pack, shorten, unpack,
-};
-use crate::channel::Channel;
+use super::packet::{HEAD_BYTES_MAX, JobHead, LONG_HEAD_BYTES_MAX, Retries};
+use super::ticket::{Ending, Ticket, TicketState};
 use crate::driver::shared::Shared;
-use crate::error::{NotSent, SendError};
-use crate::mesh::holders::HolderChange;
+use crate::error::NotSent;
 use crate::node::Node;
-use crate::runtime::clock::{deadline_in, timeout_at};
-use crate::runtime::{clock, watch};
+use crate::runtime::clock::timeout_at;
 
-/// A worker that this node does not see within this time has gone.
-const SEEN_WITHIN: Duration = Duration::from_millis(500);
-/// How often a job is tried unless it says otherwise.
-pub(super) const ATTEMPTS: u32 = 3;
-/// The pause after a first failure; after each further one it is four times as long.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Ten years, which the runtime's clock can still add up.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-
-/// The pause after so many failures.
-pub(super) fn pause_after(failures: u32) -> Duration {
-    let factor = 4_u32.saturating_pow(failures.saturating_sub(1));
-    PAUSE_MIN.saturating_mul(factor).min(PAUSE_MAX)
-}
 
 impl Node {
     /// A handle on a queue, to submit jobs to whichever of its [workers](Node::worker) is free.
@@ -67,7 +53,9 @@ impl Node {
     pub fn queue(&self, name: impl AsRef<str>) -> Queue {
         Queue {
             shared: Arc::clone(self.shared()),
-            name: RoleName::new(name.as_ref()),
+            // The name has to fit into the longest of the queue's roles.
+            name: RoleName::new(name.as_ref())
+                .and_then(|name| super::role(super::DISPATCHER_PREFIX, &name).map(|_| name)),
         }
     }
 }
@@ -90,7 +78,8 @@ impl Queue {
             priority: 0,
             deadline: None,
             timeout: None,
-            attempts: ATTEMPTS,
+            attempts: None,
+            back_off: None,
             until_taken: false,
         }
     }
@@ -132,7 +121,8 @@ pub struct Submit {
     priority: u8,
     deadline: Option<Duration>,
     timeout: Option<Duration>,
-    attempts: u32,
+    attempts: Option<u32>,
+    back_off: Option<Box<BackOff>>,
     until_taken: bool,
 }
 
@@ -142,13 +132,15 @@ impl Submit {
         Submit { priority, ..self }
     }
 
-    /// Fails with [`JobError::TooLate`] or [`JobError::NoWorker`] if no worker has begun with the job after this long.
+    /// Fails with [`JobError::TooLate`] or [`JobError::NoWorker`] if no worker has begun with the job after this long. It does not apply to retries.
     pub fn deadline(self, deadline: Duration) -> Self {
         let deadline = Some(deadline);
         Submit { deadline, ..self }
     }
 
     /// Gives up after this long, also while a worker has the job.
+    ///
+    /// If an attempt has failed by then, the error is [`JobError::Failed`] with its reason.
     pub fn timeout(self, timeout: Duration) -> Self {
         let timeout = Some(timeout);
         Submit { timeout, ..self }
@@ -156,7 +148,7 @@ impl Submit {
 
     /// Sets how often the job is tried at most, if a worker reports a failure or dies with it. The default is 3.
     ///
-    /// With one attempt it runs at most once.
+    /// With one attempt it runs at most once. A retry prefers a worker that has not failed the job.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -176,12 +168,22 @@ impl Submit {
     /// ```
     pub fn attempts(self, attempts: u32) -> Self {
         Submit {
-            attempts: attempts.max(1),
+            attempts: Some(attempts.max(1)),
             ..self
         }
     }
 
+    /// Sets the pauses after failed attempts: they double from the start of the range to its end, and each is up to half as long again, at random.
+    ///
+    /// By default they begin with 100 ms, and grow fourfold to a minute. A job whose worker has died is retried without a pause.
+    pub fn back_off(self, pauses: Range<Duration>) -> Self {
+        let back_off = Some(Box::new(BackOff::doubling(pauses)));
+        Submit { back_off, ..self }
+    }
+
     /// Resolves as soon as a worker has taken the job, without its result. If that worker dies, the job is lost.
+    ///
+    /// The job is tried once, unless [`attempts`](Self::attempts) or [`back_off`](Self::back_off) is set: then the workers retry it.
     pub fn until_taken(self) -> Self {
         Submit {
             until_taken: true,
@@ -216,20 +218,12 @@ impl Submit {
         if *shared.watch_closed().borrow() {
             return Err(closed(&shared));
         }
-        let room = self.reserve().await?;
-        let state = watch::Sender::new(Progress::default());
-        let progress = state.subscribe();
-        let cancelled = state.clone();
-        let ending = Ending(state);
+        let submitted = Instant::now();
+        let room = self.reserve(submitted).await?;
+        let (ending, ticket) = Ending::with_ticket(Arc::clone(&shared));
         shared.spawn(async move {
-            let says = |now| {
-                ending.0.send_modify(|progress| {
-                    progress.has_run |= now != TicketState::Waits;
-                    progress.state = now;
-                });
-            };
-            let mut running = pin!(self.bring(says));
-            let result = poll_fn(|cx| match is_cancelled(&ending.0, cx) {
+            let mut running = pin!(self.run_attempts(submitted, |state| ending.report(state)));
+            let result = poll_fn(|cx| match ending.poll_cancelled(cx) {
                 Some(may_have_run) => Poll::Ready(Err(JobError::Cancelled { may_have_run })),
                 None => running.as_mut().poll(cx),
             });
@@ -237,127 +231,208 @@ impl Submit {
             drop(room);
             ending.end(result);
         });
-        Ok(Ticket {
-            shared,
-            progress,
-            cancelled,
-        })
+        Ok(ticket)
     }
 
     fn check(&self) -> Result<&RoleName, JobError> {
         let name = self.queue.name.as_ref();
         let name = name.map_err(|error| NotSent::from(error.clone()))?;
         self.queue.shared.restrictions.check_sending(name)?;
-        self.queue
-            .shared
-            .check_payload(self.payload.len() + HEAD_BYTES_MAX)?;
+        let head_bytes = match self.is_detached() {
+            true => LONG_HEAD_BYTES_MAX,
+            false => HEAD_BYTES_MAX,
+        };
+        let bytes = self.payload.len() + head_bytes;
+        self.queue.shared.check_payload(bytes)?;
         Ok(name)
     }
 
-    /// Until when a worker has to have begun with it.
-    fn begin_by(&self, submitted: Instant) -> Option<Instant> {
-        let times = [self.deadline, self.timeout].into_iter().flatten();
+    fn attempts_max(&self) -> u32 {
+        self.attempts.unwrap_or(ATTEMPTS)
+    }
+
+    fn pauses(&self) -> BackOff {
+        self.back_off
+            .as_deref()
+            .copied()
+            .unwrap_or(BackOff::DEFAULT)
+    }
+
+    /// Whether the workers see to the retries.
+    fn is_detached(&self) -> bool {
+        let asks_for_retries = self.attempts.is_some() || self.back_off.is_some();
+        self.until_taken && asks_for_retries && self.attempts_max() > 1
+    }
+
+    /// Until when a worker has to have begun with an attempt.
+    fn begin_by(&self, submitted: Instant, attempt: u32) -> Option<Instant> {
+        let deadline = self.deadline.filter(|_| attempt == 1);
+        let times = [deadline, self.timeout].into_iter().flatten();
         times.min().map(|time| submitted + time.min(FOR_EVER))
     }
 
+    fn end_by(&self, submitted: Instant) -> Instant {
+        submitted + self.timeout.unwrap_or(FOR_EVER).min(FOR_EVER)
+    }
+
     /// Waits until this process has room for the job.
-    async fn reserve(&self) -> Result<OwnedSemaphorePermit, JobError> {
+    async fn reserve(&self, submitted: Instant) -> Result<OwnedSemaphorePermit, JobError> {
         let shared = &self.queue.shared;
         let room = shared.backlogs.reserve(self.payload.len());
-        let now = Instant::now();
-        let begin_by = self.begin_by(now).unwrap_or(now + FOR_EVER);
+        let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOR_EVER);
         let room = Box::pin(timeout_at(shared, begin_by, room)).await;
         room.flatten().ok_or_else(|| NotSent::Full.into())
     }
 
     /// Waits for room in this process, and then for a worker.
     async fn run(self) -> Result<JobResult, JobError> {
-        let _room = self.reserve().await?;
-        self.bring(|_| ()).await
+        let submitted = Instant::now();
+        let _room = self.reserve(submitted).await?;
+        self.run_attempts(submitted, |_| ()).await
     }
 
     /// Sends the job to workers until one has done it, and reports its progress.
-    async fn bring(&self, says: impl Fn(TicketState)) -> Result<JobResult, JobError> {
+    ///
+    /// A million jobs may wait at a time, so state that few of them need is boxed.
+    async fn run_attempts(
+        &self,
+        submitted: Instant,
+        report: impl Fn(TicketState),
+    ) -> Result<JobResult, JobError> {
         let shared = &self.queue.shared;
         let backlog = shared.backlogs.of(shared, self.check()?);
-        let submitted = Instant::now();
-        let mut attempt = 1;
+        let mut failures: Option<Box<Failures>> = None;
         loop {
-            says(TicketState::Waits);
-            let mut turn = backlog.enter(self.priority, submitted);
-            // A million jobs may wait at a time, so state that few of them need is boxed.
-            let waited = match self.begin_by(submitted) {
+            report(TicketState::Waits);
+            let attempt = failures.as_ref().map_or(1, |failures| failures.count + 1);
+            let avoids = failures.as_ref().and_then(|failures| {
+                Avoids::new(&failures.failed_at, attempt >= self.attempts_max())
+            });
+            let mut turn = backlog.enter(self.priority, submitted, avoids);
+            let waited = match self.begin_by(submitted, attempt) {
                 Some(begin_by) => Box::pin(timeout_at(shared, begin_by, turn.wait())).await,
                 None => Some(turn.wait().await),
             };
-            let slot = match waited {
-                Some(Some(slot)) => slot,
-                Some(None) if attempt > 1 => {
-                    return Err(JobError::Cancelled { may_have_run: true });
-                }
-                Some(None) => return Err(closed(shared)),
-                None => {
-                    drop(turn);
-                    return Err(Box::pin(self.too_late(attempt > 1)).await);
-                }
-            };
             drop(turn);
-            says(TicketState::Runs {
-                worker: slot.worker,
-                attempt,
-            });
-            let head = JobHead {
+            let slot = match (waited, failures.as_ref()) {
+                (Some(Some(slot)), _) => slot,
+                (Some(None), Some(_)) => return Err(JobError::Cancelled { may_have_run: true }),
+                (Some(None), None) => return Err(closed(shared)),
+                (None, Some(failures)) => return Err(failures.at_timeout(None)),
+                (None, None) => return Err(Box::pin(self.too_late()).await),
+            };
+            let worker = slot.worker;
+            report(TicketState::Runs { worker, attempt });
+            let tried = self.try_at(*slot, submitted, &backlog, &mut failures, &report);
+            if let Some(payload) = Box::pin(tried).await? {
+                return Ok(JobResult {
+                    payload,
+                    worker,
+                    attempts: attempt,
+                });
+            }
+        }
+    }
+
+    /// Makes one attempt. Returns its result, or `None` when the next one is due.
+    async fn try_at(
+        &self,
+        slot: Slot,
+        submitted: Instant,
+        backlog: &Arc<Backlog>,
+        failures: &mut Option<Box<Failures>>,
+        report: impl Fn(TicketState),
+    ) -> Result<Option<Bytes>, JobError> {
+        let (shared, end_by) = (&self.queue.shared, self.end_by(submitted));
+        let attempt = failures.as_ref().map_or(1, |failures| failures.count + 1);
+        let retries = || Retries {
+            origin: shared.id,
+            attempts: self.attempts_max(),
+            back_off: self.pauses(),
+            failed_at: FailedAt::default(),
+        };
+        let handed = Attempt {
+            workers: super::workers(shared, self.check()?),
+            worker: slot.worker,
+            head: JobHead {
                 attempt,
                 priority: self.priority,
                 is_awaited: !self.until_taken,
                 is_granted: slot.is_granted,
                 is_followed: !self.until_taken && slot.may_be_used_again(),
-            };
-            let end_by = submitted + self.timeout.unwrap_or(FOR_EVER).min(FOR_EVER);
-            let handed = Box::pin(hand_over(
-                super::workers(shared, self.check()?),
-                slot.worker,
-                pack(&ToWorker::Job(head), &self.payload),
-                end_by,
-            ));
-            let error = match handed.await {
-                Handed::Done(payload) => {
-                    if !self.until_taken {
-                        backlog.reuse(*slot);
-                    }
-                    return Ok(JobResult {
-                        payload,
-                        worker: slot.worker,
-                        attempts: attempt,
-                    });
+            },
+            retries: self.is_detached().then(|| Box::new(retries())),
+            payload: &self.payload,
+            end_by,
+        };
+        let error = match handed.hand_over().await {
+            Handed::Done(payload) => {
+                if !self.until_taken {
+                    backlog.reuse(slot);
                 }
-                Handed::Refused => continue,
-                Handed::Failed(error) => error,
-            };
-            let attempts = self.attempts + u32::from(is_planted(Canary::OneAttemptMore));
-            if attempt >= attempts || Instant::now() >= end_by {
-                return Err(error.after(attempt));
+                return Ok(Some(payload));
             }
-            let has_failed = matches!(error, JobError::Failed { .. });
-            drop(error);
-            attempt += 1;
-            if has_failed {
-                Box::pin(clock::pause(shared, pause_after(attempt - 1))).await;
+            Handed::Refused => return Ok(None),
+            Handed::Rejected(error) if !is_planted(Canary::RejectedIsRetried) => return Err(error),
+            Handed::Failed(error @ JobError::TooLate { .. }) => {
+                let earlier = failures.as_ref();
+                return Err(earlier.map_or(error, |earlier| earlier.at_timeout(Some(attempt))));
             }
+            Handed::Failed(error) | Handed::Rejected(error) => error,
+        };
+        if attempt
+            >= self
+                .attempts_max()
+                .saturating_add(is_planted(Canary::OneAttemptMore).into())
+        {
+            return Err(error);
+        }
+        let failures = failures.get_or_insert_default();
+        failures.count = attempt;
+        backlog.note_failure(&mut failures.failed_at, slot.worker);
+        if matches!(error, JobError::Failed { .. }) {
+            failures.last = Some(error);
+            let due = Instant::now() + back_off(shared, &self.pauses(), attempt);
+            report(TicketState::Waits);
+            backlog.pause_until(shared, due.min(end_by)).await;
+        }
+        match Instant::now() < end_by {
+            true => Ok(None),
+            false => Err(failures.at_timeout(None)),
         }
     }
 
     /// Why no worker has begun with the job in time.
-    async fn too_late(&self, may_have_run: bool) -> JobError {
+    async fn too_late(&self) -> JobError {
         let workers = match &self.queue.name {
             Ok(name) => super::workers(&self.queue.shared, name),
             Err(_) => return JobError::NoWorker,
         };
         let holders = workers.holders().await.unwrap_or_default();
-        match holders.is_empty() && !may_have_run {
+        match holders.is_empty() {
             true => JobError::NoWorker,
-            false => JobError::TooLate { may_have_run },
+            false => JobError::TooLate {
+                may_have_run: false,
+            },
         }
+    }
+}
+
+/// The attempts of a job that have failed.
+#[derive(Default)]
+struct Failures {
+    count: u32,
+    failed_at: FailedAt,
+    /// The last failure that has a reason.
+    last: Option<JobError>,
+}
+
+impl Failures {
+    fn at_timeout(&self, during: Option<u32>) -> JobError {
+        let last = self.last.clone();
+        last.map_or(JobError::TooLate { may_have_run: true }, |last| {
+            last.at_timeout(during)
+        })
     }
 }
 
@@ -370,189 +445,6 @@ impl IntoFuture for Submit {
     }
 }
 
-/// What has become of one attempt.
-enum Handed {
-    Done(Bytes),
-    /// The worker has not begun with it.
-    Refused,
-    Failed(JobError),
-}
-
-/// Gives a job to a worker, and waits for its end.
-async fn hand_over(workers: Channel, worker: NodeId, job: Bytes, end_by: Instant) -> Handed {
-    let within = || end_by.saturating_duration_since(Instant::now());
-    let request = || workers.request(job.clone()).to(worker).timeout(within());
-    let mut reply = request().await;
-    if let Err(SendError::NotSent(NotSent::NoHolder { .. })) = reply {
-        // The dispatcher has heard of the worker before this node.
-        let is_seen = async {
-            let mut changes = workers.holder_changes().ok()?;
-            while changes.next().await? != HolderChange::Came(worker) {}
-            Some(())
-        };
-        timeout_at(&workers.shared, deadline_in(SEEN_WITHIN), is_seen).await;
-        reply = request().await;
-    }
-    let failed = |reason: String| {
-        Handed::Failed(JobError::Failed {
-            worker,
-            attempts: 1,
-            reason,
-        })
-    };
-    match reply {
-        Ok(reply) => match unpack::<JobEnd>(&reply.payload) {
-            Some((JobEnd::Done, payload)) => Handed::Done(payload),
-            Some((JobEnd::Failed(reason), _)) => failed(shorten(reason, REASON_BYTES_MAX)),
-            Some((JobEnd::Busy | JobEnd::Again | JobEnd::Over, _)) => Handed::Refused,
-            None => failed("it has answered with something else".to_owned()),
-        },
-        Err(SendError::Refused {
-            reason: Refusal::Dropped,
-            ..
-        }) => failed("it has dropped the job without a word".to_owned()),
-        Err(error) if error.is_timeout() => Handed::Failed(JobError::TooLate {
-            may_have_run: error.may_have_arrived(),
-        }),
-        Err(error) if error.may_have_arrived() && !is_planted(Canary::LostIsRefused) => {
-            Handed::Failed(JobError::WorkerLost {
-                worker,
-                attempts: 1,
-            })
-        }
-        Err(_) => Handed::Refused,
-    }
-}
-
 pub(super) fn closed(shared: &Shared) -> JobError {
     JobError::NotSent(NotSent::Closed(shared.closed_reason()))
-}
-
-/// The progress of a job.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum TicketState {
-    /// No worker has it.
-    #[default]
-    Waits,
-    /// A worker has it.
-    Runs {
-        /// Which one.
-        worker: NodeId,
-        /// Which attempt it is, from 1.
-        attempt: u32,
-    },
-    /// It has a result, or an error.
-    Ended,
-}
-
-#[derive(Clone, Debug, Default)]
-struct Progress {
-    state: TicketState,
-    is_cancelled: bool,
-    /// Whether a worker has had it.
-    has_run: bool,
-    /// Wakes the job's task when it is cancelled.
-    task: Option<Waker>,
-    result: Option<Box<Result<JobResult, JobError>>>,
-}
-
-/// Ends a job's ticket at the latest when its task ends, which may happen at any time on a closed node.
-struct Ending(watch::Sender<Progress>);
-
-impl Ending {
-    fn end(&self, result: Result<JobResult, JobError>) {
-        self.0.send_modify(|progress| {
-            progress.state = TicketState::Ended;
-            progress.task = None;
-            progress.result.get_or_insert_with(|| Box::new(result));
-        });
-    }
-}
-
-impl Drop for Ending {
-    fn drop(&mut self) {
-        if self.0.borrow().result.is_none() {
-            let may_have_run = self.0.borrow().has_run;
-            self.end(Err(JobError::Cancelled { may_have_run }));
-        }
-    }
-}
-
-/// If the job is cancelled, whether a worker may have begun it. Otherwise registers the task to be woken on cancellation.
-fn is_cancelled(state: &watch::Sender<Progress>, cx: &Context<'_>) -> Option<bool> {
-    let mut cancelled = None;
-    state.send_if_modified(|progress| {
-        cancelled = progress.is_cancelled.then_some(progress.has_run);
-        if !progress
-            .task
-            .as_ref()
-            .is_some_and(|task| task.will_wake(cx.waker()))
-        {
-            progress.task = Some(cx.waker().clone());
-        }
-        false
-    });
-    cancelled
-}
-
-/// A job that was submitted; see [`Submit::later`]. Dropping the ticket does not cancel the job.
-#[derive(Clone)]
-pub struct Ticket {
-    shared: Arc<Shared>,
-    progress: watch::Receiver<Progress>,
-    cancelled: watch::Sender<Progress>,
-}
-
-impl Ticket {
-    /// The progress of the job.
-    #[must_use]
-    pub fn status(&self) -> TicketState {
-        self.progress.borrow().state
-    }
-
-    /// Waits for the job's result.
-    ///
-    /// Cancel safe.
-    ///
-    /// # Errors
-    /// As for [`Queue::submit`].
-    pub async fn result(&self) -> Result<JobResult, JobError> {
-        let mut progress = self.progress.clone();
-        let ended = progress.wait_for(|progress| progress.result.is_some());
-        let ended = ended.await.ok().and_then(|ended| ended.result.clone());
-        ended.map_or_else(|| Err(closed(&self.shared)), |ended| *ended)
-    }
-
-    /// Cancels the job. A worker that has it is [told](super::Job::cancelled).
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// let photo = node.queue("resize").submit("a photo").later().await?;
-    /// photo.cancel();
-    /// assert!(photo.result().await.is_err_and(|error| !error.may_have_run()));
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn cancel(&self) {
-        let mut task = None;
-        self.cancelled.send_modify(|progress| {
-            progress.is_cancelled = true;
-            task = progress.task.take();
-        });
-        if let Some(task) = task {
-            task.wake();
-        }
-    }
-}
-
-impl fmt::Debug for Ticket {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Ticket")
-            .field("status", &self.status())
-            .finish_non_exhaustive()
-    }
 }

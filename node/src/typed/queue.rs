@@ -200,4 +200,13 @@ impl<T> TypedJob<T> {
     pub async fn failed(self, reason: impl fmt::Display) -> Result<(), ReplyError> {
         self.job.failed(reason).await
     }
+
+    /// Ends the job, which is not to be tried again; as [`Job::reject`].
+    /// Dropped before it resolved, that may or may not have been sent.
+    ///
+    /// # Errors
+    /// As for [`Job::reject`].
+    pub async fn reject(self, reason: impl fmt::Display) -> Result<(), ReplyError> {
+        self.job.reject(reason).await
+    }
 }

@@ -11,14 +11,23 @@ pub enum Canary {
     OneAttemptMore,
     /// A client treats a worker that was cut off as one that refused the job.
     LostIsRefused,
+    /// A retry goes to any free worker, also to one that has just failed it.
+    AnyWorkerRetries,
+    /// A client retries a job that a worker has rejected.
+    RejectedIsRetried,
+    /// A keyed job goes on with the parts of a client that has withdrawn them.
+    WithdrawnCounts,
 }
 
 impl Canary {
     /// All of them.
-    pub const ALL: [Canary; 3] = [
+    pub const ALL: [Canary; 6] = [
         Canary::SentTwice,
         Canary::OneAttemptMore,
         Canary::LostIsRefused,
+        Canary::AnyWorkerRetries,
+        Canary::RejectedIsRetried,
+        Canary::WithdrawnCounts,
     ];
 }
 

@@ -8,9 +8,11 @@ use rolecast_membership::{NodeId, Time};
 
 use crate::keys::Keys;
 use crate::messages::{
-    Answer, Demand, Grants, HEADS_MAX, Head, Query, Report, Status, WAIT_FOR, WorkerStatus,
+    Answer, Demand, Details, Grants, HEADS_MAX, Head, JobKey, Query, Report, Status, Tally,
+    WAIT_FOR, WorkerStatus,
 };
 use crate::pace::{Ended, Pace};
+use crate::retry::{ALTERNATIVES_MAX, FailedAt};
 
 /// The longest failure reason that is kept, because every status answer includes it.
 const FAILURE_BYTES_MAX: usize = 1_024;
@@ -24,18 +26,64 @@ const HEARD_WITHIN: Duration = Duration::from_secs(1);
 const REUSE: Duration = Duration::from_millis(20);
 /// A client that is silent for this long has no jobs, or has gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// A new dispatcher waits this long for the workers and clients that it expects, before it grants anything.
+const EXPECTED_WITHIN: Duration = Duration::from_millis(500);
+/// A node that has just started knows the mesh within this time.
+const JOINED_WITHIN: Duration = Duration::from_secs(2);
+/// The clients of the previous dispatcher turn to its successor within this time.
+const TAKEOVER: Duration = Duration::from_millis(200);
+/// A worker that has had neither a job nor room for one for this long is no alternative to any other.
+const IDLE_MAX: Duration = Duration::from_secs(5);
+/// How many workers that have gone are still counted in a status.
+const GONE_MAX: usize = 256;
 
 /// The driver's id for a pending query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueryId(pub u64);
 
 /// How urgent a job is: its priority, and since when it waits.
-pub(crate) type Urgency = (Reverse<u8>, Time);
+pub(crate) type Urgency = (Reverse<u8>, Since);
+
+/// A moment in microseconds of the dispatcher's clock; negative if it precedes the start of that clock.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Since(i128);
+
+impl Since {
+    fn of_age(now: Time, age_ms: u64) -> Self {
+        Since(i128::from(now.as_micros()) - i128::from(age_ms) * 1_000)
+    }
+
+    fn age_ms(self, now: Time) -> u64 {
+        let age_ms = (i128::from(now.as_micros()) - self.0).max(0) / 1_000;
+        u64::try_from(age_ms).unwrap_or(u64::MAX)
+    }
+}
+
+/// Who was there before a dispatcher began.
+#[derive(Clone, Debug, Default)]
+pub struct Predecessors {
+    /// They may have a rate, and keyed jobs that a former dispatcher has placed.
+    pub workers: Vec<NodeId>,
+    /// They are known to have jobs.
+    pub clients: Vec<NodeId>,
+    /// Whether there was a dispatcher until just now, whose clients are not known.
+    pub had_dispatcher: bool,
+}
+
+/// The job that gets the next worker.
+enum Match {
+    /// The job at this index of a client's heads.
+    Single {
+        client: NodeId,
+        index: usize,
+    },
+    Keyed(JobKey),
+}
 
 #[derive(Debug, Default)]
 struct Client {
     /// Its next jobs.
-    heads: VecDeque<Urgency>,
+    heads: VecDeque<(Urgency, FailedAt)>,
     /// The query that waits for a free worker.
     open: Option<QueryId>,
     asked: Time,
@@ -44,12 +92,16 @@ struct Client {
     /// Answers that the client may not have received yet, with how many workers each granted.
     unseen: VecDeque<(u64, usize)>,
     waiting: u64,
-    oldest: Time,
+    retrying: u64,
+    oldest: Since,
 }
 
 #[derive(Debug, Default)]
 struct Worker {
     report: Report,
+    details: Details,
+    /// When it last reported that it has a job or room for one, or stopped to do so.
+    active_at: Time,
     /// How many jobs were granted since the worker's first report.
     granted: u64,
     /// The count of arrived jobs in the first report.
@@ -61,6 +113,19 @@ struct Worker {
 }
 
 impl Worker {
+    fn is_active(&self) -> bool {
+        self.report.free > 0 || self.report.running > 0
+    }
+
+    fn tally(&self, node: NodeId) -> Tally {
+        Tally {
+            node,
+            incarnation: self.details.incarnation,
+            done: self.report.done,
+            failed: self.report.failed,
+        }
+    }
+
     /// How many granted jobs are in flight.
     fn in_flight(&self) -> u64 {
         let arrived = self.report.arrived.saturating_sub(self.arrived_before);
@@ -90,6 +155,16 @@ pub struct Dispatcher {
     keys: Keys,
     /// By this time, all clients have reported their jobs.
     knows_all_at: Time,
+    /// The workers and the clients that are expected, and have not been heard.
+    unheard_workers: BTreeSet<NodeId>,
+    unheard_clients: BTreeSet<NodeId>,
+    /// Until then, nothing is granted while any of them is unheard.
+    expects_until: Time,
+    /// Nothing is granted before this time.
+    opens_at: Time,
+    /// Until when the rate or the opening holds a job back.
+    held_until: Option<Time>,
+    gone: VecDeque<Tally>,
     pace: Pace,
     ended: Ended,
     next_beat: Time,
@@ -102,14 +177,39 @@ impl Dispatcher {
         Dispatcher::default()
     }
 
-    /// These workers were there before, and may have keyed jobs that a former dispatcher has placed.
-    pub fn expect(&mut self, now: Time, workers: impl IntoIterator<Item = NodeId>) {
+    /// Waits briefly for those who were there before, so that the first grants keep the order and the rate.
+    pub fn expect(&mut self, now: Time, before: Predecessors) {
         self.knows_all_at = now + HEARD_WITHIN;
-        self.keys.expect(now, workers);
+        self.expects_until = now + EXPECTED_WITHIN;
+        if before.had_dispatcher {
+            self.opens_at = now + TAKEOVER;
+        }
+        self.keys.expect(now, before.workers.iter().copied());
+        self.unheard_workers.extend(before.workers);
+        self.unheard_clients.extend(before.clients);
+    }
+
+    /// This node has learnt of a client with jobs. Just after the start, as while the node joins the mesh, that client is awaited.
+    pub fn expect_client(&mut self, now: Time, client: NodeId) {
+        if now < self.knows_all_at + JOINED_WITHIN && !self.clients.contains_key(&client) {
+            self.unheard_clients.insert(client);
+            self.expects_until = now + EXPECTED_WITHIN;
+        }
+    }
+
+    /// The same for a worker, which may limit the rate.
+    pub fn expect_worker(&mut self, now: Time, worker: NodeId) {
+        if now < self.knows_all_at + JOINED_WITHIN && !self.workers.contains_key(&worker) {
+            self.unheard_workers.insert(worker);
+            self.expects_until = now + EXPECTED_WITHIN;
+        }
     }
 
     /// Handles a node's query. Every query gets one answer.
     pub fn handle_query(&mut self, now: Time, id: QueryId, from: NodeId, query: Query) {
+        if matches!(query, Query::Demand(_) | Query::Place(_)) {
+            self.unheard_clients.remove(&from);
+        }
         match query {
             Query::Demand(demand) => self.on_demand(now, id, from, demand),
             Query::Place(place) => {
@@ -125,15 +225,15 @@ impl Dispatcher {
                 let released = self.keys.release(from, (key, run), has_ended);
                 self.answers.push_back((id, Answer::Released(released)));
             }
-            Query::Report(mut report) => {
+            Query::Report(mut report, details) => {
                 let keys = report.keys.take();
-                self.on_report(now, from, report);
+                self.on_report(now, from, report, details);
                 let (lost, answers) = keys.map_or_else(Default::default, |keys| {
                     self.keys.on_report(now, from, keys)
                 });
                 self.answers.extend(answers);
                 self.hand_out(now);
-                let is_wanted = !self.waiting.is_empty() || self.keys.first().is_some();
+                let is_wanted = self.has_jobs();
                 self.answers
                     .push_back((id, Answer::Noted { lost, is_wanted }));
             }
@@ -152,12 +252,8 @@ impl Dispatcher {
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub fn poll_timeout(&self) -> Time {
-        let has_jobs = !self.waiting.is_empty() || self.keys.first().is_some();
-        match !has_jobs || self.free.is_empty() {
-            true => self.next_beat,
-            // Only the rate holds jobs back.
-            false => self.next_beat.min(self.pace.next()),
-        }
+        let held_until = self.held_until.unwrap_or(self.next_beat);
+        self.next_beat.min(held_until)
     }
 
     /// Time has passed.
@@ -173,7 +269,11 @@ impl Dispatcher {
     pub fn remove(&mut self, node: NodeId) {
         if let Some(worker) = self.workers.remove(&node) {
             worker.place(node).map(|place| self.free.remove(&place));
+            self.pace.replace(worker.details.interval, None);
+            self.gone.push_front(worker.tally(node));
+            self.gone.truncate(GONE_MAX);
         }
+        self.unheard_workers.remove(&node);
         self.keys.remove(node);
         self.unlist(node);
         // The node may only have stopped being a worker, and then asks again.
@@ -186,6 +286,10 @@ impl Dispatcher {
     fn on_demand(&mut self, now: Time, id: QueryId, from: NodeId, demand: Demand) {
         self.unlist(from);
         for worker in &demand.returned {
+            let known = self.workers.get(worker);
+            if known.is_some_and(|worker| worker.in_flight() > 0) {
+                self.pace.refund();
+            }
             self.change_worker(*worker, |worker| {
                 worker.granted = worker.granted.saturating_sub(1);
             });
@@ -198,38 +302,46 @@ impl Dispatcher {
         client.unseen.retain(|(number, _)| *number > demand.seen);
         // Grants that are in flight to the client already cover some of its jobs.
         let granted = client.unseen.iter().map(|(_, count)| count).sum();
-        let heads = demand.heads.into_iter().take(HEADS_MAX).skip(granted);
-        client.heads = heads.map(|head| urgency(now, head)).collect();
+        let mut avoids = demand.avoids.into_iter();
+        let heads = demand.heads.into_iter().take(HEADS_MAX);
+        let heads = heads.map(|head| (urgency(now, head), avoids.next().unwrap_or_default()));
+        client.heads = heads.skip(granted).collect();
         client.asked = now;
         client.waiting = demand.waiting;
-        client.oldest = before(now, demand.oldest_ms);
+        client.retrying = demand.retrying;
+        client.oldest = Since::of_age(now, demand.oldest_ms);
         self.list(from);
     }
 
-    fn on_report(&mut self, now: Time, from: NodeId, report: Report) {
-        let mut report = report;
+    fn on_report(&mut self, now: Time, from: NodeId, mut report: Report, mut details: Details) {
+        self.unheard_workers.remove(&from);
         if report.last_failure.len() > FAILURE_BYTES_MAX {
             "a long text".clone_into(&mut report.last_failure);
         }
         let known = self.workers.contains_key(&from);
         let arrived = report.arrived;
         let ended = report.done.saturating_add(report.failed);
-        let rate = report.rate;
+        let of_legacy_worker = report.rate.map(|rate| Duration::from_secs(1) / rate.max(1));
+        details.interval = details.interval.or(of_legacy_worker);
         let mut before = ended;
-        self.workers.entry(from).or_default();
+        let interval = self.workers.entry(from).or_default().details.interval;
+        self.pace.replace(interval, details.interval);
         self.change_worker(from, |worker| {
             if !known || arrived < worker.report.arrived {
                 (worker.granted, worker.arrived_before) = (0, arrived);
             } else {
                 before = worker.report.done.saturating_add(worker.report.failed);
             }
-            worker.report = report;
+            let was_active = worker.is_active();
+            (worker.report, worker.details) = (report, details);
+            if was_active || worker.is_active() {
+                worker.active_at = now;
+            }
             // A revoked grant has led to a job after all.
             let arrived = arrived.saturating_sub(worker.arrived_before);
             worker.granted = worker.granted.max(arrived);
         });
         self.ended.add(now, ended.saturating_sub(before));
-        self.pace.set(rate);
     }
 
     /// Changes what is known of a worker, and finds its new place among those that are free.
@@ -246,32 +358,90 @@ impl Dispatcher {
         let client = self.clients.get(&node);
         let client = client.filter(|client| client.open.is_some());
         let head = client.and_then(|client| client.heads.front());
-        self.waiting.extend(head.map(|head| (*head, node)));
+        self.waiting
+            .extend(head.map(|(urgency, _)| (*urgency, node)));
     }
 
     fn unlist(&mut self, node: NodeId) {
         let client = self.clients.get(&node);
-        if let Some(head) = client.and_then(|client| client.heads.front()) {
-            self.waiting.remove(&(*head, node));
+        if let Some((urgency, _)) = client.and_then(|client| client.heads.front()) {
+            self.waiting.remove(&(*urgency, node));
         }
+    }
+
+    fn has_jobs(&self) -> bool {
+        !self.waiting.is_empty() || self.keys.heads().next().is_some()
+    }
+
+    /// When the next job may begin.
+    fn next_start(&self) -> Time {
+        let has_all = self.unheard_workers.is_empty() && self.unheard_clients.is_empty();
+        let expected = if has_all {
+            Time::ZERO
+        } else {
+            self.expects_until
+        };
+        self.pace.next().max(self.opens_at).max(expected)
+    }
+
+    /// Some of the workers that take jobs, free or not.
+    fn alternatives(&self, now: Time) -> Vec<NodeId> {
+        let takes_jobs = |worker: &Worker| worker.is_active() || now < worker.active_at + IDLE_MAX;
+        let workers = self.workers.iter().filter(|(_, worker)| takes_jobs(worker));
+        let workers = workers.map(|(node, _)| *node);
+        workers.take(ALTERNATIVES_MAX).collect()
+    }
+
+    /// The most urgent job for which a worker is free that it does not avoid, and that worker.
+    fn next_match(&self, alternatives: &[NodeId]) -> Option<(Match, NodeId)> {
+        let worker_for = |failed_at: &FailedAt| {
+            let mut free = self.free.iter().map(|(.., worker)| *worker);
+            free.find(|worker| !failed_at.avoids(*worker, alternatives))
+        };
+        self.free.first()?;
+        let mut best = self.keys.heads().find_map(|(urgency, key, failed_at)| {
+            let worker = worker_for(failed_at)?;
+            Some((urgency, Match::Keyed(key.clone()), worker))
+        });
+        for &(first, client) in &self.waiting {
+            let limit = best.as_ref().map(|(urgency, ..)| *urgency);
+            let is_better = |urgency: Urgency| limit.is_none_or(|limit| urgency < limit);
+            if !is_better(first) {
+                break;
+            }
+            let heads = self.clients.get(&client)?.heads.iter().enumerate();
+            let mut heads = heads.take_while(|(_, (urgency, _))| is_better(*urgency));
+            let found = heads.find_map(|(index, (urgency, failed_at))| {
+                Some((
+                    *urgency,
+                    Match::Single { client, index },
+                    worker_for(failed_at)?,
+                ))
+            });
+            best = found.or(best);
+        }
+        best.map(|(_, job, worker)| (job, worker))
     }
 
     /// Gives free workers to the most urgent jobs.
     fn hand_out(&mut self, now: Time) {
+        self.held_until = None;
+        if self.free.is_empty() || !self.has_jobs() {
+            return;
+        }
+        let alternatives = self.alternatives(now);
         let mut granted: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
-        while self.pace.next() <= now
-            && let Some((.., worker)) = self.free.first().copied()
-        {
-            let job = self.waiting.first().copied();
-            let keyed = self.keys.first();
-            let keyed = keyed.filter(|keyed| job.is_none_or(|(urgency, _)| *keyed < urgency));
-            match (keyed, job) {
-                (Some(_), _) => self.answers.extend(self.keys.place_first(now, worker)),
-                (None, Some((_, client))) => {
-                    self.take_head(client);
+        while let Some((job, worker)) = self.next_match(&alternatives) {
+            self.held_until = Some(self.next_start()).filter(|at| *at > now);
+            if self.held_until.is_some() {
+                break;
+            }
+            match job {
+                Match::Keyed(key) => self.answers.extend(self.keys.begin(now, key, worker)),
+                Match::Single { client, index } => {
+                    self.take_head(client, index);
                     granted.entry(client).or_default().push(worker);
                 }
-                (None, None) => break,
             }
             self.turns += 1;
             let turn = self.turns;
@@ -297,6 +467,7 @@ impl Dispatcher {
                     number,
                     workers,
                     reuse_ms: self.reuse_ms(now, node),
+                    alternatives: alternatives.clone(),
                 };
                 self.answers.push_back((id, Answer::Grants(grants)));
             }
@@ -308,17 +479,18 @@ impl Dispatcher {
         let mut clients = self.clients.iter();
         let others_wait = clients.any(|(node, other)| *node != client && !other.heads.is_empty());
         let is_new = now < self.knows_all_at;
-        match is_new || others_wait || self.keys.first().is_some() || self.pace.is_limited() {
+        match is_new || others_wait || self.keys.heads().next().is_some() || self.pace.is_limited()
+        {
             true => 0,
             false => REUSE.as_millis() as u32,
         }
     }
 
-    /// The first job of a client gets its worker.
-    fn take_head(&mut self, client: NodeId) {
+    /// A job of a client gets its worker.
+    fn take_head(&mut self, client: NodeId, index: usize) {
         self.unlist(client);
         let waits = self.clients.get_mut(&client);
-        waits.map(|client| client.heads.pop_front());
+        waits.map(|client| client.heads.remove(index));
         self.list(client);
     }
 
@@ -349,7 +521,13 @@ impl Dispatcher {
 
     fn status(&mut self, now: Time) -> Status {
         let waiting = self.clients.values().filter(|client| client.waiting > 0);
-        let oldest = waiting.clone().map(|client| client.oldest).min();
+        let oldest = waiting.clone().map(|client| client.oldest);
+        let oldest = oldest.chain(self.keys.oldest()).min();
+        let retrying = self.clients.values().map(|client| client.retrying);
+        let tallies = self
+            .workers
+            .iter()
+            .map(|(node, worker)| worker.tally(*node));
         let workers = self.workers.iter().map(|(node, worker)| WorkerStatus {
             node: *node,
             report: worker.report.clone(),
@@ -360,296 +538,26 @@ impl Dispatcher {
                 .map(|client| client.waiting)
                 .fold(self.keys.waiting(), u64::saturating_add),
             clients: waiting.count() as u64,
-            oldest_ms: oldest.map_or(0, |oldest| now.since(oldest).as_millis() as u64),
+            oldest_ms: oldest.map_or(0, |oldest| oldest.age_ms(now)),
             ended_lately: self.ended.lately(now),
             workers: workers.collect(),
+            retrying: retrying.fold(0, u64::saturating_add),
+            tallies: tallies.chain(self.gone.iter().copied()).collect(),
         }
     }
 }
 
 fn urgency(now: Time, Head { priority, age_ms }: Head) -> Urgency {
-    (Reverse(priority), before(now, age_ms))
-}
-
-/// So many milliseconds before now.
-fn before(now: Time, age_ms: u64) -> Time {
-    Time::from_micros(now.as_micros().saturating_sub(age_ms.saturating_mul(1_000)))
+    (Reverse(priority), Since::of_age(now, age_ms))
 }
 
 /// No worker is free.
 fn none(number: u64) -> Answer {
     Answer::Grants(Grants {
         number,
-        workers: Vec::new(),
-        reuse_ms: 0,
+        ..Grants::default()
     })
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::messages::{JobKey, Place, Placed, Released, RunId};
-
-    const NOW: Time = Time::from_millis(100_000);
-
-    fn node(number: u8) -> NodeId {
-        NodeId::from_bytes([number; 32])
-    }
-
-    fn demand(heads: &[(u8, u64)]) -> Query {
-        let heads = heads.iter();
-        Query::Demand(Demand {
-            heads: heads
-                .map(|&(priority, age_ms)| Head { priority, age_ms })
-                .collect(),
-            waiting: 7,
-            ..Demand::default()
-        })
-    }
-
-    fn report(free: u32, arrived: u64) -> Query {
-        Query::Report(Report {
-            free,
-            arrived,
-            ..Report::default()
-        })
-    }
-
-    /// Asks something as a node; returns all answers that follow, with the numbers of the nodes that asked.
-    fn ask(dispatcher: &mut Dispatcher, from: u8, query: Query) -> Vec<(u64, Vec<NodeId>)> {
-        dispatcher.handle_query(NOW, QueryId(from.into()), node(from), query);
-        grants(dispatcher)
-    }
-
-    fn grants(dispatcher: &mut Dispatcher) -> Vec<(u64, Vec<NodeId>)> {
-        let answers = std::iter::from_fn(|| dispatcher.poll_answer());
-        let granted = answers.filter_map(|(id, answer)| match answer {
-            Answer::Grants(grants) => Some((id.0, grants.workers)),
-            _ => None,
-        });
-        granted.collect()
-    }
-
-    #[test]
-    fn the_most_urgent_job_is_next_and_then_the_oldest() {
-        let mut dispatcher = Dispatcher::new();
-        assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 50)])), []);
-        assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 900), (0, 10)])), []);
-        assert_eq!(ask(&mut dispatcher, 3, demand(&[(9, 1)])), []);
-        let worker = node(100);
-        for (arrived, client) in [(0, 3), (1, 2), (2, 1)] {
-            let granted = ask(&mut dispatcher, 100, report(1, arrived));
-            assert_eq!(granted, [(client, vec![worker])], "after {arrived}");
-        }
-    }
-
-    #[test]
-    fn a_worker_gets_no_more_than_it_takes() {
-        let mut dispatcher = Dispatcher::new();
-        ask(&mut dispatcher, 100, report(2, 10));
-        ask(&mut dispatcher, 101, report(1, 0));
-        let granted = ask(&mut dispatcher, 1, demand(&[(0, 0); 5]));
-        assert_eq!(granted, [(1, vec![node(100), node(101), node(100)])]);
-        // It says so before the second job has come.
-        assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 0)])), []);
-        assert_eq!(ask(&mut dispatcher, 100, report(1, 11)), []);
-        assert_eq!(
-            ask(&mut dispatcher, 100, report(1, 12)),
-            [(2, vec![node(100)])]
-        );
-    }
-
-    #[test]
-    fn grants_that_lead_to_nothing_are_taken_back() {
-        let mut dispatcher = Dispatcher::new();
-        ask(&mut dispatcher, 100, report(1, 0));
-        assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)])).len(), 1);
-        assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 0)])), []);
-        dispatcher.handle_timeout(NOW + GRANT_MAX);
-        dispatcher.handle_timeout(NOW + GRANT_MAX + BEAT);
-        let late = grants(&mut dispatcher);
-        assert_eq!(late, [(2, vec![])], "it has waited for a second");
-        ask(&mut dispatcher, 2, demand(&[(0, 0)]));
-        assert_eq!(dispatcher.workers[&node(100)].in_flight(), 1);
-
-        let returned = Query::Demand(Demand {
-            returned: vec![node(100)],
-            seen: 1,
-            ..Demand::default()
-        });
-        ask(&mut dispatcher, 2, returned);
-        assert_eq!(dispatcher.workers[&node(100)].in_flight(), 0);
-    }
-
-    #[test]
-    fn a_job_is_granted_once_though_the_answer_is_late() {
-        let mut dispatcher = Dispatcher::new();
-        ask(&mut dispatcher, 100, report(3, 0));
-        assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)]))[0].1.len(), 1);
-        // It asks again before it has that answer: one of its two jobs has a worker already.
-        let granted = ask(&mut dispatcher, 1, demand(&[(0, 0), (0, 0)]));
-        assert_eq!(granted, [(1, vec![node(100)])]);
-    }
-
-    #[test]
-    fn who_has_gone_is_forgotten() {
-        let mut dispatcher = Dispatcher::new();
-        ask(&mut dispatcher, 100, report(1, 0));
-        dispatcher.remove(node(100));
-        assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)])), []);
-        dispatcher.remove(node(1));
-        assert_eq!(grants(&mut dispatcher), [(1, vec![])], "it may ask again");
-        assert_eq!(ask(&mut dispatcher, 101, report(1, 0)), []);
-        assert_eq!(dispatcher.waiting.len(), 0);
-        let status = dispatcher.status(NOW);
-        assert_eq!((status.waiting, status.workers.len()), (0, 1));
-    }
-
-    /// Asks something as a node; returns what is said about keyed jobs.
-    fn keyed(dispatcher: &mut Dispatcher, from: u8, query: Query) -> Vec<(u64, Answer)> {
-        dispatcher.handle_query(NOW, QueryId(from.into()), node(from), query);
-        let answers = std::iter::from_fn(|| dispatcher.poll_answer());
-        answers.map(|(id, answer)| (id.0, answer)).collect()
-    }
-
-    fn key(text: &str) -> JobKey {
-        JobKey::try_from(text.to_owned()).unwrap()
-    }
-
-    fn place(text: &str, without: Option<RunId>) -> Query {
-        Query::Place(Place {
-            key: key(text),
-            head: Some(Head {
-                priority: 0,
-                age_ms: 0,
-            }),
-            without,
-            asks_for_end: true,
-        })
-    }
-
-    /// The runs of a new dispatcher, in their order.
-    fn run(number: u64) -> RunId {
-        RunId(NOW.as_micros() + number)
-    }
-
-    fn has(keys: &[(&str, RunId)]) -> Query {
-        let keys = keys.iter().map(|(text, run)| (key(text), *run));
-        Query::Report(Report {
-            free: 9,
-            keys: Some(keys.collect()),
-            ..Report::default()
-        })
-    }
-
-    fn release(text: &str, run: RunId) -> Query {
-        Query::Release {
-            key: key(text),
-            run,
-            has_ended: true,
-        }
-    }
-
-    fn at(worker: u8, run: RunId) -> Answer {
-        let worker = node(worker);
-        Answer::Placed(Placed::At { worker, run })
-    }
-
-    fn noted(lost: &[(&str, RunId)]) -> Answer {
-        let lost = lost.iter().map(|(text, run)| (key(text), *run));
-        Answer::Noted {
-            lost: lost.collect(),
-            is_wanted: false,
-        }
-    }
-
-    const YES: Answer = Answer::Released(Released::Yes);
-    const NO: Answer = Answer::Released(Released::No);
-
-    #[test]
-    fn all_clients_of_a_key_are_sent_to_one_worker() {
-        let mut dispatcher = Dispatcher::new();
-        let d = &mut dispatcher;
-        assert_eq!(keyed(d, 1, place("monday", None)), []);
-        assert_eq!(keyed(d, 2, place("monday", None)), []);
-        let placed = at(100, run(0));
-        let answers = [(1, placed.clone()), (2, placed.clone()), (100, noted(&[]))];
-        assert_eq!(keyed(d, 100, has(&[])), answers);
-        keyed(d, 101, has(&[]));
-        assert_eq!(keyed(d, 3, place("monday", None)), [(3, placed)]);
-        let other = keyed(d, 3, place("tuesday", None));
-        assert_eq!(other, [(3, at(101, run(1)))]);
-        // Only its worker may end it, and may ask again; then the key is free.
-        assert_eq!(keyed(d, 101, release("monday", run(0))), [(101, NO)]);
-        for _ in 0..2 {
-            assert_eq!(keyed(d, 100, release("monday", run(0))), [(100, YES)]);
-        }
-        // A client that lost its worker before it got the result hears that there was one.
-        let ended = Answer::Placed(Placed::Ended);
-        assert_eq!(keyed(d, 1, place("monday", Some(run(0)))), [(1, ended)]);
-        let next = keyed(d, 1, place("monday", None));
-        assert!(
-            matches!(next[..], [(1, Answer::Placed(Placed::At { run: next, .. }))] if next == run(2))
-        );
-    }
-
-    #[test]
-    fn a_new_dispatcher_asks_what_there_is_before_it_places_anything() {
-        let mut dispatcher = Dispatcher::new();
-        let d = &mut dispatcher;
-        d.expect(NOW, [node(100), node(101)]);
-        let earlier = RunId(7);
-        let not_yet = Answer::Released(Released::NotYet);
-        assert_eq!(keyed(d, 100, release("monday", earlier)), [(100, not_yet)]);
-        assert_eq!(keyed(d, 1, place("monday", None)), []);
-        assert_eq!(keyed(d, 2, place("tuesday", None)), []);
-        assert_eq!(keyed(d, 101, has(&[])), [(101, noted(&[]))]);
-        let answers = keyed(d, 100, has(&[("monday", earlier)]));
-        assert_eq!(answers[0], (1, at(100, earlier)));
-        assert!(matches!(
-            answers[1..],
-            [(2, Answer::Placed(Placed::At { .. })), (100, _)]
-        ));
-        // A job that this dispatcher has not placed at the worker is lost.
-        let others = [("friday", earlier), ("monday", RunId(8))];
-        assert_eq!(keyed(d, 102, has(&others)), [(102, noted(&others))]);
-    }
-
-    #[test]
-    fn the_jobs_of_a_worker_that_has_gone_begin_anew() {
-        let mut dispatcher = Dispatcher::new();
-        let d = &mut dispatcher;
-        keyed(d, 100, has(&[]));
-        assert_eq!(keyed(d, 1, place("monday", None)), [(1, at(100, run(0)))]);
-        d.remove(node(100));
-        assert_eq!(keyed(d, 2, place("monday", None)), []);
-        assert_eq!(keyed(d, 1, place("monday", Some(run(0)))), []);
-        // It is back, and is the next one too: that is another run.
-        let before = [("monday", run(0))];
-        let answers = keyed(d, 100, has(&before));
-        let placed = [2, 1].map(|client| (client, at(100, run(1))));
-        assert_eq!(answers[..2], placed);
-        assert_eq!(answers[2..], [(100, noted(&before))]);
-        assert_eq!(keyed(d, 100, release("monday", run(0))), [(100, NO)]);
-        // A client that was cut off from it cannot go on either.
-        let again = keyed(d, 1, place("monday", Some(run(1))));
-        assert_eq!(again, [(1, at(100, run(2)))]);
-        assert_eq!(keyed(d, 100, release("monday", run(1))), [(100, NO)]);
-        assert_eq!(keyed(d, 100, release("monday", run(2))), [(100, YES)]);
-    }
-
-    #[test]
-    fn workers_are_reused_while_no_other_client_waits() {
-        let mut dispatcher = Dispatcher::new();
-        let d = &mut dispatcher;
-        let reuse = |answers: Vec<(u64, Answer)>| match &answers[..] {
-            [(_, Answer::Grants(grants)), ..] => grants.reuse_ms > 0,
-            other => panic!("{other:?}"),
-        };
-        keyed(d, 100, report(2, 0));
-        assert!(reuse(keyed(d, 1, demand(&[(0, 0)]))));
-        assert_eq!(keyed(d, 2, demand(&[(0, 0), (0, 0)])).len(), 1);
-        assert_eq!(keyed(d, 3, demand(&[(0, 0)])), []);
-        assert!(!reuse(keyed(d, 100, report(1, 2))), "the other job waits");
-    }
-}
+mod tests;

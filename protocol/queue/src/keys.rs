@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 
-use crate::dispatcher::{QueryId, Urgency};
-use crate::messages::{Answer, JobKey, Place, Placed, Released, RunId, WAIT_FOR};
+use crate::dispatcher::{QueryId, Since, Urgency};
+use crate::messages::{Answer, HEADS_MAX, JobKey, Place, Placed, Released, RunId, WAIT_FOR};
+use crate::retry::FailedAt;
 
 /// How long to wait for a worker's list of keyed jobs.
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
@@ -63,6 +64,7 @@ impl Placement {
 struct Waiting {
     /// `None` if all its clients only wait for others to begin it.
     urgency: Option<Urgency>,
+    avoids: FailedAt,
     askers: Vec<(QueryId, Time)>,
 }
 
@@ -104,6 +106,7 @@ impl Keys {
             key,
             without,
             asks_for_end,
+            avoids,
             ..
         } = place;
         let has_ended = without.is_some_and(|run| self.ended.runs.contains(&run));
@@ -127,6 +130,9 @@ impl Keys {
         }
         let waiting = self.waiting.entry(key.clone()).or_default();
         waiting.askers.push((id, now));
+        if without.is_some() || !avoids.is_empty() || waiting.askers.len() == 1 {
+            waiting.avoids = avoids;
+        }
         let before = waiting.urgency;
         waiting.urgency = before.into_iter().chain(urgency).min();
         if let Some(urgency) = waiting.urgency
@@ -138,17 +144,19 @@ impl Keys {
         None
     }
 
-    /// How urgent the next job is that wants a worker.
-    pub(crate) fn first(&self) -> Option<Urgency> {
-        let (urgency, _) = self.order.first().filter(|_| self.unheard.is_empty())?;
-        Some(*urgency)
+    /// The next jobs that want a worker, the most urgent one first.
+    pub(crate) fn heads(&self) -> impl Iterator<Item = (Urgency, &JobKey, &FailedAt)> {
+        let heads = if self.unheard.is_empty() {
+            HEADS_MAX
+        } else {
+            0
+        };
+        let order = self.order.iter().take(heads);
+        order.filter_map(|(urgency, key)| Some((*urgency, key, &self.waiting.get(key)?.avoids)))
     }
 
-    /// Places that job at a worker; returns the answers to all who asked for it.
-    pub(crate) fn place_first(&mut self, now: Time, worker: NodeId) -> Answers {
-        let Some((_, key)) = self.order.first().cloned() else {
-            return Vec::new();
-        };
+    /// Places a job at a worker; returns the answers to all who asked for it.
+    pub(crate) fn begin(&mut self, now: Time, key: JobKey, worker: NodeId) -> Answers {
         // Another dispatcher counts from another time.
         self.runs = now.as_micros().max(self.runs + 1);
         let run = RunId(self.runs);
@@ -261,6 +269,11 @@ impl Keys {
             stays
         });
         answers
+    }
+
+    /// Since when the oldest job waits.
+    pub(crate) fn oldest(&self) -> Option<Since> {
+        self.order.iter().map(|((_, since), _)| *since).min()
     }
 
     /// How many jobs wait for a worker.

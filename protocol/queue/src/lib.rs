@@ -15,9 +15,13 @@ mod dispatcher;
 mod keys;
 mod messages;
 mod pace;
+mod retry;
+mod totals;
 
-pub use dispatcher::{Dispatcher, QueryId};
+pub use dispatcher::{Dispatcher, Predecessors, QueryId};
 pub use messages::{
-    Answer, Demand, Grants, HEADS_MAX, Head, JobKey, KEY_BYTES_MAX, KeyTooLong, Place, Placed,
-    Query, Released, Report, RunId, Status, WAIT_FOR, WorkerStatus,
+    Answer, Demand, Details, Grants, HEADS_MAX, Head, JobKey, KEY_BYTES_MAX, KeyTooLong, Place,
+    Placed, Query, Released, Report, RunId, Status, Tally, WAIT_FOR, WorkerStatus, or_default,
 };
+pub use retry::{BackOff, FailedAt};
+pub use totals::Totals;

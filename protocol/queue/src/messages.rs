@@ -1,10 +1,27 @@
 //! What clients and workers say to the dispatcher of a queue, and what it answers.
+//!
+//! Release `49012fe` skips what follows the last field that it knows.
+//! So a field that was added later ends its message, and is read with [`or_default`].
 
 use std::fmt;
 use std::time::Duration;
 
 use rolecast_membership::NodeId;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::retry::FailedAt;
+
+/// Reads a field that a legacy peer leaves out.
+///
+/// # Errors
+/// None; serde requires this signature.
+pub fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Ok(T::deserialize(deserializer).unwrap_or_default())
+}
 
 /// The most jobs that a client lists in one demand.
 pub const HEADS_MAX: usize = 256;
@@ -80,7 +97,7 @@ pub enum Query {
         has_ended: bool,
     },
     /// A worker reports its state.
-    Report(Report),
+    Report(Report, #[serde(deserialize_with = "or_default")] Details),
     /// Asks for the state of the queue.
     Status,
 }
@@ -98,6 +115,12 @@ pub struct Demand {
     pub oldest_ms: u64,
     /// Workers for which it had no job left.
     pub returned: Vec<NodeId>,
+    /// For each of the heads, the workers that it avoids; empty if none avoids any.
+    #[serde(deserialize_with = "or_default")]
+    pub avoids: Vec<FailedAt>,
+    /// How many jobs pause before their next attempt.
+    #[serde(deserialize_with = "or_default")]
+    pub retrying: u64,
 }
 
 /// A job that waits.
@@ -120,6 +143,9 @@ pub struct Place {
     pub without: Option<RunId>,
     /// Whether the client wants to know if that run has ended nevertheless.
     pub asks_for_end: bool,
+    /// The workers that the job avoids.
+    #[serde(deserialize_with = "or_default")]
+    pub avoids: FailedAt,
 }
 
 /// The state of a worker, and how many jobs it would take. It reports every change, and each report replaces the one before.
@@ -131,7 +157,7 @@ pub struct Report {
     pub running: u32,
     /// How many jobs, granted by any dispatcher, have arrived since the worker started, including those that it refused.
     pub arrived: u64,
-    /// How many jobs a second all workers together may begin, if that is limited.
+    /// How many jobs a second all workers together may begin, if that is limited; rounded up, for legacy dispatchers.
     pub rate: Option<u32>,
     /// How many jobs it has done.
     pub done: u64,
@@ -141,6 +167,15 @@ pub struct Report {
     pub last_failure: String,
     /// The worker's keyed jobs, if this is a full report.
     pub keys: Option<Vec<(JobKey, RunId)>>,
+}
+
+/// The rest of a worker's report. A [`Status`] lists reports one after the other, so they cannot grow.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Details {
+    /// Tells this worker from earlier ones of its node.
+    pub incarnation: u64,
+    /// The least time between the starts of two jobs of the queue, if this worker limits the rate.
+    pub interval: Option<Duration>,
 }
 
 /// What a dispatcher answers.
@@ -199,6 +234,9 @@ pub struct Grants {
     pub workers: Vec<NodeId>,
     /// For this many milliseconds, the client may send its next job to a worker that has finished one, because no other client waits.
     pub reuse_ms: u32,
+    /// Enough of the workers that take jobs for [`FailedAt::avoids`]. A legacy dispatcher names none, so no worker is avoided.
+    #[serde(deserialize_with = "or_default")]
+    pub alternatives: Vec<NodeId>,
 }
 
 /// The state of a queue.
@@ -214,6 +252,25 @@ pub struct Status {
     pub ended_lately: u64,
     /// All workers.
     pub workers: Vec<WorkerStatus>,
+    /// How many jobs pause before their next attempt.
+    #[serde(deserialize_with = "or_default")]
+    pub retrying: u64,
+    /// The counts of all workers, and of the last ones that have gone.
+    #[serde(deserialize_with = "or_default")]
+    pub tallies: Vec<Tally>,
+}
+
+/// How many jobs one incarnation of a worker has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Tally {
+    /// Its node.
+    pub node: NodeId,
+    /// As in its [`Details`].
+    pub incarnation: u64,
+    /// How many jobs it has done.
+    pub done: u64,
+    /// How many have failed.
+    pub failed: u64,
 }
 
 /// A worker's last report.

@@ -1,46 +1,67 @@
 //! How many jobs a second begin, and how many ended lately.
 
-use std::collections::VecDeque;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use rolecast_membership::Time;
 
 /// Jobs may begin this much early, so that the rate is reached although they come in bursts.
 const AHEAD: Duration = Duration::from_millis(50);
+/// A longer interval is taken for this one.
+const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Limits how many jobs begin.
 ///
-/// Each job moves the time of the next one on by its share of a second: the generic cell rate algorithm (ITU-T I.371).
+/// Each job moves the time of the next one on by the interval: the generic cell rate algorithm (ITU-T I.371).
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    per_second: Option<u32>,
-    next: Time,
+    /// How many workers ask for each interval. The longest one applies.
+    intervals: BTreeMap<Duration, usize>,
+    /// When the last job was due.
+    last: Option<Time>,
 }
 
 impl Pace {
-    pub(crate) fn set(&mut self, per_second: Option<u32>) {
-        self.per_second = per_second.map(|rate| rate.max(1));
+    /// A worker changes the interval that it asks for.
+    pub(crate) fn replace(&mut self, before: Option<Duration>, after: Option<Duration>) {
+        if let Some(after) = after {
+            *self.intervals.entry(after).or_default() += 1;
+        }
+        if let Some(Entry::Occupied(mut workers)) = before.map(|of| self.intervals.entry(of)) {
+            *workers.get_mut() -= 1;
+            if *workers.get() == 0 {
+                workers.remove();
+            }
+        }
     }
 
     pub(crate) fn is_limited(&self) -> bool {
-        self.per_second.is_some()
+        !self.intervals.is_empty()
+    }
+
+    fn interval(&self) -> Duration {
+        let longest = self.intervals.last_key_value();
+        longest.map_or(Duration::ZERO, |(interval, _)| INTERVAL_MAX.min(*interval))
     }
 
     /// When the next job may begin.
     pub(crate) fn next(&self) -> Time {
-        match self.per_second {
-            Some(_) => {
-                Time::from_micros((self.next.as_micros()).saturating_sub(AHEAD.as_micros() as u64))
-            }
-            None => Time::ZERO,
-        }
+        let last = self.last.filter(|_| self.is_limited());
+        let due = last.map_or(Time::ZERO, |last| last + self.interval());
+        Time::ZERO + due.since(Time::ZERO).saturating_sub(AHEAD)
     }
 
     /// A job begins.
     pub(crate) fn take(&mut self, now: Time) {
-        if let Some(per_second) = self.per_second {
-            self.next = self.next.max(now) + Duration::from_secs(1) / per_second;
-        }
+        let due = self.last.map_or(now, |last| last + self.interval());
+        self.last = Some(due.max(now));
+    }
+
+    /// A job that was counted has not begun.
+    pub(crate) fn refund(&mut self) {
+        let since_start = |last: Time| last.since(Time::ZERO).checked_sub(self.interval());
+        self.last = self.last.and_then(since_start).map(|at| Time::ZERO + at);
     }
 }
 
@@ -88,7 +109,12 @@ mod tests {
     #[test]
     fn no_more_jobs_begin_than_the_rate_allows() {
         let mut pace = Pace::default();
-        pace.set(Some(100));
+        let ms = |ms| Some(Duration::from_millis(ms));
+        // The lowest rate of the workers that are left applies.
+        for interval in [ms(500), ms(10), ms(1), None] {
+            pace.replace(None, interval);
+        }
+        pace.replace(ms(500), None);
         let mut begun = 0;
         for ms in 0..10_000 {
             let now = Time::from_millis(1_000 + ms);

@@ -114,6 +114,11 @@ impl Calls {
         self.open.insert((process, call));
         match self.calls.insert((process, call), entry) {
             None => Ok(()),
+            // While a unique role has no owner, the library repeats a call that no holder took.
+            Some(Call {
+                state: State::Ended(Answer::NotSent | Answer::Refused(Refusal::NotHolder)),
+                ..
+            }) => Ok(()),
             Some(_) => Err(Broken::CallReused {
                 call: name(&Incarnations::default(), process, call),
             }),

@@ -622,6 +622,12 @@ pub enum Broken {
         /// How many it may have.
         most: usize,
     },
+    /// A job ran too often or in the wrong place, or its client was told something untrue.
+    #[error("jobs: {what}")]
+    Jobs {
+        /// Which one, and what became of it.
+        what: String,
+    },
     /// Two processes owned a role, or a later owner had no larger fence.
     #[error("one owner: {what}")]
     Owners {

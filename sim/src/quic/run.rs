@@ -22,6 +22,7 @@ use super::program::Program;
 use super::rule::{Imposed, RuleId, rules_of};
 use super::watch::Watch;
 use super::witness::ProcessWitness;
+use super::workforce::Workforce;
 use crate::check::{Broken, Name, ProcessId, Violation};
 use crate::random::{Purpose, Stream};
 use crate::report::probe::{Probe, Reached, sometimes};
@@ -81,6 +82,8 @@ pub(crate) struct World<'a> {
     done: bool,
     /// If some nodes are electors, what is known of who owns what.
     electorate: Option<Electorate>,
+    /// If the nodes are workers and clients of a queue, what is known of their jobs.
+    workforce: Option<Workforce>,
     #[cfg(feature = "qlog")]
     qlog: Option<rolecast::simulation::Qlog>,
 }
@@ -107,6 +110,7 @@ impl<'a> World<'a> {
             workload,
             schedule: Schedule::default(),
             electorate: has_electors.then(|| Electorate::new(&watch, scenario)),
+            workforce: (scenario.level == Level::Queues).then(|| Workforce::new(&watch, scenario)),
             watch,
             network,
             secret: MeshSecret::from_bytes(bytes(scenario.seed, Purpose::Key, u64::MAX)),
@@ -161,7 +165,7 @@ impl<'a> World<'a> {
             }
         }
         let operations = scenario.workload.operations.iter();
-        let operations = operations.filter(|_| self.electorate.is_none());
+        let operations = operations.filter(|_| self.scenario.level == Level::Quic);
         for (number, operation) in (0..).zip(operations) {
             let at = Time::from_micros(operation.at_us);
             self.schedule.put(at, Happening::Operate(number));
@@ -316,6 +320,10 @@ impl<'a> World<'a> {
             Some(electorate) => electorate.seat(slot, builder).limits(Limits::default()),
             None => builder,
         };
+        let builder = match &self.workforce {
+            Some(workforce) => workforce.seat(slot, builder).limits(Limits::default()),
+            None => builder,
+        };
         let started = builder.start().await;
         let node = started.map_err(|why| {
             let what = format!("a node did not start: {why}");
@@ -326,11 +334,14 @@ impl<'a> World<'a> {
         if let Some(electorate) = &self.electorate {
             electorate.start((id, slot), &node, &start.process);
         }
+        if let Some(workforce) = &self.workforce {
+            workforce.start(id, slot, &node, &start.process);
+        }
         let parts = (id, node, start.process.clone());
         let habits = (&self.workload, slot);
         let program = Program::start(parts, &self.watch, &journal, habits, stream);
         let held = self.scenario.workload.held[usize::from(slot)].iter();
-        for &role in held.filter(|_| self.electorate.is_none()) {
+        for &role in held.filter(|_| self.scenario.level == Level::Quic) {
             program.take_up(self.mesh.roles[usize::from(role)].clone());
         }
         self.settle(slot, start, program);

@@ -114,15 +114,13 @@ impl Watch {
         (record, filmed): (bool, bool),
     ) -> Self {
         let usual = Limits::default();
-        let limits = match scenario.level {
-            Level::Electors => &usual,
-            _ => &scenario.limits,
-        };
+        let is_layer = matches!(scenario.level, Level::Electors | Level::Queues);
+        let limits = if is_layer { &usual } else { &scenario.limits };
         let model = ReferenceModel::with_limits(limits)
             .with_core(scenario)
             .with_arrivals()
-            // Electors are asked again, and others, before a cut is noticed.
-            .in_one_piece(scenario.stays_whole() && scenario.level != Level::Electors)
+            // Electors and dispatchers are asked again, and others, before a cut is noticed.
+            .in_one_piece(scenario.stays_whole() && !is_layer)
             .in_calm(scenario.plan.faults.is_empty());
         Watch(Arc::new(Inner {
             network: network.clone(),

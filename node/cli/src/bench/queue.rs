@@ -31,7 +31,7 @@ pub(crate) struct QueueArgs {
     #[arg(long, value_name = "M", default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(10..))]
     count: u64,
     /// Jobs that are not done yet at any time: those that no worker takes wait
-    #[arg(long, value_name = "K", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=50_000))]
+    #[arg(long, value_name = "K", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     inflight: u32,
     /// Send parts of so many keyed jobs instead, each of which comes together at one worker
     #[arg(long, value_name = "K", value_parser = clap::value_parser!(u32).range(1..=65_536))]

@@ -451,3 +451,103 @@ fn web_pages_and_strangers_are_refused() {
 fn output(child: Child) -> String {
     String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap()
 }
+
+#[test]
+fn a_node_that_stops_lets_its_workers_end_their_jobs() {
+    let place = Place::new();
+    let mut served = Served::start(&place, &[]);
+    let submit = |query: &str| {
+        let path = format!("v1/queues/pay/jobs?{query}");
+        served.curl(&path, &["-d", "an invoice"]).spawn().unwrap()
+    };
+    let take = |query: &str| {
+        let job = served.post(&format!("v1/queues/pay/take?wait=20&{query}"), "");
+        serde_json::from_str::<Value>(&job).unwrap()["job"].clone()
+    };
+    let told =
+        |client: Child| String::from_utf8(client.wait_with_output().unwrap().stdout).unwrap();
+
+    let client = submit("back_off=10ms..1s");
+    eventually("the job shows without a worker", || {
+        served.get("v1/queues/pay", &[]).status == 200
+    });
+    assert!(served.figure("rolecast_queue_waiting") > 0.0);
+    take("time_limit=50ms&rate=6000/m");
+    served.post(&format!("v1/jobs/{}/reject", take("")), "no such account");
+    let problem = told(client);
+    assert!(
+        problem.contains("2 times") && problem.contains("no such account"),
+        "{problem}"
+    );
+
+    let client = submit("");
+    let job = take("");
+    served.node.signal(nix::sys::signal::Signal::SIGTERM);
+    eventually("it drains", || served.get("readyz", &[]).status == 503);
+    let refused = served.get("v1/queues/pay/take", &["-d", ""]);
+    refused.is_problem(503, "closed", false);
+    served.post(&format!("v1/jobs/{job}/done"), "paid");
+    assert_eq!(told(client), "paid");
+    assert_eq!(served.node.wait(), Some(0));
+}
+
+#[test]
+fn waiting_jobs_leave_connections_for_workers() {
+    use std::io::{Read as _, Write as _};
+
+    let place = Place::new();
+    let mut command = Command::new("sh");
+    command.args([
+        "-c",
+        "ulimit -n 256; exec \"$@\"",
+        "sh",
+        env!("CARGO_BIN_EXE_rolecast"),
+    ]);
+    command.args([
+        "node",
+        "--json",
+        "--listen",
+        "127.0.0.1:0",
+        "--http",
+        "127.0.0.1:0",
+        "--secret-file",
+    ]);
+    command
+        .arg(place.path("mesh.secret"))
+        .env("ROLECAST_ATTACH", "");
+    let node = Running::spawn(command);
+    let url = node.event("started")["http"].as_str().unwrap().to_owned();
+    let address = url
+        .trim_start_matches("http://")
+        .trim_end_matches('/')
+        .to_owned();
+    let served = Served { node, url };
+    let submit = || {
+        let mut stream = std::net::TcpStream::connect(&address).unwrap();
+        let request = format!(
+            "POST /v1/queues/mail/jobs HTTP/1.1\r\nHost: {address}\r\nContent-Length: 2\r\n\r\nhi"
+        );
+        stream.write_all(request.as_bytes()).unwrap();
+        stream
+    };
+    let _waiting: Vec<_> = (0..96).map(|_| submit()).collect();
+    eventually("they wait", || {
+        served
+            .get("v1/queues/mail", &[])
+            .body
+            .contains("\"waiting\":96")
+    });
+    let refused = (0..50).map(|_| {
+        let (mut stream, mut answer) = (submit(), String::new());
+        stream.read_to_string(&mut answer).unwrap();
+        assert!(answer.contains("urn:rolecast:busy"), "{answer}");
+        stream
+    });
+    let _kept_open: Vec<_> = refused.collect();
+    assert_eq!(served.get("healthz", &[]).status, 200);
+    assert!(
+        served
+            .post("v1/queues/mail/take?wait=20", "")
+            .contains("hi")
+    );
+}

@@ -3,7 +3,94 @@
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::process::Place;
+use crate::process::{Place, Running, eventually, is_running};
+
+/// Starts a worker of the queue `q`.
+fn start_worker(place: &Place, seed: &str, args: &[&str]) -> Running {
+    let work = ["work", "q", "--seed", seed, "--listen", "127.0.0.1:0"];
+    let worker = place.start(&[&work[..], args].concat());
+    worker.event("started");
+    worker
+}
+
+/// The processes that have written their ids into the file `pids`.
+fn pids(place: &Place) -> Vec<u64> {
+    let pids = std::fs::read_to_string(place.path("pids")).unwrap_or_default();
+    pids.lines().map(|pid| pid.parse().unwrap()).collect()
+}
+
+#[test]
+fn a_command_is_killed_with_its_worker_before_its_input_ends() {
+    let place = Place::new();
+    let (_node, seed) = place.start_mesh();
+    let store = "trap '' TERM; cat | setsid sh -c 'echo $$ >> pids; cat > got; touch stored'";
+    let worker = start_worker(&place, &seed, &["--with", store]);
+    let args = [
+        "submit", "q", "--job", "monday", "--parts", "2", "--text", "half",
+    ];
+    let _client = place.start(&[&args[..], &["--seed", &seed, "--listen", "127.0.0.1:0"]].concat());
+    eventually("the command reads", || {
+        std::fs::read(place.path("got")).is_ok_and(|got| got == b"half")
+    });
+    worker.signal(Signal::SIGKILL);
+    eventually("the command ends", || !is_running(pids(&place)[0]));
+    assert!(!place.path("stored").exists());
+}
+
+#[test]
+fn nothing_of_a_command_outlives_its_job() {
+    let place = Place::new();
+    let (_node, seed) = place.start_mesh();
+    let script = r#"setsid sleep 1000 & echo $! >> pids
+        case "$(cat)" in
+            slow) wait ;;
+            bad) printf 'first\nno photo' >&2; exit 65 ;;
+            endless) yes ;;
+            *) echo done ;;
+        esac"#;
+    let limits = ["--time-limit", "2s", "--reject-code", "64,65"];
+    let worker = start_worker(&place, &seed, &[&["--with", script], &limits[..]].concat());
+    for (args, said) in [
+        (&["--text", "bad"][..], "no photo (exit status: 65)"),
+        (&["--text", "quick"], "done"),
+        (&["--text", "endless"], "too large"),
+        (&["--text", "slow", "--attempts", "1"], "time limit of 2s"),
+        (&["--text", "slow", "--timeout", "1s"], "the time was up"),
+    ] {
+        let ended = place.visit(&seed, &[&["submit", "q"], args].concat());
+        assert!(
+            ended.stdout.contains(said) || ended.stderr.contains(said),
+            "{ended:?}"
+        );
+        assert_eq!(worker.event("job")["attempt"], 1, "{args:?}");
+        assert!(!pids(&place).into_iter().any(is_running), "{args:?}");
+    }
+    assert_eq!(pids(&place).len(), 5);
+    for line in ["first", "no photo"] {
+        let said = worker.complaint("stderr");
+        assert_eq!((&said["job"], &said["line"]), (&1.into(), &line.into()));
+    }
+}
+
+#[test]
+fn a_part_from_a_pipe_is_sent_again_whole() {
+    let place = Place::new();
+    let (_node, seed) = place.start_mesh();
+    let _worker = start_worker(&place, &seed, &["--with", "cat; [ $ROLECAST_ATTEMPT = 2 ]"]);
+    let args = [
+        "submit",
+        "q",
+        "/dev/stdin",
+        "--job",
+        "monday",
+        "--parts",
+        "1",
+        "--back-off",
+        "10ms",
+    ];
+    let ended = place.visit_with_input(&seed, &args, "apples 12");
+    assert_eq!((ended.code, ended.stdout.as_str()), (Some(0), "apples 12"));
+}
 
 #[test]
 fn commands_do_jobs() {

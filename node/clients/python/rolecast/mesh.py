@@ -137,6 +137,7 @@ class Mesh:
         *,
         priority: int | None = None,
         attempts: int | None = None,
+        back_off: tuple[float, float] | None = None,
         deadline: float | None = None,
         timeout: float | None = None,
     ) -> Result:
@@ -144,6 +145,7 @@ class Mesh:
 
         - `priority`: 0 to 255; the largest comes first.
         - `attempts`: how often it is tried if it fails or its worker dies; 3 if nothing else is said.
+        - `back_off`: the first and the longest pause between attempts, in seconds; they double.
         - `deadline`: after how many seconds it is too late to begin with it.
         - `timeout`: after how many seconds it has to be done.
 
@@ -154,7 +156,13 @@ class Mesh:
         call = Call(
             "POST",
             f"/v1/queues/{segment(queue)}/jobs",
-            {"priority": priority, "attempts": attempts, "deadline": deadline, "timeout": timeout},
+            {
+                "priority": priority,
+                "attempts": attempts,
+                "back_off": None if back_off is None else "{:f}..{:f}".format(*back_off),
+                "deadline": deadline,
+                "timeout": timeout,
+            },
             body=Body(payload),
             timeout=timeout,
             patience=min([self._caller.patience, *limits]),
@@ -165,11 +173,24 @@ class Mesh:
         return Result(answer.body, headers.get("Rolecast-Node", ""), attempts_taken)
 
     @overload
-    def work(self, queue: str, *, alive: float = 30.0) -> Generator[Job, None, None]: ...
+    def work(
+        self,
+        queue: str,
+        *,
+        alive: float = 30.0,
+        time_limit: float | None = None,
+        rate: float | str | None = None,
+    ) -> Generator[Job, None, None]: ...
 
     @overload
     def work(
-        self, queue: str, function: Callable[[Job], Payload | None], *, alive: float = 30.0
+        self,
+        queue: str,
+        function: Callable[[Job], Payload | None],
+        *,
+        alive: float = 30.0,
+        time_limit: float | None = None,
+        rate: float | str | None = None,
     ) -> None: ...
 
     def work(
@@ -178,6 +199,8 @@ class Mesh:
         function: Callable[[Job], Payload | None] | None = None,
         *,
         alive: float = 30.0,
+        time_limit: float | None = None,
+        rate: float | str | None = None,
     ) -> Generator[Job, None, None] | None:
         """Do the jobs of a queue, one after the other.
 
@@ -188,8 +211,11 @@ class Mesh:
 
         While a job is in hand, a thread tells the node so, and if nothing is heard for `alive`
         seconds, another worker gets the job. To do several at once, call this in several threads.
+
+        - `time_limit`: after how many seconds a job has failed; `job.is_lost` then becomes true.
+        - `rate`: how many jobs all workers together begin at most, a second or as in `"30/m"`.
         """
-        jobs = jobs_of(self._caller, queue, alive)
+        jobs = jobs_of(self._caller, queue, alive, time_limit, rate)
         if function is None:
             return jobs
         do_jobs(jobs, function)

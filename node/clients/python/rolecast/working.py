@@ -62,6 +62,10 @@ class Job(Readable):
         """End it without a result. It is tried again, as often as its client wants."""
         return self._end("failed", reason)
 
+    def reject(self, reason: str) -> bool:
+        """End it without a result, and without another attempt: for a job that cannot be done."""
+        return self._end("reject", reason)
+
     def _end(self, how: str, what: Payload, timeout: float = _TELL_WITHIN_S) -> bool:
         if self.has_ended:
             raise ValueError("the job has ended already")
@@ -114,12 +118,19 @@ class _SignsOfLife:
         self._is_over.set()
 
 
-def jobs_of(caller: Caller, queue: str, alive: float) -> Generator[Job, None, None]:
+def jobs_of(
+    caller: Caller, queue: str, alive: float, time_limit: float | None, rate: float | str | None
+) -> Generator[Job, None, None]:
     """Give jobs, one after the other, for as long as they are wanted."""
     path = f"/v1/queues/{segment(queue)}/take"
-    query: dict[str, str | int | float | bool | None] = {"wait": _WAIT_S, "alive": float(alive)}
+    query: dict[str, str | int | float | bool | None] = {
+        "wait": _WAIT_S,
+        "alive": float(alive),
+        "time_limit": time_limit,
+        "rate": rate,
+    }
     take = Call("POST", path, query, accept="application/octet-stream", timeout=_WAIT_S, patience=0)
-    return _jobs(caller, queue, take, alive)
+    return _jobs(caller, queue, take, alive if time_limit is None else min(alive, time_limit))
 
 
 def _jobs(caller: Caller, queue: str, take: Call, alive: float) -> Generator[Job, None, None]:
@@ -148,6 +159,17 @@ def _jobs(caller: Caller, queue: str, take: Call, alive: float) -> Generator[Job
         signs.end()
 
 
+def _end_with(job: Job, result: Payload) -> None:
+    """End a job that is done. Doing it again would not make its result smaller."""
+    try:
+        job.done(result)
+    except RolecastError as error:
+        if error.type != "too-large" or job.has_ended:
+            raise
+        logger.warning("the result of a job of %s is too large: %s", job.queue, error)
+        job.reject(f"its result is too large: {error}")
+
+
 def do_jobs(jobs: Generator[Job, None, None], function: Callable[[Job], Payload | None]) -> None:
     """Do jobs with a function, whose exceptions are failures."""
     # Also after Ctrl-C, whose traceback would keep the last job in hand.
@@ -156,7 +178,7 @@ def do_jobs(jobs: Generator[Job, None, None], function: Callable[[Job], Payload 
             try:
                 result = function(job)
                 if not job.has_ended:
-                    job.done(b"" if result is None else result)
+                    _end_with(job, b"" if result is None else result)
             except Exception as error:
                 logger.warning("a job of %s has failed", job.queue, exc_info=True)
                 if not job.has_ended:

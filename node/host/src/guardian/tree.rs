@@ -13,6 +13,12 @@ pub(super) fn become_subreaper() {
     let _ = nix::sys::prctl::set_child_subreaper(true);
 }
 
+/// Kills the descendants, having stopped them all first: a process that outlived the writer of its pipe would read a clean end.
+pub(super) fn kill_at_once(root: Pid) -> usize {
+    signal_descendants(root, Signal::SIGSTOP);
+    signal_descendants(root, Signal::SIGKILL)
+}
+
 /// Signals every descendant that has not ended; returns how many that reached.
 ///
 /// A process that forks meanwhile may be missed, so a caller that kills repeats this until it returns 0.

@@ -8,16 +8,16 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{Signal, kill, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, close, getppid};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{AS_COMMAND, AS_GUARDIAN, Deadline, Order, own_executable, tree};
+use super::{AS_COMMAND, AS_GUARDIAN, Deadline, Leftovers, Mode, Order, own_executable, tree};
 
-/// The report for a command that was ended by its deadline. Any other report is a raw wait status, and how many processes were left behind.
+/// The report, after a line with the command's id, for a command that was ended by its deadline. Any other report is a raw wait status, and how many processes were left behind.
 pub(super) const EXPIRED: &str = "expired";
 
 /// The tree gets SIGTERM this long before its deadline.
@@ -26,8 +26,12 @@ const WARNING: Duration = Duration::from_millis(100);
 const GRACE: Duration = Duration::from_secs(2);
 /// The descendants of a command that has ended have this long to finish, as `tee >(gzip >file)` needs.
 const LINGER: Duration = Duration::from_secs(1);
+/// The same for a filter, whose result waits meanwhile.
+const FILTER_LINGER: Duration = Duration::from_millis(500);
 /// How often the clock is read: timers stand still while the machine sleeps.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// How long a guardian sleeps that has no deadline.
+const IDLE: Duration = Duration::from_secs(3_600);
 
 /// Does the work of a guardian if this process was started as one, and returns its exit code.
 ///
@@ -41,14 +45,14 @@ pub fn run_if_asked() -> Option<ExitCode> {
     if first == AS_COMMAND {
         return Some(exec(Pid::from_raw(number(0)?), &words[1..]));
     }
-    let (orders, report, group) = (number(0)?, number(1)?, number(2)?);
-    (first == AS_GUARDIAN).then(|| match guard(orders, report, group, &words[3..]) {
+    let (pipes, group) = ([number(0)?, number(1)?, number(2)?], number(3)?);
+    let mode = Mode::parse(words.get(4)?)?;
+    (first == AS_GUARDIAN).then(|| match guard(pipes, group, mode, &words[5..]) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             complain(format_args!(
                 "the guardian of the command has failed: {error}"
             ));
-            super::kill_descendants();
             ExitCode::FAILURE
         }
     })
@@ -87,7 +91,9 @@ fn inherit(descriptor: i32, writes: bool) -> io::Result<File> {
     Ok(file)
 }
 
-fn guard(orders: i32, report: i32, group: i32, words: &[OsString]) -> io::Result<()> {
+fn guard(pipes: [i32; 3], callers_group: i32, mode: Mode, words: &[OsString]) -> io::Result<()> {
+    let [orders, report, input] = pipes;
+    let mut input = (input >= 0).then(|| inherit(input, true)).transpose()?;
     let (orders, mut report) = (inherit(orders, false)?, inherit(report, true)?);
     // `pkill rolecast` and `killall rolecast` spare a process of another name.
     #[cfg(target_os = "linux")]
@@ -96,7 +102,24 @@ fn guard(orders: i32, report: i32, group: i32, words: &[OsString]) -> io::Result
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
-    let outcome = runtime.block_on(watch(orders, group, words))?;
+    let start = || {
+        let mut command = Command::new(own_executable()?);
+        command
+            .args([AS_COMMAND, &Pid::this().to_string()])
+            .args(words);
+        let group = if mode == Mode::Foreground {
+            callers_group
+        } else {
+            0
+        };
+        let id = command.process_group(group).spawn()?.id();
+        // The caller may have gone.
+        let _ = writeln!(report, "{id}");
+        Ok(Pid::from_raw(id.cast_signed()))
+    };
+    let outcome = runtime.block_on(watch(orders, &mut input, mode, start));
+    // The input stays open for as long as anything may read it.
+    let outcome = outcome.inspect_err(|_| super::kill_descendants())?;
     // The caller may have gone.
     let _ = report.write_all(outcome.as_bytes());
     Ok(())
@@ -104,6 +127,7 @@ fn guard(orders: i32, report: i32, group: i32, words: &[OsString]) -> io::Result
 
 /// What the guardian knows of its tree.
 struct Supervised {
+    mode: Mode,
     command: Pid,
     /// The raw wait status of the command, once it has ended.
     status: Option<i32>,
@@ -117,7 +141,12 @@ struct Supervised {
 }
 
 /// Starts the command, and returns the report when its tree has ended.
-async fn watch(orders: File, group: i32, words: &[OsString]) -> io::Result<String> {
+async fn watch(
+    orders: File,
+    input: &mut Option<File>,
+    mode: Mode,
+    start: impl FnOnce() -> io::Result<Pid>,
+) -> io::Result<String> {
     let mut orders = BufReader::new(pipe::Receiver::from_file(orders)?).lines();
     let first = orders.next_line().await?;
     let deadline = match first.as_deref().and_then(Order::parse) {
@@ -125,11 +154,7 @@ async fn watch(orders: File, group: i32, words: &[OsString]) -> io::Result<Strin
         _ => return Ok(EXPIRED.to_owned()),
     };
     let mut ended = signal(SignalKind::child())?;
-    let mut command = Command::new(own_executable()?);
-    command
-        .args([AS_COMMAND, &Pid::this().to_string()])
-        .args(words);
-    let command = command.process_group(group).spawn()?;
+    let command = start()?;
     // Caught only after the start, so that the command inherits which signals are ignored.
     for caught in [
         Signal::SIGTERM,
@@ -141,7 +166,8 @@ async fn watch(orders: File, group: i32, words: &[OsString]) -> io::Result<Strin
         drop(signal(SignalKind::from_raw(caught as i32))?);
     }
     let mut supervised = Supervised {
-        command: Pid::from_raw(command.id().cast_signed()),
+        mode,
+        command,
         status: None,
         lingers_until: None,
         left_behind: 0,
@@ -155,7 +181,12 @@ async fn watch(orders: File, group: i32, words: &[OsString]) -> io::Result<Strin
         tokio::select! {
             biased;
             line = orders.next_line(), if has_caller => match line {
-                Ok(Some(line)) => supervised.obey(Order::parse(&line)),
+                Ok(Some(line)) => match Order::parse(&line) {
+                    Some(Order::Until(deadline)) => supervised.deadline = deadline,
+                    Some(Order::Signal(signal)) => supervised.signal_command(signal),
+                    Some(Order::EndInput) => *input = None,
+                    None => {}
+                },
                 Ok(None) | Err(_) => {
                     has_caller = false;
                     supervised.ask_to_end();
@@ -174,7 +205,7 @@ async fn watch(orders: File, group: i32, words: &[OsString]) -> io::Result<Strin
 }
 
 impl Supervised {
-    /// Collects the children that have ended; returns whether any is left.
+    /// Collects the children that have ended; returns whether any is left to guard.
     fn reap(&mut self) -> bool {
         loop {
             let (child, status) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
@@ -192,19 +223,17 @@ impl Supervised {
                 self.status.get_or_insert(status);
             }
         }
-        if self.status.is_some() {
-            self.lingers_until
-                .get_or_insert(Deadline::now().plus(LINGER));
+        if self.status.is_none() || self.kill_at.is_some() {
+            return true;
         }
+        let linger = match self.mode {
+            Mode::Foreground => LINGER,
+            Mode::Filter(Leftovers::Killed) => FILTER_LINGER,
+            Mode::Filter(Leftovers::Stay) => return false,
+        };
+        self.lingers_until
+            .get_or_insert(Deadline::now().plus(linger));
         true
-    }
-
-    fn obey(&mut self, order: Option<Order>) {
-        match order {
-            Some(Order::Until(deadline)) => self.deadline = deadline,
-            Some(Order::Signal(signal)) => self.signal_command(signal),
-            None => {}
-        }
     }
 
     fn signal_command(&self, signal: Signal) {
@@ -224,10 +253,20 @@ impl Supervised {
     }
 
     fn ask_to_end(&mut self) {
-        if self.kill_at.is_none() {
+        if self.kill_at.is_some() {
+            return;
+        }
+        if self.mode == Mode::Foreground {
             self.kill_at = Some(Deadline::now().plus(GRACE));
             self.left_behind = self.signal_tree(Signal::SIGTERM);
+            return;
         }
+        if self.status.is_none() {
+            // One call reaches the whole group, also a process that forks meanwhile.
+            let _ = killpg(self.command, Signal::SIGSTOP);
+        }
+        self.kill_at = Some(Deadline::now());
+        self.left_behind = tree::kill_at_once(Pid::this());
     }
 
     /// Ends the tree if it is time; returns how long to wait before the next look.
@@ -246,6 +285,10 @@ impl Supervised {
             self.signal_tree(Signal::SIGKILL);
             return Duration::from_millis(5);
         }
-        next.saturating_sub(now.0).min(LOOK_EVERY)
+        let is_timed = self.deadline != Deadline::NEVER
+            || self.lingers_until.is_some()
+            || self.kill_at.is_some();
+        next.saturating_sub(now.0)
+            .min(if is_timed { LOOK_EVERY } else { IDLE })
     }
 }

@@ -46,9 +46,9 @@ pub(crate) fn parse_family(text: &str) -> Result<&'static Family, String> {
 
 /// A level by its name.
 pub(crate) fn parse_level(text: &str) -> Result<Level, String> {
-    let all = [Level::Engine, Level::Quic, Level::Electors];
+    let all = [Level::Engine, Level::Quic, Level::Electors, Level::Queues];
     let named = all.into_iter().find(|level| level.name() == text);
-    named.ok_or_else(|| "the levels are engine, quic and electors".to_string())
+    named.ok_or_else(|| "the levels are engine, quic, electors and queues".to_string())
 }
 
 /// A bug by its name.

@@ -38,7 +38,7 @@ pub(crate) struct Of {
     /// How many nodes each mesh has; drawn from the seeds if not given.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u16>,
-    /// What is run: `engine`, engines over simulated links, or `quic`, whole nodes over simulated sockets.
+    /// What is run: `engine`, engines over simulated links; `quic`, whole nodes over simulated sockets; or `electors` and `queues`, whole nodes that use these.
     #[arg(long, value_parser = args::parse_level, default_value = "engine")]
     level: Level,
 }

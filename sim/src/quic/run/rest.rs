@@ -11,14 +11,15 @@ use crate::quic::program::Program;
 
 impl World<'_> {
     pub(super) async fn probe(&mut self) -> Result<(), Violation> {
-        let unrest = match &self.electorate {
-            None => self.unrest().await,
-            // Electors are never at rest.
-            Some(electorate) => {
-                let lacks = electorate.lacks(self.healed_at);
-                let lacks = lacks.filter(|_| self.scenario.core.is_none());
-                lacks.map(|what| self.violation(Name::default(), Broken::Livelock { what }))
-            }
+        let livelock = |lacks: Option<&'static str>| {
+            let lacks = lacks.filter(|_| self.scenario.core.is_none());
+            lacks.map(|what| self.violation(Name::default(), Broken::Livelock { what }))
+        };
+        // Electors and workers are never at rest.
+        let unrest = match (&self.electorate, &self.workforce) {
+            (Some(electorate), _) => livelock(electorate.lacks(self.healed_at)),
+            (_, Some(workforce)) => livelock(workforce.lacks().await),
+            _ => self.unrest().await,
         };
         let now = self.network.now();
         match unrest {
@@ -49,7 +50,7 @@ impl World<'_> {
     /// Whether a program has yet to take or to send something: a slow one may have been sent much.
     fn is_at_work(&self) -> bool {
         let programs = self.mesh.programs(|slot| self.scenario.is_core(slot));
-        !programs.iter().all(Program::is_idle)
+        self.workforce.is_some() || !programs.iter().all(Program::is_idle)
     }
 
     /// Why the mesh is not at rest.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rolecast::{Job, JobError, Node};
+use rolecast::{Job, JobError, JobResult, KeyedJob, Node};
 use rolecast_sim::{Check, Sim, secs};
 use rolecast_test_support::effort;
 
@@ -48,7 +48,7 @@ async fn read(sim: &Sim, job: &Job) -> Option<String> {
         sim.sleep(Duration::from_millis(sim.below(200) as u64))
             .await;
     }
-    Some(merged.join(","))
+    parts.is_complete().then(|| merged.join(","))
 }
 
 /// What a client sends: some parts are long.
@@ -86,6 +86,33 @@ fn assert_complete(merged: &str, counts: &[usize]) {
 #[test]
 fn all_parts_of_a_job_come_to_one_worker_whatever_breaks() {
     check(break_workers);
+    Check::new().seeds(0..effort(1, 32)).run(|sim| async move {
+        let nodes = sim.start(6).await;
+        break_workers_of(sim, nodes, Sending::AllAtOnce).await;
+    });
+}
+
+/// How clients send their parts.
+#[derive(Clone, Copy)]
+enum Sending {
+    AllAtOnce,
+    /// One by one, so that they stay in the job when their client is away.
+    ByHand,
+}
+
+async fn send_by_hand(job: &KeyedJob, parts: &[Vec<u8>]) -> Result<JobResult, JobError> {
+    loop {
+        let attempt = async {
+            for part in parts {
+                job.send(part.clone()).await?;
+            }
+            job.result().await
+        };
+        match attempt.await {
+            Err(JobError::SendAgain { .. } | JobError::Failed { .. }) => {}
+            end => return end,
+        }
+    }
 }
 
 /// The dispatcher is then the owner of a unique role.
@@ -97,17 +124,17 @@ fn all_parts_of_a_job_come_to_one_worker_with_electors_too() {
             let elector = sim.builder().elector(seat, 3).start();
             nodes.push(elector.await.unwrap());
         }
-        break_workers_of(sim, nodes).await;
+        break_workers_of(sim, nodes, Sending::AllAtOnce).await;
     });
 }
 
 pub(crate) async fn break_workers(sim: Sim) {
     let nodes = sim.start(6).await;
-    break_workers_of(sim, nodes).await;
+    break_workers_of(sim, nodes, Sending::ByHand).await;
 }
 
 /// The first three nodes work and the others are clients: workers crash, and workers and clients pause and are cut off while parts come.
-async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>) {
+async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>, sending: Sending) {
     sim.meet(&nodes).await;
     for (place, node) in nodes.iter().enumerate().take(3) {
         merge(&sim, place, node.clone());
@@ -125,7 +152,10 @@ async fn break_workers_of(sim: Sim, mut nodes: Vec<Node>) {
             let at = sim.below(15_000) as u64;
             tokio::spawn(async move {
                 sim.sleep(Duration::from_millis(at)).await;
-                let end = job.submit_all(|| parts_of(client, count)).await;
+                let end = match sending {
+                    Sending::AllAtOnce => job.submit_all(|| parts_of(client, count)).await,
+                    Sending::ByHand => send_by_hand(&job, &parts_of(client, count)).await,
+                };
                 let end = end.map(|end| String::from_utf8(end.payload.into()).unwrap());
                 ends.lock().unwrap().insert((key, client), end);
             });

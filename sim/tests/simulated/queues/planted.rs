@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use rolecast_queue::canary::{Canary, plant};
-use rolecast_sim::{Check, Sim};
+use rolecast_sim::{Check, Level, Scenario, Sim};
 
 use super::{jobs, keyed};
 use crate::planted::assert_found;
@@ -24,7 +24,30 @@ fn planted_bugs_are_found() {
             shows(bug, seed, jobs::break_workers, jobs::TOO_OFTEN)
         }
         Canary::SentTwice => shows(bug, seed, keyed::break_workers, keyed::NOT_ONCE),
+        Canary::AnyWorkerRetries | Canary::RejectedIsRetried | Canary::WithdrawnCounts => {
+            shows_in_sweep(bug, seed)
+        }
     });
+}
+
+/// Whether the level `queues` finds the bug, at a seed that passes without it.
+fn shows_in_sweep(bug: Canary, seed: u64) -> bool {
+    let scenario = Scenario {
+        level: Level::Queues,
+        ..Scenario::draw(seed, Some(3))
+    };
+    let complaint = || {
+        rolecast_sim::run(&scenario)
+            .violation
+            .map(|violation| violation.to_string())
+    };
+    plant(Some(bug));
+    let is_shown = complaint().is_some_and(|said| said.contains("jobs: "));
+    plant(None);
+    if is_shown {
+        assert_eq!(complaint(), None, "seed {seed} without {bug:?}");
+    }
+    is_shown
 }
 
 /// Whether the bug makes a test fail with this complaint, at a seed that passes without the bug.

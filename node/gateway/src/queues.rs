@@ -1,0 +1,125 @@
+//! The resources of queues: submitting a job, taking one, and ending it.
+
+use std::time::Duration;
+
+use hyper::Response;
+use hyper::body::Incoming;
+use hyper::header::{HeaderMap, HeaderName};
+use rolecast::RoleName;
+use serde_json::json;
+
+use crate::api::{Answer, Api, BODY_BYTES_MAX, accepts, nothing, object, payload_of, typed};
+use crate::body::{self, Body};
+use crate::describe;
+use crate::jobs::{End, Take};
+use crate::problem::Problem;
+use crate::query::Query;
+use crate::units::{parse_back_off, parse_duration, parse_rate};
+
+/// One request waits for a job for at most so long.
+const WAIT_MAX: Duration = Duration::from_secs(60);
+/// A worker is taken to be alive for so long, unless it asks for another time.
+const ALIVE_FOR: Duration = Duration::from_secs(600);
+
+const JOB: HeaderName = HeaderName::from_static("rolecast-job");
+const ATTEMPT: HeaderName = HeaderName::from_static("rolecast-attempt");
+const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
+
+impl Api {
+    pub(crate) async fn submit(
+        &self,
+        headers: &HeaderMap,
+        queue: RoleName,
+        query: &Query,
+        body: Incoming,
+    ) -> Result<Response<Body>, Problem> {
+        let (priority, attempts) = (query.number("priority")?, query.number("attempts")?);
+        let (deadline, timeout) = (query.duration("deadline")?, query.duration("timeout")?);
+        let back_off = query.parsed("back_off", parse_back_off)?;
+        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+        let _caller = self.admit_caller()?;
+        if self.jobs.is_draining() {
+            return Err(Problem::draining());
+        }
+        let mut job = self.node.queue(queue.as_str()).submit(payload);
+        if let Some(priority) = priority {
+            job = job.priority(priority);
+        }
+        if let Some(attempts) = attempts {
+            job = job.attempts(attempts);
+        }
+        if let Some(pauses) = back_off {
+            job = job.back_off(pauses);
+        }
+        if let Some(deadline) = deadline {
+            job = job.deadline(deadline);
+        }
+        if let Some(timeout) = timeout {
+            job = job.timeout(timeout);
+        }
+        let done = job.await?;
+        let details = json!({ "attempts": done.attempts });
+        let mut response = payload_of(headers, done.payload, done.worker, details);
+        response
+            .headers_mut()
+            .insert(ATTEMPTS, done.attempts.into());
+        Ok(response)
+    }
+
+    pub(crate) async fn take(
+        &self,
+        headers: &HeaderMap,
+        queue: RoleName,
+        query: &Query,
+    ) -> Result<Answer, Problem> {
+        let take = Take {
+            wait: query.duration("wait")?.unwrap_or_default().min(WAIT_MAX),
+            alive: query.duration("alive")?.unwrap_or(ALIVE_FOR),
+            time_limit: query.parsed("time_limit", parse_duration)?,
+            interval: query.parsed("rate", parse_rate)?,
+        };
+        let wants_bytes = accepts(headers, "application/octet-stream");
+        let taken = self.jobs.take(&queue, take, |number, job| {
+            let mut response = match wants_bytes {
+                true => typed("application/octet-stream", job.payload().clone()),
+                false => {
+                    let mut taken = json!({
+                        "job": number, "attempt": job.attempt(), "priority": job.priority(),
+                        "origin": job.origin().to_hex(),
+                    });
+                    describe::add_payload(&mut taken, job.payload());
+                    object(&taken)
+                }
+            };
+            let headers = response.headers_mut();
+            headers.insert(JOB, number.into());
+            headers.insert(ATTEMPT, job.attempt().into());
+            response
+        });
+        Ok(match taken.await? {
+            Some((handed, response)) => (response, Some(handed)),
+            None => (nothing(), None),
+        })
+    }
+
+    pub(crate) async fn end_job(
+        &self,
+        number: u64,
+        end: &str,
+        body: Incoming,
+    ) -> Result<Response<Body>, Problem> {
+        if end == "alive" {
+            self.jobs.stay(number).await?;
+            return Ok(nothing());
+        }
+        let (said, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
+        let end = match end {
+            "done" => End::Done(said),
+            "back" => End::Undone,
+            "reject" => End::Rejected(String::from_utf8_lossy(&said).into_owned()),
+            _ => End::Failed(String::from_utf8_lossy(&said).into_owned()),
+        };
+        self.jobs.end(number, end).await?;
+        Ok(nothing())
+    }
+}

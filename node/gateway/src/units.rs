@@ -1,0 +1,117 @@
+//! Durations, ranges of them and rates, as people write them in flags and parameters. An error is a sentence.
+
+use std::ops::Range;
+use std::time::Duration;
+
+/// A longer duration is taken for a mistake.
+const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
+
+/// Reads `500ms`, `2s`, `1.5s`, `3m`, `1h`, `7d`, or a plain number of seconds; zero too.
+pub(crate) fn parse_time(text: &str) -> Option<Duration> {
+    let text = text.trim();
+    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let seconds_per_unit = match &text[digits.len()..] {
+        "ms" => 0.001,
+        "" | "s" | "sec" | "second" => 1.0,
+        "m" | "min" | "minute" => 60.0,
+        "h" | "hour" => 3_600.0,
+        "d" | "day" => 86_400.0,
+        _ => return None,
+    };
+    let number: f64 = digits.trim().parse().ok()?;
+    Duration::try_from_secs_f64(number * seconds_per_unit).ok()
+}
+
+/// Reads a duration above zero, such as `500ms`, `1.5s` or `3m`; a plain number means seconds.
+///
+/// # Errors
+/// The text is none.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let duration = parse_time(text).filter(|time| !time.is_zero() && *time <= LONGEST);
+    let expected = "a duration is a number above zero with a unit, such as 500ms, 2s or 1m";
+    duration.ok_or_else(|| expected.to_owned())
+}
+
+/// Reads the first and the longest pause, such as `1s..10m`; a single duration is a constant pause.
+///
+/// # Errors
+/// The text is none, or the range is backwards.
+pub fn parse_back_off(text: &str) -> Result<Range<Duration>, String> {
+    let (first, longest) = text.split_once("..").unwrap_or((text, text));
+    match [first, longest].map(|time| parse_time(time).filter(|time| *time <= LONGEST)) {
+        [Some(first), Some(longest)] if first <= longest => Ok(first..longest),
+        [Some(_), Some(_)] => Err("the first pause is longer than the longest one: the shorter one comes first, as in 1s..10m".to_owned()),
+        _ => Err("a back-off is the first pause and the longest one, such as 1s..10m, or one constant pause, such as 30s".to_owned()),
+    }
+}
+
+/// Reads a rate, such as `100` a second, `30/m` or `1/10s`, as the interval between two jobs.
+///
+/// # Errors
+/// The text is none.
+pub fn parse_rate(text: &str) -> Result<Duration, String> {
+    let interval = || {
+        let (jobs, period) = text.split_once('/').unwrap_or((text, "s"));
+        let is_unit = period.starts_with(|c: char| c.is_ascii_alphabetic());
+        let period = parse_duration(&format!("{}{period}", if is_unit { "1" } else { "" })).ok()?;
+        let jobs = jobs
+            .trim()
+            .parse()
+            .ok()
+            .filter(|jobs: &f64| jobs.is_finite())?;
+        Duration::try_from_secs_f64(period.as_secs_f64() / jobs).ok()
+    };
+    let expected = "a rate is a number of jobs above zero, a second or in another period, such as 100, 30/m or 1/10s";
+    interval()
+        .filter(|interval| *interval <= LONGEST)
+        .ok_or_else(|| expected.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_read() {
+        for (text, ms) in [
+            ("500ms", Some(500)),
+            ("2s", Some(2_000)),
+            ("2", Some(2_000)),
+            ("1.5 s", Some(1_500)),
+            ("3m", Some(180_000)),
+            ("1h", Some(3_600_000)),
+            ("", None),
+            ("0s", None),
+            ("-1s", None),
+            ("nan", None),
+            ("s", None),
+            ("2 weeks", None),
+            ("1e300h", None),
+        ] {
+            let read = parse_duration(text).ok();
+            assert_eq!(read, ms.map(Duration::from_millis), "{text}");
+        }
+    }
+
+    #[test]
+    fn rates_and_back_offs_are_read() {
+        let ms = Duration::from_millis;
+        for (text, interval) in [
+            ("100", 10),
+            ("30/m", 2_000),
+            ("0.5", 2_000),
+            ("2/10s", 5_000),
+            ("24/day", 3_600_000),
+        ] {
+            assert_eq!(parse_rate(text), Ok(ms(interval)), "{text}");
+        }
+        for text in ["", "0", "-1", "inf", "nan", "/m", "3/", "3/0s", "3/week"] {
+            assert!(parse_rate(text).is_err(), "{text}");
+        }
+        assert_eq!(parse_back_off("0.5..10m"), Ok(ms(500)..ms(600_000)));
+        assert_eq!(parse_back_off("0"), Ok(ms(0)..ms(0)));
+        for text in ["", "..", "1s..", "10m..1s", "1s-10m", "1s..2s..3s"] {
+            assert!(parse_back_off(text).is_err(), "{text}");
+        }
+    }
+}

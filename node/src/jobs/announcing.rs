@@ -1,0 +1,106 @@
+//! Keeps the jobs of a queue visible while it has no dispatcher, as when its last worker has gone.
+//!
+//! A client whose query finds no dispatcher holds the queue's backlog role, and answers requests there with what it has.
+//! A role changes the node's record, which is gossiped; so it is held only for as long as that lasts.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use rolecast_membership::BACKLOG_PREFIX;
+use rolecast_queue::JobKey;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout};
+
+use super::backlog::Backlog;
+use crate::driver::shared::Shared;
+use crate::inbox::InboxItem;
+use crate::inbox::register::hold;
+use crate::runtime::encode;
+
+/// While jobs wait, a query fails at least this often if there is no dispatcher.
+const ASKED_WITHIN: Duration = Duration::from_secs(3);
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// The jobs of one queue that wait at some clients.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Waiting {
+    /// Without the keyed ones.
+    pub(super) jobs: u64,
+    pub(super) retrying: u64,
+    pub(super) oldest: Duration,
+    /// Several clients may wait for one keyed job.
+    pub(super) keys: BTreeSet<JobKey>,
+}
+
+impl Waiting {
+    /// How many keys one client names.
+    pub(super) const KEYS_MAX: usize = 4_096;
+
+    pub(super) fn add(&mut self, other: Waiting) {
+        self.jobs = self.jobs.saturating_add(other.jobs);
+        self.retrying = self.retrying.saturating_add(other.retrying);
+        self.oldest = self.oldest.max(other.oldest);
+        self.keys.extend(other.keys);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.jobs == 0 && self.retrying == 0 && self.keys.is_empty()
+    }
+}
+
+/// Whether a backlog is announced.
+#[derive(Debug, Default)]
+pub(super) struct Announcing(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// When the last query failed, if none has been answered since.
+    failed_at: Option<Instant>,
+    has_task: bool,
+}
+
+impl Announcing {
+    fn state(&self) -> MutexGuard<'_, State> {
+        // The state is well-formed at every point.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Backlog {
+    /// Records whether a dispatcher has answered, and announces the backlog if none has.
+    pub(super) fn note_dispatcher(self: &Arc<Self>, shared: &Arc<Shared>, has_answered: bool) {
+        let mut state = self.announcing.state();
+        state.failed_at = (!has_answered).then(Instant::now);
+        if !has_answered && !std::mem::replace(&mut state.has_task, true) {
+            drop(state);
+            let (backlog, node) = (Arc::clone(self), Arc::clone(shared));
+            shared.spawn(async move {
+                announce(&backlog, &node).await;
+                backlog.announcing.state().has_task = false;
+            });
+        }
+    }
+
+    fn is_unserved(&self) -> bool {
+        let failed_at = self.announcing.state().failed_at;
+        failed_at.is_some_and(|at| at.elapsed() < ASKED_WITHIN) && !self.waiting().is_empty()
+    }
+}
+
+/// Holds the role until a dispatcher answers or no job is left. Returns `None` if the role cannot be held.
+async fn announce(backlog: &Backlog, shared: &Arc<Shared>) -> Option<()> {
+    let role = super::role(BACKLOG_PREFIX, &backlog.queue).ok();
+    let role = role.filter(|_| backlog.is_unserved())?;
+    let mut inbox = hold(shared, role, 0).await.ok()?;
+    while backlog.is_unserved() {
+        if let Ok(item) = timeout(LOOK_EVERY, inbox.next()).await
+            && let InboxItem::Message(message) = item?
+            && let (_, Some(responder)) = message.into_parts()
+        {
+            // The asking node may have gone.
+            let _ = responder.send_reply(encode(&backlog.waiting()));
+        }
+    }
+    Some(())
+}

@@ -1,0 +1,153 @@
+//! Retries of a job whose client waited only until it was taken.
+//!
+//! The worker at which the job has failed becomes its client.
+//! A worker that stops passes such jobs on to another one, since their pauses may be long.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::time::Instant;
+
+use super::attempt::{Attempt, Avoids, Handed, back_off, is_dropped};
+use super::desk::Desk;
+use super::packet::{JobEnd, JobHead, Retries, ToWorker, pack, unpack};
+use crate::driver::shared::Shared;
+use crate::runtime::clock::deadline_in;
+
+/// How long another worker may take to adopt a job.
+const ADOPTED_WITHIN: Duration = Duration::from_secs(1);
+
+/// A job whose further attempts are this worker's business.
+pub(super) struct Detached {
+    /// Of its present attempt, or of the next one while it waits.
+    head: JobHead,
+    retries: Box<Retries>,
+    payload: Bytes,
+    arrived: Instant,
+    /// Reserved before the job is taken, so that a retry never lacks room.
+    _room: OwnedSemaphorePermit,
+}
+
+impl Detached {
+    /// `None` if this node has no room for the job.
+    pub(super) fn new(
+        shared: &Shared,
+        head: JobHead,
+        retries: Box<Retries>,
+        payload: Bytes,
+    ) -> Option<Box<Self>> {
+        Some(Box::new(Detached {
+            _room: shared.backlogs.try_reserve(payload.len())?,
+            head,
+            retries,
+            payload,
+            arrived: Instant::now(),
+        }))
+    }
+
+    /// The job has failed at this worker: submits it again, if it has an attempt left.
+    pub(super) fn retry(mut self: Box<Self>, desk: &Arc<Desk>) {
+        if self.head.attempt < self.retries.attempts {
+            let shared = &desk.shared;
+            let pause = back_off(shared, &self.retries.back_off, self.head.attempt);
+            self.head.attempt += 1;
+            let backlog = shared.backlogs.of(shared, &desk.queue);
+            backlog.note_failure(&mut self.retries.failed_at, shared.id);
+            self.resubmit(desk, pause);
+        }
+    }
+
+    /// Submits the job after a pause.
+    pub(super) fn resubmit(mut self: Box<Self>, desk: &Arc<Desk>, pause: Duration) {
+        let (due, unfinished) = (deadline_in(pause), desk.shared.delay_shutdown());
+        let worker = Arc::clone(desk);
+        // The daemon does not stop a program as idle while it has the job.
+        desk.shared.other_work.jobs.fetch_add(1, Ordering::Relaxed);
+        desk.shared.spawn(async move {
+            if !self.submit(&worker, due).await && !self.pass_on(&worker, due).await {
+                tracing::warn!(
+                    queue = %worker.queue, attempt = self.head.attempt,
+                    "a job that waited for its next attempt is lost: this worker stops, and no other one has adopted it"
+                );
+            }
+            worker.shared.other_work.jobs.fetch_sub(1, Ordering::Relaxed);
+            drop(unfinished);
+        });
+    }
+
+    /// Waits until a worker has taken the job or no attempt is left; returns false if this worker stops first.
+    async fn submit(&mut self, desk: &Desk, due: Instant) -> bool {
+        let shared = &desk.shared;
+        let backlog = shared.backlogs.of(shared, &desk.queue);
+        loop {
+            let turn = async {
+                backlog.pause_until(shared, due).await;
+                let is_last = self.head.attempt >= self.retries.attempts;
+                let avoids = Avoids::new(&self.retries.failed_at, is_last);
+                backlog
+                    .enter(self.head.priority, self.arrived, avoids)
+                    .wait()
+                    .await
+            };
+            let slot = tokio::select! {
+                biased;
+                () = desk.stopped() => None,
+                slot = turn => slot,
+            };
+            let Some(slot) = slot else {
+                return false;
+            };
+            let attempt = Attempt {
+                workers: super::workers(shared, &desk.queue),
+                worker: slot.worker,
+                head: JobHead {
+                    is_granted: slot.is_granted,
+                    ..self.head
+                },
+                retries: Some(self.retries.clone()),
+                payload: &self.payload,
+                end_by: deadline_in(Duration::MAX),
+            };
+            match attempt.hand_over().await {
+                Handed::Refused => {}
+                Handed::Failed(_) if self.head.attempt < self.retries.attempts => {
+                    self.head.attempt += 1;
+                }
+                _ => return true,
+            }
+        }
+    }
+
+    /// Asks the other workers in turn to adopt the job; returns whether one has.
+    async fn pass_on(&self, desk: &Desk, due: Instant) -> bool {
+        let head = ToWorker::Adopt {
+            head: self.head,
+            retries: self.retries.clone(),
+            pause_ms: due.saturating_duration_since(Instant::now()).as_millis() as u64,
+        };
+        let (workers, job) = (
+            super::workers(&desk.shared, &desk.queue),
+            pack(&head, &self.payload),
+        );
+        let others = workers.holders().await.unwrap_or_default().into_iter();
+        for other in others.filter(|other| *other != desk.shared.id) {
+            match workers
+                .request(job.clone())
+                .to(other)
+                .timeout(ADOPTED_WITHIN)
+                .await
+            {
+                Ok(reply) if matches!(unpack(&reply.payload), Some((JobEnd::Done, _))) => {
+                    return true;
+                }
+                // Two workers that both have it would exceed its attempts.
+                Err(error) if error.may_have_arrived() && !is_dropped(&error) => return false,
+                _ => {}
+            }
+        }
+        false
+    }
+}

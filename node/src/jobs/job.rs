@@ -1,0 +1,360 @@
+//! A job in the hands of a worker's program.
+
+use std::fmt;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::NodeId;
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+
+use super::assembly::Assembly;
+use super::attempt::DROPPED;
+use super::desk::{Awaited, Desk, Ended};
+use super::packet::{HEAD_BYTES_MAX, JobHead, REASON_BYTES_MAX, pack, shorten};
+use super::parts::Parts;
+use crate::error::ReplyError;
+use crate::runtime::clock::{self, deadline_in};
+
+/// How long after its time limit a job fails without the program. A program that stops at once does not run beside the retry.
+const STOPS_WITHIN: Duration = Duration::from_secs(1);
+
+/// A job to be done; see [`Node::worker`](crate::Node::worker).
+///
+/// A job that is dropped without being ended has failed.
+#[must_use = "dropped, it has failed"]
+pub struct Job {
+    head: JobHead,
+    payload: Bytes,
+    from: NodeId,
+    desk: Arc<Desk>,
+    assembly: Option<Arc<Assembly>>,
+    awaited: Arc<Recipient>,
+    limit: Option<Limit>,
+    /// Whether the program has ended the job.
+    has_ended: bool,
+}
+
+/// Who hears of a job's end; `None` once it has ended. The program and the time limit both may end it.
+struct Recipient(Mutex<Option<Awaited>>);
+
+impl Recipient {
+    fn lock(&self) -> MutexGuard<'_, Option<Awaited>> {
+        // The option is well-formed at every point.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The time limit of one job.
+struct Limit {
+    at: Instant,
+    /// Ends the timer's task when the job is dropped.
+    _timer: oneshot::Sender<()>,
+}
+
+impl Limit {
+    fn start(desk: &Arc<Desk>, awaited: &Arc<Recipient>, time: Duration) -> Self {
+        let (at, (timer, dropped)) = (deadline_in(time), oneshot::channel());
+        let (worker, awaited) = (Arc::clone(desk), Arc::clone(awaited));
+        desk.shared.spawn(async move {
+            if timeout_at(at + STOPS_WITHIN, dropped).await.is_ok() {
+                return;
+            }
+            let awaited = awaited.lock().take().inspect(|_| worker.keep_slot());
+            if let Some(awaited) = awaited {
+                // Its client may have gone.
+                let _ = deliver(&worker, awaited, overdue(time), false).await;
+            }
+        });
+        Limit { at, _timer: timer }
+    }
+}
+
+fn overdue(limit: Duration) -> Ended {
+    Ended::Failed(format!("the time limit of {limit:?} was exceeded"))
+}
+
+/// Counts the end of a job, and tells whoever waits for it.
+async fn deliver(
+    desk: &Arc<Desk>,
+    awaited: Awaited,
+    ended: Ended,
+    is_followed: bool,
+) -> Result<(), ReplyError> {
+    match awaited {
+        Awaited::Together(assembly) => match desk.end_keyed(assembly, ended).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(ReplyError::Gone),
+            Err(_) => Err(ReplyError::Closed(desk.shared.closed_reason())),
+        },
+        Awaited::By(responder) => {
+            desk.note_end(&ended, is_followed);
+            let (end, result) = ended.as_answer();
+            responder.reply(pack(&end, result)).await
+        }
+        unawaited => {
+            end_at_once(desk, unawaited, ended);
+            Ok(())
+        }
+    }
+}
+
+/// The same without waiting until the answer is in flight.
+fn end_at_once(desk: &Arc<Desk>, awaited: Awaited, ended: Ended) {
+    if let Awaited::Together(assembly) = awaited {
+        return drop(desk.end_keyed(assembly, ended));
+    }
+    desk.note_end(&ended, false);
+    match awaited {
+        Awaited::By(responder) => {
+            let (end, result) = ended.as_answer();
+            // Its client may have gone.
+            let _ = responder.send_reply(pack(&end, result));
+        }
+        Awaited::Detached(job) if matches!(ended, Ended::Failed(_)) => job.retry(desk),
+        _ => {}
+    }
+}
+
+impl Job {
+    pub(super) fn new(
+        head: JobHead,
+        payload: Bytes,
+        from: NodeId,
+        desk: Arc<Desk>,
+        awaited: Awaited,
+    ) -> Self {
+        desk.shared.other_work.jobs.fetch_add(1, Ordering::Relaxed);
+        let assembly = match &awaited {
+            Awaited::Together(assembly) => Some(Arc::clone(assembly)),
+            _ => None,
+        };
+        let awaited = Arc::new(Recipient(Mutex::new(Some(awaited))));
+        Job {
+            head,
+            payload,
+            from,
+            limit: desk
+                .time_limit
+                .map(|time| Limit::start(&desk, &awaited, time)),
+            desk,
+            assembly,
+            awaited,
+            has_ended: false,
+        }
+    }
+
+    /// The submitted payload; empty if clients [send parts](Self::parts).
+    #[must_use]
+    pub fn payload(&self) -> &Bytes {
+        &self.payload
+    }
+
+    /// Who submitted it, or the client with which a keyed job began.
+    #[must_use]
+    pub fn origin(&self) -> NodeId {
+        self.from
+    }
+
+    /// Which attempt this is, from 1. After a worker has died, the job may have been done in part.
+    #[must_use]
+    pub fn attempt(&self) -> u32 {
+        self.head.attempt
+    }
+
+    /// Its priority.
+    #[must_use]
+    pub fn priority(&self) -> u8 {
+        self.head.priority
+    }
+
+    /// What is left of its [time limit](super::StartWorker::time_limit), if it has one.
+    #[must_use]
+    pub fn time_left(&self) -> Option<Duration> {
+        let limit = self.limit.as_ref()?;
+        Some(limit.at.saturating_duration_since(Instant::now()))
+    }
+
+    /// Ends the job with a result; resolves when that is in flight.
+    /// Dropped before it resolved, the result may or may not have been sent.
+    ///
+    /// # Errors
+    /// The result is not delivered: it is too large ([`ReplyError::TooLarge`]), which [rejects](Self::reject) the job; the client no longer waits for it, or the time limit has passed ([`ReplyError::Gone`]); or this node is closed.
+    pub async fn done(mut self, result: impl Into<Bytes>) -> Result<(), ReplyError> {
+        let result: Bytes = result.into();
+        let head_bytes = if self.assembly.is_some() {
+            HEAD_BYTES_MAX
+        } else {
+            1
+        };
+        let limit = self.desk.shared.limits.payload_bytes_max;
+        let (bytes, max) = (result.len(), limit.saturating_sub(head_bytes));
+        if bytes <= max || !self.head.is_awaited {
+            return self.end(Ended::Done(result)).await;
+        }
+        let reason = format!("its result of {bytes} bytes is too large: {max} are allowed");
+        self.end(Ended::Rejected(reason)).await?;
+        Err(ReplyError::TooLarge { bytes, max })
+    }
+
+    /// Ends the job, which has failed for this reason. It is tried again, unless this was its last attempt.
+    /// Dropped before it resolved, that may or may not have been sent.
+    ///
+    /// # Errors
+    /// The client no longer waits ([`ReplyError::Gone`]), or this node is closed.
+    pub async fn failed(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
+        let reason = shorten(reason.to_string(), REASON_BYTES_MAX);
+        self.end(Ended::Failed(reason)).await
+    }
+
+    /// As [`failed`](Self::failed), but the job is not tried again: for a job that no attempt can do.
+    /// Dropped before it resolved, that may or may not have been sent.
+    ///
+    /// # Errors
+    /// As for [`failed`](Self::failed).
+    pub async fn reject(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
+        let reason = shorten(reason.to_string(), REASON_BYTES_MAX);
+        self.end(Ended::Rejected(reason)).await
+    }
+
+    /// Gives the job back undone: another worker gets it, or this one later, and it counts as no attempt.
+    ///
+    /// If its client waits only [until it is taken](super::Submit::until_taken) and has asked for no retries, the job has failed.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut jobs = node.worker("resize").await?;
+    /// let _photo = node.queue("resize").submit("a photo").attempts(1).later().await?;
+    ///
+    /// let job = jobs.next().await.ok_or("the node is up")?;
+    /// job.give_back();
+    /// let again = jobs.next().await.ok_or("the node is up")?;
+    /// assert_eq!((again.payload().as_ref(), again.attempt()), (b"a photo".as_slice(), 1));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn give_back(mut self) {
+        let is_unawaited = matches!(*self.awaited.lock(), Some(Awaited::Unawaited));
+        if !is_unawaited
+            && self.overdue().is_none()
+            && let Some(awaited) = self.take_awaited()
+        {
+            self.desk.take_back(awaited);
+        }
+    }
+
+    /// How the job ends if its time limit has passed.
+    fn overdue(&self) -> Option<Ended> {
+        let limit = self
+            .desk
+            .time_limit
+            .filter(|_| self.time_left() == Some(Duration::ZERO));
+        limit.map(overdue)
+    }
+
+    /// Who waits for the job; `None` if the time limit has ended it, and then its slot is freed.
+    fn take_awaited(&mut self) -> Option<Awaited> {
+        self.has_ended = true;
+        let awaited = self.awaited.lock().take();
+        if awaited.is_none() {
+            self.desk.take_back(Awaited::Unawaited);
+        }
+        awaited
+    }
+
+    async fn end(&mut self, ended: Ended) -> Result<(), ReplyError> {
+        let awaited = self.take_awaited().ok_or(ReplyError::Gone)?;
+        let overdue = self.overdue();
+        let is_overdue = overdue.is_some();
+        let ended = overdue.unwrap_or(ended);
+        deliver(&self.desk, awaited, ended, self.head.is_followed).await?;
+        match is_overdue {
+            true => Err(ReplyError::Gone),
+            false => Ok(()),
+        }
+    }
+
+    /// The key of a job to which many clients send parts; `None` if a single client submitted the job.
+    #[must_use]
+    pub fn key(&self) -> Option<&str> {
+        Some(self.assembly.as_ref()?.key.as_str())
+    }
+
+    /// The parts that clients send for a job with a [key](Self::key), from all of them side by side; no parts, if it has none.
+    #[must_use]
+    pub fn parts(&self) -> Parts {
+        Parts::new(self.assembly.clone())
+    }
+
+    /// Resolves when the job is not awaited any more: its client has cancelled it or has gone, its time limit has passed, or the keyed job was abandoned or starts over.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut jobs = node.worker("resize").await?;
+    /// let photo = node.queue("resize").submit("a photo").later().await?;
+    /// let job = jobs.next().await.ok_or("the node is up")?;
+    /// photo.cancel();
+    /// job.cancelled().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn cancelled(&self) {
+        match &self.limit {
+            Some(limit) => {
+                clock::timeout_at(&self.desk.shared, limit.at, self.unwanted()).await;
+            }
+            None => self.unwanted().await,
+        }
+    }
+
+    async fn unwanted(&self) {
+        if let Some(assembly) = &self.assembly {
+            return assembly.lost().await;
+        }
+        if !self.head.is_awaited {
+            return std::future::pending().await;
+        }
+        let cancel = match &*self.awaited.lock() {
+            Some(Awaited::By(responder)) => responder.on_cancel(),
+            _ => None,
+        };
+        // A closed node answers no requests.
+        if let Some(cancel) = cancel {
+            let _ = cancel.await;
+        }
+    }
+}
+
+impl Drop for Job {
+    fn drop(&mut self) {
+        if !self.has_ended
+            && let Some(awaited) = self.take_awaited()
+        {
+            let ended = self
+                .overdue()
+                .unwrap_or_else(|| Ended::Failed(DROPPED.to_owned()));
+            end_at_once(&self.desk, awaited, ended);
+        }
+        let jobs = &self.desk.shared.other_work.jobs;
+        jobs.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl fmt::Debug for Job {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Job")
+            .field("from", &self.from)
+            .field("attempt", &self.head.attempt)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,156 @@
+//! Following a job that runs in a task of its own.
+
+use std::fmt;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+
+use rolecast_membership::NodeId;
+
+use super::outcome::{JobError, JobResult};
+use super::submit::closed;
+use crate::driver::shared::Shared;
+use crate::runtime::watch;
+
+/// The progress of a job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TicketState {
+    /// No worker has it.
+    #[default]
+    Waits,
+    /// A worker has it.
+    Runs {
+        /// Which one.
+        worker: NodeId,
+        /// Which attempt it is, from 1.
+        attempt: u32,
+    },
+    /// It has a result, or an error.
+    Ended,
+}
+
+#[derive(Clone, Debug, Default)]
+struct Progress {
+    state: TicketState,
+    is_cancelled: bool,
+    /// Whether a worker has had it.
+    has_run: bool,
+    /// Wakes the job's task when it is cancelled.
+    task: Option<Waker>,
+    result: Option<Box<Result<JobResult, JobError>>>,
+}
+
+/// Ends a job's ticket at the latest when its task ends, which may happen at any time on a closed node.
+pub(super) struct Ending(watch::Sender<Progress>);
+
+impl Ending {
+    /// A ticket, and the end at which its job's task reports.
+    pub(super) fn with_ticket(shared: Arc<Shared>) -> (Self, Ticket) {
+        let state = watch::Sender::new(Progress::default());
+        let ticket = Ticket {
+            shared,
+            progress: state.subscribe(),
+            cancelled: state.clone(),
+        };
+        (Ending(state), ticket)
+    }
+
+    pub(super) fn report(&self, state: TicketState) {
+        self.0.send_modify(|progress| {
+            progress.has_run |= state != TicketState::Waits;
+            progress.state = state;
+        });
+    }
+
+    /// If the job is cancelled, whether a worker may have begun it. Otherwise registers the task to be woken on cancellation.
+    pub(super) fn poll_cancelled(&self, cx: &Context<'_>) -> Option<bool> {
+        let mut cancelled = None;
+        self.0.send_if_modified(|progress| {
+            cancelled = progress.is_cancelled.then_some(progress.has_run);
+            let task = progress.task.as_ref();
+            if !task.is_some_and(|task| task.will_wake(cx.waker())) {
+                progress.task = Some(cx.waker().clone());
+            }
+            false
+        });
+        cancelled
+    }
+
+    pub(super) fn end(&self, result: Result<JobResult, JobError>) {
+        self.0.send_modify(|progress| {
+            progress.state = TicketState::Ended;
+            progress.task = None;
+            progress.result.get_or_insert_with(|| Box::new(result));
+        });
+    }
+}
+
+impl Drop for Ending {
+    fn drop(&mut self) {
+        if self.0.borrow().result.is_none() {
+            let may_have_run = self.0.borrow().has_run;
+            self.end(Err(JobError::Cancelled { may_have_run }));
+        }
+    }
+}
+
+/// A job that was submitted; see [`Submit::later`](super::Submit::later). Dropping the ticket does not cancel the job.
+#[derive(Clone)]
+pub struct Ticket {
+    shared: Arc<Shared>,
+    progress: watch::Receiver<Progress>,
+    cancelled: watch::Sender<Progress>,
+}
+
+impl Ticket {
+    /// The progress of the job.
+    #[must_use]
+    pub fn status(&self) -> TicketState {
+        self.progress.borrow().state
+    }
+
+    /// Waits for the job's result.
+    ///
+    /// Cancel safe.
+    ///
+    /// # Errors
+    /// As for [`Queue::submit`](super::Queue::submit).
+    pub async fn result(&self) -> Result<JobResult, JobError> {
+        let mut progress = self.progress.clone();
+        let ended = progress.wait_for(|progress| progress.result.is_some());
+        let ended = ended.await.ok().and_then(|ended| ended.result.clone());
+        ended.map_or_else(|| Err(closed(&self.shared)), |ended| *ended)
+    }
+
+    /// Cancels the job. A worker that has it is [told](super::Job::cancelled).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let photo = node.queue("resize").submit("a photo").later().await?;
+    /// photo.cancel();
+    /// assert!(photo.result().await.is_err_and(|error| !error.may_have_run()));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn cancel(&self) {
+        let mut task = None;
+        self.cancelled.send_modify(|progress| {
+            progress.is_cancelled = true;
+            task = progress.task.take();
+        });
+        if let Some(task) = task {
+            task.wake();
+        }
+    }
+}
+
+impl fmt::Debug for Ticket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ticket")
+            .field("status", &self.status())
+            .finish_non_exhaustive()
+    }
+}

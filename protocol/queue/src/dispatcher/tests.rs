@@ -1,0 +1,324 @@
+//! The dispatcher's answers to hand-written queries.
+
+use super::*;
+use crate::messages::{Place, Placed, Released, RunId};
+
+const NOW: Time = Time::from_millis(100_000);
+
+fn node(number: u8) -> NodeId {
+    NodeId::from_bytes([number; 32])
+}
+
+fn demand(heads: &[(u8, u64)]) -> Query {
+    let heads = heads.iter();
+    Query::Demand(Demand {
+        heads: heads
+            .map(|&(priority, age_ms)| Head { priority, age_ms })
+            .collect(),
+        waiting: 7,
+        ..Demand::default()
+    })
+}
+
+fn report(free: u32, arrived: u64) -> Query {
+    Query::Report(
+        Report {
+            free,
+            arrived,
+            ..Report::default()
+        },
+        Details::default(),
+    )
+}
+
+/// Asks something as a node; returns all answers that follow, with the numbers of the nodes that asked.
+fn ask(dispatcher: &mut Dispatcher, from: u8, query: Query) -> Vec<(u64, Vec<NodeId>)> {
+    dispatcher.handle_query(NOW, QueryId(from.into()), node(from), query);
+    grants(dispatcher)
+}
+
+fn grants(dispatcher: &mut Dispatcher) -> Vec<(u64, Vec<NodeId>)> {
+    let answers = std::iter::from_fn(|| dispatcher.poll_answer());
+    let granted = answers.filter_map(|(id, answer)| match answer {
+        Answer::Grants(grants) => Some((id.0, grants.workers)),
+        _ => None,
+    });
+    granted.collect()
+}
+
+#[test]
+fn the_most_urgent_job_is_next_and_then_the_oldest() {
+    let mut dispatcher = Dispatcher::new();
+    assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 50)])), []);
+    assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 900), (0, 10)])), []);
+    assert_eq!(ask(&mut dispatcher, 3, demand(&[(9, 1)])), []);
+    let worker = node(100);
+    for (arrived, client) in [(0, 3), (1, 2), (2, 1)] {
+        let granted = ask(&mut dispatcher, 100, report(1, arrived));
+        assert_eq!(granted, [(client, vec![worker])], "after {arrived}");
+    }
+}
+
+#[test]
+fn jobs_that_are_older_than_the_dispatcher_keep_their_order_and_their_age() {
+    let mut dispatcher = Dispatcher::new();
+    let clients = vec![node(1), node(2)];
+    dispatcher.expect(
+        NOW,
+        Predecessors {
+            clients,
+            ..Predecessors::default()
+        },
+    );
+    ask(&mut dispatcher, 100, report(1, 0));
+    assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 500_000)])), []);
+    let granted = ask(&mut dispatcher, 2, demand(&[(0, 900_000)]));
+    assert_eq!(granted, [(2, vec![node(100)])]);
+    assert_eq!(Since::of_age(NOW, 900_000).age_ms(NOW), 900_000);
+}
+
+#[test]
+fn a_retry_waits_for_another_worker_while_there_is_one() {
+    let mut dispatcher = Dispatcher::new();
+    let retry = || {
+        Query::Demand(Demand {
+            heads: vec![Head {
+                priority: 0,
+                age_ms: 900,
+            }],
+            avoids: vec![vec![node(100)].into()],
+            ..Demand::default()
+        })
+    };
+    ask(&mut dispatcher, 101, report(1, 0));
+    assert_eq!(ask(&mut dispatcher, 3, demand(&[(0, 0)])).len(), 1);
+    ask(&mut dispatcher, 100, report(2, 0));
+    assert_eq!(ask(&mut dispatcher, 1, retry()), []);
+    dispatcher.handle_timeout(NOW);
+    assert!(dispatcher.poll_timeout() > NOW, "nothing is to be done");
+    let younger = ask(&mut dispatcher, 2, demand(&[(0, 0)]));
+    assert_eq!(younger, [(2, vec![node(100)])]);
+    dispatcher.remove(node(101));
+    dispatcher.handle_timeout(NOW);
+    assert_eq!(grants(&mut dispatcher), [(1, vec![node(100)])]);
+}
+
+#[test]
+fn a_worker_gets_no_more_than_it_takes() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, report(2, 10));
+    ask(&mut dispatcher, 101, report(1, 0));
+    let granted = ask(&mut dispatcher, 1, demand(&[(0, 0); 5]));
+    assert_eq!(granted, [(1, vec![node(100), node(101), node(100)])]);
+    // It says so before the second job has come.
+    assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 0)])), []);
+    assert_eq!(ask(&mut dispatcher, 100, report(1, 11)), []);
+    assert_eq!(
+        ask(&mut dispatcher, 100, report(1, 12)),
+        [(2, vec![node(100)])]
+    );
+}
+
+#[test]
+fn grants_that_lead_to_nothing_are_taken_back() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, report(1, 0));
+    assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)])).len(), 1);
+    assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 0)])), []);
+    dispatcher.handle_timeout(NOW + GRANT_MAX);
+    dispatcher.handle_timeout(NOW + GRANT_MAX + BEAT);
+    let late = grants(&mut dispatcher);
+    assert_eq!(late, [(2, vec![])], "it has waited for a second");
+    ask(&mut dispatcher, 2, demand(&[(0, 0)]));
+    assert_eq!(dispatcher.workers[&node(100)].in_flight(), 1);
+
+    let returned = Query::Demand(Demand {
+        returned: vec![node(100)],
+        seen: 1,
+        ..Demand::default()
+    });
+    ask(&mut dispatcher, 2, returned);
+    assert_eq!(dispatcher.workers[&node(100)].in_flight(), 0);
+}
+
+#[test]
+fn a_job_is_granted_once_though_the_answer_is_late() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, report(3, 0));
+    assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)]))[0].1.len(), 1);
+    // It asks again before it has that answer: one of its two jobs has a worker already.
+    let granted = ask(&mut dispatcher, 1, demand(&[(0, 0), (0, 0)]));
+    assert_eq!(granted, [(1, vec![node(100)])]);
+}
+
+#[test]
+fn who_has_gone_is_forgotten() {
+    let mut dispatcher = Dispatcher::new();
+    ask(&mut dispatcher, 100, report(1, 0));
+    dispatcher.remove(node(100));
+    assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)])), []);
+    dispatcher.remove(node(1));
+    assert_eq!(grants(&mut dispatcher), [(1, vec![])], "it may ask again");
+    assert_eq!(ask(&mut dispatcher, 101, report(1, 0)), []);
+    assert_eq!(dispatcher.waiting.len(), 0);
+    let status = dispatcher.status(NOW);
+    assert_eq!((status.waiting, status.workers.len()), (0, 1));
+}
+
+/// Asks something as a node; returns what is said about keyed jobs.
+fn keyed(dispatcher: &mut Dispatcher, from: u8, query: Query) -> Vec<(u64, Answer)> {
+    dispatcher.handle_query(NOW, QueryId(from.into()), node(from), query);
+    let answers = std::iter::from_fn(|| dispatcher.poll_answer());
+    answers.map(|(id, answer)| (id.0, answer)).collect()
+}
+
+fn key(text: &str) -> JobKey {
+    JobKey::try_from(text.to_owned()).unwrap()
+}
+
+fn place(text: &str, without: Option<RunId>) -> Query {
+    Query::Place(Place {
+        key: key(text),
+        head: Some(Head {
+            priority: 0,
+            age_ms: 0,
+        }),
+        without,
+        asks_for_end: true,
+        avoids: FailedAt::default(),
+    })
+}
+
+/// The runs of a new dispatcher, in their order.
+fn run(number: u64) -> RunId {
+    RunId(NOW.as_micros() + number)
+}
+
+fn has(keys: &[(&str, RunId)]) -> Query {
+    let keys = keys.iter().map(|(text, run)| (key(text), *run));
+    Query::Report(
+        Report {
+            free: 9,
+            keys: Some(keys.collect()),
+            ..Report::default()
+        },
+        Details::default(),
+    )
+}
+
+fn release(text: &str, run: RunId) -> Query {
+    Query::Release {
+        key: key(text),
+        run,
+        has_ended: true,
+    }
+}
+
+fn at(worker: u8, run: RunId) -> Answer {
+    let worker = node(worker);
+    Answer::Placed(Placed::At { worker, run })
+}
+
+fn noted(lost: &[(&str, RunId)]) -> Answer {
+    let lost = lost.iter().map(|(text, run)| (key(text), *run));
+    Answer::Noted {
+        lost: lost.collect(),
+        is_wanted: false,
+    }
+}
+
+const YES: Answer = Answer::Released(Released::Yes);
+const NO: Answer = Answer::Released(Released::No);
+
+#[test]
+fn all_clients_of_a_key_are_sent_to_one_worker() {
+    let mut dispatcher = Dispatcher::new();
+    let d = &mut dispatcher;
+    assert_eq!(keyed(d, 1, place("monday", None)), []);
+    assert_eq!(keyed(d, 2, place("monday", None)), []);
+    let placed = at(100, run(0));
+    let answers = [(1, placed.clone()), (2, placed.clone()), (100, noted(&[]))];
+    assert_eq!(keyed(d, 100, has(&[])), answers);
+    keyed(d, 101, has(&[]));
+    assert_eq!(keyed(d, 3, place("monday", None)), [(3, placed)]);
+    let other = keyed(d, 3, place("tuesday", None));
+    assert_eq!(other, [(3, at(101, run(1)))]);
+    // Only its worker may end it, and may ask again; then the key is free.
+    assert_eq!(keyed(d, 101, release("monday", run(0))), [(101, NO)]);
+    for _ in 0..2 {
+        assert_eq!(keyed(d, 100, release("monday", run(0))), [(100, YES)]);
+    }
+    // A client that lost its worker before it got the result hears that there was one.
+    let ended = Answer::Placed(Placed::Ended);
+    assert_eq!(keyed(d, 1, place("monday", Some(run(0)))), [(1, ended)]);
+    let next = keyed(d, 1, place("monday", None));
+    assert!(
+        matches!(next[..], [(1, Answer::Placed(Placed::At { run: next, .. }))] if next == run(2))
+    );
+}
+
+#[test]
+fn a_new_dispatcher_asks_what_there_is_before_it_places_anything() {
+    let mut dispatcher = Dispatcher::new();
+    let d = &mut dispatcher;
+    d.expect(
+        NOW,
+        Predecessors {
+            workers: vec![node(100), node(101)],
+            ..Predecessors::default()
+        },
+    );
+    let earlier = RunId(7);
+    let not_yet = Answer::Released(Released::NotYet);
+    assert_eq!(keyed(d, 100, release("monday", earlier)), [(100, not_yet)]);
+    assert_eq!(keyed(d, 1, place("monday", None)), []);
+    assert_eq!(keyed(d, 2, place("tuesday", None)), []);
+    assert_eq!(keyed(d, 101, has(&[])), [(101, noted(&[]))]);
+    let answers = keyed(d, 100, has(&[("monday", earlier)]));
+    assert_eq!(answers[0], (1, at(100, earlier)));
+    assert!(matches!(
+        answers[1..],
+        [(2, Answer::Placed(Placed::At { .. })), (100, _)]
+    ));
+    // A job that this dispatcher has not placed at the worker is lost.
+    let others = [("friday", earlier), ("monday", RunId(8))];
+    assert_eq!(keyed(d, 102, has(&others)), [(102, noted(&others))]);
+}
+
+#[test]
+fn the_jobs_of_a_worker_that_has_gone_begin_anew() {
+    let mut dispatcher = Dispatcher::new();
+    let d = &mut dispatcher;
+    keyed(d, 100, has(&[]));
+    assert_eq!(keyed(d, 1, place("monday", None)), [(1, at(100, run(0)))]);
+    d.remove(node(100));
+    assert_eq!(keyed(d, 2, place("monday", None)), []);
+    assert_eq!(keyed(d, 1, place("monday", Some(run(0)))), []);
+    // It is back, and is the next one too: that is another run.
+    let before = [("monday", run(0))];
+    let answers = keyed(d, 100, has(&before));
+    let placed = [2, 1].map(|client| (client, at(100, run(1))));
+    assert_eq!(answers[..2], placed);
+    assert_eq!(answers[2..], [(100, noted(&before))]);
+    assert_eq!(keyed(d, 100, release("monday", run(0))), [(100, NO)]);
+    // A client that was cut off from it cannot go on either.
+    let again = keyed(d, 1, place("monday", Some(run(1))));
+    assert_eq!(again, [(1, at(100, run(2)))]);
+    assert_eq!(keyed(d, 100, release("monday", run(1))), [(100, NO)]);
+    assert_eq!(keyed(d, 100, release("monday", run(2))), [(100, YES)]);
+}
+
+#[test]
+fn workers_are_reused_while_no_other_client_waits() {
+    let mut dispatcher = Dispatcher::new();
+    let d = &mut dispatcher;
+    let reuse = |answers: Vec<(u64, Answer)>| match &answers[..] {
+        [(_, Answer::Grants(grants)), ..] => grants.reuse_ms > 0,
+        other => panic!("{other:?}"),
+    };
+    keyed(d, 100, report(2, 0));
+    assert!(reuse(keyed(d, 1, demand(&[(0, 0)]))));
+    assert_eq!(keyed(d, 2, demand(&[(0, 0), (0, 0)])).len(), 1);
+    assert_eq!(keyed(d, 3, demand(&[(0, 0)])), []);
+    assert!(!reuse(keyed(d, 100, report(1, 2))), "the other job waits");
+}

@@ -1,0 +1,127 @@
+//! When and where a job that has failed is tried again.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use rolecast_membership::NodeId;
+use serde::{Deserialize, Serialize};
+
+/// How many workers a job remembers.
+const FAILED_AT_MAX: usize = 8;
+/// So many workers always include one that a job does not avoid.
+pub(crate) const ALTERNATIVES_MAX: usize = FAILED_AT_MAX + 1;
+/// A longer pause is taken for this one.
+const PAUSE_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
+
+/// Exponential back-off with jitter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackOff {
+    first: Duration,
+    longest: Duration,
+    factor: u32,
+}
+
+impl BackOff {
+    /// For jobs that do not say: it grows quickly, so that a few attempts outlast a restart.
+    pub const DEFAULT: BackOff = BackOff {
+        first: Duration::from_millis(100),
+        longest: Duration::from_secs(60),
+        factor: 4,
+    };
+
+    /// Pauses that double from the start of the range to its end.
+    #[must_use]
+    pub fn doubling(pauses: Range<Duration>) -> Self {
+        BackOff {
+            first: pauses.start,
+            longest: pauses.end,
+            factor: 2,
+        }
+    }
+
+    /// The pause after so many failures. `random` picks it from a span whose end is 1.5 times its start, within the range.
+    #[must_use]
+    pub fn pause(&self, failures: u32, random: u16) -> Duration {
+        let first = self.first.min(PAUSE_MAX);
+        let growth = self.factor.saturating_pow(failures.saturating_sub(1));
+        let base = first.max(Duration::from_millis(1)).saturating_mul(growth);
+        let longest = self.longest.clamp(first, PAUSE_MAX);
+        let high = (base.min(PAUSE_MAX) * 3 / 2).clamp(first, longest);
+        let low = (high * 2 / 3).max(first);
+        low + (high - low) * u32::from(random) / u32::from(u16::MAX)
+    }
+}
+
+/// The last workers at which a job has failed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "Vec<NodeId>")]
+pub struct FailedAt(Vec<NodeId>);
+
+impl From<Vec<NodeId>> for FailedAt {
+    fn from(mut workers: Vec<NodeId>) -> Self {
+        workers.drain(..workers.len().saturating_sub(FAILED_AT_MAX));
+        workers.shrink_to_fit();
+        FailedAt(workers)
+    }
+}
+
+impl FailedAt {
+    /// Records a failure. Once every worker has failed the job, it goes round again, beginning with the others.
+    pub fn add(&mut self, worker: NodeId, alternatives: &[NodeId]) {
+        self.0.retain(|known| *known != worker);
+        self.0.push(worker);
+        if !alternatives.is_empty() && !self.has_alternative(alternatives) {
+            self.0 = vec![worker];
+        }
+        *self = std::mem::take(&mut self.0).into();
+    }
+
+    /// Whether the job should not go to this worker, because it has failed there and not at one of the alternatives.
+    #[must_use]
+    pub fn avoids(&self, worker: NodeId, alternatives: &[NodeId]) -> bool {
+        self.0.contains(&worker) && self.has_alternative(alternatives)
+    }
+
+    /// Whether the job has failed nowhere.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    fn has_alternative(&self, alternatives: &[NodeId]) -> bool {
+        alternatives.iter().any(|other| !self.0.contains(other))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_within_their_range() {
+        let ms = Duration::from_millis;
+        let span = |back_off: BackOff, failures| {
+            [0, u16::MAX].map(|random| back_off.pause(failures, random).as_millis())
+        };
+        let doubling = BackOff::doubling(ms(1_000)..ms(9_000));
+        assert_eq!(span(doubling, 1), [1_000, 1_500]);
+        assert_eq!(span(doubling, 3), [4_000, 6_000]);
+        assert_eq!(span(doubling, u32::MAX), [6_000, 9_000]);
+        assert_eq!(span(BackOff::DEFAULT, 2), [400, 600]);
+        assert_eq!(span(BackOff::doubling(ms(700)..ms(5)), 4), [700, 700]);
+        assert_eq!(span(BackOff::doubling(ms(0)..ms(0)), 4), [0, 0]);
+        let endless = BackOff::doubling(Duration::MAX..Duration::MAX);
+        assert_eq!(endless.pause(99, 7), PAUSE_MAX);
+    }
+
+    #[test]
+    fn a_job_goes_round_its_workers() {
+        let [a, b] = [1, 2].map(|number| NodeId::from_bytes([number; 32]));
+        let mut failed = FailedAt::default();
+        failed.add(a, &[a, b]);
+        assert!(failed.avoids(a, &[a, b]) && !failed.avoids(b, &[a, b]));
+        assert!(!failed.avoids(a, &[a]), "the other one has gone");
+        failed.add(b, &[a, b]);
+        assert!(failed.avoids(b, &[a, b]) && !failed.avoids(a, &[a, b]));
+    }
+}

@@ -1,0 +1,92 @@
+//! How many jobs of a queue have ended, as one observer has seen it: counts that never fall while workers come and go.
+
+use std::collections::BTreeMap;
+
+use rolecast_membership::NodeId;
+
+use crate::messages::{Status, Tally};
+
+/// How many workers are remembered beside those of the last status.
+const FORMER_MAX: usize = 1_024;
+
+/// The sums of the largest counts that each worker has had.
+#[derive(Debug, Default)]
+pub struct Totals {
+    /// The jobs that were done.
+    pub done: u64,
+    /// The attempts that have failed.
+    pub failed: u64,
+    /// The counts of each incarnation, and the number of the last status that had it.
+    seen: BTreeMap<(NodeId, u64), (Tally, u64)>,
+    statuses: u64,
+}
+
+impl Totals {
+    /// Adds what the workers have ended since they were last seen. A worker may be missing from some statuses, and a status may be stale.
+    pub fn observe(&mut self, status: &Status) {
+        self.statuses += 1;
+        let workers = status.workers.iter().filter(|_| status.tallies.is_empty());
+        let of_legacy_dispatcher = workers.map(|worker| Tally {
+            node: worker.node,
+            incarnation: 0,
+            done: worker.report.done,
+            failed: worker.report.failed,
+        });
+        for tally in status.tallies.iter().copied().chain(of_legacy_dispatcher) {
+            let (done, failed) = (0, 0);
+            let unseen = (
+                Tally {
+                    done,
+                    failed,
+                    ..tally
+                },
+                0,
+            );
+            let entry = self.seen.entry((tally.node, tally.incarnation));
+            let (known, seen_at) = entry.or_insert(unseen);
+            *seen_at = self.statuses;
+            raise(&mut self.done, &mut known.done, tally.done);
+            raise(&mut self.failed, &mut known.failed, tally.failed);
+        }
+        let former = self.seen.values().map(|(_, seen_at)| *seen_at);
+        let mut former: Vec<u64> = former.filter(|at| *at < self.statuses).collect();
+        former.sort_unstable_by(|a, b| b.cmp(a));
+        if let Some(too_old) = former.get(FORMER_MAX) {
+            self.seen.retain(|_, (_, seen_at)| *seen_at > *too_old);
+        }
+    }
+}
+
+fn raise(total: &mut u64, known: &mut u64, count: u64) {
+    *total = total.saturating_add(count.saturating_sub(*known));
+    *known = count.max(*known);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn totals_count_each_job_once_while_workers_come_and_go() {
+        let mut totals = Totals::default();
+        for (tallies, done) in [
+            (&[(1, 1, 5), (2, 1, 7)][..], 12),
+            (&[(2, 1, 6)], 12),
+            (&[], 12),
+            (&[(1, 1, 6), (2, 1, 7)], 13),
+            (&[(1, 2, 2)], 15),
+        ] {
+            let tallies = tallies.iter().map(|&(node, incarnation, done)| Tally {
+                node: NodeId::from_bytes([node; 32]),
+                incarnation,
+                done,
+                failed: 0,
+            });
+            totals.observe(&Status {
+                tallies: tallies.collect(),
+                ..Status::default()
+            });
+            assert_eq!(totals.done, done);
+        }
+    }
+}
