@@ -168,6 +168,8 @@ pub const DISPATCHER_PREFIX: &str = "rolecast:dispatcher:";
 pub const BACKLOG_PREFIX: &str = "rolecast:backlog:";
 /// The prefix of the role that a daemon holds for a role whose program it would start; that role follows.
 pub const START_PREFIX: &str = "rolecast:start:";
+/// The prefix of the role that a daemon holds for a node that it is about to stop as idle; the node's id follows.
+pub const STOP_PREFIX: &str = "rolecast:stop:";
 const SERVING_PREFIXES: [&str; 3] = [WORKER_PREFIX, DISPATCHER_PREFIX, START_PREFIX];
 
 #[cfg(test)]

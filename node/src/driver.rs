@@ -93,12 +93,17 @@ pub(crate) struct Driver {
     counters: Counters,
     work: WorkCount,
     phase: Phase,
+    /// When the links were last checked for an implausible round trip.
+    stalls_checked_at: Time,
     /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
     departed: Option<(NodeId, HolderOutcome)>,
     /// Patterns for which the holders of some role have changed.
     patterns_changed: Vec<Arc<Role>>,
     witnessed: Witnessed,
 }
+
+/// The interval at which links are checked for an implausible round trip.
+const STALL_CHECK_SECONDS: u64 = 5;
 
 /// A node's transport and its events.
 pub(crate) struct Network {
@@ -157,6 +162,7 @@ impl Driver {
             counters,
             work: WorkCount::default(),
             phase: Phase::Running,
+            stalls_checked_at: Time::ZERO,
             departed: None,
             patterns_changed: Vec::new(),
             witnessed: network.witnessed,
@@ -284,6 +290,9 @@ impl Driver {
         }
         if ready.due {
             self.engine.handle(self.now, Input::Timeout);
+            if self.now.since(self.stalls_checked_at).as_secs() >= STALL_CHECK_SECONDS {
+                self.close_stalled();
+            }
         }
         if ready.transport_ended {
             self.phase = Phase::Over(ClosedReason::Transport);

@@ -12,7 +12,7 @@ use crate::node::NodeArgs;
 use crate::operator::OperatorArgs;
 use crate::owners::OwnersArgs;
 use crate::program_logs::LogsArgs;
-use crate::programs::{DeployArgs, HostOptions, ProgramArgs, ProgramsArgs};
+use crate::programs::{DeployArgs, HostOptions, ProgramArgs, ProgramsArgs, SwitchArgs};
 use crate::queues::QueuesArgs;
 use crate::request::RequestArgs;
 use crate::secret::SecretArgs;
@@ -72,9 +72,9 @@ pub(crate) enum Command {
     /// Show what a program prints
     Logs(LogsArgs),
     /// Start a program that was stopped
-    Start(ProgramArgs),
+    Start(SwitchArgs),
     /// Stop a program, once it has finished its work
-    Stop(ProgramArgs),
+    Stop(SwitchArgs),
     /// Replace the instances of a program, one after the other
     Restart(ProgramArgs),
     /// Try a new version of a program beside the old one, and swap it in

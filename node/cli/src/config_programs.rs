@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use rolecast::RoleName;
-use rolecast_host::{Check, May, Program, START_PREFIX};
+use rolecast_host::{Check, May, Program, Replace, START_PREFIX, Test, signal_named};
 use toml::de::DeValue;
 
-use crate::config_file::{TEXT, TEXTS, Value, number, texts_by_key, typed, unknown_key};
+use crate::config_file::{KEYS, TEXT, TEXTS, Value, number, texts_by_key, typed, unknown_key};
 use crate::duration::parse_duration;
 
 /// What is wrong, as the end of a sentence, and at which byte of the file.
@@ -41,10 +41,12 @@ pub(crate) fn programs(text: &str, table: Value<'_>) -> Result<BTreeMap<String, 
 fn check_whole(program: &Program) -> Result<(), String> {
     let (roles, may_grow) = (&program.roles, program.instances < program.instances_max());
     let is_too_long = |role: &&RoleName| RoleName::new(&format!("{START_PREFIX}{role}")).is_err();
+    let test = program.check.as_ref().map(|check| &check.test);
+    let is_asked = matches!(test, Some(Test::Request(_)));
     Err(if program.command.first().is_none_or(String::is_empty) {
         "needs a `command`, such as [\"/opt/resize\", \"--fast\"]".to_owned()
-    } else if roles.is_empty() && program.check.is_some() {
-        "has a `check`, which is a request to its role, and no `roles`".to_owned()
+    } else if roles.is_empty() && is_asked {
+        "has a `check`, which is a request to its role, and no `roles`; a server is checked with `http`, `tcp` or `command`".to_owned()
     } else if roles.is_empty() && program.is_on_demand {
         "starts when a message is sent to one of its `roles`, and has none".to_owned()
     } else if roles.is_empty() && may_grow {
@@ -85,12 +87,29 @@ fn instances(key: &str, value: Value<'_>) -> Result<(u32, Option<u32>), String> 
 
 fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result<(), String> {
     match key {
-        "command" => {
-            program.command = match value.get_ref().as_str() {
-                Some(file) if !file.contains(' ') => vec![file.to_owned()],
-                _ => typed(key, value, COMMAND)?,
-            };
+        "command" => program.command = command(key, value)?,
+        "directory" => program.directory = typed(key, value, TEXT)?,
+        "stop-signal" => {
+            let signal = value.get_ref().as_str().and_then(signal_named);
+            let wanted = "`stop-signal` should be the name of a signal, such as \"TERM\", \"INT\" or \"QUIT\"";
+            program.stop_signal = signal.ok_or(wanted)?.to_string();
         }
+        "replace" => {
+            program.replace = Some(match word(&value).as_str() {
+                "start-first" => Replace::StartFirst,
+                "stop-first" => Replace::StopFirst,
+                _ => return Err("`replace` should be \"start-first\" or \"stop-first\"".to_owned()),
+            });
+        }
+        "keep-versions" => match number(key, value, "a number, such as 5")? {
+            0 => {
+                return Err(
+                    "`keep-versions` counts the version that runs, so it should be at least 1"
+                        .to_owned(),
+                );
+            }
+            versions => program.keep_versions = versions,
+        },
         "instances" => (program.instances, program.instances_up_to) = instances(key, value)?,
         "may" => {
             let may = May::parse(typed::<Vec<String>>(key, value, TEXTS)?);
@@ -103,9 +122,7 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
         }
         "after" => program.after = typed(key, value, TEXTS)?,
         "start" => {
-            let text = value.get_ref().as_str().unwrap_or_default();
-            program.is_on_demand = match text.to_ascii_lowercase().replace([' ', '_'], "-").as_str()
-            {
+            program.is_on_demand = match word(&value).as_str() {
                 "always" => false,
                 "on-demand" => true,
                 _ => return Err("`start` should be \"always\" or \"on-demand\"".to_owned()),
@@ -130,24 +147,103 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
                 _ => typed(key, value, TEXT)?,
             });
         }
+        _ if KEYS.contains(&key) && key != "instance" && key != "program" => {
+            return Err(format!(
+                "`{key}` is a key of the node, but what follows [program.NAME] belongs to that program: move it above the first [program.NAME]"
+            ));
+        }
         unknown => return Err(unknown_key(unknown, PROGRAM_KEYS)),
     }
     Ok(())
 }
 
+/// One of a few words, however it is spelled.
+fn word(value: &Value<'_>) -> String {
+    let text = value.get_ref().as_str().unwrap_or_default();
+    text.to_ascii_lowercase().replace([' ', '_'], "-")
+}
+
+fn command(key: &str, value: Value<'_>) -> Result<Vec<String>, String> {
+    match value.get_ref().as_str() {
+        Some(file) if !file.contains(' ') => Ok(vec![file.to_owned()]),
+        _ => typed(key, value, COMMAND),
+    }
+}
+
 fn check(table: Value<'_>) -> Result<Check, Problem> {
-    let mut check = Check::default();
-    let wanted = "`check` should be a table, such as { request = \"ping\", every = \"10s\", within = \"1s\" }";
+    let (mut check, mut test, mut within) = (Check::default(), None, None);
+    let wanted = "`check` should be a table, such as { request = \"ping\", every = \"10s\", within = \"1s\" } or { http = \"http://127.0.0.1:8000/health\" }";
     for (at, key, value) in entries(table, wanted)? {
         let set = match key.as_str() {
-            "request" => typed(&key, value, TEXT).map(|request| check.request = request),
             "every" => duration(&key, value).map(|every| check.every = every),
-            "within" => duration(&key, value).map(|within| check.within = within),
-            unknown => Err(unknown_key(unknown, ["every", "request", "within"])),
+            "within" => duration(&key, value).map(|time| within = Some(time)),
+            _ => test_of(&key, value).and_then(|new| match test.replace(new) {
+                Some(_) => Err(
+                    "a `check` has only one of `request`, `http`, `tcp` and `command`".to_owned(),
+                ),
+                None => Ok(()),
+            }),
         };
         set.map_err(|problem| (at, problem))?;
     }
+    check.test = test.unwrap_or(check.test);
+    check.within = within.unwrap_or(match check.test {
+        Test::Request(_) => check.within,
+        _ => SERVER_ANSWERS_WITHIN,
+    });
     Ok(check)
+}
+
+fn test_of(key: &str, value: Value<'_>) -> Result<Test, String> {
+    match key {
+        "request" => typed(key, value, TEXT).map(Test::Request),
+        "http" => http_test(typed::<String>(key, value, TEXT)?.trim()),
+        "tcp" => {
+            let address: String = typed(key, value, ADDRESS)?;
+            match has_port(&address) {
+                true => Ok(Test::Tcp(address)),
+                false => Err(format!("`tcp` should be {ADDRESS}")),
+            }
+        }
+        "command" => match command(key, value)? {
+            words if words.is_empty() => Err(format!("`command` should be {COMMAND}")),
+            words => Ok(Test::Command(words)),
+        },
+        unknown => Err(unknown_key(
+            unknown,
+            ["command", "every", "http", "request", "tcp", "within"],
+        )),
+    }
+}
+
+fn http_test(url: &str) -> Result<Test, String> {
+    if url.starts_with("https://") {
+        return Err(
+            "a check does not speak HTTPS: use http://, or command = [\"curl\", \"-f\", \"URL\"]"
+                .to_owned(),
+        );
+    }
+    let rest = url.strip_prefix("http://").unwrap_or(url);
+    let (host, path) = rest.split_at(rest.find(['/', '?']).unwrap_or(rest.len()));
+    let address = match has_port(host) {
+        true => host.to_owned(),
+        false => format!("{host}:80"),
+    };
+    let is_host = has_port(&address) && !host.contains('@') && !rest.contains("://");
+    match is_host && url.bytes().all(|byte| byte.is_ascii_graphic()) {
+        true => Ok(Test::Http {
+            address,
+            path: format!("/{}", path.strip_prefix('/').unwrap_or(path)),
+        }),
+        false => Err("`http` should be a URL without spaces or a user, such as \"http://127.0.0.1:8000/health\"".to_owned()),
+    }
+}
+
+fn has_port(address: &str) -> bool {
+    address.rsplit_once(':').is_some_and(|(host, port)| {
+        let is_host = !host.is_empty() && (!host.contains(':') || host.ends_with(']'));
+        is_host && port.parse::<u16>().is_ok()
+    })
 }
 
 /// The entries of a table in the order of the file, each with its position.
@@ -186,21 +282,28 @@ fn check_name(name: &str) -> Result<(), String> {
 }
 
 const COMMAND: &str = "a list of the file and its arguments, such as [\"/opt/resize\", \"--fast\"]; for a line of the shell, [\"sh\", \"-c\", \"..\"]";
+const ADDRESS: &str = "a host and a port, such as \"127.0.0.1:6379\"";
+/// The default of `within` for a check that is no request.
+const SERVER_ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 const INSTANCES_MAX: u32 = 256;
 const NAME_BYTES_MAX: usize = 63;
 
 /// Every key of a program, for suggestions.
-pub(crate) const PROGRAM_KEYS: [&str; 12] = [
+pub(crate) const PROGRAM_KEYS: [&str; 16] = [
     "after",
     "check",
     "command",
+    "directory",
     "env",
     "idle-stop",
     "instances",
+    "keep-versions",
     "may",
     "ready-within",
+    "replace",
     "roles",
     "start",
+    "stop-signal",
     "stop-within",
     "user",
 ];

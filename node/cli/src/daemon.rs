@@ -1,89 +1,64 @@
 //! `rolecast node` as the daemon of its machine: it runs the programs of the configuration file, and shows what becomes of them.
 
+use std::io;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf, absolute};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use futures_util::future::BoxFuture;
 use rolecast::Node;
-use rolecast_gateway::{AskDaemon, Gateway};
+use rolecast_gateway::{AskDaemon, Gateway, Host, LogRefusal, Tenant};
 use rolecast_host::control::{self, Request};
-use rolecast_host::{Daemon, Event, Mesh, Refusals, Settings, default_directory, default_socket};
+use rolecast_host::{Daemon, Event, Mesh, Refusals, Tenants};
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 
-use crate::config_file::ConfigFile;
+use crate::daemon_config::DaemonConfig;
 use crate::failure::Failure;
 use crate::human;
 use crate::interrupt::Interrupt;
 use crate::output::Output;
 use crate::style::{BAD, DIM, GOOD, NAME};
 
-/// The configuration of a daemon, which can be read again.
-#[derive(Clone, Debug)]
-pub(crate) struct DaemonConfig {
-    /// An absolute path.
-    file: PathBuf,
-    /// What `--state-dir` says, as an absolute path.
-    state_dir: Option<PathBuf>,
-}
-
-impl DaemonConfig {
-    /// The daemon that a file with `attach` or a program describes.
-    pub(crate) fn of(file: &Path, state_dir: Option<&Path>) -> Result<Self, Failure> {
-        // However the path is spelled, the programs are the same ones. The file itself may be a link that is switched.
-        let whole = whole_path(file)?;
-        let directory = whole
-            .parent()
-            .and_then(|directory| directory.canonicalize().ok());
-        let Some((directory, name)) = directory.zip(whole.file_name()).filter(|_| whole.is_file())
-        else {
-            let file = file.display();
-            return Err(Failure::usage(format!(
-                "the configuration {file} has programs or `attach`, so it must be a file that can be read again"
-            )));
-        };
-        Ok(DaemonConfig {
-            file: directory.join(name),
-            state_dir: state_dir.map(whole_path).transpose()?,
-        })
-    }
-
-    /// Starts the programs, which go on running when the node ends; returns what becomes of them.
-    pub(crate) async fn start(
-        self,
-        node: &Node,
-        mesh: Mesh,
-        mut end: Interrupt,
-    ) -> Result<(Started, mpsc::Receiver<Event>), Failure> {
-        let settings = self.read()?;
-        let socket = settings.socket.clone();
-        let daemon = Daemon::open(settings).await.map_err(Failure::failed)?;
-        let (events, happens) = mpsc::channel(EVENTS_MAX);
-        let read = move || self.read().map_err(|failure| failure.to_string());
-        let run = daemon.run(node.clone(), mesh, read, events.clone());
-        tokio::spawn(async move {
-            tokio::select! {
-                biased;
-                // A node that is leaving would see every check fail.
-                () = end.wait() => {}
-                () = run => {}
-            }
-        });
-        Ok((Started { socket, events }, happens))
-    }
-
-    fn read(&self) -> Result<Settings, Failure> {
-        let file = ConfigFile::read(&self.file)?;
-        let state_dir = self.state_dir.as_ref().or(file.state_dir.as_ref());
-        Ok(Settings {
-            socket: file.socket().unwrap_or_else(default_socket),
-            directory: state_dir
-                .map_or_else(|| default_directory(&self.file), |dir| dir.join("programs")),
-            working_dir: self.file.parent().unwrap_or(Path::new("/")).to_owned(),
-            users: file.attach_users,
-            operators: file.operators,
-            programs: file.programs,
-        })
-    }
+/// Starts the programs, and has the gateway serve them; `from_afar` is `http-control`.
+pub(crate) async fn start(
+    config: DaemonConfig,
+    (node, mesh): (&Node, Mesh),
+    (gateway, from_afar): (&mut Gateway, bool),
+    mut end: Interrupt,
+) -> Result<Started, Failure> {
+    let settings = config.read()?;
+    let socket = settings.socket.clone();
+    let (daemon, listener) = Daemon::open(settings).await.map_err(Failure::failed)?;
+    let instances = Arc::new(Instances(daemon.tenants()));
+    gateway
+        .serve_instances(listener, instances)
+        .map_err(|error| {
+            Failure::failed(format!(
+                "the daemon cannot listen for its programs: {error}"
+            ))
+        })?;
+    let (sender, events) = mpsc::channel(EVENTS_MAX);
+    gateway.show_programs(
+        for_gateway(socket.clone()),
+        refusal_log(sender.clone()),
+        from_afar,
+    );
+    let read = move || config.read().map_err(|failure| failure.to_string());
+    // It ends before the node leaves, which would make every check fail.
+    let run = daemon.run(
+        node.clone(),
+        mesh,
+        read,
+        sender,
+        async move { end.wait().await },
+    );
+    Ok(Started {
+        socket,
+        events,
+        task: tokio::spawn(run),
+    })
 }
 
 /// Shows one thing that has happened to a program.
@@ -132,22 +107,46 @@ pub(crate) fn show(event: &Event, output: &Output) -> Result<(), Failure> {
 /// A daemon that runs.
 pub(crate) struct Started {
     pub(crate) socket: PathBuf,
-    events: mpsc::Sender<Event>,
+    /// What becomes of the programs.
+    pub(crate) events: mpsc::Receiver<Event>,
+    /// It ends after an interrupt.
+    pub(crate) task: JoinHandle<()>,
 }
 
-impl Started {
-    /// Has the gateway show the programs, and log refused changes as the daemon does.
-    pub(crate) fn show_in(&self, gateway: &mut Gateway, from_afar: bool) {
-        let (events, refusals) = (self.events.clone(), Mutex::new(Refusals::default()));
-        let log = Arc::new(move |sentence| {
-            let mut refusals = refusals.lock().unwrap_or_else(PoisonError::into_inner);
-            if let Some(sentence) = refusals.note(sentence) {
-                // Requests are not held up by an output that is not read.
-                let _ = events.try_send(Event::Refused(sentence));
-            }
-        });
-        gateway.show_programs(for_gateway(self.socket.clone()), log, from_afar);
+/// The daemon's instances, as the gateway knows them.
+struct Instances(Tenants);
+
+fn tenant(known: rolecast_host::Tenant) -> Tenant {
+    Tenant {
+        mark: known.mark,
+        is_stopping: known.is_stopping,
     }
+}
+
+impl Host for Instances {
+    fn by_token(&self, token: &str) -> Option<Tenant> {
+        self.0.by_token(token).map(tenant)
+    }
+
+    fn by_connection(&self, client: SocketAddr, server: SocketAddr) -> io::Result<Option<Tenant>> {
+        Ok(self.0.by_connection(client, server)?.map(tenant))
+    }
+
+    fn start_node<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Node, String>> {
+        Box::pin(self.0.start_node(&tenant.mark))
+    }
+}
+
+/// Logs the changes that the gateway refuses as the daemon logs its own.
+fn refusal_log(events: mpsc::Sender<Event>) -> LogRefusal {
+    let refusals = Mutex::new(Refusals::default());
+    Arc::new(move |sentence| {
+        let mut refusals = refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(sentence) = refusals.note(sentence) {
+            // Requests are not held up by an output that is not read.
+            let _ = events.try_send(Event::Refused(sentence));
+        }
+    })
 }
 
 /// Lets the gateway ask the daemon at this socket.

@@ -15,6 +15,7 @@ mod config_file;
 mod config_programs;
 mod config_text;
 mod daemon;
+mod daemon_config;
 mod demo;
 mod duration;
 mod elector_number;
@@ -113,8 +114,8 @@ fn run(command: Command, verbose: u8, output: &Output) -> Result<(), Failure> {
         Command::Lock(args) => lock::run(&args, output),
         Command::Programs(args) => programs::run(&args, output),
         Command::Logs(args) => program_logs::run(&args, output),
-        Command::Start(args) => programs::change(&args, Action::Start, output),
-        Command::Stop(args) => programs::change(&args, Action::Stop, output),
+        Command::Start(args) => programs::switch(args, Action::Start, output),
+        Command::Stop(args) => programs::switch(args, Action::Stop, output),
         Command::Restart(args) => programs::change(&args, Action::Restart, output),
         Command::Deploy(args) => programs::deploy(&args, output),
         Command::Revert(args) => programs::change(&args, Action::Revert, output),

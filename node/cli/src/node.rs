@@ -8,9 +8,10 @@ use futures_util::StreamExt as _;
 use rolecast::{Inbox, MeshEvents, Node, RoleName};
 use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
-use rolecast_host::Event;
+use rolecast_host::{Daemon, Event, raise_file_limit};
 use serde_json::json;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::answerer::Answerer;
@@ -83,13 +84,16 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         None => None,
     };
     let (runs_programs, http_control) = (daemon.is_some(), settings.http.control);
+    // A full disk under the daemon's log must not end supervision.
+    let output = &output.clone().lossy(runs_programs);
     if runs_programs {
         orphans::leave_to_daemon();
+        raise_file_limit();
     }
     with_node(settings, OnInterrupt::Done, output, async |node, end| {
         let mut gateway = match &http {
-            Some(settings) => Some(open(settings).await?),
-            None => None,
+            Some(settings) => open(settings).await?,
+            None => Gateway::default(),
         };
         let events = node.watch();
         let mut log = MeshLog::new(output);
@@ -97,25 +101,20 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         for role in roles.iter().filter(|role| **role != RoleName::everyone()) {
             inboxes.push(take_up(node, role, 0).await?);
         }
-        let (daemon, programs) = match daemon {
-            Some((config, mesh)) => Some(config.start(node, mesh, end.clone()).await?),
-            None => None,
+        let (socket, programs, task) = match daemon {
+            Some((config, mesh)) => {
+                let gateway = (&mut gateway, http_control);
+                let daemon = daemon::start(config, (node, mesh), gateway, end.clone()).await?;
+                (Some(daemon.socket), Some(daemon.events), Some(daemon.task))
+            }
+            None => (None, None, None),
+        };
+        let page = gateway.url();
+        if page.is_some() || runs_programs {
+            let ending = (end.clone(), end.postpone());
+            tokio::spawn(serve(gateway, node.clone(), task, ending, output.clone()));
         }
-        .unzip();
-        if let Some((gateway, daemon)) = gateway.as_mut().zip(daemon.as_ref()) {
-            daemon.show_in(gateway, http_control);
-        }
-        let socket = daemon.map(|daemon| daemon.socket);
-        banner.show(node, (gateway.as_ref().map(Gateway::url), socket), output)?;
-        if let Some(gateway) = gateway {
-            tokio::spawn(serve(
-                gateway,
-                node.clone(),
-                end.clone(),
-                end.postpone(),
-                output.clone(),
-            ));
-        }
+        banner.show(node, (page, socket), output)?;
         if let Some(number) = banner.elector {
             watch_seat(node, number, end, output);
         }
@@ -123,8 +122,8 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         log.begin(node.members().await)?;
         follow(&roles, inboxes, (events, log), programs, output).await
     })?;
-    if runs_programs {
-        output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` ends one while a daemon runs");
+    if runs_programs && !Daemon::ends_container() {
+        output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` or `stop --all` ends them while a daemon runs");
     }
     Ok(())
 }
@@ -133,13 +132,17 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
 async fn serve(
     gateway: Gateway,
     node: Node,
-    mut end: Interrupt,
-    unfinished: Postponement,
+    daemon: Option<JoinHandle<()>>,
+    (mut end, unfinished): (Interrupt, Postponement),
     output: Output,
 ) {
     let (serving, drain) = gateway.serve(node);
     let draining = async {
         end.wait().await;
+        if let Some(daemon) = daemon {
+            // In a container it stops its programs first. A panic has been printed.
+            let _ = daemon.await;
+        }
         if let jobs @ 1.. = drain.begin() {
             output.note(format_args!(
                 "waiting for {} of HTTP workers",
@@ -296,8 +299,11 @@ const EXAMPLES: &str = "Examples:
         command = [\"/opt/resize/resize\", \"--fast\"]
         roles = [\"resize\"]
       (further keys of a program: instances, after, check, ready-within,
-      stop-within, env, user, start, idle-stop, may; `rolecast programs` shows them).
-      They, and other processes of its user or of attach-users, join the mesh
+      stop-within, stop-signal, directory, env, user, replace, keep-versions,
+      start, idle-stop, may; `rolecast programs` shows them).
+      A server is checked with check = { http = \"URL\" }, tcp or command, and a
+      worker in any language finds the mesh at ROLECAST_URL with ROLECAST_TOKEN.
+      Programs, and other processes of its user or of attach-users, join the mesh
       without seed or secret, over the socket that the key attach names.
       The keys in operators may change them from other machines, and with
       http-control = true so may HTTP clients that have the token.

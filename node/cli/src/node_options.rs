@@ -9,7 +9,7 @@ use rolecast_host::{Mesh, Signer, find_socket};
 use serde::Deserialize;
 
 use crate::config_file::ConfigFile;
-use crate::daemon::DaemonConfig;
+use crate::daemon_config::DaemonConfig;
 use crate::elector_number::ElectorNumber;
 use crate::failure::Failure;
 use crate::http::HttpOptions;

@@ -18,6 +18,8 @@ use crate::style;
 pub(crate) struct Output {
     json: bool,
     terminal: bool,
+    /// Whether text that cannot be written is dropped.
+    is_lossy: bool,
 }
 
 impl Output {
@@ -26,7 +28,13 @@ impl Output {
         Output {
             json,
             terminal: io::stdout().is_terminal(),
+            is_lossy: false,
         }
+    }
+
+    /// With `is_lossy`, text that cannot be written is dropped, unless its reader is gone.
+    pub(crate) fn lossy(self, is_lossy: bool) -> Self {
+        Output { is_lossy, ..self }
     }
 
     /// Whether JSON is wanted.
@@ -49,7 +57,10 @@ impl Output {
         if text.is_empty() {
             return Ok(());
         }
-        write_whole(anstream::stdout().lock(), text.as_bytes())
+        match write_whole(anstream::stdout().lock(), text.as_bytes()) {
+            Err(failure) if self.is_lossy && !matches!(failure, Failure::OutputClosed) => Ok(()),
+            written => written,
+        }
     }
 
     /// Writes bytes as they are, with one write.

@@ -52,7 +52,21 @@ pub(crate) struct ProgramsArgs {
     daemon: HostOptions,
 }
 
-/// What `rolecast start`, `stop`, `restart` and `revert` are told.
+/// What `rolecast start` and `stop` are told.
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct SwitchArgs {
+    /// The program's name in the daemon's configuration
+    #[arg(required_unless_present = "all")]
+    name: Option<String>,
+    /// Every program: they start in the order of `after`, and stop in the reverse order
+    #[arg(long, conflicts_with = "name")]
+    all: bool,
+    #[command(flatten)]
+    daemon: HostOptions,
+}
+
+/// What `rolecast restart` and `revert` are told.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct ProgramArgs {
@@ -71,9 +85,12 @@ pub(crate) struct DeployArgs {
     /// The file that takes the place of the first word of the program's command; it is copied
     #[arg(required_unless_present = "data")]
     path: Option<PathBuf>,
-    /// A directory with data, which the program finds in ROLECAST_DATA; it is not copied
+    /// A directory with data, which the program finds in ROLECAST_DATA; it is not copied without --copy
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
+    /// Copy the directory of --data from this machine, and keep it with the version
+    #[arg(long, requires = "data")]
+    copy: bool,
 }
 
 impl DaemonOptions {
@@ -143,6 +160,23 @@ async fn watch(
     }
 }
 
+/// Starts or stops one program, or all.
+pub(crate) fn switch(args: SwitchArgs, action: Action, output: &Output) -> Result<(), Failure> {
+    let daemon = args.daemon;
+    if let Some(name) = args.name {
+        return change(&ProgramArgs { name, daemon }, action, output);
+    }
+    let (request, note) = match action {
+        Action::Start => (Request::StartAll, "waiting until all programs are ready"),
+        _ => (
+            Request::StopAll,
+            "waiting until all programs have finished their work",
+        ),
+    };
+    output.note(note);
+    ask_for_change(&daemon, &request, output)
+}
+
 /// Changes one program, and waits until the change is complete.
 pub(crate) fn change(args: &ProgramArgs, action: Action, output: &Output) -> Result<(), Failure> {
     let name = &args.name;
@@ -150,8 +184,8 @@ pub(crate) fn change(args: &ProgramArgs, action: Action, output: &Output) -> Res
         Action::Start => format!("waiting until {name} is ready"),
         Action::Stop => format!("waiting until {name} has finished its work"),
         Action::Restart => format!("replacing the instances of {name}, one after the other"),
-        Action::Deploy { .. } | Action::Revert => {
-            format!("trying the version beside the one of {name} that runs")
+        Action::Deploy { .. } | Action::DeployCopy { .. } | Action::Revert => {
+            format!("trying the version; if it fails, {name} keeps the one that it has")
         }
     });
     ask_for_change(&args.daemon, &Request::Change(name.clone(), action), output)
@@ -160,9 +194,19 @@ pub(crate) fn change(args: &ProgramArgs, action: Action, output: &Output) -> Res
 /// Swaps in a further version of a program.
 pub(crate) fn deploy(args: &DeployArgs, output: &Output) -> Result<(), Failure> {
     let file = args.path.as_deref().map(whole_path).transpose()?;
+    if let Some(data) = args.data.as_deref().filter(|_| args.copy) {
+        if !data.is_dir() {
+            let data = data.display();
+            return Err(Failure::usage(format!(
+                "--data {data} is no directory on this machine"
+            )));
+        }
+        let data = whole_path(data)?;
+        return change(&args.program, Action::DeployCopy { file, data }, output);
+    }
     if args.program.daemon.others.is_any() && args.data.as_deref().is_some_and(Path::is_relative) {
         return Err(Failure::usage(
-            "--data names a directory on the other machine, and is not copied: give its absolute path",
+            "--data names a directory on the other machine, and is not copied: give its absolute path, or add --copy",
         ));
     }
     let data = args.data.as_deref().map(whole_path).transpose()?;
@@ -342,13 +386,15 @@ pub(crate) const EXAMPLES: &str =
       what a program prints
   rolecast deploy resize ./resize-2
       starts the file beside the running version, and stops that one when the other is ready;
-      if it fails, nothing has changed and the exit code is 1
+      a server without roles is stopped first. If the file fails, the version before runs and the exit code is 1
   rolecast deploy search --data /srv/index-2026-12-25
-      the same for data
+      the same for data; --copy takes a copy, also to another machine
   rolecast revert resize
       goes back to the version before
   rolecast stop resize; rolecast start resize; rolecast restart resize
       each waits until it is done; a stopped program stays so when the daemon restarts
+  rolecast stop --all
+      stops every program, each before those that it starts `after`
   rolecast reload
       reads node.toml again, and touches only the programs that differ
   rolecast programs --on rack-7; rolecast deploy resize ./resize-2 --site ams

@@ -140,7 +140,8 @@ async fn supervise(
     let (mut is_fed, mut is_read, mut status) = (false, false, None);
     let mut _unfinished_input = None;
     let outcome = loop {
-        if let Some(status) = status.filter(|_| is_fed) {
+        // A failure is final, while a result counts only with the whole input.
+        if let Some(status) = status.filter(|status: &ExitStatus| is_fed || !status.success()) {
             break Ok(status);
         }
         tokio::select! {

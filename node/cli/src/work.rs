@@ -1,6 +1,7 @@
 //! `rolecast work`: a worker of a queue, whose jobs a command does.
 
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -9,8 +10,9 @@ use rolecast_gateway::units::parse_rate;
 use rolecast_host::guardian::{Input, Leftovers};
 use serde_json::json;
 use tokio::io::AsyncWriteExt as _;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::duration::{parse_duration, show_duration};
 use crate::failure::Failure;
@@ -25,6 +27,9 @@ use crate::style::{BAD, DIM, GOOD, NAME};
 
 /// How long a worker that stops waits for the next part of a keyed job, before it leaves the job to another worker.
 const PART_WITHIN: Duration = Duration::from_secs(5);
+/// So many jobs wait to be shown; further ones are not shown.
+const LINES_MAX: usize = 16_384;
+const SHOWN_WITHIN: Duration = Duration::from_secs(2);
 
 /// What `rolecast work` is told.
 #[derive(Debug, Args)]
@@ -89,8 +94,8 @@ async fn work(
     mut interrupt: Interrupt,
     output: &Output,
 ) -> Result<(), Failure> {
-    let log = JobLog::start(output.is_json());
-    let log = log.map_err(|error| Failure::failed(format!("no thread can be started: {error}")))?;
+    let no_thread = |error| Failure::failed(format!("no thread can be started: {error}"));
+    let log = JobLog::start(output.is_json()).map_err(no_thread)?;
     let mut worker = node.worker(&args.queue).at_once(args.at_once);
     if let Some(interval) = args.interval {
         worker = worker.rate_per(1, interval);
@@ -111,7 +116,8 @@ async fn work(
             args.queue
         ));
     }
-    let mut running = JoinSet::new();
+    let (lines, mut shown) = show_in_thread(args, output).map_err(no_thread)?;
+    let (mut running, mut is_shown) = (JoinSet::new(), None);
     let (mut ends, mut number) = (false, 0);
     loop {
         tokio::select! {
@@ -122,8 +128,14 @@ async fn work(
             }
             Some(worked) = running.join_next() => {
                 if let Ok(worked) = worked {
-                    show(args, worked, output)?;
+                    // Jobs do not wait for an output that is not read.
+                    let _ = lines.try_send(worked);
                 }
+            }
+            // An output that cannot be written ends the worker, once its jobs are done.
+            failure = &mut shown, if !ends => {
+                (ends, is_shown) = (true, Some(failure));
+                jobs.stop();
             }
             job = jobs.next(), if !ends => match job {
                 Some(job) => {
@@ -135,8 +147,31 @@ async fn work(
             else => break,
         }
     }
+    drop(lines);
     log.flush().await;
-    Ok(())
+    if is_shown.is_none() {
+        is_shown = timeout(SHOWN_WITHIN, shown).await.ok();
+    }
+    is_shown.and_then(Result::ok).map_or(Ok(()), Err)
+}
+
+/// Shows the jobs that are sent to it. The receiver gets the failure that has stopped it, or is closed when all is shown.
+fn show_in_thread(
+    args: &Arc<WorkArgs>,
+    output: &Output,
+) -> io::Result<(mpsc::SyncSender<Worked>, oneshot::Receiver<Failure>)> {
+    let ((lines, jobs), (failed, failure)) = (mpsc::sync_channel(LINES_MAX), oneshot::channel());
+    let (args, output) = (Arc::clone(args), output.clone());
+    std::thread::Builder::new().spawn(move || {
+        if let Err(failure) = jobs
+            .iter()
+            .try_for_each(|worked| show(&args, worked, &output))
+        {
+            // The worker may have ended.
+            let _ = failed.send(failure);
+        }
+    })?;
+    Ok((lines, failure))
 }
 
 /// Runs the command for a job, and ends the job when nothing of the command runs any more.

@@ -202,7 +202,7 @@ async fn serve_mesh(secret: &str) -> Result<()> {
         ..Settings::default()
     };
     let gateway = Gateway::open(&settings).await?;
-    let url = gateway.url();
+    let url = gateway.url().unwrap_or_default();
     println!(
         "{} {}",
         url.trim_start_matches("http://").trim_end_matches('/'),

@@ -14,7 +14,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use rolecast::{ElectorState, LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName};
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::time::Instant;
 
 use crate::backlog::{ALIVE, ALIVE_EVERY, event};
@@ -59,7 +59,9 @@ pub(crate) struct Api {
     /// The room of jobs, requests and messages that are sent.
     pub(crate) new_work: Room,
     /// Bounds the requests that wait for the mesh.
-    callers: Semaphore,
+    callers: Arc<Semaphore>,
+    /// If these resources are those of one instance: whether it is to get no new work.
+    is_stopping: Option<watch::Receiver<bool>>,
     payloads: Arc<Payloads>,
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) programs: Programs,
@@ -73,7 +75,24 @@ impl Api {
         programs: Programs,
         callers: usize,
     ) -> Self {
-        let (requests, room) = (Arc::new(Requests::new()), Room::new());
+        let callers = Arc::new(Semaphore::new(callers));
+        Api {
+            expects_others,
+            programs,
+            ..Api::with_limits(node, Room::new(), callers)
+        }
+    }
+
+    /// The resources of an instance with its own node.
+    pub(crate) fn for_tenant(&self, node: Node, is_stopping: watch::Receiver<bool>) -> Self {
+        Api {
+            is_stopping: Some(is_stopping),
+            ..Api::with_limits(node, self.room.clone(), Arc::clone(&self.callers))
+        }
+    }
+
+    fn with_limits(node: Node, room: Room, callers: Arc<Semaphore>) -> Self {
+        let requests = Arc::new(Requests::new());
         let payloads = Arc::new(Payloads::new());
         let kept = (Arc::clone(&requests), Arc::clone(&payloads));
         let readers = Readers::new(node.clone(), kept, room.clone());
@@ -81,15 +100,34 @@ impl Api {
             readers: Arc::new(readers),
             jobs: Arc::new(Jobs::new(node.clone(), room.clone())),
             new_work: room.for_new_work(),
-            callers: Semaphore::new(callers),
+            callers,
+            is_stopping: None,
             room,
             payloads,
             requests,
             node,
-            expects_others,
-            programs,
+            expects_others: false,
+            programs: Programs::default(),
             counts: Counts::default(),
         }
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.as_ref().is_some_and(|is| *is.borrow())
+    }
+
+    /// Resolves when its instance is to get no new work. Cancel safe.
+    pub(crate) async fn stopping(&self) {
+        match self.is_stopping.clone() {
+            Some(mut is_stopping) => drop(is_stopping.wait_for(|is| *is).await),
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Its instance has ended, and answers nothing any more.
+    pub(crate) fn abandon(&self) {
+        self.jobs.abandon();
+        self.requests.refuse_all();
     }
 
     /// Counts a request that waits for the mesh, until the result is dropped.
@@ -144,6 +182,9 @@ impl Api {
             }
             ["v1", "roles", role, "messages"] => {
                 let lease = lease(&query(&["unique", "lease"])?)?;
+                if self.is_stopping() {
+                    return Err(Problem::busy("this program is being stopped"));
+                }
                 let last_id = parts.headers.get(LAST_EVENT_ID);
                 let last_id = last_id.and_then(|id| id.to_str().ok());
                 let read = self.readers.read(role_name(role)?, lease, last_id);

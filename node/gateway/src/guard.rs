@@ -57,14 +57,19 @@ impl Guard {
         let Some(token) = self.token else {
             return Ok(());
         };
-        let given = headers.get(AUTHORIZATION).map(|value| value.as_bytes());
-        let given = given.and_then(|given| given.split_at_checked(BEARER.len()));
-        let given = given.filter(|(kind, _)| kind.eq_ignore_ascii_case(BEARER));
-        match given.is_some_and(|(_, given)| hash(given.trim_ascii()) == token) {
+        match bearer(headers).is_some_and(|given| hash(given) == token) {
             true => Ok(()),
             false => Err(Problem::unauthorized()),
         }
     }
+}
+
+/// The token that a request brings.
+pub(crate) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+    let given = headers.get(AUTHORIZATION)?.as_bytes();
+    let (kind, token) = given.split_at_checked(BEARER.len())?;
+    kind.eq_ignore_ascii_case(BEARER)
+        .then(|| token.trim_ascii())
 }
 
 const BEARER: &[u8] = b"bearer ";

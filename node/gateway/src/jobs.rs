@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::problem::Problem;
-use crate::requests::Numbers;
+use crate::requests::next_number;
 use crate::room::Room;
 use crate::takers::{Offer, Taker, serve};
 
@@ -22,17 +22,21 @@ const JOBS_MAX: usize = 4_096;
 /// Without a time to wait, a job comes within this time or not at all.
 const AT_ONCE: Duration = Duration::from_millis(200);
 
+/// A node that is leaving ends each of its workers at once.
+const ASK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+
 /// The queues that have workers over HTTP, and the jobs that these have taken.
 pub(crate) struct Jobs {
     node: Node,
     room: Room,
-    numbers: Numbers,
     /// Where to ask for a job of each queue.
     queues: tokio::sync::Mutex<BTreeMap<RoleName, mpsc::Sender<Taker>>>,
     /// Where to say what becomes of each job that a worker has.
     taken: Mutex<BTreeMap<u64, mpsc::Sender<Word>>>,
     /// Whether the node is about to leave.
     is_draining: watch::Sender<bool>,
+    /// Whether the one program that these workers belong to has ended.
+    is_abandoned: watch::Sender<bool>,
     /// Has a receiver for each job that a worker has.
     unfinished: watch::Sender<()>,
 }
@@ -93,10 +97,10 @@ impl Jobs {
         Jobs {
             node,
             room,
-            numbers: Numbers::new(),
             queues: tokio::sync::Mutex::default(),
             taken: Mutex::default(),
             is_draining: watch::Sender::new(false),
+            is_abandoned: watch::Sender::new(false),
             unfinished: watch::Sender::new(()),
         }
     }
@@ -105,6 +109,11 @@ impl Jobs {
     pub(crate) fn begin_to_drain(&self) -> usize {
         self.is_draining.send_replace(true);
         self.unfinished.receiver_count()
+    }
+
+    /// Fails the jobs that the workers have.
+    pub(crate) fn abandon(&self) {
+        self.is_abandoned.send_replace(true);
     }
 
     pub(crate) fn is_draining(&self) -> bool {
@@ -145,14 +154,14 @@ impl Jobs {
         }
         // Without room, it goes back as it is dropped.
         let room = self.room.take(offer.job().payload().len())?;
-        let number = self.numbers.next();
+        let number = next_number();
         let described = describe(number, offer.job());
         let (words, said) = mpsc::channel(4);
         self.taken().insert(number, words.clone());
         let jobs = Arc::clone(self);
         tokio::spawn(async move {
             let (job, _busy) = offer.accept();
-            mind(job, take, said).await;
+            mind(job, take, said, jobs.is_abandoned.subscribe()).await;
             jobs.taken().remove(&number);
             drop((room, unfinished));
         });
@@ -174,6 +183,7 @@ impl Jobs {
             {
                 return Ok(offer);
             }
+            sleep(ASK_AGAIN_AFTER).await;
         }
     }
 
@@ -230,7 +240,12 @@ fn gone() -> Problem {
 }
 
 /// Keeps a job until its worker has ended it, was silent or slow for too long, or its client no longer waits.
-async fn mind(job: Job, take: Take, mut said: mpsc::Receiver<Word>) {
+async fn mind(
+    job: Job,
+    take: Take,
+    mut said: mpsc::Receiver<Word>,
+    mut is_abandoned: watch::Receiver<bool>,
+) {
     if job.key().is_some() {
         let reason = "workers over HTTP get no parts: `rolecast work` and Rust programs do";
         // Its clients may have gone.
@@ -248,6 +263,10 @@ async fn mind(job: Job, take: Take, mut said: mpsc::Receiver<Word>) {
             }
             word = said.recv() => word.unwrap_or(Word::Back),
             () = job.cancelled() => Word::Back,
+            () = async { drop(is_abandoned.wait_for(|is| *is).await) } => {
+                let _ = job.failed("its worker's program has ended").await;
+                return;
+            }
             () = sleep(patience) => {
                 let reason = format!("its worker was silent for {} s", patience.as_secs_f64());
                 let _ = job.failed(reason).await;

@@ -9,28 +9,26 @@ use futures_util::stream::{self, Stream};
 use rolecast::{LargeMessage, PayloadError};
 use tokio::time::sleep;
 
-use crate::requests::Numbers;
+use crate::requests::next_number;
 
 /// A payload that is not fetched within this time is refused to its sender.
 const READ_WITHIN: Duration = Duration::from_secs(30);
 
 /// The payloads that were not fetched yet, by their numbers.
 pub(crate) struct Payloads {
-    numbers: Numbers,
     open: Mutex<BTreeMap<u64, LargeMessage>>,
 }
 
 impl Payloads {
     pub(crate) fn new() -> Self {
         Payloads {
-            numbers: Numbers::new(),
             open: Mutex::default(),
         }
     }
 
     /// Keeps a payload for the first reader that fetches it; gives its number.
     pub(crate) fn keep(self: &Arc<Self>, large: LargeMessage) -> u64 {
-        let number = self.numbers.next();
+        let number = next_number();
         self.open().insert(number, large);
         let payloads = Arc::clone(self);
         tokio::spawn(async move {

@@ -92,6 +92,15 @@ impl Problem {
         }
     }
 
+    /// The address of a daemon's programs wants the token of one that runs.
+    pub(crate) fn no_instance() -> Self {
+        let detail = "this address is for the daemon's programs, and wants the token of one that runs: Authorization: Bearer $ROLECAST_TOKEN";
+        Problem {
+            header: Problem::unauthorized().header,
+            ..Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail)
+        }
+    }
+
     /// The body is longer than what is taken.
     pub(crate) fn too_large(bytes_max: usize) -> Self {
         let detail = format!("the body has more than {bytes_max} bytes");

@@ -7,6 +7,7 @@ use hyper::body::Incoming;
 use hyper::header::{HeaderMap, HeaderName};
 use rolecast::RoleName;
 use serde_json::json;
+use tokio::time::{Instant, sleep_until};
 
 use crate::api::{Answer, Api, BODY_BYTES_MAX, accepts, nothing, object, payload_of, typed};
 use crate::body::{self, Body};
@@ -78,6 +79,7 @@ impl Api {
             time_limit: query.parsed("time_limit", parse_duration)?,
             interval: query.parsed("rate", parse_rate)?,
         };
+        let until = Instant::now() + take.wait;
         let wants_bytes = accepts(headers, "application/octet-stream");
         let taken = self.jobs.take(&queue, take, |number, job| {
             let mut response = match wants_bytes {
@@ -96,7 +98,17 @@ impl Api {
             headers.insert(ATTEMPT, job.attempt().into());
             response
         });
-        Ok(match taken.await? {
+        let taken = tokio::select! {
+            biased;
+            () = self.stopping() => None,
+            taken = taken => Some(taken),
+        };
+        let Some(taken) = taken.filter(|taken| taken.is_ok() || !self.is_stopping()) else {
+            // To an instance that is being stopped, the queue is empty.
+            sleep_until(until).await;
+            return Ok((nothing(), None));
+        };
+        Ok(match taken? {
             Some((handed, response)) => (response, Some(handed)),
             None => (nothing(), None),
         })

@@ -24,7 +24,7 @@ use crate::backlog::{ALIVE, ALIVE_EVERY, Backlog, COMES_BACK_WITHIN, For, Over, 
 use crate::describe::{self, MessageLine, unix_ms};
 use crate::payloads::Payloads;
 use crate::problem::Problem;
-use crate::requests::Requests;
+use crate::requests::{Requests, next_number};
 use crate::room::Room;
 
 /// So many roles are held for readers at once.
@@ -240,7 +240,7 @@ impl Readers {
             let line = MessageLine::new(&message, &origin, now);
             return hub.push(event("message", &line), whom);
         }
-        let number = self.requests.reserve();
+        let number = next_number();
         let line = MessageLine::new(&message, &origin, now).request(Some(number));
         let event = event("message", &line);
         let (_, responder) = message.into_parts();

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use metrics::atomics::AtomicU64;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
+use rolecast::NodeId;
 
 /// The metrics of this process, once [`collect_metrics`] has installed it.
 pub(crate) static GLOBAL: Registry = Registry::new();
@@ -64,6 +65,14 @@ impl Registry {
             }
         });
         families.collect()
+    }
+
+    /// Drops the series of a node that has ended.
+    pub(crate) fn forget(&self, node: NodeId) {
+        let label = ("node".to_owned(), node.to_string());
+        for series in self.cells().values_mut() {
+            series.retain(|labels, _| !labels.contains(&label));
+        }
     }
 
     fn cell(&self, key: &Key, kind: Kind) -> Arc<AtomicU64> {

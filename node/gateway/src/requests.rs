@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use rolecast::{ReplyError, Responder};
@@ -13,19 +13,11 @@ use crate::describe::unix_ms;
 /// So many requests may wait; more are refused.
 const REQUESTS_MAX: usize = 65_536;
 
-/// Numbers that no earlier process has given out: who answers late must not answer something else.
-#[derive(Debug)]
-pub(crate) struct Numbers(AtomicU64);
-
-impl Numbers {
-    pub(crate) fn new() -> Self {
-        // As long as there are fewer than a hundred a millisecond, and JSON can hold them.
-        Numbers(AtomicU64::new(unix_ms() * 100))
-    }
-
-    pub(crate) fn next(&self) -> u64 {
-        self.0.fetch_add(1, Ordering::Relaxed)
-    }
+/// A number that no earlier process has given out: a late answer must not be taken for another one.
+pub(crate) fn next_number() -> u64 {
+    // As long as there are fewer than a hundred a millisecond, and JSON can hold them.
+    static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(unix_ms() * 100));
+    NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 /// An answer, and where to say what became of it.
@@ -34,21 +26,14 @@ type Answer = (Bytes, oneshot::Sender<Result<(), ReplyError>>);
 /// Those that wait, by their numbers.
 #[derive(Debug)]
 pub(crate) struct Requests {
-    numbers: Numbers,
     open: Mutex<BTreeMap<u64, oneshot::Sender<Answer>>>,
 }
 
 impl Requests {
     pub(crate) fn new() -> Self {
         Requests {
-            numbers: Numbers::new(),
             open: Mutex::default(),
         }
-    }
-
-    /// The number of the next request.
-    pub(crate) fn reserve(&self) -> u64 {
-        self.numbers.next()
     }
 
     /// Keeps a request until it is answered or its sender no longer waits. Gives false if there are too many: the request is refused.
@@ -97,6 +82,10 @@ impl Requests {
     /// Refuses a request, of which its sender hears at once.
     pub(crate) fn refuse(&self, number: u64) {
         drop(self.open().remove(&number));
+    }
+
+    pub(crate) fn refuse_all(&self) {
+        self.open().clear();
     }
 
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<Answer>>> {

@@ -1,36 +1,28 @@
 //! Listens, and gives each connection its limits.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use hyper::body::Incoming;
-use hyper::header::{HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS};
-use hyper::server::conn::http1;
-use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
-use hyper_util::rt::{TokioIo, TokioTimer};
+use futures_util::future::join_all;
 use nix::sys::resource::{Resource, getrlimit};
 use rolecast::Node;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::api::Api;
-use crate::body::Body;
-use crate::connection::{Delivery, Patient};
 use crate::guard::Guard;
-use crate::problem::Problem;
 use crate::programs::{AskDaemon, LogRefusal, Programs};
+use crate::tenants::{Host, LEAVES_WITHIN, Tenants};
+use crate::visit::{HEAD_WITHIN, Visit};
 
 /// So many requests may wait for a job's result, a reply or a receipt; more are refused.
 const CALLERS_MAX: usize = 4_096;
@@ -40,11 +32,8 @@ const SPARE_CONNECTIONS: usize = 512;
 const OTHER_FILES: usize = 128;
 /// The response to the last job's client is written within this time.
 const WRITTEN_WITHIN: Duration = Duration::from_millis(200);
-/// A client has so long to say what it wants, also after its last request.
-const HEAD_WITHIN: Duration = Duration::from_secs(60);
 /// A client that is refused may read for so long why.
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
-const HEAD_BYTES_MAX: usize = 64 << 10;
 /// How often the readers' backlogs are held to their common limit.
 const TIDY_EVERY: Duration = Duration::from_secs(1);
 
@@ -91,14 +80,23 @@ pub enum OpenError {
     },
 }
 
-/// A gateway that listens, and answers as soon as it has a node.
+/// A gateway that listens, and answers as soon as it has a node. The default one listens nowhere.
+#[derive(Default)]
 pub struct Gateway {
+    public: Option<Door>,
+    /// Where a daemon's instances connect, and who they are.
+    private: Option<(Door, Arc<Tenants>)>,
+    expects_others: bool,
+    programs: Programs,
+}
+
+/// One address at which it listens.
+struct Door {
     listener: TcpListener,
     address: SocketAddr,
     guard: Guard,
     tls: Option<TlsAcceptor>,
-    expects_others: bool,
-    programs: Programs,
+    is_private: bool,
 }
 
 impl Gateway {
@@ -124,11 +122,16 @@ impl Gateway {
         if token.is_none() && !address.ip().is_loopback() {
             return Err(OpenError::NoToken { address });
         }
-        Ok(Gateway {
+        let door = Door {
             listener,
             address,
             guard: Guard::new(token.as_deref()),
             tls,
+            is_private: false,
+        };
+        Ok(Gateway {
+            public: Some(door),
+            private: None,
             expects_others: *expects_others,
             programs: Programs {
                 has_token: token.is_some(),
@@ -144,60 +147,98 @@ impl Gateway {
     pub fn show_programs(&mut self, daemon: AskDaemon, log_refusal: LogRefusal, from_afar: bool) {
         self.programs.log_refusal = Some(log_refusal);
         self.programs.daemon = Some(daemon);
-        self.programs.is_allowed = from_afar || self.address.ip().is_loopback();
+        self.programs.is_allowed |= from_afar;
     }
 
-    /// Where its page is.
+    /// Serves the instances of this node's daemon, at this listener too.
+    ///
+    /// # Errors
+    /// The listener cannot be used.
+    pub fn serve_instances(
+        &mut self,
+        listener: std::net::TcpListener,
+        host: Arc<dyn Host>,
+    ) -> io::Result<()> {
+        listener.set_nonblocking(true)?;
+        let door = Door {
+            address: listener.local_addr()?,
+            listener: TcpListener::from_std(listener)?,
+            guard: Guard::new(None),
+            tls: None,
+            is_private: true,
+        };
+        self.private = Some((door, Arc::new(Tenants::new(host))));
+        Ok(())
+    }
+
+    /// Where its page is, if it has one.
     #[must_use]
-    pub fn url(&self) -> String {
-        let scheme = if self.tls.is_some() { "https" } else { "http" };
-        format!("{scheme}://{}/", self.address)
+    pub fn url(&self) -> Option<String> {
+        let door = self.public.as_ref()?;
+        let scheme = if door.tls.is_some() { "https" } else { "http" };
+        Some(format!("{scheme}://{}/", door.address))
     }
 
     /// Returns a future that answers for a node until that is closed, and a handle to drain it first.
     pub fn serve(self, node: Node) -> (impl Future<Output = ()>, Drain) {
+        let (private, tenants) = self.private.unzip();
+        let doors: Vec<Door> = self.public.into_iter().chain(private).collect();
         let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
-        let (connections, callers) = limits(usize::try_from(files).unwrap_or(usize::MAX));
-        let api = Api::new(
-            node.clone(),
-            self.expects_others,
-            self.programs.clone(),
-            callers,
-        );
-        let api = Arc::new(api);
-        (self.accept(node, Arc::clone(&api), connections), Drain(api))
-    }
-
-    async fn accept(self, node: Node, api: Arc<Api>, connections: usize) {
-        let room = Arc::new(Semaphore::new(connections));
-        let mut tidying = interval(TIDY_EVERY);
-        let closed = node.closed();
-        tokio::pin!(closed);
-        loop {
+        let files = usize::try_from(files).unwrap_or(usize::MAX);
+        // A daemon keeps a share for its programs, and idle clients at one address leave the other one its own.
+        let shares = doors.len() + usize::from(tenants.is_some());
+        let (connections, callers) = limits(files / shares.max(1));
+        let api = Api::new(node.clone(), self.expects_others, self.programs, callers);
+        let all = Drain {
+            api: Arc::new(api),
+            tenants,
+        };
+        let drain = all.clone();
+        let serving = async move {
+            let tidying = async {
+                let mut ticks = interval(TIDY_EVERY);
+                loop {
+                    ticks.tick().await;
+                    all.apis().for_each(|api| api.tidy());
+                }
+            };
+            let accepting = doors.iter().map(|door| door.accept(&all, connections));
             tokio::select! {
-                _ = &mut closed => return,
-                _ = tidying.tick() => api.tidy(),
-                accepted = self.listener.accept() => match accepted {
-                    Ok((stream, client)) => self.take(stream, client, &api, &room),
-                    // There are too many open files, or the client has gone already.
-                    Err(_) => sleep(Duration::from_millis(50)).await,
+                _ = node.closed() => {}
+                () = tidying => {}
+                _ = join_all(accepting) => {}
+            }
+        };
+        (serving, drain)
+    }
+}
+
+impl Door {
+    async fn accept(&self, all: &Drain, connections: usize) {
+        let room = Arc::new(Semaphore::new(connections));
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, client)) => match Arc::clone(&room).try_acquire_owned() {
+                    Ok(room) => self.take(stream, client, all, room),
+                    Err(_) => drop(tokio::spawn(refuse(stream))),
                 },
+                // There are too many open files, or the client has gone already.
+                Err(_) => sleep(Duration::from_millis(50)).await,
             }
         }
     }
 
-    fn take(&self, stream: TcpStream, client: SocketAddr, api: &Arc<Api>, room: &Arc<Semaphore>) {
-        let Ok(room) = Arc::clone(room).try_acquire_owned() else {
-            tokio::spawn(refuse(stream));
-            return;
-        };
+    fn take(&self, stream: TcpStream, client: SocketAddr, all: &Drain, room: OwnedSemaphorePermit) {
         // Small answers are not to wait for more.
         let _ = stream.set_nodelay(true);
         let visit = Visit {
             client,
-            api: Arc::clone(api),
+            server: stream.local_addr().unwrap_or(self.address),
+            api: Arc::clone(&all.api),
+            tenants: all.tenants.clone(),
             guard: self.guard.clone(),
-            _room: room,
+            is_private: self.is_private,
+            owner: OnceCell::new(),
         };
         let tls = self.tls.clone();
         tokio::spawn(async move {
@@ -209,6 +250,7 @@ impl Gateway {
                     }
                 }
             }
+            drop(room);
         });
     }
 }
@@ -224,20 +266,37 @@ fn limits(files: usize) -> (usize, usize) {
 }
 
 /// Lets the HTTP workers of a gateway end their jobs before its node leaves.
-pub struct Drain(Arc<Api>);
+#[derive(Clone)]
+pub struct Drain {
+    api: Arc<Api>,
+    tenants: Option<Arc<Tenants>>,
+}
 
 impl Drain {
     /// Takes and hands out no more jobs; returns how many the workers have.
     #[must_use]
     pub fn begin(&self) -> usize {
-        self.0.jobs.begin_to_drain()
+        self.apis().map(|api| api.jobs.begin_to_drain()).sum()
     }
 
-    /// Resolves when the workers have no job. Cancel safe.
+    /// Resolves when the workers have no job, and the nodes of instances have left. Cancel safe.
     pub async fn finished(&self) {
-        if self.0.jobs.drained().await {
+        let mut had_jobs = false;
+        for api in self.apis() {
+            had_jobs |= api.jobs.drained().await;
+        }
+        if had_jobs {
             sleep(WRITTEN_WITHIN).await;
         }
+        let nodes: Vec<Node> = self.apis().skip(1).map(|api| api.node.clone()).collect();
+        let leaving = nodes.iter().map(|node| node.shutdown_within(LEAVES_WITHIN));
+        join_all(leaving).await;
+    }
+
+    /// The node's own resources, and then those of the instances.
+    fn apis(&self) -> impl Iterator<Item = Arc<Api>> + use<> {
+        let instances = self.tenants.as_ref().map(|tenants| tenants.all());
+        std::iter::once(Arc::clone(&self.api)).chain(instances.unwrap_or_default())
     }
 }
 
@@ -253,80 +312,6 @@ async fn refuse(mut stream: TcpStream) {
     // It may not listen.
     let _ = timeout(REFUSED_WITHIN, telling).await;
 }
-
-/// One connection.
-struct Visit {
-    client: SocketAddr,
-    api: Arc<Api>,
-    guard: Guard,
-    _room: OwnedSemaphorePermit,
-}
-
-impl Visit {
-    async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
-        let delivery = Delivery::default();
-        let stream = Patient::new(stream, delivery.clone());
-        let connections = &self.api.counts.connections;
-        connections.fetch_add(1, Ordering::Relaxed);
-        let service = service_fn(|request| self.answer(request, &delivery));
-        let served = http1::Builder::new()
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_WITHIN)
-            .max_buf_size(2 * HEAD_BYTES_MAX)
-            .serve_connection(TokioIo::new(stream), service)
-            .await;
-        // Clients come and go as they like.
-        drop(served);
-        connections.fetch_sub(1, Ordering::Relaxed);
-    }
-
-    async fn answer(
-        &self,
-        request: Request<Incoming>,
-        delivery: &Delivery,
-    ) -> Result<Response<Body>, Infallible> {
-        let (parts, body) = request.into_parts();
-        let answer = match self.check(&parts) {
-            Ok(()) => self.api.answer(&parts, body).await,
-            Err(problem) => Err(problem),
-        };
-        let (mut response, handed) = match answer {
-            Ok(answer) => answer,
-            Err(problem) => {
-                self.api.programs.on_problem(self.client, &parts, &problem);
-                (problem.response(), None)
-            }
-        };
-        delivery.expect(handed);
-        self.api.counts.note(response.status());
-        let headers = response.headers_mut();
-        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        let own = HeaderValue::from_static("same-origin");
-        headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, own);
-        Ok(response)
-    }
-
-    fn check(&self, parts: &hyper::http::request::Parts) -> Result<(), Problem> {
-        let bytes = parts
-            .headers
-            .iter()
-            .map(|(name, value)| name.as_str().len() + value.len());
-        if bytes.sum::<usize>() > HEAD_BYTES_MAX {
-            let detail = format!("the headers have more than {HEAD_BYTES_MAX} bytes");
-            let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
-            return Err(Problem::new(status, "too-large", detail));
-        }
-        self.guard.check_origin(&parts.headers)?;
-        match parts.uri.path() {
-            // The page asks for the token itself, and who watches over processes has none.
-            "/" | "/healthz" | "/readyz" => Ok(()),
-            _ => self.guard.check_token(&parts.headers),
-        }
-    }
-}
-
-const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
-    HeaderName::from_static("cross-origin-resource-policy");
 
 /// Reads a certificate with what leads to its authority, and its key.
 fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor, OpenError> {

@@ -10,7 +10,8 @@ use rolecast_membership::May;
 use rolecast_transport::Authority;
 use rolecast_transport::attach::Admission;
 
-use crate::process;
+use crate::guardian::service::find_user;
+use crate::process::Lineage;
 use crate::program::Supervised;
 use crate::settings::Settings;
 use crate::socket::Peer;
@@ -106,27 +107,32 @@ impl Admissions {
     }
 
     /// What a process is told, with its node and the mark of the instance that it belongs to.
+    ///
+    /// An error is a sentence: the process may belong to a restricted instance, and that cannot be told.
     pub(crate) fn admit(
         &self,
         peer: &Peer,
         applicant: Applicant,
         programs: &Programs,
-    ) -> (NodeId, Admission, Option<String>) {
-        let (group, mark) = (process::group_of(peer.pid), process::mark_of(peer.pid));
+    ) -> Result<(NodeId, Admission, Option<String>), String> {
+        let lineage = match peer.acts_for.clone() {
+            Some(mark) => Lineage::marked(mark),
+            None => Lineage::of(peer.pid).map_err(|error| {
+                format!("the daemon cannot tell which program it belongs to: {error}")
+            })?,
+        };
         // A process chooses its own environment and group, but not its user.
         let is_own = |run: &Run| {
             let user = run.launch.user.as_deref();
             self.users.contains(&peer.uid) || user.is_some_and(|name| is_user(name, peer.uid))
         };
-        let run = programs.iter().find_map(|(name, program)| {
-            Some((
-                name,
-                program
-                    .run_of(group, mark.as_deref())
-                    .filter(|run| is_own(run))?,
-            ))
-        });
+        let mut runs = programs
+            .iter()
+            .flat_map(|(name, program)| program.runs().map(move |run| (name, run)));
+        let run = runs.clone().find(|(_, run)| lineage.descends_from(run));
+        let run = run.or_else(|| runs.find(|(_, run)| lineage.names(run) && is_own(run)));
         let may = match run {
+            None if peer.acts_for.is_some() => return Err("its instance has ended".to_owned()),
             Some((_, run)) => run.launch.may(),
             None if self.users.contains(&peer.uid) => May::ALL,
             None => may_of_user(peer.uid, programs),
@@ -151,7 +157,7 @@ impl Admissions {
             // No other node would let it in.
             admission.seeds.truncate(1);
         }
-        (node, admission, run.map(|(_, run)| run.mark.clone()))
+        Ok((node, admission, run.map(|(_, run)| run.mark.clone())))
     }
 }
 
@@ -173,14 +179,14 @@ fn may_of_user(uid: u32, programs: &Programs) -> May {
 
 /// A program's user that does not exist is that program's failure alone.
 fn is_user(name: &str, uid: u32) -> bool {
-    process::find_user(name).is_ok_and(|user| user.uid.as_raw() == uid)
+    find_user(name).is_ok_and(|user| user.uid.as_raw() == uid)
 }
 
 /// The users that may attach, but for those of programs.
 pub(crate) fn users_of(settings: &Settings) -> Result<BTreeSet<u32>, String> {
     let mut users = BTreeSet::from([0, geteuid().as_raw()]);
     for name in &settings.users {
-        let user = process::find_user(name).map_err(|why| format!("`attach-users`: {why}"))?;
+        let user = find_user(name).map_err(|why| format!("`attach-users`: {why}"))?;
         users.insert(user.uid.as_raw());
     }
     Ok(users)

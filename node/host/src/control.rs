@@ -18,6 +18,10 @@ pub enum Request {
     Reload,
     /// Changes the program with this name.
     Change(String, Action),
+    /// Starts every program.
+    StartAll,
+    /// Stops every program, each before those that it starts `after`.
+    StopAll,
 }
 
 /// What is done to one program.
@@ -36,6 +40,13 @@ pub enum Action {
         file: Option<PathBuf>,
         /// The directory with the data.
         data: Option<PathBuf>,
+    },
+    /// The same, with a copy of the data.
+    DeployCopy {
+        /// The file that takes the place of the command's.
+        file: Option<PathBuf>,
+        /// The directory with the data, or a tar archive of it.
+        data: PathBuf,
     },
     /// Goes back to the good version before the present one.
     Revert,
@@ -124,10 +135,14 @@ impl std::fmt::Display for Request {
         let (name, verb) = match self {
             Request::Programs => return f.write_str("list the programs"),
             Request::Reload => return f.write_str("reload"),
+            Request::StartAll => return f.write_str("start all programs"),
+            Request::StopAll => return f.write_str("stop all programs"),
             Request::Change(name, Action::Start) => (name, "start"),
             Request::Change(name, Action::Stop) => (name, "stop"),
             Request::Change(name, Action::Restart) => (name, "restart"),
-            Request::Change(name, Action::Deploy { .. }) => (name, "deploy"),
+            Request::Change(name, Action::Deploy { .. } | Action::DeployCopy { .. }) => {
+                (name, "deploy")
+            }
             Request::Change(name, Action::Revert) => (name, "revert"),
         };
         write!(f, "{verb} {name:.80}")

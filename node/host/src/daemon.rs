@@ -3,10 +3,11 @@
 //! It sleeps until a child ends, a message comes over the socket, the mesh changes or a tick is due, and then lets every program take a step.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, File};
-
+use std::fs::File;
+use std::net::TcpListener;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::time::{Duration, Instant};
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
 
 use nix::fcntl::{Flock, FlockArg};
 use nix::unistd::geteuid;
@@ -19,9 +20,11 @@ use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 use crate::admission::{Admissions, Applicant, Mesh, users_of};
+use crate::checks::Probe;
 use crate::control::{Action, Answer, Exit, ProcessStatus, Request, State};
 use crate::demand::Demand;
-use crate::instance::{Attached, Attachments, Probe};
+use crate::guardian::tree::Table;
+use crate::instance::{Attached, Attachments, Processes};
 use crate::operator::Operator;
 use crate::process;
 use crate::program::{Step, Supervised};
@@ -29,7 +32,8 @@ use crate::refusals::Refusals;
 use crate::remote::serve::Server;
 use crate::settings::Settings;
 use crate::socket::{self, Peer};
-use crate::store::Store;
+use crate::store::{Store, create_public};
+use crate::tenants::Tenants;
 
 /// A daemon that has its directory and its socket, and does nothing yet.
 #[derive(Debug)]
@@ -40,6 +44,10 @@ pub struct Daemon {
     listener: UnixListener,
     children: Signal,
     lock: Flock<File>,
+    tenants: Tenants,
+    inputs: (mpsc::Sender<Input>, mpsc::Receiver<Input>),
+    /// What there is to say about the programs that were found.
+    events: Vec<Event>,
 }
 
 /// What happens on this machine.
@@ -116,6 +124,7 @@ struct Running<R> {
     /// The queues in which jobs waited, until the next step.
     backlogs: BTreeSet<String>,
     attached: Attachments,
+    tenants: Tenants,
     inputs: mpsc::Sender<Input>,
     events: Vec<Event>,
     tasks: JoinSet<()>,
@@ -129,10 +138,11 @@ impl Daemon {
     /// Takes the directory and the socket, and finds the programs that an earlier daemon left running.
     ///
     /// From here on this process inherits the orphans of its programs, and no other part of it may wait for children.
+    /// The listener is where its instances look for the gateway, which serves them as [`tenants`](Self::tenants).
     ///
     /// # Errors
     /// Why it cannot, as a sentence.
-    pub async fn open(settings: Settings) -> Result<Self, String> {
+    pub async fn open(settings: Settings) -> Result<(Self, TcpListener), String> {
         let (directory, shown) = (&settings.directory, settings.directory.display());
         let users = users_of(&settings)?;
         // A user who could open the file could lock it.
@@ -143,38 +153,62 @@ impl Daemon {
                 .mode(0o600)
                 .open(directory.join(".lock"))
         };
-        let file = fs::create_dir_all(directory).and_then(create);
+        let file = create_public(directory).and_then(create);
         let file = file.map_err(|error| format!("the directory {shown} cannot be written: {error}; name another one with `state-dir`"))?;
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
             .map_err(|_| format!("another daemon runs the programs in {shown}: stop it, or give this one its own `state-dir`"))?;
-        let mut programs = BTreeMap::new();
+        let (mut programs, mut events, table) = (BTreeMap::new(), Vec::new(), Table::read());
         for (name, program) in &settings.programs {
             programs.insert(
                 name.clone(),
-                Supervised::open(name, program.clone(), directory)?,
+                Supervised::open(name, program.clone(), directory, &table, &mut events)?,
             );
         }
         for name in Store::names(directory) {
             if !programs.contains_key(&name) {
                 programs.extend(
-                    Supervised::open_removed(&name, directory)?.map(|removed| (name, removed)),
+                    Supervised::open_removed(&name, directory, &table)?
+                        .map(|removed| (name, removed)),
                 );
             }
         }
         let children = signal(SignalKind::child()).map_err(|error| error.to_string())?;
         nix::sys::prctl::set_child_subreaper(true).map_err(|error| error.to_string())?;
         let listener = socket::bind(&settings.socket).await?;
-        Ok(Daemon {
+        let inputs = mpsc::channel(INPUTS_MAX);
+        let (tenants, gateway) = Tenants::open(directory, inputs.0.clone()).map_err(|error| {
+            format!("the daemon cannot listen on loopback for its programs: {error}")
+        })?;
+        for program in programs.values_mut() {
+            program.introduce(&tenants);
+        }
+        let daemon = Daemon {
             settings,
             programs,
             users,
             listener,
             children,
             lock,
-        })
+            tenants,
+            inputs,
+            events,
+        };
+        Ok((daemon, gateway))
     }
 
-    /// Runs the programs until this future is dropped or the node is closed; they go on running after that.
+    /// Its instances, for the gateway.
+    #[must_use]
+    pub fn tenants(&self) -> Tenants {
+        self.tenants.clone()
+    }
+
+    /// Whether its programs cannot outlive it, so that it stops them before it ends.
+    #[must_use]
+    pub fn ends_container() -> bool {
+        process::ends_container()
+    }
+
+    /// Runs the programs until `end` resolves or the node is closed; they go on running after that, unless it [ends a container](Self::ends_container).
     ///
     /// `read_settings` reads the configuration again, and `events` gets what happens.
     pub async fn run(
@@ -183,9 +217,11 @@ impl Daemon {
         mesh: Mesh,
         read_settings: impl Fn() -> Result<Settings, String>,
         events: mpsc::Sender<Event>,
+        end: impl Future<Output = ()>,
     ) {
         let _lock = self.lock;
-        let (inputs, mut next_input) = mpsc::channel(INPUTS_MAX);
+        let (inputs, mut next_input) = self.inputs;
+        let (mut end, mut is_ending) = (std::pin::pin!(end), false);
         let mut mesh_events = node.watch();
         let (operators, known) = watch::channel(self.settings.operators.clone());
         let server = Server::new(
@@ -203,15 +239,19 @@ impl Daemon {
             settings: self.settings,
             read_settings,
             programs: self.programs,
-
             attached: Attachments::new(),
+            tenants: self.tenants,
             inputs: inputs.clone(),
-            events: Vec::new(),
+            events: self.events,
             tasks: JoinSet::new(),
             refused_here: Refusals::default(),
             refused_afar: Refusals::default(),
         };
-        running.tasks.spawn(socket::serve(self.listener, inputs));
+        running.tasks.spawn(socket::keep(
+            self.listener,
+            running.settings.socket.clone(),
+            inputs,
+        ));
         running.tasks.spawn(server.run());
         loop {
             running.step();
@@ -219,8 +259,21 @@ impl Daemon {
                 // Programs are not held up by an output that is not read.
                 let _ = events.try_send(event);
             }
+            if is_ending && running.programs.values().all(Supervised::is_idle) {
+                return;
+            }
             tokio::select! {
                 biased;
+                () = &mut end, if !is_ending => {
+                    if !process::ends_container() {
+                        return;
+                    }
+                    is_ending = true;
+                    for program in running.programs.values_mut() {
+                        program.cancel_change("was not changed, because the daemon is stopping");
+                        program.is_ending = true;
+                    }
+                }
                 _ = self.children.recv() => {}
                 event = mesh_events.next() => match event {
                     Some(event) => running.on_mesh_event(&event).await,
@@ -236,34 +289,39 @@ impl Daemon {
 impl<R: Fn() -> Result<Settings, String>> Running<R> {
     /// Reaps the children that have ended, and lets every program take a step.
     fn step(&mut self) {
+        process::reap_all();
+        self.renew_certificates();
         let mut probes = Vec::new();
         let mut step = Step {
             now: Instant::now(),
             settings: &self.settings,
             attached: &self.attached,
+            tenants: &self.tenants,
+            processes: &Processes::new(Table::read),
             backlogs: &std::mem::take(&mut self.backlogs),
             events: &mut self.events,
             probes: &mut probes,
         };
-        while let Some((pid, how)) = process::ended_child() {
-            for program in self.programs.values_mut() {
-                program.on_child_ended(&mut step, pid, &how);
-            }
-            process::reap(pid);
-        }
+        let winding_down = self
+            .programs
+            .values()
+            .filter(|program| program.is_winding_down());
+        let needed: BTreeSet<String> = winding_down
+            .flat_map(|program| program.program().after.clone())
+            .collect();
         let not_ready = self
             .programs
             .iter()
             .filter(|(_, program)| !program.is_serving());
         let not_ready: BTreeSet<String> = not_ready.map(|(name, _)| name.clone()).collect();
-        for program in self.programs.values_mut() {
+        for (name, program) in &mut self.programs {
             let awaited = program
                 .program()
                 .after
                 .iter()
                 .find(|other| not_ready.contains(*other))
                 .cloned();
-            program.step(&mut step, awaited.as_deref());
+            program.step(&mut step, awaited.as_deref(), needed.contains(name));
         }
         let configured = &self.settings.programs;
         self.programs
@@ -292,7 +350,12 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         }
         let mesh = (&self.node, &self.inputs);
         let roles = self.programs.values().flat_map(Supervised::offered_roles);
-        self.demand.offer(roles.collect(), mesh, &mut self.tasks);
+        let retiring = self
+            .programs
+            .values()
+            .flat_map(|program| program.retiring_nodes(&self.attached));
+        self.demand
+            .offer(roles.collect(), retiring.collect(), mesh, &mut self.tasks);
         if self.programs.values().any(Supervised::may_grow) {
             self.demand.look_at_queues(mesh, &mut self.tasks);
         }
@@ -302,6 +365,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
     fn tick(&self) -> Duration {
         let is_calm = |program: &Supervised| {
             matches!(program.state(), State::Ready | State::Idle | State::Stopped)
+                && program.runs().all(|run| !run.is_stopping)
         };
         if self.programs.values().all(is_calm) {
             TICK_CALM
@@ -405,7 +469,10 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
 
     /// Admits a process, and notes which instance it belongs to.
     async fn admit(&mut self, peer: &Peer, applicant: Applicant) {
-        let (node, admission, mark) = self.admissions.admit(peer, applicant, &self.programs);
+        let (node, admission, mark) = match self.admissions.admit(peer, applicant, &self.programs) {
+            Ok(admitted) => admitted,
+            Err(why) => return self.refuse(peer, why),
+        };
         // A process that reads nothing is disconnected.
         let _ = peer
             .to_process
@@ -417,11 +484,57 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             claims: Vec::new(),
             delivered: 0,
             open: 0,
-            to_process: peer.to_process.clone(),
+            peer: peer.clone(),
+            applicant,
+            admitted_at: SystemTime::now(),
         };
-        self.attached.entry(peer.connection).or_insert(attached);
+        self.attached
+            .entry(peer.connection)
+            .or_insert(attached)
+            .admitted_at = SystemTime::now();
         // After a restart of the daemon, a node may be a member before it attaches again.
         self.look_up_roles().await;
+    }
+
+    /// Sends a new certificate to the nodes that have not asked for one in time: their timers stand still while the machine sleeps.
+    fn renew_certificates(&mut self) {
+        for attached in self.attached.values_mut() {
+            let age = attached
+                .admitted_at
+                .elapsed()
+                .unwrap_or_else(|set_back| set_back.duration());
+            if age > CERTIFICATE_AGE_MAX
+                && let Ok((_, admission, _)) =
+                    self.admissions
+                        .admit(&attached.peer, attached.applicant, &self.programs)
+                && attached
+                    .peer
+                    .to_process
+                    .try_send(ToProcess::Admitted(Box::new(admission)))
+                    .is_ok()
+            {
+                attached.admitted_at = SystemTime::now();
+            }
+        }
+    }
+
+    /// Has the nodes of users that may no longer attach leave the mesh.
+    fn expel(&mut self) {
+        let peers = self.attached.values().map(|attached| attached.peer.clone());
+        let peers: Vec<Peer> = peers
+            .filter(|peer| !self.admissions.admits(peer.uid, &self.programs))
+            .collect();
+        for peer in peers {
+            // A process that reads nothing is disconnected.
+            let _ = peer.to_process.try_send(ToProcess::Leave(EXPELLED_WITHIN));
+            self.refuse(
+                &peer,
+                format!(
+                    "the user {} is no longer among the `attach-users`",
+                    peer.uid
+                ),
+            );
+        }
     }
 
     fn on_work(&mut self, peer: &Peer, delivered: u64, open: usize) {
@@ -477,6 +590,8 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             }
             Request::Reload => self.reload(answer),
             Request::Change(name, action) => self.change(name, action, answer),
+            Request::StartAll => self.change_all(&Action::Start, answer),
+            Request::StopAll => self.change_all(&Action::Stop, answer),
         }
     }
 
@@ -493,25 +608,12 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
                 "there is no program {name}; this machine has {names}"
             ))));
         };
-        let (Action::Deploy { file, data }, None) = (action.clone(), program.refusal(&action))
-        else {
+        let is_deploy = matches!(action, Action::Deploy { .. } | Action::DeployCopy { .. });
+        if !is_deploy || program.refusal(&action).is_some() {
             return program.begin(action, 0, answer);
-        };
-        let (version, store) = program.next_version();
-        let copy = move || {
-            if let Some(data) = data.as_ref().filter(|data| !data.is_dir()) {
-                return Err(format!("{} is no directory", data.display()));
-            }
-            let copy = |file: std::path::PathBuf| {
-                store
-                    .add_version(version, &file)
-                    .map_err(|error| format!("{} cannot be deployed: {error}", file.display()))
-            };
-            Ok(Action::Deploy {
-                file: file.map(copy).transpose()?,
-                data,
-            })
-        };
+        }
+        let ((version, store), user) = (program.next_version(), program.program().user.clone());
+        let copy = move || copy_version(&store, version, action, user.as_deref());
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
             match spawn_blocking(copy)
@@ -539,6 +641,27 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             Ok(changes) => changes,
             Err(why) => return drop(answer.send(Err(format!("nothing was changed: {why}")))),
         };
+        self.expel();
+        self.answer_after(changes, answer);
+    }
+
+    fn change_all(&mut self, action: &Action, answer: oneshot::Sender<Answer>) {
+        let names: Vec<String> = self.settings.programs.keys().cloned().collect();
+        let changes = names.into_iter().map(|name| {
+            let (answer, answered) = oneshot::channel();
+            self.change(name, action.clone(), answer);
+            answered
+        });
+        let changes = changes.collect();
+        self.answer_after(changes, answer);
+    }
+
+    /// Answers when all these changes have ended.
+    fn answer_after(
+        &mut self,
+        changes: Vec<oneshot::Receiver<Answer>>,
+        answer: oneshot::Sender<Answer>,
+    ) {
         self.tasks.spawn(async move {
             let (mut changed, mut failures) = (Vec::new(), Vec::new());
             for change in changes {
@@ -581,7 +704,13 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         {
             added.push((
                 name.clone(),
-                Supervised::open(name, program.without_instances(), &settings.directory)?,
+                Supervised::open(
+                    name,
+                    program.without_instances(),
+                    &settings.directory,
+                    &Table::read(),
+                    &mut Vec::new(),
+                )?,
             ));
         }
         self.programs.extend(added);
@@ -591,7 +720,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             let program = program.unwrap_or_else(|| running.program().without_instances());
             if program != *running.program() {
                 let (answer, answered) = oneshot::channel();
-                running.reconfigure(program, answer);
+                running.reconfigure(program, Some(answer));
                 changes.push(answered);
             }
         }
@@ -601,23 +730,40 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
     }
 }
 
-async fn check(
-    node: Node,
-    Probe {
-        mark,
-        node: holder,
-        role,
-        check,
-    }: Probe,
-    inputs: mpsc::Sender<Input>,
-) {
-    let channel = node.channel(role.as_str());
-    let reply = channel
-        .request(check.request)
-        .to(holder)
-        .timeout(check.within)
-        .await;
-    let outcome = reply.map(drop).map_err(|error| error.to_string());
+/// Copies what a deploy names into the store, and returns the deploy of the copies. An error is a sentence.
+fn copy_version(
+    store: &Store,
+    version: u32,
+    action: Action,
+    user: Option<&str>,
+) -> Result<Action, String> {
+    let failed = |path: &Path, error| format!("{} cannot be deployed: {error}", path.display());
+    let (file, data) = match action {
+        Action::Deploy {
+            data: Some(data), ..
+        } if !data.is_dir() => return Err(format!("{} is no directory", data.display())),
+        Action::Deploy { file, data } => (file, data),
+        Action::DeployCopy { file, data } => {
+            let copy = store
+                .add_data(version, &data, user)
+                .map_err(|error| failed(&data, error));
+            (file, Some(copy?))
+        }
+        other => return Ok(other),
+    };
+    let copy = |file: &Path| {
+        store
+            .add_version(version, file, user)
+            .map_err(|error| failed(file, error))
+    };
+    Ok(Action::Deploy {
+        file: file.as_deref().map(copy).transpose()?,
+        data,
+    })
+}
+
+async fn check(node: Node, probe: Probe, inputs: mpsc::Sender<Input>) {
+    let (mark, outcome) = (probe.mark, probe.target.check(&node, probe.within).await);
     let _ = inputs.send(Input::Checked { mark, outcome }).await;
 }
 
@@ -626,3 +772,6 @@ const TICK: Duration = Duration::from_millis(50);
 /// The tick otherwise, for checks, logs, and processes that are not this one's children.
 const TICK_CALM: Duration = Duration::from_millis(250);
 const INPUTS_MAX: usize = 64;
+/// A node asks for a certificate every hour.
+const CERTIFICATE_AGE_MAX: Duration = Duration::from_secs(2 * 3_600);
+const EXPELLED_WITHIN: Duration = Duration::from_secs(2);

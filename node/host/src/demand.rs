@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use rolecast::{Node, RoleName};
-use rolecast_membership::START_PREFIX;
+use rolecast::{Node, NodeId, RoleName};
+use rolecast_membership::{START_PREFIX, STOP_PREFIX};
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
@@ -14,31 +14,43 @@ use crate::daemon::Input;
 /// The tasks that listen for demand.
 #[derive(Debug, Default)]
 pub(crate) struct Demand {
-    /// For each role that a program would hold on demand, the task that holds `rolecast:start:ROLE`.
-    offers: BTreeMap<RoleName, AbortHandle>,
+    /// The tasks that hold `rolecast:start:ROLE` and `rolecast:stop:NODE`, by those names.
+    offers: BTreeMap<String, AbortHandle>,
     /// The task that looks at the queues, and when it was started.
     look: Option<(AbortHandle, Instant)>,
 }
 
 impl Demand {
-    /// Offers to start programs for exactly these roles.
+    /// Offers to start programs for exactly these roles, and tells the mesh which of their nodes are about to be stopped.
     pub(crate) fn offer(
         &mut self,
         roles: BTreeSet<&RoleName>,
+        retiring: Vec<NodeId>,
         (node, inputs): (&Node, &mpsc::Sender<Input>),
         tasks: &mut JoinSet<()>,
     ) {
-        self.offers.retain(|role, task| {
-            if !roles.contains(role) {
+        let starts = roles
+            .into_iter()
+            .map(|role| (format!("{START_PREFIX}{role}"), Some(role)));
+        let stops = retiring
+            .iter()
+            .map(|node| (format!("{STOP_PREFIX}{}", node.to_hex()), None));
+        let held: BTreeMap<String, Option<&RoleName>> = starts.chain(stops).collect();
+        self.offers.retain(|name, task| {
+            if !held.contains_key(name) {
                 task.abort();
             }
-            roles.contains(role)
+            held.contains_key(name)
         });
-        for role in roles {
-            if !self.offers.contains_key(role) {
-                let task = tasks.spawn(offer(node.clone(), role.clone(), inputs.clone()));
-                self.offers.insert(role.clone(), task);
-            }
+        for (name, role) in held {
+            self.offers.entry(name).or_insert_with_key(|name| {
+                tasks.spawn(offer(
+                    node.clone(),
+                    name.clone(),
+                    role.cloned(),
+                    inputs.clone(),
+                ))
+            });
         }
     }
 
@@ -65,17 +77,19 @@ impl Demand {
     }
 }
 
-/// Reports every message that asks for a holder of this role.
-async fn offer(node: Node, role: RoleName, inputs: mpsc::Sender<Input>) {
+/// Holds a name, and reports every message to it as asking for a holder of `role`.
+async fn offer(node: Node, name: String, role: Option<RoleName>, inputs: mpsc::Sender<Input>) {
     let mut inbox = loop {
-        match node.register(format!("{START_PREFIX}{role}")).await {
+        match node.register(&name).await {
             Ok(inbox) => break inbox,
             // The task of an earlier offer may still hold the role.
-            Err(_) => sleep(LOOK_EVERY).await,
+            Err(_) => sleep(LOOK_EVERY / 10).await,
         }
     };
     while inbox.next().await.is_some() {
-        let _ = inputs.send(Input::Demanded(role.clone())).await;
+        if let Some(role) = role.clone() {
+            let _ = inputs.send(Input::Demanded(role)).await;
+        }
     }
 }
 

@@ -6,9 +6,13 @@
 //! It has a process group of its own, so that signals to the caller's group do not reach it.
 //!
 //! This file is the caller's side, `watch.rs` the guardian's, and `tree.rs` finds the processes.
+//! `service.rs` has both sides for the daemon's programs, which outlive their caller, with `log.rs` and `cgroup.rs`.
 //! Only Linux has subreapers; elsewhere the guardian ends the command alone.
 
-mod tree;
+pub(crate) mod cgroup;
+pub(crate) mod log;
+pub(crate) mod service;
+pub(crate) mod tree;
 mod watch;
 
 use std::ffi::{OsStr, OsString};

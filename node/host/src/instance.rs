@@ -1,32 +1,48 @@
-//! One running process of a program, from its start to its end.
+//! One instance of a program, from its start to its end.
 //!
 //! ```text
 //! Starting ◄──► Ready        it holds its roles and answers its check, or does not any longer
 //!     └────┬──────┘
 //!       Leaving              its nodes finish what they have taken
-//!     Terminating            SIGTERM
+//!     Terminating            the stop signal; also for what a main process that has ended leaves behind
 //!        Killed              SIGKILL
 //! ```
 
-use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::Signal;
 use rolecast::{NodeId, RoleName};
 use rolecast_membership::WORKER_PREFIX;
 use rolecast_transport::attach::ToProcess;
-use tokio::sync::mpsc;
 
+use crate::admission::Applicant;
+use crate::checks::{Probe, Target};
 use crate::control::{ProcessStatus, State};
-use crate::settings::{Check, Program};
+use crate::guardian::service::{News, Purpose, Started};
+use crate::guardian::tree::{Process, Table};
+use crate::settings::{Check, Program, Test, signal_named};
+use crate::socket::Peer;
 use crate::store::Run;
 
-/// A process that the daemon has started or found again.
+/// The processes of the machine, which are read when a step first needs them.
+pub(crate) type Processes = LazyCell<Table>;
+
+/// An instance that the daemon has started or found again.
 #[derive(Debug)]
 pub(crate) struct Instance {
     pub(crate) run: Run,
-    /// Whether this process of the daemon started it, and so is told when it ends.
-    pub(crate) is_child: bool,
+    /// Its guardian's reports, if this process of the daemon started it.
+    started: Option<Started>,
+    /// When the daemon started it or found it.
+    pub(crate) since: Instant,
+    /// How its main process has ended.
+    pub(crate) ended: Option<String>,
+    /// The processes that have had the stop signal.
+    asked: BTreeSet<Process>,
+    /// Since when the mesh is told that it is about to be stopped as idle.
+    pub(crate) retiring_since: Option<Instant>,
     /// Why the daemon stops it, if that is for a failure.
     pub(crate) failure: Option<String>,
     phase: Phase,
@@ -54,7 +70,9 @@ enum Phase {
     Leaving {
         until: Instant,
     },
+    /// The signal is sent `from` then on.
     Terminating {
+        from: Instant,
         until: Instant,
     },
     Killed,
@@ -66,6 +84,8 @@ struct Checks {
     due: Option<Instant>,
     is_pending: bool,
     has_passed: bool,
+    /// Whether the last one was a request to a role.
+    is_request: bool,
     /// How many have failed in a row.
     failures: u32,
     last_error: String,
@@ -88,38 +108,110 @@ pub(crate) struct Attached {
     pub(crate) delivered: u64,
     /// The requests and jobs that it has not answered, without the daemon's check.
     pub(crate) open: usize,
-    pub(crate) to_process: mpsc::Sender<ToProcess>,
+    pub(crate) peer: Peer,
+    pub(crate) applicant: Applicant,
+    /// When it got its certificate.
+    pub(crate) admitted_at: SystemTime,
 }
 
 /// The attached nodes, by the number of their connection.
 pub(crate) type Attachments = BTreeMap<u64, Attached>;
 
-/// A check that is to be sent.
-#[derive(Debug)]
-pub(crate) struct Probe {
-    pub(crate) mark: String,
-    pub(crate) node: NodeId,
-    pub(crate) role: RoleName,
-    pub(crate) check: Check,
-}
-
 impl Instance {
-    pub(crate) fn new(run: Run, is_child: bool, now: Instant) -> Self {
+    pub(crate) fn new(run: Run, was_found: bool, now: Instant) -> Self {
         let phase = Phase::Starting {
             since: now,
             well_since: None,
         };
         Instance {
             run,
-            is_child,
+            started: None,
+            since: now,
+            ended: None,
+            asked: BTreeSet::new(),
+            retiring_since: None,
             failure: None,
             phase,
             checks: Checks::default(),
-            attaches_until: (!is_child).then(|| now + ATTACH_AGAIN_WITHIN),
+            attaches_until: was_found.then(|| now + ATTACH_AGAIN_WITHIN),
             leaving: Vec::new(),
             has_worked: false,
             is_spare: false,
         }
+    }
+
+    /// Its guardian has started it.
+    pub(crate) fn on_started(&mut self, started: Started) {
+        started.unblock();
+        (self.run.process, self.run.guardian) = (Some(started.main), Some(started.guardian));
+        self.started = Some(started);
+    }
+
+    /// Finds out whether its processes run; returns whether all of them have ended.
+    pub(crate) fn look(&mut self, now: Instant, program: &Program, processes: &Processes) -> bool {
+        let runs = |process: Option<Process>| process.is_some_and(Process::is_running);
+        while let Some(started) = &mut self.started {
+            match started.news() {
+                News::Nothing => return false,
+                News::Ended(exit) => self.on_main_ended(now, program, exit.how, processes),
+                News::Gone => self.started = None,
+            }
+        }
+        let is_guarded = runs(self.run.guardian);
+        if self.ended.is_none() && !runs(self.run.process) {
+            let how = "it ended, and only the daemon that started it could have known how";
+            self.on_main_ended(now, program, how.to_owned(), processes);
+        } else if self.run.guardian.is_some() && !is_guarded && !self.run.is_stopping {
+            // Its output has no reader.
+            self.failure = Some("its guardian process was killed".to_owned());
+            self.run.is_stopping = true;
+        }
+        // The table of this step may have been read while they still ran, and not before they started.
+        self.ended.is_some() && !is_guarded && self.run.members(processes).is_empty()
+    }
+
+    fn on_main_ended(
+        &mut self,
+        now: Instant,
+        program: &Program,
+        how: String,
+        processes: &Processes,
+    ) {
+        let mut until = match self.phase {
+            Phase::Leaving { until } | Phase::Terminating { until, .. } => until,
+            Phase::Killed => now,
+            Phase::Starting { .. } | Phase::Ready { .. } => now + program.stop_within,
+        };
+        if !std::mem::replace(&mut self.run.is_stopping, true) {
+            let mut members = self.run.members(processes).into_iter();
+            let has_leftovers = members.any(|stat| Some(stat.process) != self.run.process);
+            self.failure = Some(match has_leftovers && how.ends_with("code 0") {
+                true => format!(
+                    "{how} and left processes behind, which were ended: a program must stay in the foreground"
+                ),
+                false => how.clone(),
+            });
+            until = until.min(now + LEFTOVERS_STOP_WITHIN);
+        }
+        self.phase = Phase::Terminating {
+            from: now,
+            until: until.min(now + program.stop_within),
+        };
+        self.ended = Some(how);
+    }
+
+    /// Whether it has all roles and claims that another instance has.
+    pub(crate) fn has_roles_of(&self, other: &Instance, attached: &Attachments) -> bool {
+        let held = other
+            .nodes(attached)
+            .flat_map(|node| node.roles.iter().map(RoleName::as_str));
+        let claimed = other
+            .nodes(attached)
+            .flat_map(|node| node.claims.iter().map(String::as_str));
+        let mut names = held
+            .map(|role| role.strip_prefix(WORKER_PREFIX).unwrap_or(role))
+            .chain(claimed);
+        names.all(|name| name.starts_with("rolecast:") || self.has(name, attached))
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -152,6 +244,7 @@ impl Instance {
         now: Instant,
         program: &Program,
         attached: &Attachments,
+        processes: &Processes,
     ) -> Option<Probe> {
         if let Phase::Leaving { until } = &mut self.phase
             && !self.is_spare
@@ -166,20 +259,29 @@ impl Instance {
             Phase::Leaving { until }
                 if until <= now || !self.leaving.iter().any(|id| attached.contains_key(id)) =>
             {
-                self.signal(Signal::SIGTERM);
+                // A multicast may be in its hands, which nothing shows.
+                let from = if self.is_spare {
+                    now + SPARE_ENDS_WITHIN
+                } else {
+                    now
+                };
+                let until = until.min(from + program.stop_within);
                 self.phase = Phase::Terminating {
-                    until: until
-                        .min(now + program.stop_within)
-                        .max(now + TERMINATE_WITHIN_MIN),
+                    from,
+                    until: until.max(from + TERMINATE_WITHIN_MIN),
                 };
             }
-            Phase::Terminating { until } if until <= now => {
-                self.signal(Signal::SIGKILL);
-                self.phase = Phase::Killed;
+            Phase::Terminating { until, .. } if until <= now => self.phase = Phase::Killed,
+            Phase::Leaving { .. } | Phase::Terminating { .. } | Phase::Killed => {}
+        }
+        // Processes come and go meanwhile, so each step looks again.
+        match self.phase {
+            Phase::Terminating { from, .. } if from <= now => {
+                let signal = signal_named(&program.stop_signal).unwrap_or(Signal::SIGTERM);
+                self.run.ask_to_end(signal, processes, &mut self.asked);
             }
-            // A signal is not sent if the process cannot be looked up at that moment.
-            Phase::Killed => self.signal(Signal::SIGKILL),
-            Phase::Leaving { .. } | Phase::Terminating { .. } => {}
+            Phase::Killed => self.run.kill(processes),
+            _ => {}
         }
         None
     }
@@ -191,9 +293,11 @@ impl Instance {
         }
         // An instance that has failed would not finish what it has taken.
         let within = match self.failure {
-            Some(_) => program.stop_within.min(FAILED_STOP_WITHIN),
+            Some(_) if self.nodes(attached).next().is_some() && !program.is_checked_as_server() => {
+                program.stop_within.min(FAILED_STOP_WITHIN)
+            }
             None if self.is_spare => SPARE_STOP_WITHIN,
-            None => program.stop_within,
+            _ => program.stop_within,
         };
         self.run.is_stopping = true;
         if self.attaches_until.is_some_and(|until| now < until) {
@@ -203,16 +307,17 @@ impl Instance {
         let serves = |node: &Attached| !node.roles.is_empty() || !node.claims.is_empty();
         let some_serve = self.nodes(attached).any(serves);
         for (&id, node) in attached {
-            if node.mark.as_ref() == Some(&self.run.mark) && serves(node) == some_serve {
+            // The gateway's node for an instance that only sends stays as long as the instance.
+            let leaves = serves(node) || !some_serve && node.peer.acts_for.is_none();
+            if node.mark.as_ref() == Some(&self.run.mark) && leaves {
                 // A node that reads nothing is terminated when the time is over.
-                let _ = node.to_process.try_send(ToProcess::Leave(within));
+                let _ = node.peer.to_process.try_send(ToProcess::Leave(within));
                 self.leaving.push(id);
             }
         }
         self.phase = Phase::Leaving {
             until: now + within,
         };
-        self.advance(now, program, attached);
     }
 
     /// Takes in that a node of the instance has had further deliveries; returns whether a check may be among its open requests.
@@ -222,7 +327,8 @@ impl Instance {
         let checks = &mut self.checks;
         self.has_worked |= deliveries > checks.unreported;
         checks.unreported = checks.unreported.saturating_sub(deliveries);
-        checks.is_pending || checks.answered_at.is_some_and(|at| now < at + REPORT_LAG)
+        checks.is_request
+            && (checks.is_pending || checks.answered_at.is_some_and(|at| now < at + REPORT_LAG))
     }
 
     /// Whether it has a request or a job to answer.
@@ -239,6 +345,11 @@ impl Instance {
                 (checks.has_passed, checks.failures) = (true, 0);
                 checks.due = Some(now + check.every);
             }
+            // A server has `ready-within` to come up.
+            Err(error) if !checks.has_passed && !checks.is_request => {
+                (checks.last_error, checks.due) =
+                    (error, Some(now + check.every.min(STARTING_CHECK_EVERY)));
+            }
             Err(error) => {
                 (checks.last_error, checks.failures) = (error, checks.failures + 1);
                 // It may not have arrived.
@@ -250,9 +361,13 @@ impl Instance {
 
     /// Follows whether a running instance is well.
     fn watch(&mut self, now: Instant, program: &Program, attached: &Attachments) -> Option<Probe> {
-        let missing = program.roles.iter().find(|role| !self.has(role, attached));
-        let probe = self.probe(program, attached);
-        let is_checked = probe.is_none() || self.checks.has_passed && self.checks.failures == 0;
+        let missing = program
+            .roles
+            .iter()
+            .find(|role| !self.has(role.as_str(), attached));
+        let has_check = program.is_checked_as_server()
+            || program.check.is_some() && self.holder(program, attached).is_some();
+        let is_checked = !has_check || self.checks.has_passed && self.checks.failures == 0;
         self.phase = match (self.phase, missing) {
             (Phase::Ready { .. }, Some(_)) => Phase::Starting {
                 since: now,
@@ -285,10 +400,16 @@ impl Instance {
                     program.ready_within
                 ),
                 None => format!(
-                    "it did not attach within {:?}, and so does not hold the role {role}",
+                    "it did not attach within {:?} or use ROLECAST_URL, and so does not hold the role {role}",
                     program.ready_within
                 ),
             }),
+            None if is_late && program.is_checked_as_server() && !self.checks.has_passed => {
+                Some(format!(
+                    "it did not pass its check within {:?}: {}",
+                    program.ready_within, self.checks.last_error
+                ))
+            }
             _ => None,
         };
         if self.failure.is_some() {
@@ -296,30 +417,65 @@ impl Instance {
             return None;
         }
         let is_due = !self.checks.is_pending && self.checks.due.is_none_or(|due| due <= now);
-        let probe = probe.filter(|_| is_due && missing.is_none())?;
-        self.checks.is_pending = true;
-        self.checks.unreported += 1;
-        Some(probe)
+        let check = program
+            .check
+            .as_ref()
+            .filter(|_| is_due && missing.is_none())?;
+        let target = self.target(check, program, attached)?;
+        (self.checks.is_pending, self.checks.is_request) = (true, !program.is_checked_as_server());
+        self.checks.unreported += u64::from(self.checks.is_request);
+        Some(Probe {
+            mark: self.run.mark.clone(),
+            target,
+            within: check.within,
+        })
     }
 
-    /// The check, if there is one and the instance holds a role that takes requests.
-    fn probe(&self, program: &Program, attached: &Attachments) -> Option<Probe> {
-        let check = program.check.as_ref()?;
+    /// What a check tries; `None` if it is a request, and the instance holds no role that takes one.
+    fn target(&self, check: &Check, program: &Program, attached: &Attachments) -> Option<Target> {
+        Some(match check.test.clone() {
+            Test::Request(request) => {
+                let (node, role) = self.holder(program, attached)?;
+                Target::Holder {
+                    node,
+                    role: role.clone(),
+                    request,
+                }
+            }
+            Test::Http { address, path } => Target::Http { address, path },
+            Test::Tcp(address) => Target::Tcp(address),
+            Test::Command(command) => {
+                let variables = vec![
+                    ("ROLECAST_INSTANCE", self.run.instance.to_string()),
+                    ("ROLECAST_VERSION", self.run.launch.version.to_string()),
+                ];
+                let mut service = self.run.launch.service(
+                    variables,
+                    Purpose::Check {
+                        within: check.within,
+                    },
+                );
+                service.command = command;
+                Target::Command(service)
+            }
+        })
+    }
+
+    /// The first of the program's roles that the instance holds, and its node.
+    fn holder<'a>(
+        &self,
+        program: &'a Program,
+        attached: &Attachments,
+    ) -> Option<(NodeId, &'a RoleName)> {
         program.roles.iter().find_map(|role| {
             let holder = self
                 .nodes(attached)
                 .find(|node| node.roles.contains(role))?;
-            Some(Probe {
-                mark: self.run.mark.clone(),
-                node: holder.node,
-                role: role.clone(),
-                check: check.clone(),
-            })
+            Some((holder.node, role))
         })
     }
 
-    fn has(&self, role: &RoleName, attached: &Attachments) -> bool {
-        let role = role.as_str();
+    fn has(&self, role: &str, attached: &Attachments) -> bool {
         let is_it = |held: &RoleName| {
             held.as_str() == role || held.as_str().strip_prefix(WORKER_PREFIX) == Some(role)
         };
@@ -328,16 +484,13 @@ impl Instance {
         })
     }
 
-    fn nodes<'a>(&self, attached: &'a Attachments) -> impl Iterator<Item = &'a Attached> {
+    pub(crate) fn nodes<'a>(
+        &self,
+        attached: &'a Attachments,
+    ) -> impl Iterator<Item = &'a Attached> {
         attached
             .values()
             .filter(|node| node.mark.as_ref() == Some(&self.run.mark))
-    }
-
-    pub(crate) fn signal(&self, signal: Signal) {
-        if let Some(process) = self.run.process {
-            process.signal_group(signal);
-        }
     }
 }
 
@@ -349,9 +502,14 @@ const PROVEN_AFTER: Duration = Duration::from_secs(10);
 /// One lost reply does not restart a program; Kubernetes' probes have the same threshold.
 const CHECK_FAILURES_MAX: u32 = 3;
 const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(1);
+const STARTING_CHECK_EVERY: Duration = Duration::from_millis(250);
+/// What a crashed main process has left behind gets this long, since it delays the restart.
+const LEFTOVERS_STOP_WITHIN: Duration = Duration::from_secs(4);
+/// An idle instance whose nodes have left has this long to end by itself.
+const SPARE_ENDS_WITHIN: Duration = Duration::from_secs(2);
 const FAILED_STOP_WITHIN: Duration = Duration::from_secs(2);
 const SPARE_STOP_WITHIN: Duration = Duration::from_secs(24 * 3_600);
 /// A report of work that comes this soon after the answer to a check may still count that check as open.
 const REPORT_LAG: Duration = Duration::from_millis(100);
-/// SIGTERM gets this long even if leaving took all the time.
+/// The stop signal gets this long even if leaving took all the time.
 const TERMINATE_WITHIN_MIN: Duration = Duration::from_secs(1);

@@ -7,15 +7,19 @@
 //! | `program` | brings the instances of one program to the wanted number and version |
 //! | `scale`, `demand` | how many instances should run, and what the mesh asks for |
 //! | `instance` | the phases of one process: starting, ready, stopping |
-//! | `process` | starts, recognises and signals processes |
-//! | [`guardian`] | runs a command whose whole process tree has to end in time |
-//! | `store` | what outlasts the daemon: versions, running processes, logs |
+//! | `checks` | health checks |
+//! | `process` | which processes belong to an instance, and how they are asked to end |
+//! | [`guardian`] | runs a command, so that none of its processes escapes |
+//! | `tenants` | instances that work over HTTP: their tokens, and the nodes that act for them |
+//! | `versions` | copies of deployed files and data |
+//! | `store` | what outlasts the daemon: the state, running processes, logs |
 //! | `socket` | the Unix socket, for processes that attach and for commands |
 //! | `admission` | which processes may attach, and what they are told |
 //! | `remote`, `operator` | signed orders from other machines |
 //! | [`control`] | what commands ask, and the answers |
 
 mod admission;
+mod checks;
 pub mod control;
 mod daemon;
 mod demand;
@@ -30,13 +34,21 @@ mod scale;
 mod settings;
 mod socket;
 mod store;
+mod tenants;
+mod versions;
 
 pub use admission::{Mesh, Signer};
 pub use daemon::{Daemon, Event};
 pub use operator::{Operator, OperatorKey};
+pub use process::raise_file_limit;
 pub use refusals::Refusals;
 pub use remote::{HOST_ROLE, Remote};
 pub use rolecast_membership::May;
 pub use rolecast_membership::START_PREFIX;
 pub use rolecast_transport::attach::find_socket;
-pub use settings::{Check, Program, Settings, check_order, default_directory, default_socket};
+pub use settings::{
+    Check, Program, Replace, Resolved, Settings, Test, check_order, default_directory,
+    default_socket, signal_named,
+};
+pub use store::create_public;
+pub use tenants::{Tenant, Tenants};

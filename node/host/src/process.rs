@@ -1,32 +1,49 @@
-//! Starting, recognising and signalling processes.
+//! What an instance runs as, and which processes belong to it.
 //!
-//! The kernel reuses process ids, so a process is named by its id and its start time.
-//! Each instance is a process group of its own, and has a mark in its environment that its descendants inherit.
-//! The mark finds those that have left the group.
+//! Its processes are the descendants of its [guardian](crate::guardian::service).
+//! If that has been killed, or the instance was started by release `49012fe`, they are found by their cgroup, their process group and the mark in their environment.
 
-use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::process::CommandExt as _;
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::OnceLock;
+use std::{fs, io};
 
-use nix::sys::signal::{Signal, kill, killpg};
-use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
-use nix::unistd::{Pid, Uid, User, geteuid};
+use data_encoding::HEXLOWER;
+use nix::errno::Errno;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::Signal;
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use ring::digest::{SHA256, digest};
 use rolecast_membership::May;
 use serde::{Deserialize, Serialize};
 
-/// One process, which no later one with the same id is taken for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Process {
-    pub(crate) pid: i32,
-    /// In clock ticks since the machine booted.
-    start_time: u64,
+use crate::guardian::cgroup;
+use crate::guardian::service::{Purpose, Service};
+use crate::guardian::tree::{Process, Stat, Table, command_line};
+use crate::store::Run;
+
+/// The variable with an instance's mark.
+pub(crate) const MARK_VARIABLE: &str = "ROLECAST_RUN";
+const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "ksh", "mksh", "zsh"];
+/// No more files are needed, and a limit without bounds is refused.
+const FILES_MAX: u64 = 1 << 20;
+/// No chain of parents is longer.
+const ANCESTORS_MAX: usize = 1_024;
+
+/// The limit of open files with which this process was started, if it has raised that.
+static FILES: OnceLock<u64> = OnceLock::new();
+
+/// Raises this process's limit of open files as far as it may. Programs get the limit that it had before, since `select` fails beyond 1,024.
+pub fn raise_file_limit() {
+    if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
+        && setrlimit(Resource::RLIMIT_NOFILE, hard.min(FILES_MAX).max(soft), hard).is_ok()
+    {
+        FILES.get_or_init(|| soft);
+    }
 }
 
 /// All that decides what a process is: an instance is replaced when this changes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Launch {
     pub(crate) command: Vec<String>,
     pub(crate) env: BTreeMap<String, String>,
@@ -40,215 +57,253 @@ pub(crate) struct Launch {
     pub(crate) may: Option<Vec<String>>,
 }
 
-/// The variable with an instance's mark.
-pub(crate) const MARK_VARIABLE: &str = "ROLECAST_RUN";
-
-/// What the daemon may have been given, and its programs must not inherit.
-const WITHHELD: [&str; 4] = [
-    "ROLECAST_SECRET",
-    "ROLECAST_SECRET_FILE",
-    "ROLECAST_SEED",
-    "ROLECAST_DATA",
-];
-
 impl Launch {
     /// The restriction for the process's certificate.
     pub(crate) fn may(&self) -> May {
         May::try_from(self.may.clone()).unwrap_or_else(|_| May::nothing())
     }
 
-    /// Starts the process, with further variables and with its output appended to `log`. An error is a sentence.
-    pub(crate) fn spawn(&self, variables: &[(&str, String)], log: File) -> Result<Process, String> {
-        let (file, arguments) = self.command.split_first().expect("a command has a file");
-        let mut command = Command::new(file);
-        for variable in WITHHELD {
-            command.env_remove(variable);
+    /// Tells it from every other launch, and gives nothing of it away.
+    pub(crate) fn fingerprint(&self) -> String {
+        let json = serde_json::to_vec(self).unwrap_or_default();
+        HEXLOWER.encode(&digest(&SHA256, &json).as_ref()[..4])
+    }
+
+    /// What a guardian starts for it, with further variables.
+    pub(crate) fn service(&self, variables: Vec<(&str, String)>, purpose: Purpose) -> Service {
+        let mut env = self.env.clone();
+        // A search path may extend the daemon's, as in a shell. Other values are taken as they are.
+        for (name, value) in env.iter_mut().filter(|(name, _)| name.ends_with("PATH")) {
+            let inherited = std::env::var(name).unwrap_or_default();
+            let own = [format!("${name}"), format!("${{{name}}}")];
+            let parts =
+                value
+                    .split(':')
+                    .filter_map(|part| match own.iter().any(|own| own == part) {
+                        true => Some(inherited.as_str()).filter(|inherited| !inherited.is_empty()),
+                        false => Some(part),
+                    });
+            *value = parts.collect::<Vec<_>>().join(":");
         }
-        if let Some(name) = &self.user {
-            let user = find_user(name)?;
-            if user.uid != geteuid() {
-                if !geteuid().is_root() {
-                    return Err(format!(
-                        "it cannot run as the user {name}, because the daemon is not root"
-                    ));
-                }
-                command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
+        // Python buffers what it prints to a pipe.
+        if std::env::var_os("PYTHONUNBUFFERED").is_none() {
+            env.entry("PYTHONUNBUFFERED".to_owned())
+                .or_insert_with(|| "1".to_owned());
+        }
+        env.extend(
+            variables
+                .into_iter()
+                .map(|(name, value)| (name.to_owned(), value)),
+        );
+        Service {
+            command: self.command.clone(),
+            env,
+            user: self.user.clone(),
+            directory: self.working_dir.clone(),
+            files: FILES.get().copied(),
+            purpose,
+        }
+    }
+}
+
+impl Run {
+    /// Its processes that run, without the guardian.
+    pub(crate) fn members(&self, table: &Table) -> Vec<Stat> {
+        let mut members = match self.guardian.filter(|guardian| guardian.is_running()) {
+            Some(guardian) => table.descendants(guardian.pid),
+            None => self.unguarded_members(table),
+        };
+        members.retain(|stat| !stat.has_ended);
+        members
+    }
+
+    fn unguarded_members(&self, table: &Table) -> Vec<Stat> {
+        let in_cgroup = self
+            .cgroup
+            .as_deref()
+            .map(cgroup::members)
+            .unwrap_or_default();
+        // The id of a group is not reused while the group has a member.
+        let is_reused = |main: &Process| {
+            table
+                .all()
+                .any(|stat| stat.process.pid == main.pid && stat.process != *main)
+        };
+        let main = self
+            .process
+            .filter(|main| main.start_time > 0 && !is_reused(main));
+        let is_member = |stat: &Stat| {
+            main.is_some_and(|main| stat.process == main || stat.group == main.pid)
+                || in_cgroup.contains(&stat.process.pid)
+                || mark_of(stat.process.pid).ok().flatten().as_ref() == Some(&self.mark)
+        };
+        let found = table.all().filter(is_member);
+        let all = found.flat_map(|stat| {
+            table
+                .descendants(stat.process.pid)
+                .into_iter()
+                .chain([stat])
+        });
+        let all: BTreeMap<Process, Stat> = all.map(|stat| (stat.process, stat)).collect();
+        all.into_values().collect()
+    }
+
+    /// Asks its processes to end, each at most once: the main process first, and the others when their parents have ended.
+    ///
+    /// So a master can drain its workers. A shell passes no signal on to the command that it waits for, so that command is asked with it.
+    pub(crate) fn ask_to_end(&self, signal: Signal, table: &Table, asked: &mut BTreeSet<Process>) {
+        let mut members = self.members(table);
+        let pids: BTreeSet<i32> = members.iter().map(|stat| stat.process.pid).collect();
+        match members
+            .iter()
+            .find(|stat| Some(stat.process) == self.process)
+        {
+            Some(main) => members = vec![*main],
+            None => members.retain(|stat| !pids.contains(&stat.parent)),
+        }
+        while let Some(stat) = members.pop() {
+            let is_shell = !asked.contains(&stat.process) && is_shell(stat.process.pid);
+            if asked.contains(&stat.process) || !stat.process.signal(signal) {
+                continue;
             }
-            command
-                .env("HOME", user.dir)
-                .env("USER", &user.name)
-                .env("LOGNAME", &user.name);
-        }
-        let errors = log.try_clone().map_err(|error| error.to_string())?;
-        command
-            .args(arguments)
-            .envs(&self.env)
-            .envs(variables.iter().cloned());
-        command.current_dir(&self.working_dir).process_group(0);
-        command.stdin(Stdio::null()).stdout(log).stderr(errors);
-        // `reap` waits for it, as for all children.
-        let child = command.spawn().map_err(|error| explain(file, &error))?;
-        let pid = i32::try_from(child.id()).expect("process ids are positive");
-        let start_time = Stat::of(pid).map_or(0, |stat| stat.start_time);
-        Ok(Process { pid, start_time })
-    }
-}
-
-impl Process {
-    /// Whether it runs; one that has ended and was not reaped does not.
-    pub(crate) fn is_running(self) -> bool {
-        match Stat::of(self.pid) {
-            Some(stat) => stat.start_time == self.start_time && !stat.has_ended,
-            // Without a free file descriptor nothing can be read, and that is not the process's end.
-            None => Path::new("/proc").join(self.pid.to_string()).exists(),
+            stat.process.signal(Signal::SIGCONT);
+            asked.insert(stat.process);
+            // A shell has the commands that it runs in the background ignore SIGINT.
+            let children = table.children(stat.process.pid).iter().filter(|_| is_shell);
+            members.extend(children.filter(|child| !child.ignores_interrupts));
         }
     }
 
-    /// Signals its group, unless the process is gone and its id may be another's.
-    pub(crate) fn signal_group(self, signal: Signal) {
-        if self.stat().is_some() {
-            // A program may have put itself into another group.
-            let pid = Pid::from_raw(self.pid);
-            let _ = killpg(pid, signal).or_else(|_| kill(pid, signal));
+    /// Kills its processes.
+    pub(crate) fn kill(&self, table: &Table) {
+        for stat in self.members(table) {
+            stat.process.signal(Signal::SIGKILL);
         }
-    }
-
-    fn stat(self) -> Option<Stat> {
-        Stat::of(self.pid).filter(|stat| stat.start_time == self.start_time)
+        // It may have been stopped, and then reaps nothing.
+        self.guardian
+            .map(|guardian| guardian.signal(Signal::SIGCONT));
     }
 }
 
-/// The next child that has ended, with how it ended. It keeps its id, and so its group's, until [`reap`] is called.
-pub(crate) fn ended_child() -> Option<(i32, String)> {
-    let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-    match waitid(Id::All, flags) {
-        Ok(WaitStatus::Exited(pid, code)) => {
-            Some((pid.as_raw(), format!("it ended with code {code}")))
+fn is_shell(pid: i32) -> bool {
+    let file = command_line(pid).into_iter().next().unwrap_or_default();
+    file.rsplit('/')
+        .next()
+        .is_some_and(|name| SHELLS.contains(&name))
+}
+
+/// What says which instance a process belongs to.
+#[derive(Debug, Default)]
+pub(crate) struct Lineage {
+    ancestors: Vec<Process>,
+    group: Option<i32>,
+    mark: Option<String>,
+}
+
+impl Lineage {
+    /// That of a process. One in another namespace of ids has the id 0, and no lineage.
+    pub(crate) fn of(pid: i32) -> io::Result<Self> {
+        let mut lineage = Lineage::default();
+        let mut next = pid;
+        while next > 1 && lineage.ancestors.len() < ANCESTORS_MAX {
+            let stat = match Stat::of(next) {
+                // The processes of other users may be hidden.
+                Err(error) if is_hidden(&error) && !nix::unistd::geteuid().is_root() => break,
+                stat => stat?,
+            };
+            lineage.group.get_or_insert(stat.group);
+            lineage.ancestors.push(stat.process);
+            next = stat.parent;
         }
-        Ok(WaitStatus::Signaled(pid, signal, _)) => {
-            Some((pid.as_raw(), format!("it was killed by {signal}")))
+        lineage.mark = mark_of(pid)?;
+        Ok(lineage)
+    }
+
+    /// That of a node which the daemon runs for an instance.
+    pub(crate) fn marked(mark: String) -> Self {
+        Lineage {
+            mark: Some(mark),
+            ..Lineage::default()
         }
-        // A real-time signal, for which `nix` has no name and does not say which child it ended.
-        Err(nix::Error::EINVAL) => {
-            let own = |stat: Stat| stat.has_ended && stat.parent == Pid::this().as_raw();
-            let pid = all_pids().find(|&pid| Stat::of(pid).is_some_and(own))?;
-            Some((pid, "it was killed by a signal".to_owned()))
-        }
-        _ => None,
+    }
+
+    /// Whether it descends from this run, which a process cannot choose.
+    pub(crate) fn descends_from(&self, run: &Run) -> bool {
+        [run.guardian, run.process]
+            .iter()
+            .flatten()
+            .any(|root| self.ancestors.contains(root))
+    }
+
+    /// Whether it says that it belongs to this run.
+    pub(crate) fn names(&self, run: &Run) -> bool {
+        self.mark.as_ref() == Some(&run.mark)
+            || run.process.is_some_and(|main| Some(main.pid) == self.group)
     }
 }
 
-/// Lets the kernel forget a child that has ended.
-pub(crate) fn reap(pid: i32) {
-    let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
+fn is_hidden(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
+    )
 }
 
-/// Kills the processes that carry an instance's mark; returns whether there were any.
-pub(crate) fn kill_marked(mark: &str) -> bool {
-    let marked = all_pids().filter(|&pid| mark_of(pid).as_deref() == Some(mark));
-    marked
-        .filter(|&pid| kill(Pid::from_raw(pid), Signal::SIGKILL).is_ok())
-        .count()
-        > 0
-}
-
-/// The mark in the environment of a process.
-pub(crate) fn mark_of(pid: i32) -> Option<String> {
-    let environment = fs::read(format!("/proc/{pid}/environ")).ok()?;
+/// The mark in the environment of a process, if it has one and that may be read.
+fn mark_of(pid: i32) -> io::Result<Option<String>> {
+    let environment = match fs::read(format!("/proc/{pid}/environ")) {
+        Err(error) if is_hidden(&error) => return Ok(None),
+        environment => environment?,
+    };
     let mut variables = environment.split(|byte| *byte == 0);
     let mark = variables.find_map(|variable| {
         variable
             .strip_prefix(MARK_VARIABLE.as_bytes())?
             .strip_prefix(b"=")
-    })?;
-    String::from_utf8(mark.to_vec()).ok()
+    });
+    Ok(mark.map(|mark| String::from_utf8_lossy(mark).into_owned()))
 }
 
-/// The group of a process.
-pub(crate) fn group_of(pid: i32) -> Option<i32> {
-    Stat::of(pid).map(|stat| stat.group)
+/// Lets the kernel forget the children that have ended: guardians, and orphans.
+pub(crate) fn reap_all() {
+    // A real-time signal has no name in `nix`, which reaps that child and then fails.
+    while let Ok(WaitStatus::Exited(..) | WaitStatus::Signaled(..)) | Err(Errno::EINVAL) =
+        waitpid(None, Some(WaitPidFlag::WNOHANG))
+    {}
 }
 
 /// What tells this boot of the machine from all others: start times count from it.
 pub(crate) fn boot_id() -> String {
-    let id = fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    id.unwrap_or_default().trim().to_owned()
+    static ID: OnceLock<String> = OnceLock::new();
+    let read = || {
+        fs::read_to_string("/proc/sys/kernel/random/boot_id")
+            .unwrap_or_default()
+            .trim()
+            .to_owned()
+    };
+    ID.get_or_init(read).clone()
 }
 
-/// A user by name or number. An error is a sentence.
-pub(crate) fn find_user(name: &str) -> Result<User, String> {
-    let by_number = || User::from_uid(Uid::from_raw(name.parse().ok()?)).ok()?;
-    let user = User::from_name(name).ok().flatten().or_else(by_number);
-    user.ok_or_else(|| format!("there is no user {name} on this machine"))
-}
-
-/// Why a file could not be started.
-fn explain(file: &str, error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::NotFound if Path::new(file).is_file() => format!(
-            "{file} cannot be started, because the interpreter in its first line does not exist; line ends of Windows have that effect too"
-        ),
-        io::ErrorKind::NotFound if file.contains('/') => format!("{file} does not exist"),
-        io::ErrorKind::NotFound if file.contains(' ') => format!(
-            "there is no program `{file}`: write the file and each argument as a text of its own, or use [\"sh\", \"-c\", \"..\"]"
-        ),
-        io::ErrorKind::NotFound => format!("{file} is not in the daemon's PATH"),
-        io::ErrorKind::PermissionDenied => format!(
-            "{file} is not executable for its user (`chmod +x` makes it so), or that user may not enter its directory or the configuration file's"
-        ),
-        _ => format!("{file} cannot be started: {error}"),
-    }
-}
-
-fn all_pids() -> impl Iterator<Item = i32> {
-    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-}
-
-/// What `/proc/PID/stat` says; see proc(5).
-struct Stat {
-    has_ended: bool,
-    parent: i32,
-    group: i32,
-    start_time: u64,
-}
-
-impl Stat {
-    fn of(pid: i32) -> Option<Self> {
-        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
-        // The name before the fields is in brackets, and may hold any bytes.
-        let stat = String::from_utf8_lossy(&stat);
-        let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-        Some(Stat {
-            has_ended: matches!(*fields.first()?, "Z" | "X"),
-            parent: fields.get(1)?.parse().ok()?,
-            group: fields.get(2)?.parse().ok()?,
-            start_time: fields.get(19)?.parse().ok()?,
-        })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_process_with_the_same_id_and_another_start_time_is_left_alone() {
-        let mut child = Command::new("sleep")
-            .arg("60")
-            .process_group(0)
-            .spawn()
-            .unwrap();
-        let pid = i32::try_from(child.id()).unwrap();
-        let start_time = Stat::of(pid).unwrap().start_time;
-        let former = Process {
-            pid,
-            start_time: start_time - 1,
-        };
-        assert!(!former.is_running());
-        former.signal_group(Signal::SIGKILL);
-        Process { pid, start_time }.signal_group(Signal::SIGTERM);
-        let signal = std::os::unix::process::ExitStatusExt::signal(&child.wait().unwrap());
-        assert_eq!(signal, Some(Signal::SIGTERM as i32));
-    }
+/// Whether the programs end with this process, because it is the first process of a container, or the child of the small init there.
+pub(crate) fn ends_container() -> bool {
+    let init = fs::read_to_string("/proc/1/comm").unwrap_or_default();
+    let is_small = [
+        "tini",
+        "tini-static",
+        "docker-init",
+        "dumb-init",
+        "catatonit",
+        "podman-init",
+    ]
+    .contains(&init.trim());
+    // An orphan has the same parent, and is not the first child.
+    let is_first = |own| {
+        Table::read()
+            .children(1)
+            .iter()
+            .map(|stat| stat.process)
+            .min_by_key(|process| (process.start_time, process.pid))
+            .is_some_and(|first| first.pid == own)
+    };
+    std::process::id() == 1 || is_small && is_first(std::process::id().cast_signed())
 }

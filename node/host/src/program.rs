@@ -1,25 +1,32 @@
 //! One program: it compares the instances that run with those that should, and takes one step towards them.
 //!
 //! Every command only changes what should run.
-//! An instance that runs anything else is replaced, one after the other: its successor starts beside it, and it stops when that one is ready.
+//! An instance that runs anything else is replaced, one after the other: its successor starts beside it, or when it has ended.
 //! If a successor fails, what should run is set back, and the same rule brings back the instances that were replaced already.
+//!
+//! `change.rs` has the commands, and `starting.rs` starts instances and finds them again.
+
+mod change;
+mod starting;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
-use nix::sys::signal::Signal;
-use rolecast::RoleName;
-use rolecast_transport::attach::SOCKET_VARIABLE;
-use tokio::sync::oneshot;
+use rolecast::{NodeId, RoleName};
 
-use crate::control::{Action, Answer, Exit, State, Status};
+use self::change::Change;
+use crate::checks::Probe;
+use crate::control::{Exit, State, Status};
 use crate::daemon::Event;
-use crate::instance::{Attachments, Instance, Probe};
-use crate::process::{self, Launch, MARK_VARIABLE};
+use crate::guardian::cgroup;
+use crate::instance::{Attachments, Instance, Processes};
+use crate::process::{self, Launch};
 use crate::scale::{Load, Scale};
-use crate::settings::{Program, Settings};
+use crate::settings::{Program, Replace, Settings};
 use crate::store::{FORMAT, Release, Run, Saved, Store, Version};
+use crate::tenants::Tenants;
+use crate::versions::Original;
 
 /// A program and its instances.
 #[derive(Debug)]
@@ -27,7 +34,14 @@ pub(crate) struct Supervised {
     name: String,
     store: Store,
     wanted: Wanted,
+    /// The settings of a reload that was rolled back.
+    rejected: Option<Program>,
+    /// Whether an instance has attached or used the gateway.
+    is_meshed: bool,
+    originals: BTreeMap<u32, Original>,
     stopped: bool,
+    /// Whether it is stopped only because the daemon ends its container.
+    pub(crate) is_ending: bool,
     scale: Scale,
     last_version: u32,
     instances: Vec<Instance>,
@@ -51,18 +65,6 @@ struct Wanted {
     release: Release,
 }
 
-/// A change for whose end a command waits.
-#[derive(Debug)]
-struct Change {
-    /// What should run if the change fails.
-    before: Wanted,
-    /// Whether a successor starts beside the instance that it replaces, even if the program has no roles.
-    overlaps: bool,
-    /// Set when it has failed; the command is answered when the program is back.
-    failure: Option<String>,
-    answer: oneshot::Sender<Answer>,
-}
-
 #[derive(Clone, Copy, Debug)]
 struct Backoff {
     pause: Duration,
@@ -74,6 +76,8 @@ pub(crate) struct Step<'a> {
     pub(crate) now: Instant,
     pub(crate) settings: &'a Settings,
     pub(crate) attached: &'a Attachments,
+    pub(crate) tenants: &'a Tenants,
+    pub(crate) processes: &'a Processes,
     /// The queues in which jobs wait for a worker.
     pub(crate) backlogs: &'a BTreeSet<String>,
     pub(crate) events: &'a mut Vec<Event>,
@@ -81,71 +85,6 @@ pub(crate) struct Step<'a> {
 }
 
 impl Supervised {
-    /// Reads a program's state, and finds its processes again. An error is a sentence.
-    pub(crate) fn open(name: &str, program: Program, directory: &Path) -> Result<Self, String> {
-        let store = Store::new(directory, name);
-        let saved = store.load()?;
-        let release = Release {
-            configured: program.command[0].clone(),
-            versions: vec![Version {
-                number: 1,
-                ..Version::default()
-            }],
-            generation: 0,
-        };
-        let mut this = Supervised {
-            name: name.to_owned(),
-            store,
-            wanted: Wanted {
-                program: program.clone(),
-                release,
-            },
-            stopped: false,
-            scale: Scale::new(Instant::now(), 0),
-            last_version: 1,
-            instances: Vec::new(),
-            backoffs: BTreeMap::new(),
-            change: None,
-            waiting: None,
-            restarts: 0,
-            last_exit: None,
-            state: (State::Starting, unix_ms()),
-            saved: saved.clone(),
-            unsaved: None,
-        };
-        if let Some(saved) = saved {
-            (this.stopped, this.last_version) = (saved.stopped, saved.last_version);
-            this.wanted.release = saved.release;
-            this.configure(program);
-            let same_boot = saved.boot == process::boot_id();
-            let runs = saved.runs.into_iter().filter(|_| same_boot);
-            this.instances = runs
-                .map(|run| Instance::new(run, false, Instant::now()))
-                .collect();
-            let runs = this.instances.iter().map(|instance| &instance.run);
-            let running = runs
-                .filter(|run| !run.is_stopping)
-                .map(|run| run.instance)
-                .max();
-            this.scale = Scale::new(Instant::now(), running.unwrap_or(0));
-        }
-        Ok(this)
-    }
-
-    /// The same for a program that has gone from the configuration while the daemon was away: its processes are stopped.
-    pub(crate) fn open_removed(name: &str, directory: &Path) -> Result<Option<Self>, String> {
-        let saved = Store::new(directory, name).load()?;
-        let Some(saved) = saved.filter(|saved| !saved.runs.is_empty()) else {
-            return Ok(None);
-        };
-        let program = Program {
-            command: vec![saved.release.configured],
-            instances: 0,
-            ..Program::default()
-        };
-        Supervised::open(name, program, directory).map(Some)
-    }
-
     pub(crate) fn program(&self) -> &Program {
         &self.wanted.program
     }
@@ -174,7 +113,7 @@ impl Supervised {
             .any(|backoff| backoff.pause >= PAUSE_LONG);
         let is_stuck = self.state() == State::Failing && keeps_failing
             || self.waiting.as_ref().is_some_and(is_long);
-        match program.is_on_demand && !self.stopped && !is_stuck {
+        match program.is_on_demand && !self.stopped && !self.is_ending && !is_stuck {
             true => &program.roles,
             false => &[],
         }
@@ -219,12 +158,27 @@ impl Supervised {
             .map(String::as_str)
     }
 
-    /// The run that a process with this group or this mark belongs to.
-    pub(crate) fn run_of(&self, group: Option<i32>, mark: Option<&str>) -> Option<&Run> {
-        let mut runs = self.instances.iter().map(|instance| &instance.run);
-        runs.find(|run| {
-            Some(run.mark.as_str()) == mark || run.process.is_some_and(|p| Some(p.pid) == group)
-        })
+    pub(crate) fn runs(&self) -> impl Iterator<Item = &Run> + Clone {
+        self.instances.iter().map(|instance| &instance.run)
+    }
+
+    /// Whether all its instances are to stop, and some still run.
+    pub(crate) fn is_winding_down(&self) -> bool {
+        self.count() == 0 && !self.instances.is_empty()
+    }
+
+    /// The nodes of the instances that are about to be stopped as idle, or are being stopped so.
+    pub(crate) fn retiring_nodes<'a>(
+        &'a self,
+        attached: &'a Attachments,
+    ) -> impl Iterator<Item = NodeId> {
+        let retiring = self
+            .instances
+            .iter()
+            .filter(|instance| instance.retiring_since.is_some());
+        retiring
+            .flat_map(|instance| instance.nodes(attached))
+            .map(|node| node.node)
     }
 
     pub(crate) fn status(&self) -> Status {
@@ -254,77 +208,6 @@ impl Supervised {
         (self.last_version, self.store.clone())
     }
 
-    /// Why the program cannot be changed so at this moment.
-    pub(crate) fn refusal(&self, action: &Action) -> Option<String> {
-        let name = &self.name;
-        match action {
-            Action::Stop => None,
-            _ if self.change.is_some() => Some(format!(
-                "{name} is being changed by another command: wait until that has ended"
-            )),
-            Action::Deploy { .. } | Action::Revert if self.stopped => Some(format!(
-                "{name} is stopped, so no version can be tried: `rolecast start {name}` starts it"
-            )),
-            Action::Revert if self.wanted.release.versions.len() < 2 => {
-                Some(format!("{name} has no earlier version"))
-            }
-            _ => None,
-        }
-    }
-
-    /// Begins a change. `version` is the number of a deployed version, whose file is in the store.
-    pub(crate) fn begin(&mut self, action: Action, version: u32, answer: oneshot::Sender<Answer>) {
-        if let Some(refusal) = self.refusal(&action) {
-            return drop(answer.send(Err(refusal)));
-        }
-        if let Some(change) = self.change.take() {
-            if change.can_go_back() {
-                self.wanted = change.before;
-            }
-            drop(
-                change
-                    .answer
-                    .send(Err(format!("{} was stopped by another command", self.name))),
-            );
-        }
-        let overlaps = matches!(action, Action::Deploy { .. } | Action::Revert);
-        self.await_change(overlaps, answer);
-        self.stopped = action == Action::Stop;
-        // A version is tried even if the program is idle.
-        self.scale.wake(Instant::now());
-        let release = &mut self.wanted.release;
-        match action {
-            Action::Start | Action::Stop => {}
-            Action::Restart => release.generation += 1,
-            Action::Revert => drop(release.versions.pop()),
-            Action::Deploy { file, data } => {
-                let present = release.present().clone();
-                release.versions.push(Version {
-                    number: version,
-                    file: file.or(present.file),
-                    data: data.or(present.data),
-                });
-                release
-                    .versions
-                    .drain(..release.versions.len().saturating_sub(VERSIONS_KEPT));
-            }
-        }
-    }
-
-    /// Begins to run as the reloaded configuration says. No other change may be under way.
-    pub(crate) fn reconfigure(&mut self, program: Program, answer: oneshot::Sender<Answer>) {
-        self.await_change(false, answer);
-        // Other roles or another check are tried on a successor, so that a mistake in them ends no instance that works.
-        let before = &self.wanted.program;
-        if (&before.roles, &before.check) != (&program.roles, &program.check) {
-            self.wanted.release.generation += 1;
-        }
-        if before.instances > 0 {
-            self.scale.wake(Instant::now());
-        }
-        self.configure(program);
-    }
-
     pub(crate) fn on_checked(&mut self, now: Instant, mark: &str, outcome: &Result<(), String>) {
         let instance = self
             .instances
@@ -336,29 +219,17 @@ impl Supervised {
         }
     }
 
-    /// Takes in that a child has ended, if it is an instance of this program.
-    pub(crate) fn on_child_ended(&mut self, step: &mut Step<'_>, pid: i32, how: &str) {
-        let is_it =
-            |i: &Instance| i.is_child && i.run.process.is_some_and(|process| process.pid == pid);
-        if let Some(place) = self.instances.iter().position(is_it) {
-            self.on_ended(step, place, how);
-        }
-    }
-
-    /// Takes a step towards what should run. `awaited` is a program that it needs and that is not ready.
-    pub(crate) fn step(&mut self, step: &mut Step<'_>, awaited: Option<&str>) {
-        let is_gone = |i: &Instance| {
-            !i.is_child && !i.run.process.is_some_and(|process| process.is_running())
-        };
-        while let Some(place) = self.instances.iter().position(is_gone) {
-            self.on_ended(
-                step,
-                place,
-                "it ended, and only the daemon that started it could have known how",
-            );
+    /// Takes a step towards what should run.
+    ///
+    /// `awaited` is a program that it needs and that is not ready. It `is_needed` while a program that starts after it is being stopped.
+    pub(crate) fn step(&mut self, step: &mut Step<'_>, awaited: Option<&str>, is_needed: bool) {
+        for place in (0..self.instances.len()).rev() {
+            if self.instances[place].look(step.now, &self.wanted.program, step.processes) {
+                self.on_ended(step, place);
+            }
         }
         self.follow_load(step);
-        self.advance_instances(step);
+        self.advance_instances(step, is_needed);
         let waited_since = self.waiting.take().map(|(since, _)| since);
         let mut is_done = true;
         for number in 1..=self.count() {
@@ -368,7 +239,7 @@ impl Supervised {
             *since = waited_since.unwrap_or(*since);
             if *since + self.wanted.program.ready_within <= step.now {
                 let why = format!("it needs the program {other}, which is not ready");
-                self.fail_change(&why);
+                self.fail_change(step, &why);
             }
         }
         is_done &= self.instances.len() == self.count() as usize;
@@ -398,11 +269,13 @@ impl Supervised {
         self.backoffs.retain(|number, _| *number <= count);
     }
 
-    fn advance_instances(&mut self, step: &mut Step<'_>) {
-        let (count, wanted) = (self.count(), self.launch(step.settings));
+    fn advance_instances(&mut self, step: &mut Step<'_>, is_needed: bool) {
+        let (count, wanted) = (self.count(), self.launch());
         let before = self.committed().program.clone();
-        let follows_load =
-            self.change.is_none() && !self.stopped && self.wanted.program.is_elastic();
+        let follows_load = self.change.is_none()
+            && !self.stopped
+            && !self.is_ending
+            && self.wanted.program.is_elastic();
         for instance in &mut self.instances {
             // An instance that is about to be replaced is judged by the settings with which it was started.
             let program = if instance.run.launch == wanted {
@@ -412,12 +285,22 @@ impl Supervised {
             };
             let is_surplus = instance.run.instance > count && !instance.run.is_stopping;
             instance.is_spare = follows_load && (instance.is_spare || is_surplus);
-            if instance.run.instance > count || instance.run.is_stopping {
+            if !instance.run.is_stopping {
+                let since = instance.retiring_since.unwrap_or(step.now);
+                instance.is_spare &= is_surplus;
+                instance.retiring_since = Some(since).filter(|_| instance.is_spare && count == 0);
+            }
+            let is_announced = instance
+                .retiring_since
+                .is_none_or(|since| since + ANNOUNCED_FOR <= step.now);
+            if instance.run.is_stopping || is_surplus && is_announced && !(is_needed && count == 0)
+            {
                 instance.stop(step.now, program, step.attached);
             }
+            self.is_meshed |= instance.nodes(step.attached).next().is_some();
             let was_ready = instance.is_ready();
             step.probes
-                .extend(instance.advance(step.now, program, step.attached));
+                .extend(instance.advance(step.now, program, step.attached, step.processes));
             if instance.is_ready() && !was_ready {
                 step.events.push(Event::Ready {
                     program: self.name.clone(),
@@ -427,8 +310,10 @@ impl Supervised {
             if instance.is_proven(step.now) && instance.run.launch == wanted {
                 self.backoffs.remove(&instance.run.instance);
             }
-            // A log that has been deleted needs no rotation.
-            let _ = self.store.rotate_log(instance.run.instance);
+            if instance.run.guardian.is_none() {
+                // A log that has been deleted needs no rotation.
+                let _ = self.store.rotate_log(instance.run.instance);
+            }
         }
     }
 
@@ -441,9 +326,13 @@ impl Supervised {
         number: u32,
         (is_turn, awaited): (bool, Option<&str>),
     ) -> bool {
-        let launch = self.launch(step.settings);
-        let overlaps = !self.wanted.program.roles.is_empty()
-            || self.change.as_ref().is_some_and(|change| change.overlaps);
+        let launch = self.launch();
+        let overlaps = self.starts_first();
+        let probation = self
+            .change
+            .as_ref()
+            .filter(|_| number == 1 && !overlaps)
+            .and_then(|change| change.probation(&self.wanted));
         let here = self
             .instances
             .iter_mut()
@@ -456,10 +345,19 @@ impl Supervised {
             }
         };
         if let Some(current) = current.first() {
-            if current.is_ready() {
+            // Without `roles`, those of its predecessor say when it has come up.
+            let has_roles = !self.wanted.program.roles.is_empty()
+                || current.since + self.wanted.program.ready_within.min(ROLES_WITHIN) <= step.now
+                || others
+                    .iter()
+                    .all(|other| current.has_roles_of(other, step.attached));
+            if current.is_ready() && has_roles {
                 stop_others(&mut others);
             }
-            return current.is_ready() && others.is_empty();
+            let is_on_probation = probation.is_some_and(|began| {
+                began <= current.since && step.now < current.since + PROBATION
+            });
+            return current.is_ready() && others.is_empty() && !is_on_probation;
         }
         let is_paused = self
             .backoffs
@@ -481,72 +379,23 @@ impl Supervised {
         false
     }
 
-    fn start(&mut self, step: &mut Step<'_>, number: u32, launch: Launch) {
-        let nanos = SystemTime::UNIX_EPOCH
-            .elapsed()
-            .unwrap_or_default()
-            .as_nanos();
-        let mark = format!("{}.{number}.{}.{nanos}", self.name, std::process::id());
-        let variables = [
-            (
-                SOCKET_VARIABLE,
-                step.settings.socket.to_string_lossy().into_owned(),
-            ),
-            (MARK_VARIABLE, mark.clone()),
-            ("ROLECAST_PROGRAM", self.name.clone()),
-            ("ROLECAST_INSTANCE", number.to_string()),
-            ("ROLECAST_VERSION", launch.version.to_string()),
-        ];
-        // A process that fails at once is never seen running.
-        let _ = self.store.rotate_log(number);
-        let log = self.store.open_log(number);
-        let log_offset = log.as_ref().map_or(0, |(_, length)| *length);
-        let run = Run {
-            mark,
-            instance: number,
-            launch: launch.clone(),
-            process: None,
-            since_ms: unix_ms(),
-            log_offset,
-            is_stopping: false,
-        };
-        self.instances.push(Instance::new(run, true, step.now));
-        // The mark is on disk before the process exists, so that no crash of the daemon leaves a process that the next one cannot find.
-        self.save(step);
-        let log = log.map_err(|error| {
-            format!(
-                "its log {} cannot be opened: {error}",
-                self.store.log_path(number).display()
-            )
-        });
-        let place = self.instances.len() - 1;
-        match log.and_then(|(log, _)| launch.spawn(&variables, log)) {
-            Ok(process) => {
-                self.instances[place].run.process = Some(process);
-                step.events.push(Event::Started {
-                    program: self.name.clone(),
-                    process: self.instances[place].status(),
-                });
-            }
-            Err(why) => self.on_ended(step, place, &why),
-        }
+    /// Whether a successor starts beside the instance that it replaces. A program that is not in the mesh may need a port or a file to itself.
+    fn starts_first(&self) -> bool {
+        let program = &self.wanted.program;
+        let usual = self.is_meshed || !program.roles.is_empty();
+        program
+            .replace
+            .map_or(usual, |replace| replace == Replace::StartFirst)
     }
 
     /// Cleans up after an instance that has ended or could not start.
-    fn on_ended(&mut self, step: &mut Step<'_>, place: usize, how: &str) {
+    fn on_ended(&mut self, step: &mut Step<'_>, place: usize) {
         let instance = self.instances.remove(place);
         let (program, process) = (self.name.clone(), instance.status());
-        let left_some = process::kill_marked(&instance.run.mark);
-        instance.signal(Signal::SIGKILL);
-        let reason = match instance.failure {
-            Some(failure) => failure,
-            None if instance.run.is_stopping => {
-                return step.events.push(Event::Stopped { program, process });
-            }
-            None if left_some && how.ends_with("code 0") => format!(
-                "{how} and left processes behind, which were killed: a program must stay in the foreground"
-            ),
-            None => how.to_owned(),
+        step.tenants.remove(&instance.run.mark);
+        instance.run.cgroup.as_deref().map(cgroup::remove);
+        let Some(reason) = instance.failure else {
+            return step.events.push(Event::Stopped { program, process });
         };
         let number = instance.run.instance;
         let output = self.store.last_lines(number, instance.run.log_offset);
@@ -567,8 +416,8 @@ impl Supervised {
                 until: step.now + pause,
             },
         );
-        if number <= self.count() && instance.run.launch == self.launch(step.settings) {
-            self.fail_change(&exit.to_string());
+        if number <= self.count() && instance.run.launch == self.launch() {
+            self.fail_change(step, &exit.to_string());
         }
         step.events.push(Event::Failed {
             program,
@@ -578,44 +427,9 @@ impl Supervised {
         self.last_exit = Some(exit);
     }
 
-    fn await_change(&mut self, overlaps: bool, answer: oneshot::Sender<Answer>) {
-        self.backoffs.clear();
-        self.waiting = None;
-        self.change = Some(Change {
-            before: self.wanted.clone(),
-            overlaps,
-            failure: None,
-            answer,
-        });
-    }
-
-    /// Sets back what should run. The command is answered at once if there is nothing to go back to, or if going back fails too.
-    fn fail_change(&mut self, why: &str) {
-        let Some(mut change) = self.change.take() else {
-            return;
-        };
-        let name = &self.name;
-
-        let goes_back = change.before != self.wanted && change.can_go_back();
-        let failure = match change.failure.take() {
-            Some(failure) => format!("{failure}; but that fails too: {why}"),
-            None if goes_back => {
-                self.wanted = change.before.clone();
-                let version = self.wanted.release.present().number;
-                change.failure = Some(format!(
-                    "{name} stays as it was, at version {version}, because the new process failed: {why}"
-                ));
-                self.change = Some(change);
-                return;
-            }
-            None => format!("{name} is not ready, and the daemon keeps trying: {why}"),
-        };
-        drop(change.answer.send(Err(failure)));
-    }
-
     /// Ends a step: notes the state, writes it to disk, and answers the command if its change is complete.
     fn conclude(&mut self, step: &mut Step<'_>, is_done: bool) {
-        let launch = self.launch(step.settings);
+        let launch = self.launch();
         let is_outdated = |instance: &Instance| instance.run.launch != launch;
         let state = match self.count() {
             0 if is_done && self.wanted.program.is_on_demand && !self.stopped => State::Idle,
@@ -630,24 +444,33 @@ impl Supervised {
         if state != self.state.0 {
             self.state = (state, unix_ms());
         }
-        let change = self.change.take_if(|_| is_done);
-        self.save(step);
-        if let Some(change) = change {
-            if let Some(unsaved) = &self.unsaved {
-                return drop(change.answer.send(Err(unsaved.clone())));
+        for instance in &self.instances {
+            match instance.ended {
+                None => step.tenants.update(&instance.run),
+                Some(_) => step.tenants.remove(&instance.run.mark),
             }
-            let versions = self.wanted.release.versions.iter();
-            self.store.keep_versions(
-                &versions
-                    .filter_map(|version| version.file.as_deref())
-                    .collect::<Vec<_>>(),
-            );
-            drop(
-                change
-                    .answer
-                    .send(change.failure.map_or_else(|| Ok(vec![self.status()]), Err)),
-            );
         }
+        match self.change.take_if(|_| is_done) {
+            Some(change) => self.complete(step, change),
+            None => self.save(step),
+        }
+    }
+
+    /// Deletes the copies that no kept version needs.
+    fn tidy(&mut self) {
+        let versions = &self.wanted.release.versions;
+        self.originals
+            .retain(|number, _| versions.iter().any(|version| version.number == *number));
+        let deployed = versions
+            .iter()
+            .flat_map(|version| [version.file.clone(), version.data.clone()]);
+        let configured = Path::new(&self.wanted.release.configured);
+        let originals = self
+            .originals
+            .values()
+            .map(|original| self.store.original_path(&original.ran, configured));
+        let kept: Vec<PathBuf> = deployed.flatten().chain(originals).collect();
+        self.store.keep_versions(&kept);
     }
 
     /// Writes the state if it has changed. A version is written only when its change is complete.
@@ -658,6 +481,10 @@ impl Supervised {
             stopped: self.stopped,
             release: self.committed().release.clone(),
             last_version: self.last_version,
+            program: Some(self.committed().program.clone()),
+            rejected: self.rejected.clone(),
+            is_meshed: self.is_meshed,
+            originals: self.originals.clone(),
             runs: self
                 .instances
                 .iter()
@@ -682,22 +509,6 @@ impl Supervised {
         }
     }
 
-    /// Takes over a program's settings. Deployed files stand in for one configured file only.
-    fn configure(&mut self, program: Program) {
-        let release = &mut self.wanted.release;
-        if release.configured != program.command[0] {
-            self.last_version += 1;
-            let data = release.present().data.clone();
-            release.versions = vec![Version {
-                number: self.last_version,
-                file: None,
-                data,
-            }];
-            release.configured.clone_from(&program.command[0]);
-        }
-        self.wanted.program = program;
-    }
-
     /// What ran before the change that is under way.
     fn committed(&self) -> &Wanted {
         self.change
@@ -707,14 +518,14 @@ impl Supervised {
 
     /// How many instances should run.
     fn count(&self) -> u32 {
-        if self.stopped {
+        if self.stopped || self.is_ending {
             0
         } else {
             self.scale.count(&self.wanted.program)
         }
     }
 
-    fn launch(&self, settings: &Settings) -> Launch {
+    fn launch(&self) -> Launch {
         let Wanted { program, release } = &self.wanted;
         let version = release.present();
         let text = |path: &Path| path.to_string_lossy().into_owned();
@@ -722,7 +533,7 @@ impl Supervised {
             command: program.command.clone(),
             env: program.env.clone(),
             user: program.user.clone(),
-            working_dir: settings.working_dir.clone(),
+            working_dir: program.resolved.working_dir.clone(),
             version: version.number,
             generation: release.generation,
             may: program.may.clone().into(),
@@ -740,13 +551,6 @@ impl Supervised {
     }
 }
 
-impl Change {
-    /// A program that a reload adds has nothing to go back to, and is tried again like any that fails.
-    fn can_go_back(&self) -> bool {
-        self.before.program.instances > 0
-    }
-}
-
 impl Release {
     fn present(&self) -> &Version {
         self.versions.last().expect("a release has a version")
@@ -758,7 +562,12 @@ fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-const VERSIONS_KEPT: usize = 3;
+/// After a stop-first deploy, the new version has to run for this long before the old one is given up.
+const PROBATION: Duration = Duration::from_secs(5);
+/// How long a successor without `roles` is given to take up those of its predecessor.
+const ROLES_WITHIN: Duration = Duration::from_secs(10);
+/// By this time the mesh knows that an idle instance is about to be stopped.
+const ANNOUNCED_FOR: Duration = Duration::from_secs(1);
 /// The pause before a failed instance starts again; it doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 /// The pause after the fourth failure in a row.

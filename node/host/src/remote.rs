@@ -9,7 +9,8 @@
 pub(crate) mod serve;
 
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -17,7 +18,7 @@ use ring::digest::{Context, SHA256};
 use rolecast::{Channel, Node, NodeId};
 use serde::{Deserialize, Serialize};
 use tokio::fs::File;
-use tokio::io::AsyncReadExt as _;
+use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
 use crate::control::{Action, Answer, Request, Status};
 use crate::operator::OperatorKey;
@@ -46,6 +47,9 @@ struct Order {
     challenge: String,
     request: Request,
     file: Option<Announced>,
+    /// The archive of the data, which follows the file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    archive: Option<Announced>,
 }
 
 /// A file that follows an order.
@@ -54,6 +58,9 @@ struct Announced {
     name: String,
     bytes: u64,
     sha256: String,
+    /// Its permissions.
+    #[serde(default)]
+    mode: Option<u32>,
 }
 
 /// What a daemon answers, unless it refuses.
@@ -83,27 +90,14 @@ impl Remote {
         Remote { channel, daemon }
     }
 
-    /// Asks the daemon, and waits until a change is complete. The file of a deployment is on this machine, and is sent.
+    /// Asks the daemon, and waits until a change is complete. The file of a deployment, and data that is to be copied, are on this machine, and are sent.
     ///
     /// # Errors
     /// Why there is no answer, or why the request was refused or failed, as a sentence.
     pub async fn ask(&self, request: &Request, key: Option<&OperatorKey>) -> Answer {
         let said = match request {
             Request::Programs => self.send(&Asked::Programs, &[], ANSWER_WITHIN).await?,
-            Request::Change(
-                name,
-                Action::Deploy {
-                    file: Some(file),
-                    data,
-                },
-            ) => {
-                let (data, unread) = (data.clone(), |error| unreadable(file, &error));
-                let request = Request::Change(name.clone(), Action::Deploy { file: None, data });
-                let announced = announce(file).await.map_err(unread)?;
-                self.order(request, Some(announced), key).await?;
-                self.send_file(file).await?
-            }
-            _ => self.order(request.clone(), None, key).await?,
+            _ => self.change(request.clone(), key).await?,
         };
         match said {
             Said::Programs(programs) => Ok(programs),
@@ -111,18 +105,56 @@ impl Remote {
         }
     }
 
-    async fn order(
+    /// Sends an order, and the files that it announces.
+    async fn change(
         &self,
-        request: Request,
-        file: Option<Announced>,
+        mut request: Request,
         key: Option<&OperatorKey>,
     ) -> Result<Said, String> {
-        let challenge = String::new();
-        let mut unsigned = Order {
-            challenge,
-            request,
-            file,
+        let (file, data) = match &mut request {
+            Request::Change(_, Action::Deploy { file, .. }) => (file.take(), None),
+            Request::Change(_, Action::DeployCopy { file, data }) => {
+                (file.take(), Some(std::mem::take(data)))
+            }
+            _ => (None, None),
         };
+        let mut order = Order {
+            challenge: String::new(),
+            request,
+            file: None,
+            archive: None,
+        };
+        let mut uploads = Vec::new();
+        if let Some(path) = file {
+            let mut file = open(&path)
+                .await
+                .map_err(|error| unreadable(&path, &error))?;
+            order.file = Some(
+                announce(&path, &mut file)
+                    .await
+                    .map_err(|error| unreadable(&path, &error))?,
+            );
+            uploads.push((path, file));
+        }
+        if let Some(path) = data {
+            let mut file = pack(path.clone())
+                .await
+                .map_err(|error| unreadable(&path, &error))?;
+            order.archive = Some(
+                announce(&path, &mut file)
+                    .await
+                    .map_err(|error| unreadable(&path, &error))?,
+            );
+            uploads.push((path, file));
+        }
+        let mut said = self.order(order, key).await?;
+        for (path, file) in uploads {
+            said = self.send_file(&path, file).await?;
+        }
+        Ok(said)
+    }
+
+    async fn order(&self, mut unsigned: Order, key: Option<&OperatorKey>) -> Result<Said, String> {
         for _ in 0..ORDER_TRIES {
             match self.send(&Asked::Challenge, &[], ANSWER_WITHIN).await? {
                 Said::Challenge(challenge) => unsigned.challenge = challenge,
@@ -148,9 +180,9 @@ impl Remote {
         Err("other operators keep the daemon busy: try again".to_owned())
     }
 
-    async fn send_file(&self, path: &Path) -> Result<Said, String> {
+    async fn send_file(&self, path: &Path, mut file: File) -> Result<Said, String> {
         let unread = |error| unreadable(path, &error);
-        let mut file = File::open(path).await.map_err(unread)?;
+        file.rewind().await.map_err(unread)?;
         let mut piece = vec![0; PIECE_BYTES];
         loop {
             match file.read(&mut piece).await.map_err(unread)? {
@@ -178,13 +210,35 @@ impl Remote {
     }
 }
 
-async fn announce(path: &Path) -> io::Result<Announced> {
+async fn open(path: &Path) -> io::Result<File> {
     if !tokio::fs::metadata(path).await?.is_file() {
         return Err(io::Error::other(
             "it is no file; for a directory with data, use --data",
         ));
     }
-    let mut file = File::open(path).await?;
+    File::open(path).await
+}
+
+/// A directory as a tar archive, in a file without a name.
+async fn pack(directory: PathBuf) -> io::Result<File> {
+    let pack = move || {
+        let path = std::env::temp_dir().join(format!("rolecast-{}.tar", std::process::id()));
+        let mut options = std::fs::File::options();
+        let file = options
+            .read(true)
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&path)?;
+        std::fs::remove_file(path)?;
+        crate::versions::pack(&directory, io::BufWriter::new(&file))?;
+        Ok(File::from_std(file))
+    };
+    tokio::task::spawn_blocking(pack).await?
+}
+
+async fn announce(path: &Path, file: &mut File) -> io::Result<Announced> {
+    file.rewind().await?;
     let (mut digest, mut bytes, mut piece) = (Context::new(&SHA256), 0, vec![0; PIECE_BYTES]);
     while let read @ 1.. = file.read(&mut piece).await? {
         digest.update(&piece[..read]);
@@ -198,6 +252,7 @@ async fn announce(path: &Path) -> io::Result<Announced> {
             .into_owned(),
         bytes,
         sha256: HEXLOWER.encode(digest.finish().as_ref()),
+        mode: Some(file.metadata().await?.mode() & 0o777),
     })
 }
 

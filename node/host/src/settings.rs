@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::sys::signal::Signal;
 use nix::unistd::geteuid;
 use rolecast::RoleName;
 use rolecast_membership::May;
 use rolecast_transport::attach::{SYSTEM_SOCKET, user_socket};
+use serde::{Deserialize, Serialize};
 
 use crate::operator::Operator;
 
@@ -22,14 +24,13 @@ pub struct Settings {
     pub operators: Vec<Operator>,
     /// Where versions, logs and the list of running processes are kept.
     pub directory: PathBuf,
-    /// The directory in which programs run.
-    pub working_dir: PathBuf,
     /// The programs, by name.
     pub programs: BTreeMap<String, Program>,
 }
 
 /// A `[program.NAME]` of the configuration.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Program {
     /// The file and its arguments; never empty.
     pub command: Vec<String>,
@@ -47,7 +48,7 @@ pub struct Program {
     pub roles: Vec<RoleName>,
     /// The programs that must be ready before an instance starts.
     pub after: Vec<String>,
-    /// A request that an instance must answer.
+    /// A health check that an instance must pass.
     pub check: Option<Check>,
     /// An instance that is not ready after this time has failed.
     pub ready_within: Duration,
@@ -57,20 +58,92 @@ pub struct Program {
     pub env: BTreeMap<String, String>,
     /// The user to run as, if not the daemon's.
     pub user: Option<String>,
+    /// The directory to run in, as it is spelled: it may lead through a link that is switched.
+    pub directory: PathBuf,
+    /// Where `directory` and the command's file led when they were last [resolved](Program::resolve).
+    pub resolved: Resolved,
+    /// The name of the signal that asks an instance to end, such as `SIGTERM`.
+    pub stop_signal: String,
+    /// How an instance is replaced, if the configuration says.
+    pub replace: Option<Replace>,
+    /// How many good versions are kept, with the present one.
+    pub keep_versions: usize,
 }
 
-/// A request that shows whether an instance works.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Directories without links.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resolved {
+    pub(crate) working_dir: PathBuf,
+    /// The directory of the command's file, if that is named by a path.
+    pub(crate) home: Option<PathBuf>,
+}
+
+/// Whether a successor starts beside the instance that it replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Replace {
+    /// It does, and the old one stops when the successor is ready.
+    StartFirst,
+    /// It starts when the old one has ended.
+    StopFirst,
+}
+
+/// How an instance shows that it works.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Test {
+    /// It replies to a request with this payload.
+    Request(String),
+    /// It answers a `GET` with a status below 400.
+    Http {
+        /// A host and a port.
+        address: String,
+        /// What follows them in the URL.
+        path: String,
+    },
+    /// It accepts a connection at this host and port.
+    Tcp(String),
+    /// This command, run as the program is, ends with code 0.
+    Command(Vec<String>),
+}
+
+/// A health check.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// The payload; any reply counts.
-    pub request: String,
-    /// The time between two requests.
+    /// What is tried.
+    pub test: Test,
+    /// The time between two checks.
     pub every: Duration,
-    /// How long the reply may take.
+    /// How long a check may take.
     pub within: Duration,
 }
 
+/// The signal with this name, with or without `SIG`, in either case.
+#[must_use]
+pub fn signal_named(name: &str) -> Option<Signal> {
+    let name = name.trim().to_ascii_uppercase();
+    format!("SIG{}", name.trim_start_matches("SIG"))
+        .parse()
+        .ok()
+}
+
 impl Program {
+    /// Follows the links on the way to its directory and to its file, as they are at this moment.
+    pub fn resolve(&mut self) {
+        let working_dir = self
+            .directory
+            .canonicalize()
+            .unwrap_or_else(|_| self.directory.clone());
+        let file = self.command.first().filter(|file| file.contains('/'));
+        let home = file.and_then(|file| working_dir.join(file).parent()?.canonicalize().ok());
+        self.resolved = Resolved { working_dir, home };
+    }
+
+    /// Whether its check is one for a server, which may take long to start and to stop.
+    pub(crate) fn is_checked_as_server(&self) -> bool {
+        self.check
+            .as_ref()
+            .is_some_and(|check| !matches!(check.test, Test::Request(_)))
+    }
+
     /// How many processes run at most.
     #[must_use]
     pub fn instances_max(&self) -> u32 {
@@ -110,6 +183,11 @@ impl Default for Program {
             stop_within: Duration::from_secs(30),
             env: BTreeMap::new(),
             user: None,
+            directory: PathBuf::new(),
+            resolved: Resolved::default(),
+            stop_signal: Signal::SIGTERM.to_string(),
+            replace: None,
+            keep_versions: 3,
         }
     }
 }
@@ -117,7 +195,7 @@ impl Default for Program {
 impl Default for Check {
     fn default() -> Self {
         Check {
-            request: "ping".to_owned(),
+            test: Test::Request("ping".to_owned()),
             every: Duration::from_secs(10),
             within: Duration::from_secs(1),
         }

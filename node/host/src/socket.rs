@@ -3,11 +3,13 @@
 //! Any user can connect; the kernel says who it is, and the daemon decides.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, PermissionsExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use rolecast_transport::attach::{ToDaemon, ToProcess, read_line};
@@ -17,6 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 use crate::daemon::Input;
+use crate::store::create_public;
 
 /// The process at the other end of a connection.
 #[derive(Clone, Debug)]
@@ -24,6 +27,8 @@ pub(crate) struct Peer {
     pub(crate) connection: u64,
     pub(crate) uid: u32,
     pub(crate) pid: i32,
+    /// Set if it is a node that this process runs for that instance.
+    pub(crate) acts_for: Option<String>,
     pub(crate) to_process: mpsc::Sender<ToProcess>,
 }
 
@@ -39,7 +44,7 @@ pub(crate) async fn bind(path: &Path) -> Result<UnixListener, String> {
         if fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket()) {
             fs::remove_file(path)?;
         }
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        path.parent().map_or(Ok(()), create_public)?;
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, Permissions::from_mode(0o666))?;
         Ok(listener)
@@ -49,12 +54,38 @@ pub(crate) async fn bind(path: &Path) -> Result<UnixListener, String> {
     })
 }
 
-/// Serves connections for ever.
-pub(crate) async fn serve(listener: UnixListener, inputs: mpsc::Sender<Input>) {
+/// Serves the daemon's socket for ever, and makes it anew if it is deleted, as cleaners of `/tmp` and `/run` do.
+pub(crate) async fn keep(mut listener: UnixListener, path: PathBuf, inputs: mpsc::Sender<Input>) {
+    loop {
+        let replaced = async {
+            loop {
+                sleep(LOOK_EVERY).await;
+                if !path.exists()
+                    && let Ok(listener) = bind(&path).await
+                {
+                    return listener;
+                }
+            }
+        };
+        listener = tokio::select! {
+            never = serve(listener, inputs.clone(), None) => match never {},
+            listener = replaced => listener,
+        };
+    }
+}
+
+/// Serves connections for ever. A socket that `acts_for` an instance is for this process alone.
+pub(crate) async fn serve(
+    listener: UnixListener,
+    inputs: mpsc::Sender<Input>,
+    acts_for: Option<String>,
+) -> Infallible {
+    static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
     // A connection holds a reference to its process's and its user's entry, which thus count the connections.
     let mut by_process: BTreeMap<i32, Arc<()>> = BTreeMap::new();
     let mut by_user: BTreeMap<u32, Arc<()>> = BTreeMap::new();
-    for connection in 0.. {
+    loop {
+        let connection = CONNECTIONS.fetch_add(1, Ordering::Relaxed);
         let accepted = listener.accept().await;
         let Ok((credentials, stream)) =
             accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?, stream)))
@@ -67,6 +98,9 @@ pub(crate) async fn serve(listener: UnixListener, inputs: mpsc::Sender<Input>) {
         by_user.retain(|_, count| Arc::strong_count(count) > 1);
         // A process in another namespace of ids has none here, and only its user's limit applies.
         let (uid, pid) = (credentials.uid(), credentials.pid().unwrap_or(0));
+        if acts_for.is_some() && pid != std::process::id().cast_signed() {
+            continue;
+        }
         let counts = [
             by_process.entry(pid).or_default().clone(),
             by_user.entry(uid).or_default().clone(),
@@ -87,6 +121,7 @@ pub(crate) async fn serve(listener: UnixListener, inputs: mpsc::Sender<Input>) {
                 connection,
                 uid,
                 pid,
+                acts_for: acts_for.clone(),
                 to_process,
             },
             inputs.clone(),
@@ -141,3 +176,4 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 /// A peer that says nothing at first, or reads nothing, for this long is disconnected.
 const SPEAK_WITHIN: Duration = Duration::from_secs(5);
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const LOOK_EVERY: Duration = Duration::from_millis(500);

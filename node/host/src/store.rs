@@ -3,11 +3,12 @@
 //! | file | holds |
 //! | --- | --- |
 //! | `state.json` | the good versions, whether the program is stopped, and its running processes |
-//! | `versions/N/FILE` | the deployed file of version N |
+//! | `versions/` | deployed files and data: see `versions.rs` |
 //! | `N.log`, `N.log.1` | the output of instance N, and the part before it |
 //!
-//! Programs write to their logs directly, not through a pipe, so that they outlive the daemon.
+//! Fields that release `49012fe` did not write have defaults, and that release skips them.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
@@ -15,11 +16,15 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::process::{Launch, Process};
+use crate::guardian::log::LOG_BYTES_MAX;
+use crate::guardian::tree::Process;
+use crate::process::Launch;
+use crate::settings::Program;
+use crate::versions::Original;
 
 /// The directory of one program.
 #[derive(Clone, Debug)]
-pub(crate) struct Store(PathBuf);
+pub(crate) struct Store(pub(crate) PathBuf);
 
 /// The content of `state.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +37,18 @@ pub(crate) struct Saved {
     /// The highest number that a version has had.
     pub(crate) last_version: u32,
     pub(crate) runs: Vec<Run>,
+    /// The last settings that worked.
+    #[serde(default)]
+    pub(crate) program: Option<Program>,
+    /// The settings of a reload that was rolled back.
+    #[serde(default)]
+    pub(crate) rejected: Option<Program>,
+    /// Whether an instance has attached or used the gateway.
+    #[serde(default)]
+    pub(crate) is_meshed: bool,
+    /// For each version that runs the configured file, which build that was.
+    #[serde(default)]
+    pub(crate) originals: BTreeMap<u32, Original>,
 }
 
 /// What a program should run as.
@@ -39,6 +56,9 @@ pub(crate) struct Saved {
 pub(crate) struct Release {
     /// The configured file that deployed files stand in for. If the configuration names another one, that one runs.
     pub(crate) configured: String,
+    /// The directory of that file, without links.
+    #[serde(default)]
+    pub(crate) home: Option<PathBuf>,
     /// The last good versions, the present one last; never empty.
     pub(crate) versions: Vec<Version>,
     /// Rises with each `restart`.
@@ -55,14 +75,21 @@ pub(crate) struct Version {
 }
 
 /// One start of an instance.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
     /// Unique on this machine; the process has it in its environment.
     pub(crate) mark: String,
     pub(crate) instance: u32,
     pub(crate) launch: Launch,
-    /// `None` from just before the start until just after it.
+    /// The main process; `None` from just before the start until just after it.
     pub(crate) process: Option<Process>,
+    #[serde(default)]
+    pub(crate) guardian: Option<Process>,
+    #[serde(default)]
+    pub(crate) cgroup: Option<PathBuf>,
+    /// The gateway's address in its environment.
+    #[serde(default)]
+    pub(crate) url: Option<String>,
     pub(crate) since_ms: u64,
     /// Where its output begins in the log.
     pub(crate) log_offset: u64,
@@ -108,65 +135,17 @@ impl Store {
 
     /// Replaces the state in one step. Only the daemon's user may read it, since it holds the programs' environments.
     pub(crate) fn save(&self, saved: &Saved) -> io::Result<()> {
-        fs::create_dir_all(&self.0)?;
-        let next = self.0.join("state.json.next");
-        let mut options = OpenOptions::new();
-        let mut file = options
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&next)?;
-        file.write_all(&serde_json::to_vec_pretty(saved)?)?;
-        file.sync_all()?;
-        fs::rename(next, self.0.join(STATE))
-    }
-
-    /// Copies the file of a version, so that it does not change under the program; returns the copy.
-    pub(crate) fn add_version(&self, number: u32, file: &Path) -> io::Result<PathBuf> {
-        if !fs::metadata(file)?.is_file() {
-            return Err(io::Error::other(
-                "it is no file; for a directory with data, use --data",
-            ));
-        }
-        let directory = self.0.join(VERSIONS).join(number.to_string());
-        fs::create_dir_all(&directory)?;
-        let copy = directory.join(file.file_name().unwrap_or("program".as_ref()));
-        fs::copy(file, &copy)?;
-        fs::set_permissions(&copy, Permissions::from_mode(0o755))?;
-        File::open(&copy)?.sync_all()?;
-        Ok(copy)
-    }
-
-    /// Deletes the deployed files but these.
-    pub(crate) fn keep_versions(&self, files: &[&Path]) {
-        for entry in fs::read_dir(self.0.join(VERSIONS))
-            .into_iter()
-            .flatten()
-            .flatten()
-        {
-            if !files.iter().any(|file| file.starts_with(entry.path())) {
-                // What stays now goes with the next change.
-                let _ = fs::remove_dir_all(entry.path());
-            }
-        }
+        create_public(&self.0)?;
+        replace_private(&self.0.join(STATE), &serde_json::to_vec_pretty(saved)?)
     }
 
     pub(crate) fn log_path(&self, instance: u32) -> PathBuf {
         self.0.join(format!("{instance}.log"))
     }
 
-    /// Opens an instance's log for appending; also returns its length.
-    pub(crate) fn open_log(&self, instance: u32) -> io::Result<(File, u64)> {
-        fs::create_dir_all(&self.0)?;
-        let mut options = OpenOptions::new();
-        let log = options
-            .append(true)
-            .create(true)
-            .mode(0o640)
-            .open(self.log_path(instance))?;
-        let length = log.metadata()?.len();
-        Ok((log, length))
+    /// How long an instance's log is.
+    pub(crate) fn log_length(&self, instance: u32) -> u64 {
+        fs::metadata(self.log_path(instance)).map_or(0, |log| log.len())
     }
 
     /// The last lines of an instance's log that were written from `offset` on.
@@ -193,7 +172,7 @@ impl Store {
 
     /// Moves the end of a log that is too long to `N.log.1`, and empties the log.
     ///
-    /// The program keeps its file open, so the file is copied and cut; what is written between the two is lost.
+    /// This is for a program that release `49012fe` has started. It keeps the file open, so the file is copied and cut; what is written between the two is lost.
     pub(crate) fn rotate_log(&self, instance: u32) -> io::Result<()> {
         let path = self.log_path(instance);
         let length = fs::metadata(&path)?.len();
@@ -216,10 +195,43 @@ impl Store {
     }
 }
 
+/// Makes a directory and those above it, so that every user may enter them whatever the umask is, and syncs their entries.
+///
+/// # Errors
+/// It cannot be created.
+pub fn create_public(directory: &Path) -> io::Result<()> {
+    if directory.is_dir() || directory.as_os_str().is_empty() {
+        return Ok(());
+    }
+    directory.parent().map_or(Ok(()), create_public)?;
+    fs::create_dir_all(directory)?;
+    fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+    sync_entry(directory)
+}
+
+/// Replaces a file in one step, durably. Only this user may read it.
+pub(crate) fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut next = path.as_os_str().to_owned();
+    next.push(".next");
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&next)?;
+    file.write_all(bytes)?;
+    file.sync_all()?;
+    fs::rename(next, path)?;
+    sync_entry(path)
+}
+
+/// Makes it durable that a file is in its directory.
+pub(crate) fn sync_entry(path: &Path) -> io::Result<()> {
+    path.parent()
+        .map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+}
+
 const STATE: &str = "state.json";
-const VERSIONS: &str = "versions";
-/// A log is rotated when it is longer.
-const LOG_BYTES_MAX: u64 = 8 << 20;
 /// How much of a failed instance's output is shown with its failure.
 const LAST_BYTES: u64 = 1_024;
 const LAST_LINES: usize = 5;

@@ -20,7 +20,7 @@ use crate::driver::shared::Shared;
 use crate::electors::{seat_of, wait_for_owner};
 use crate::error::{NotSent, SendError, Unknown};
 use crate::inbox::message::MessageId;
-use crate::mesh::on_demand::await_start;
+use crate::mesh::on_demand::{await_start, replace_retiring};
 use crate::mesh::role::Role;
 use crate::runtime::clock::{deadline_in, timeout_at};
 
@@ -349,6 +349,9 @@ impl<'a> OneCall<'a> {
             payload,
             deadline: deadline_in(self.timeout),
         };
+        if self.node.is_none() && !shared.startable.retiring_from(&role.name).is_empty() {
+            replace_retiring(self.channel, role, call.deadline).await;
+        }
         loop {
             let ended = match self.idempotent {
                 false => call.make().await,

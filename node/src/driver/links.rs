@@ -188,13 +188,16 @@ impl Driver {
         }
     }
 
-    /// Closes the link to a silent peer if it has measured a pause of both ends as its round trip.
+    /// Closes the links that have measured a pause of both ends as their round trip.
     ///
     /// QUIC derives its pacing and its idle timeout from that estimate, so the link would neither carry anything nor end.
-    pub(super) fn close_if_stalled(&self, peer: NodeId) {
-        let mut links = self.links.values().filter(|link| link.peer() == peer);
-        if let Some(link) = links.find(|link| link.stats().rtt > RTT_MAX) {
-            link.close(CLOSE_SEVERED, "its round trip is implausible");
+    /// Its peer need not become suspect, since probes also travel over other nodes.
+    pub(super) fn close_stalled(&mut self) {
+        self.stalls_checked_at = self.now;
+        for link in self.links.values() {
+            if link.stats().rtt > RTT_MAX {
+                link.close(CLOSE_SEVERED, "its round trip is implausible");
+            }
         }
     }
 

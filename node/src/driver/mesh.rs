@@ -64,7 +64,7 @@ impl Driver {
             }
             Event::Suspected(node) => {
                 tracing::debug!(%node, "a node does not answer");
-                self.close_if_stalled(node);
+                self.close_stalled();
                 MeshEvent::Suspected(node)
             }
             Event::AliveAgain(node) => MeshEvent::AliveAgain(node),
@@ -119,6 +119,13 @@ impl Driver {
         }
         let is_held = || !self.engine.holders(role).is_empty();
         self.shared.startable.on_holders(role, is_held);
+        let retiring = self.shared.startable.on_retirement(role, is_held);
+        if let Some(member) = retiring.and_then(|node| self.engine.other(node)) {
+            let held = member.record.roles.keys();
+            for role in held.flat_map(|held| self.shared.roles_in_use(held)) {
+                self.refresh_holders(&role);
+            }
+        }
         for role in self.shared.roles_in_use(role) {
             if !role.name.is_pattern() {
                 self.refresh_holders(&role);
@@ -153,6 +160,8 @@ impl Driver {
             }
         };
         let holders = self.engine.registrations(&role.name).into_iter();
+        let retiring = self.shared.startable.retiring_from(&role.name);
+        let holders = holders.filter(|holder| !retiring.contains(&holder.node));
         role.set_holders(holders.map(stay).collect());
     }
 

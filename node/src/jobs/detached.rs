@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use super::attempt::{Attempt, Avoids, Handed, back_off, is_dropped};
 use super::desk::Desk;
@@ -27,6 +27,8 @@ pub(super) struct Detached {
     retries: Box<Retries>,
     payload: Bytes,
     arrived: Instant,
+    /// No attempt begins after this.
+    end_by: Instant,
     /// Reserved before the job is taken, so that a retry never lacks room.
     _room: OwnedSemaphorePermit,
 }
@@ -41,6 +43,7 @@ impl Detached {
     ) -> Option<Box<Self>> {
         Some(Box::new(Detached {
             _room: shared.backlogs.try_reserve(payload.len())?,
+            end_by: deadline_in(Duration::from_millis(retries.left_ms)),
             head,
             retries,
             payload,
@@ -48,7 +51,7 @@ impl Detached {
         }))
     }
 
-    /// The job has failed at this worker: submits it again, if it has an attempt left.
+    /// The job has failed at this worker: submits it again, if it has an attempt and time left.
     pub(super) fn retry(mut self: Box<Self>, desk: &Arc<Desk>) {
         if self.head.attempt < self.retries.attempts {
             let shared = &desk.shared;
@@ -56,7 +59,9 @@ impl Detached {
             self.head.attempt += 1;
             let backlog = shared.backlogs.of(shared, &desk.queue);
             backlog.note_failure(&mut self.retries.failed_at, shared.id);
-            self.resubmit(desk, pause);
+            if deadline_in(pause) < self.end_by {
+                self.resubmit(desk, pause);
+            }
         }
     }
 
@@ -78,7 +83,7 @@ impl Detached {
         });
     }
 
-    /// Waits until a worker has taken the job or no attempt is left; returns false if this worker stops first.
+    /// Waits until a worker has taken the job or no attempt or time is left; returns false if this worker stops first.
     async fn submit(&mut self, desk: &Desk, due: Instant) -> bool {
         let shared = &desk.shared;
         let backlog = shared.backlogs.of(shared, &desk.queue);
@@ -95,6 +100,7 @@ impl Detached {
             let slot = tokio::select! {
                 biased;
                 () = desk.stopped() => None,
+                () = sleep_until(self.end_by) => return true,
                 slot = turn => slot,
             };
             let Some(slot) = slot else {
@@ -107,7 +113,7 @@ impl Detached {
                     is_granted: slot.is_granted,
                     ..self.head
                 },
-                retries: Some(self.retries.clone()),
+                retries: Some(self.retries.until(self.end_by)),
                 payload: &self.payload,
                 end_by: deadline_in(Duration::MAX),
             };
@@ -125,7 +131,7 @@ impl Detached {
     async fn pass_on(&self, desk: &Desk, due: Instant) -> bool {
         let head = ToWorker::Adopt {
             head: self.head,
-            retries: self.retries.clone(),
+            retries: self.retries.until(self.end_by),
             pause_ms: due.saturating_duration_since(Instant::now()).as_millis() as u64,
         };
         let (workers, job) = (

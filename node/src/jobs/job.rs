@@ -15,6 +15,7 @@ use super::attempt::DROPPED;
 use super::desk::{Awaited, Desk, Ended};
 use super::packet::{HEAD_BYTES_MAX, JobHead, REASON_BYTES_MAX, pack, shorten};
 use super::parts::Parts;
+use crate::driver::shared::ShutdownGuard;
 use crate::error::ReplyError;
 use crate::runtime::clock::{self, deadline_in};
 
@@ -35,6 +36,8 @@ pub struct Job {
     limit: Option<Limit>,
     /// Whether the program has ended the job.
     has_ended: bool,
+    /// A job that no client awaits is no open request, for which a shutdown would wait.
+    _unfinished: Option<ShutdownGuard>,
 }
 
 /// Who hears of a job's end; `None` once it has ended. The program and the time limit both may end it.
@@ -133,6 +136,7 @@ impl Job {
         };
         let awaited = Arc::new(Recipient(Mutex::new(Some(awaited))));
         Job {
+            _unfinished: (!head.is_awaited).then(|| desk.shared.delay_shutdown()),
             head,
             payload,
             from,

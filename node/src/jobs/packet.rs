@@ -7,6 +7,7 @@ use rolecast_membership::NodeId;
 use rolecast_queue::{BackOff, FailedAt, JobKey, RunId, or_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 /// The longest head, without a failure reason.
 pub(super) const HEAD_BYTES_MAX: usize = 64;
@@ -50,6 +51,19 @@ pub(super) struct Retries {
     pub(super) attempts: u32,
     pub(super) back_off: BackOff,
     pub(super) failed_at: FailedAt,
+    /// What is left of the job's timeout, after which no attempt begins.
+    pub(super) left_ms: u64,
+}
+
+impl Retries {
+    /// The same, to be sent at this moment.
+    pub(super) fn until(&self, end_by: Instant) -> Box<Self> {
+        let left = end_by.saturating_duration_since(Instant::now());
+        Box::new(Retries {
+            left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
+            ..self.clone()
+        })
+    }
 }
 
 /// Names a part within its job.

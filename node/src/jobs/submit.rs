@@ -350,6 +350,7 @@ impl Submit {
             attempts: self.attempts_max(),
             back_off: self.pauses(),
             failed_at: FailedAt::default(),
+            left_ms: u64::MAX,
         };
         let handed = Attempt {
             workers: super::workers(shared, self.check()?),
@@ -361,7 +362,7 @@ impl Submit {
                 is_granted: slot.is_granted,
                 is_followed: !self.until_taken && slot.may_be_used_again(),
             },
-            retries: self.is_detached().then(|| Box::new(retries())),
+            retries: self.is_detached().then(|| retries().until(end_by)),
             payload: &self.payload,
             end_by,
         };

@@ -1,14 +1,17 @@
 //! Asking a daemon to start a program for a role that has no holder.
 //!
 //! A daemon holds `rolecast:start:ROLE` for each role of its on-demand programs, and starts the program at any message there.
+//! Before it stops such a program as idle, it holds `rolecast:stop:NODE` for a moment.
+//! Senders then count that node as no holder and ask for a start, so that nothing is on its way to the node when it leaves.
 
 use std::collections::BTreeSet;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Place, RoleName, START_PREFIX};
+use rolecast_membership::{NodeId, Place, RoleName, START_PREFIX, STOP_PREFIX};
 use tokio::time::Instant;
 
 use crate::channel::Channel;
@@ -21,6 +24,8 @@ use crate::runtime::clock::{deadline_in, timeout_at};
 #[derive(Debug, Default)]
 pub(crate) struct Startable {
     roles: Mutex<BTreeSet<String>>,
+    /// The nodes that their daemons are about to stop.
+    retiring: Mutex<BTreeSet<NodeId>>,
     /// Whether there has ever been one; most meshes need no lock.
     any: AtomicBool,
 }
@@ -35,6 +40,33 @@ impl Startable {
                 false => self.roles().remove(started),
             };
         }
+    }
+
+    /// The same report; returns the node if the role says whether one is about to be stopped.
+    pub(crate) fn on_retirement(
+        &self,
+        role: &RoleName,
+        is_held: impl FnOnce() -> bool,
+    ) -> Option<NodeId> {
+        let node = role.as_str().strip_prefix(STOP_PREFIX)?.parse().ok()?;
+        match is_held() {
+            true => self.retiring().insert(node),
+            false => self.retiring().remove(&node),
+        };
+        Some(node)
+    }
+
+    /// The nodes that count as no holders of this role.
+    pub(crate) fn retiring_from(&self, role: &RoleName) -> BTreeSet<NodeId> {
+        match self.has(role) {
+            true => self.retiring().clone(),
+            false => BTreeSet::new(),
+        }
+    }
+
+    fn retiring(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
+        // A panic while the lock is held leaves a set that is still well-formed.
+        self.retiring.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether a daemon would start a holder of this role, in some place.
@@ -121,6 +153,21 @@ pub(crate) async fn ensure_holder(shared: &Arc<Shared>, role: RoleName) {
     if outbox.role.holders().is_some() || channel.holders().await.is_ok() {
         start_holder(shared, &outbox.role, None).await;
     }
+}
+
+/// As [`start_holder`], before a call to a role whose holders may all be about to stop.
+///
+/// The future is boxed, because starting a holder is a call too.
+pub(crate) fn replace_retiring<'a>(
+    channel: &'a Channel,
+    role: &'a Arc<Role>,
+    deadline: Instant,
+) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>> {
+    Box::pin(async move {
+        if channel.holders().await.is_ok() {
+            start_holder(&channel.shared, role, Some(deadline)).await;
+        }
+    })
 }
 
 /// Has a holder started for a sender that does not wait, unless that is under way.

@@ -447,6 +447,23 @@ fn what_is_wrong_with_a_program_in_the_file_is_named_before_anything_starts() {
             "`command` should be a list",
         ),
         ("[program.a]\nroles = ['a']", "needs a `command`"),
+        (
+            "[program.a]\nattach-users = ['b']",
+            "move it above the first",
+        ),
+        ("[program.a]\nstop-signal = 'STOPP'", "the name of a signal"),
+        (
+            "[program.a]\ncheck = { tcp = 'localhost' }",
+            "a host and a port",
+        ),
+        (
+            "[program.a]\ncheck = { http = 'https://a' }",
+            "does not speak HTTPS",
+        ),
+        (
+            "[program.a]\ncheck = { http = 'a', tcp = 'a:1' }",
+            "only one of",
+        ),
         ("[program]\ncommand = 'true'", "such as [program.resize]"),
         (
             "[program.'../a']\ncommand = 'true'",

@@ -1,9 +1,11 @@
 //! Workers whose jobs a command does, and jobs from the standard input.
 
+use std::time::Duration;
+
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::process::{Place, Running, eventually, is_running};
+use crate::process::{Place, Running, eventually, is_running, wait_within};
 
 /// Starts a worker of the queue `q`.
 fn start_worker(place: &Place, seed: &str, args: &[&str]) -> Running {
@@ -198,4 +200,37 @@ fn a_job_without_a_majority_of_electors_says_what_it_waits_for() {
     let line = json.stderr.lines().next().unwrap_or_default();
     let warning: Value = serde_json::from_str(line).unwrap();
     assert_eq!(warning["event"], "warning");
+}
+
+#[test]
+fn a_worker_whose_output_fails_finishes_its_jobs_and_an_early_failure_is_told() {
+    let place = Place::new();
+    let (_node, seed) = place.start_mesh();
+    let script = "[ -z \"$ROLECAST_JOB\" ] || { echo no >&2; exit 65; }
+        touch begun; until [ -e go ]; do sleep 0.05; done; printf kept";
+    let at = ["--seed", &seed, "--listen", "127.0.0.1:0"];
+    let work = ["work", "q", "--with", script, "--at-once", "2"];
+    let mut work = place.command(&[&work[..], &at].concat());
+    work.env("ROLECAST_SECRET_FILE", place.path("mesh.secret"));
+    let full = std::fs::File::create("/dev/full").unwrap();
+    let mut worker = work.stdout(full).spawn().unwrap();
+    let slow = ["submit", "q", "--text", "slow", "--attempts", "1"];
+    let slow = place.start(&[&slow[..], &at].concat());
+    eventually("the job's start", || place.path("begun").exists());
+    let half = [
+        "--job",
+        "j",
+        "--parts",
+        "2",
+        "--text",
+        "a",
+        "--attempts",
+        "1",
+    ];
+    let half = place.visit(&seed, &[&["submit", "q"], &half[..]].concat());
+    place.write("go", "");
+    assert_eq!(slow.event("result")["payload"], "kept");
+    let status = wait_within(&mut worker, Duration::from_secs(30));
+    assert_eq!(status.code(), Some(1));
+    assert!(half.stderr.contains("no (exit status: 65)"), "{half:?}");
 }

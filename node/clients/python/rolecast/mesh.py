@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import ssl
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
@@ -55,7 +56,8 @@ class Mesh:
     It opens connections when they are needed, so that making one never fails but for a wrong address.
     Threads may share it; what `listen`, `events`, `watch` and `work` give belongs to one thread each.
 
-    - `token`: what the first line of the node's `--http-token-file` says.
+    - `url`: by default `ROLECAST_URL`, which a daemon sets for its programs, or `http://127.0.0.1:7480`.
+    - `token`: the first line of the node's `--http-token-file`; for the default URL, `ROLECAST_TOKEN`.
     - `timeout`: how many seconds a message or a request may take, unless it has a time of its own.
     - `patience`: for how many seconds something is tried again if nothing has arrived, because the
       node does not answer, is busy, or knows no holder; 0 tries once.
@@ -64,13 +66,17 @@ class Mesh:
 
     def __init__(
         self,
-        url: str = "http://127.0.0.1:7480",
+        url: str | None = None,
         *,
         token: str | None = None,
         timeout: float = 30.0,
         patience: float = 2.0,
         tls: ssl.SSLContext | None = None,
     ) -> None:
+        own_url = os.environ.get("ROLECAST_URL") or "http://127.0.0.1:7480"
+        url = own_url if url is None else url
+        if token is None and url == own_url:
+            token = os.environ.get("ROLECAST_TOKEN") or None
         self._caller = Caller(url, token, patience, tls)
         self._timeout = timeout
 

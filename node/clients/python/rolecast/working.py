@@ -60,11 +60,11 @@ class Job(Readable):
 
     def failed(self, reason: str) -> bool:
         """End it without a result. It is tried again, as often as its client wants."""
-        return self._end("failed", reason)
+        return self._end("failed", _encoded(reason))
 
     def reject(self, reason: str) -> bool:
         """End it without a result, and without another attempt: for a job that cannot be done."""
-        return self._end("reject", reason)
+        return self._end("reject", _encoded(reason))
 
     def _end(self, how: str, what: Payload, timeout: float = _TELL_WITHIN_S) -> bool:
         if self.has_ended:
@@ -97,6 +97,11 @@ class Job(Readable):
             if not error.is_temporary and not self.has_ended:
                 self.is_lost = True
                 logger.warning("a job of %s is lost: %s", self.queue, error)
+
+
+def _encoded(reason: str) -> bytes:
+    """Encode a reason, which may quote a file name that is not UTF-8."""
+    return reason.encode(errors="backslashreplace") if isinstance(reason, str) else reason
 
 
 class _SignsOfLife:

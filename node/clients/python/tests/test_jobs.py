@@ -61,7 +61,7 @@ class Jobs(NodeCase):
 
         def resize(job):
             if len(self.node.of(TAKE)) == 2:
-                raise RuntimeError("no photo")
+                raise RuntimeError("no caf\udce9.jpg")
             if len(self.node.of(TAKE)) == 3:
                 return 42
             if len(self.node.of(TAKE)) == 4:
@@ -73,7 +73,7 @@ class Jobs(NodeCase):
             self.mesh.work("resize", resize)
         self.assertEqual(caught.exception.type, "unauthorized")
         self.assertEqual(self.ended(1, "done"), [b"small"])
-        self.assertEqual(self.ended(2, "failed"), [b"RuntimeError: no photo"])
+        self.assertEqual(self.ended(2, "failed"), [b"RuntimeError: no caf\\udce9.jpg"])
         self.assertIn(b"TypeError", self.ended(3, "failed")[0])
         self.assertEqual(self.ended(4, "done"), [b"by itself"])
 

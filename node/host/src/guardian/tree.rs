@@ -1,10 +1,125 @@
-//! Finds and signals the descendants of a process.
+//! Finds and signals processes.
+//!
+//! The kernel reuses process ids, so a process is named by its id and its start time.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::path::Path;
+use std::{fs, io};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+
+/// One process, which no later one with the same id is taken for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Process {
+    pub(crate) pid: i32,
+    /// In clock ticks since the machine booted.
+    pub(crate) start_time: u64,
+}
+
+impl Process {
+    /// The process that has this id at this moment.
+    pub(crate) fn of(pid: i32) -> Self {
+        Stat::of(pid).map_or(Process { pid, start_time: 0 }, |stat| stat.process)
+    }
+
+    /// Whether it runs; one that has ended and was not reaped does not.
+    pub(crate) fn is_running(self) -> bool {
+        match Stat::of(self.pid) {
+            Ok(stat) => stat.process == self && !stat.has_ended,
+            // Without a free file descriptor nothing can be read, and that is not the process's end.
+            Err(_) => Path::new("/proc").join(self.pid.to_string()).exists(),
+        }
+    }
+
+    /// Signals it, unless it is gone and its id may be another's; returns whether the signal was sent.
+    pub(crate) fn signal(self, signal: Signal) -> bool {
+        Stat::of(self.pid).is_ok_and(|stat| stat.process == self)
+            && kill(Pid::from_raw(self.pid), signal).is_ok()
+    }
+}
+
+/// What `/proc/PID/stat` says; see proc(5).
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stat {
+    pub(crate) process: Process,
+    /// Whether it is a zombie, with no thread left.
+    pub(crate) has_ended: bool,
+    pub(crate) parent: i32,
+    pub(crate) group: i32,
+    pub(crate) ignores_interrupts: bool,
+}
+
+impl Stat {
+    pub(crate) fn of(pid: i32) -> io::Result<Self> {
+        let stat = fs::read(format!("/proc/{pid}/stat"))?;
+        Stat::parse(pid, &String::from_utf8_lossy(&stat))
+            .ok_or_else(|| io::ErrorKind::InvalidData.into())
+    }
+
+    fn parse(pid: i32, stat: &str) -> Option<Self> {
+        // The name before the fields is in brackets, and may hold any bytes.
+        let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
+        let (start_time, ignored) = (
+            fields.get(19)?.parse().ok()?,
+            fields.get(30)?.parse::<u64>().ok()?,
+        );
+        Some(Stat {
+            process: Process { pid, start_time },
+            has_ended: matches!((*fields.first()?, *fields.get(17)?), ("Z" | "X", "0" | "1")),
+            parent: fields.get(1)?.parse().ok()?,
+            group: fields.get(2)?.parse().ok()?,
+            ignores_interrupts: ignored & (1 << (Signal::SIGINT as i32 - 1)) != 0,
+        })
+    }
+}
+
+/// The processes of this machine at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct Table {
+    by_parent: BTreeMap<i32, Vec<Stat>>,
+}
+
+impl Table {
+    pub(crate) fn read() -> Self {
+        let mut table = Table::default();
+        for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
+            let pid = entry.file_name().to_str().and_then(|pid| pid.parse().ok());
+            if let Some(stat) = pid.and_then(|pid| Stat::of(pid).ok()) {
+                table.by_parent.entry(stat.parent).or_default().push(stat);
+            }
+        }
+        table
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = Stat> {
+        self.by_parent.values().flatten().copied()
+    }
+
+    pub(crate) fn children(&self, parent: i32) -> &[Stat] {
+        self.by_parent.get(&parent).map_or(&[], Vec::as_slice)
+    }
+
+    /// Parents come before their children.
+    pub(crate) fn descendants(&self, root: i32) -> Vec<Stat> {
+        let (mut found, mut next) = (self.children(root).to_vec(), 0);
+        // A table that was read while ids were reused may have a cycle.
+        let processes = self.by_parent.values().map(Vec::len).sum();
+        while let Some(stat) = found.get(next).copied().filter(|_| next < processes) {
+            found.extend(self.children(stat.process.pid));
+            next += 1;
+        }
+        found
+    }
+}
+
+/// The words of a process's command line.
+pub(crate) fn command_line(pid: i32) -> Vec<String> {
+    let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    let line = String::from_utf8_lossy(&line);
+    line.split_terminator('\0').map(str::to_owned).collect()
+}
 
 /// Makes this process the parent of every descendant whose own parent ends.
 pub(super) fn become_subreaper() {
@@ -23,31 +138,32 @@ pub(super) fn kill_at_once(root: Pid) -> usize {
 ///
 /// A process that forks meanwhile may be missed, so a caller that kills repeats this until it returns 0.
 pub(super) fn signal_descendants(root: Pid, signal: Signal) -> usize {
-    let mut children: BTreeMap<i32, Vec<(i32, bool)>> = BTreeMap::new();
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        let id = entry.file_name().to_str().and_then(|id| id.parse().ok());
-        if let Some((id, (parent, runs))) = id.and_then(|id| Some((id, parent_of(id)?))) {
-            children.entry(parent).or_default().push((id, runs));
-        }
-    }
-    let (mut parents, mut reached) = (vec![root.as_raw()], 0);
-    while let Some(parent) = parents.pop() {
-        for (id, runs) in children.remove(&parent).unwrap_or_default() {
-            // The first thread of a process may have ended before the others, so zombies are signalled too.
-            let is_reached = kill(Pid::from_raw(id), signal).is_ok();
-            reached += usize::from(is_reached && runs);
-            parents.push(id);
-        }
-    }
-    reached
+    let descendants = Table::read().descendants(root.as_raw()).into_iter();
+    let running = descendants.filter(|stat| !stat.has_ended);
+    running
+        .filter(|stat| kill(Pid::from_raw(stat.process.pid), signal).is_ok())
+        .count()
 }
 
-/// The parent of a process, and whether the process is no zombie.
-fn parent_of(id: i32) -> Option<(i32, bool)> {
-    let stat = fs::read(format!("/proc/{id}/stat")).ok()?;
-    let stat = String::from_utf8_lossy(&stat);
-    // The name before the fields is in brackets, and may hold any bytes.
-    let mut fields = stat.rsplit_once(") ")?.1.split(' ');
-    let runs = fields.next()? != "Z";
-    Some((fields.next()?.parse().ok()?, runs))
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_process_with_the_same_id_and_another_start_time_is_left_alone() {
+        let mut child = std::process::Command::new("sleep")
+            .arg("60")
+            .spawn()
+            .unwrap();
+        let process = Process::of(child.id().cast_signed());
+        let former = Process {
+            start_time: process.start_time - 1,
+            ..process
+        };
+        assert!(!former.is_running() && !former.signal(Signal::SIGKILL));
+        assert!(process.signal(Signal::SIGTERM));
+        assert_eq!(child.wait().unwrap().signal(), Some(Signal::SIGTERM as i32));
+    }
 }

@@ -42,6 +42,9 @@ pub fn run_if_asked() -> Option<ExitCode> {
     let first = words.next()?;
     let words: Vec<OsString> = words.collect();
     let number = |index: usize| words.get(index)?.to_str()?.parse::<i32>().ok();
+    if first == super::service::AS_SERVICE {
+        return Some(super::service::run());
+    }
     if first == AS_COMMAND {
         return Some(exec(Pid::from_raw(number(0)?), &words[1..]));
     }

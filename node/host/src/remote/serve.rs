@@ -1,7 +1,9 @@
 //! The daemon's side of requests from other machines: it checks orders, receives their files, and hands them to the daemon's task.
 
 use std::collections::BTreeMap;
+use std::fs::Permissions;
 use std::io;
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -32,10 +34,12 @@ pub(crate) struct Server {
 }
 
 struct Upload {
-    request: Request,
+    /// The order, without the files that have begun to come.
+    order: Order,
     announced: Announced,
     file: File,
-    path: Temporary,
+    /// Those files, this one last.
+    paths: Vec<Temporary>,
     digest: Context,
     bytes: u64,
     heard_at: Instant,
@@ -48,7 +52,7 @@ struct Temporary(PathBuf);
 enum Outcome {
     Say(Said),
     /// The daemon's task answers.
-    Do(Request, Option<Temporary>),
+    Do(Request, Vec<Temporary>),
 }
 
 impl Server {
@@ -101,7 +105,7 @@ impl Server {
             .position(|byte| *byte == b'\n');
         let (line, rest) = payload.split_at(line.ok_or(OTHER_VERSION)? + 1);
         match serde_json::from_slice(line).map_err(|_| OTHER_VERSION)? {
-            Asked::Programs => Ok(Outcome::Do(Request::Programs, None)),
+            Asked::Programs => Ok(Outcome::Do(Request::Programs, Vec::new())),
             Asked::Challenge => Ok(Outcome::Say(Said::Challenge(self.challenge()?))),
             Asked::Order {
                 order,
@@ -119,11 +123,14 @@ impl Server {
                 checked?;
                 self.challenge = None;
                 let request = parsed.request.clone();
-                let begun = self.begin(from, parsed).await;
+                let begun = self.begin(from, parsed, Vec::new()).await;
                 self.report_failure(from, Some(request), begun).await
             }
             Asked::Piece => {
-                let request = self.uploads.get(&from).map(|upload| upload.request.clone());
+                let request = self
+                    .uploads
+                    .get(&from)
+                    .map(|upload| upload.order.request.clone());
                 let taken = self.take_piece(from, rest).await;
                 self.report_failure(from, request, taken).await
             }
@@ -195,23 +202,53 @@ impl Server {
         let _ = self.inputs.send(input).await;
     }
 
-    async fn begin(&mut self, from: NodeId, order: Order) -> Result<Outcome, String> {
-        let Some(announced) = order.file else {
-            return Ok(Outcome::Do(order.request, None));
+    /// Begins to receive the next file of an order, if there is one.
+    async fn begin(
+        &mut self,
+        from: NodeId,
+        mut order: Order,
+        mut paths: Vec<Temporary>,
+    ) -> Result<Outcome, String> {
+        let is_archive = order.file.is_none();
+        let Some(announced) = order.file.take().or_else(|| order.archive.take()) else {
+            return Ok(Outcome::Do(order.request, paths));
         };
         if announced.bytes > FILE_BYTES_MAX {
-            return Err(format!("a file has at most {} GiB", FILE_BYTES_MAX >> 30));
+            return Err(format!(
+                "a file, or a directory, has at most {} GiB",
+                FILE_BYTES_MAX >> 30
+            ));
         }
         self.uploads_begun += 1;
         let directory = self.directory.join(self.uploads_begun.to_string());
         let name = Path::new(&announced.name).file_name();
         let path = Temporary(directory.join(name.unwrap_or("program".as_ref())));
-        fs::create_dir_all(&directory).await.map_err(unwritten)?;
+        fs::DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&directory)
+            .await
+            .map_err(unwritten)?;
+        let file = File::create(&path.0).await.map_err(unwritten)?;
+        let mode = announced.mode.unwrap_or(0o755) & 0o777 | 0o600;
+        file.set_permissions(Permissions::from_mode(mode))
+            .await
+            .map_err(unwritten)?;
+        match &mut order.request {
+            Request::Change(_, Action::DeployCopy { data, .. }) if is_archive => {
+                data.clone_from(&path.0);
+            }
+            Request::Change(_, Action::Deploy { file, .. } | Action::DeployCopy { file, .. }) => {
+                *file = Some(path.0.clone());
+            }
+            _ => {}
+        }
+        paths.push(path);
         let upload = Upload {
-            request: order.request,
+            order,
             announced,
-            file: File::create(&path.0).await.map_err(unwritten)?,
-            path,
+            file,
+            paths,
             digest: Context::new(&SHA256),
             bytes: 0,
             heard_at: Instant::now(),
@@ -238,13 +275,10 @@ impl Server {
             return Err(NOT_AS_SIGNED.to_owned());
         }
         upload.file.flush().await.map_err(unwritten)?;
-        if let Request::Change(_, Action::Deploy { file, .. }) = &mut upload.request {
-            *file = Some(upload.path.0.clone());
-        }
-        Ok(Outcome::Do(upload.request, Some(upload.path)))
+        self.begin(from, upload.order, upload.paths).await
     }
 
-    async fn hand_on(&self, request: Request, file: Option<Temporary>, responder: Responder) {
+    async fn hand_on(&self, request: Request, file: Vec<Temporary>, responder: Responder) {
         let (answer, answered) = oneshot::channel();
         let _ = self.inputs.send(Input::Request(request, answer)).await;
         tokio::spawn(async move {
@@ -311,6 +345,7 @@ mod tests {
             challenge: server.challenge().unwrap(),
             request,
             file,
+            archive: None,
         };
         let order = serde_json::to_string(&order).unwrap();
         let (operator, signature) = (key.operator().to_string(), key.sign(&order));
@@ -360,14 +395,15 @@ mod tests {
                 name: "../../db".to_owned(),
                 bytes: 4,
                 sha256,
+                mode: None,
             };
             let order = signed(&mut server, &key, Some(file));
             assert!(server.take(from, &order).await.is_ok());
             assert!(server.take(from, &line(&Asked::Piece, sent)).await.is_ok());
             match server.take(from, &line(&Asked::Piece, b"")).await {
-                Ok(Outcome::Do(_, Some(file))) => {
+                Ok(Outcome::Do(_, files)) => {
                     assert!(is_taken);
-                    assert_eq!(file.0, directory.path().join(".uploads/2/db"));
+                    assert_eq!(files[0].0, directory.path().join(".uploads/2/db"));
                 }
                 other => assert_eq!(
                     (other.err().as_deref(), is_taken),

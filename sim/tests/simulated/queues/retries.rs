@@ -156,5 +156,13 @@ fn workers_retry_a_job_that_its_client_has_left_to_them() {
         assert!(sim.now() - failed_at > secs(20) - Duration::from_millis(5));
         job.failed("still down").await.unwrap();
         assert!(tokio::time::timeout(secs(30), new.next()).await.is_err());
+
+        let urgent = nodes[1].queue("mail").submit("a code").until_taken();
+        let urgent = urgent.attempts(9).back_off(secs(4)..secs(4));
+        let _urgent = urgent.timeout(secs(10)).later().await.unwrap();
+        for _ in 0..3 {
+            new.next().await.unwrap().failed("down").await.unwrap();
+        }
+        assert!(tokio::time::timeout(secs(30), new.next()).await.is_err());
     });
 }

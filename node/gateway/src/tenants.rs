@@ -1,0 +1,167 @@
+//! The instances of a daemon's programs that work over HTTP.
+//!
+//! Each one gets a node of its own at its first request, so that the daemon and the mesh see it as an attached program.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use hyper::StatusCode;
+use rolecast::Node;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::api::Api;
+use crate::problem::Problem;
+use crate::query::decode;
+use crate::recorder;
+
+const STARTED_WITHIN: Duration = Duration::from_secs(10);
+/// How long an instance's node waits for acknowledgements when it leaves.
+pub(crate) const LEAVES_WITHIN: Duration = Duration::from_secs(2);
+
+/// What the gateway needs of a daemon to serve its instances.
+pub trait Host: Send + Sync + 'static {
+    /// The instance that has this token.
+    fn by_token(&self, token: &str) -> Option<Tenant>;
+
+    /// The instance that owns the client's end of a connection on this machine. It may block.
+    ///
+    /// # Errors
+    /// The client may be a restricted instance, and cannot be identified.
+    fn by_connection(&self, client: SocketAddr, server: SocketAddr) -> io::Result<Option<Tenant>>;
+
+    /// Starts a node that acts for an instance; the error is a sentence.
+    fn start_node<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Node, String>>;
+}
+
+/// One instance of a program.
+#[derive(Clone, Debug)]
+pub struct Tenant {
+    /// Unique on this machine.
+    pub mark: String,
+    /// Whether it is to get no new work. The channel closes when the instance has ended.
+    pub is_stopping: watch::Receiver<bool>,
+}
+
+/// For whom a request does what it does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    /// It sends, receives or names a node, which is the instance's own.
+    Instance,
+    /// It changes programs or electors, which an instance's token does not allow.
+    Operator,
+    /// It only looks.
+    Anyone,
+}
+
+impl Scope {
+    pub(crate) fn of(path: &str) -> Self {
+        let segments = path.split('/').filter(|part| !part.is_empty());
+        let segments: Vec<_> = segments.map_while(|part| decode(part).ok()).collect();
+        match segments.iter().map(AsRef::as_ref).collect::<Vec<&str>>()[..] {
+            ["v1", "roles" | "queues", _, _, ..]
+            | ["v1", "requests" | "jobs" | "payloads" | "node", ..] => Scope::Instance,
+            ["v1", "programs", _, _, ..] | ["v1", "electors", _, ..] => Scope::Operator,
+            _ => Scope::Anyone,
+        }
+    }
+}
+
+/// The instances that have a node.
+pub(crate) struct Tenants {
+    pub(crate) host: Arc<dyn Host>,
+    by_mark: Mutex<BTreeMap<String, Arc<Api>>>,
+    /// An instance gets one node, though several of its requests come at the same moment.
+    starting: tokio::sync::Mutex<()>,
+}
+
+impl Tenants {
+    pub(crate) fn new(host: Arc<dyn Host>) -> Self {
+        Tenants {
+            host,
+            by_mark: Mutex::default(),
+            starting: tokio::sync::Mutex::default(),
+        }
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Api>> {
+        self.by_mark().values().cloned().collect()
+    }
+
+    /// The instance at the other end of a connection. Cancel safe.
+    pub(crate) async fn by_connection(
+        &self,
+        client: SocketAddr,
+        server: SocketAddr,
+    ) -> Result<Option<Tenant>, Problem> {
+        let host = Arc::clone(&self.host);
+        let found = spawn_blocking(move || host.by_connection(client, server)).await;
+        let found = found.unwrap_or_else(|error| Err(error.into()));
+        found.map_err(|error| {
+            let detail = format!(
+                "this client may be a program with `may`, and cannot be identified ({error}): a program uses ROLECAST_URL and ROLECAST_TOKEN"
+            );
+            Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail)
+        })
+    }
+
+    /// The resources of an instance, which share their limits with `main`. Cancel safe.
+    pub(crate) async fn api(
+        self: &Arc<Self>,
+        tenant: &Tenant,
+        main: &Api,
+    ) -> Result<Arc<Api>, Problem> {
+        if let Some(api) = self.by_mark().get(&tenant.mark) {
+            return Ok(Arc::clone(api));
+        }
+        let _starting = self.starting.lock().await;
+        if let Some(api) = self.by_mark().get(&tenant.mark) {
+            return Ok(Arc::clone(api));
+        }
+        if main.jobs.is_draining() {
+            return Err(Problem::draining());
+        }
+        let started = timeout(STARTED_WITHIN, self.host.start_node(tenant)).await;
+        let node = started
+            .unwrap_or_else(|_| Err("the daemon does not answer".to_owned()))
+            .map_err(|why| Problem::busy(format!("this program cannot join the mesh: {why}")))?;
+        let api = Arc::new(main.for_tenant(node, tenant.is_stopping.clone()));
+        self.by_mark().insert(tenant.mark.clone(), Arc::clone(&api));
+        tokio::spawn(Arc::clone(self).keep(tenant.clone(), Arc::clone(&api)));
+        Ok(api)
+    }
+
+    /// Keeps a node until it has left or its instance has ended. An instance that sends while it stops gets another one.
+    async fn keep(self: Arc<Self>, mut tenant: Tenant, api: Arc<Api>) {
+        tokio::select! {
+            _ = api.node.closed() => {}
+            () = async { while tenant.is_stopping.changed().await.is_ok() {} } => {}
+        }
+        self.by_mark().remove(&tenant.mark);
+        api.abandon();
+        api.node.shutdown_within(LEAVES_WITHIN).await;
+        recorder::GLOBAL.forget(api.node.id());
+    }
+
+    fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Arc<Api>>> {
+        // A panic while the lock is held leaves a map that is still well-formed.
+        self.by_mark.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_spelling_of_a_path_takes_a_request_out_of_its_scope() {
+        assert_eq!(Scope::of("//v1/%72oles/a//requests"), Scope::Instance);
+        assert_eq!(Scope::of("/v%31/programs/a/stop/"), Scope::Operator);
+        assert_eq!(Scope::of("/v1/queues/a"), Scope::Anyone);
+    }
+}

@@ -1,0 +1,145 @@
+//! One connection: who its client is, and what that may do.
+
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::header::{HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::http::request::Parts;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::OnceCell;
+
+use crate::api::{Answer, Api};
+use crate::body::Body;
+use crate::connection::{Delivery, Patient};
+use crate::guard::{Guard, bearer};
+use crate::problem::Problem;
+use crate::tenants::{Scope, Tenant, Tenants};
+
+/// A client has so long to say what it wants, also after its last request.
+pub(crate) const HEAD_WITHIN: Duration = Duration::from_secs(60);
+const HEAD_BYTES_MAX: usize = 64 << 10;
+
+/// One connection.
+pub(crate) struct Visit {
+    pub(crate) client: SocketAddr,
+    pub(crate) server: SocketAddr,
+    pub(crate) api: Arc<Api>,
+    pub(crate) tenants: Option<Arc<Tenants>>,
+    pub(crate) guard: Guard,
+    /// Whether it came to the address that is only for instances.
+    pub(crate) is_private: bool,
+    /// The instance that owns the client's end, once that was looked up.
+    pub(crate) owner: OnceCell<Option<Tenant>>,
+}
+
+impl Visit {
+    pub(crate) async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        let delivery = Delivery::default();
+        let stream = Patient::new(stream, delivery.clone());
+        let connections = &self.api.counts.connections;
+        connections.fetch_add(1, Ordering::Relaxed);
+        let service = service_fn(|request| self.answer(request, &delivery));
+        let served = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_WITHIN)
+            .max_buf_size(2 * HEAD_BYTES_MAX)
+            .serve_connection(TokioIo::new(stream), service)
+            .await;
+        // Clients come and go as they like.
+        drop(served);
+        connections.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    async fn answer(
+        &self,
+        request: Request<Incoming>,
+        delivery: &Delivery,
+    ) -> Result<Response<Body>, Infallible> {
+        let (parts, body) = request.into_parts();
+        let (mut response, handed) = match self.route(&parts, body).await {
+            Ok(answer) => answer,
+            Err(problem) => {
+                self.api.programs.on_problem(self.client, &parts, &problem);
+                (problem.response(), None)
+            }
+        };
+        delivery.expect(handed);
+        self.api.counts.note(response.status());
+        let headers = response.headers_mut();
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        let own = HeaderValue::from_static("same-origin");
+        headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, own);
+        Ok(response)
+    }
+
+    async fn route(&self, parts: &Parts, body: Incoming) -> Result<Answer, Problem> {
+        let by_token = self.check(parts)?;
+        let own = match &self.tenants {
+            Some(tenants) => Box::pin(self.own_api(tenants, by_token, parts)).await?,
+            None => None,
+        };
+        own.as_ref().unwrap_or(&self.api).answer(parts, body).await
+    }
+
+    /// The resources of the instance for which a request acts, if it acts for one.
+    async fn own_api(
+        &self,
+        tenants: &Arc<Tenants>,
+        by_token: Option<Tenant>,
+        parts: &Parts,
+    ) -> Result<Option<Arc<Api>>, Problem> {
+        let tenant = match (Scope::of(parts.uri.path()), &by_token) {
+            (Scope::Operator, Some(_)) => {
+                let detail = "a program's token does not allow that: it needs the token of `http-token-file`, at the address of `http`";
+                return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
+            }
+            (Scope::Instance, Some(tenant)) => Some(tenant),
+            (Scope::Instance, None) if self.server.ip().to_canonical().is_loopback() => {
+                let find = || tenants.by_connection(self.client, self.server);
+                self.owner.get_or_try_init(find).await?.as_ref()
+            }
+            _ => None,
+        };
+        match tenant {
+            Some(tenant) => Ok(Some(tenants.api(tenant, &self.api).await?)),
+            None => Ok(None),
+        }
+    }
+
+    /// Refuses what is not allowed; returns the instance whose token the request brings.
+    fn check(&self, parts: &Parts) -> Result<Option<Tenant>, Problem> {
+        let bytes = parts
+            .headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
+        if bytes.sum::<usize>() > HEAD_BYTES_MAX {
+            let detail = format!("the headers have more than {HEAD_BYTES_MAX} bytes");
+            let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+            return Err(Problem::new(status, "too-large", detail));
+        }
+        self.guard.check_origin(&parts.headers)?;
+        let tenant = self.tenants.as_ref().and_then(|tenants| {
+            let token = str::from_utf8(bearer(&parts.headers)?).ok()?;
+            tenants.host.by_token(token)
+        });
+        match parts.uri.path() {
+            _ if tenant.is_some() => Ok(tenant),
+            "/healthz" | "/readyz" => Ok(None),
+            _ if self.is_private => Err(Problem::no_instance()),
+            // The page asks for the token itself.
+            "/" => Ok(None),
+            _ => self.guard.check_token(&parts.headers).map(|()| None),
+        }
+    }
+}
+
+const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
+    HeaderName::from_static("cross-origin-resource-policy");

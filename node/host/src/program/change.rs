@@ -1,0 +1,266 @@
+//! The commands that change what a program should run as, and the way back if that fails.
+
+use std::time::Instant;
+
+use tokio::sync::oneshot;
+
+use super::{Step, Supervised, Wanted};
+use crate::control::{Action, Answer};
+use crate::daemon::Event;
+use crate::settings::Program;
+use crate::store::Version;
+use crate::versions::stamp;
+
+/// A change that is under way.
+#[derive(Debug)]
+pub(super) struct Change {
+    /// What should run if the change fails.
+    pub(super) before: Wanted,
+    cause: Cause,
+    began: Instant,
+    /// Set when it has failed; the command is answered when the program is back.
+    failure: Option<String>,
+    /// `None` if the daemon has found the configuration changed when it started.
+    answer: Option<oneshot::Sender<Answer>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cause {
+    /// A start, a stop or a restart.
+    SameVersion,
+    OtherVersion,
+    Configuration,
+}
+
+impl Change {
+    /// A program that a reload adds has nothing to go back to, and is tried again like any that fails.
+    fn can_go_back(&self) -> bool {
+        self.before.program.instances > 0
+    }
+
+    /// When the change began, if the instances that it starts have to prove themselves.
+    pub(super) fn probation(&self, wanted: &Wanted) -> Option<Instant> {
+        let is_new = self.cause != Cause::SameVersion || self.before.program != wanted.program;
+        (is_new && self.can_go_back() && self.failure.is_none()).then_some(self.began)
+    }
+
+    fn end(self, step: &mut Step<'_>, answer: Answer) {
+        match (self.answer, answer) {
+            // A change goes on if its command is interrupted.
+            (Some(command), answer) => drop(command.send(answer)),
+            (None, Err(why)) => step.events.push(Event::Warning(why)),
+            (None, Ok(_)) => {}
+        }
+    }
+}
+
+impl Supervised {
+    /// Why the program cannot be changed so at this moment.
+    pub(crate) fn refusal(&self, action: &Action) -> Option<String> {
+        let name = &self.name;
+        match action {
+            Action::Stop => None,
+            _ if self.is_ending => Some("the daemon is stopping".to_owned()),
+            _ if self.change.is_some() => Some(format!(
+                "{name} is being changed by another command: wait until that has ended"
+            )),
+            Action::Deploy { .. } | Action::DeployCopy { .. } | Action::Revert if self.stopped => {
+                Some(format!(
+                    "{name} is stopped, so no version can be tried: `rolecast start {name}` starts it"
+                ))
+            }
+            Action::Revert if self.wanted.release.versions.len() < 2 => {
+                Some(format!("{name} has no earlier version"))
+            }
+            _ => None,
+        }
+    }
+
+    /// Begins a change. `version` is the number of a deployed version, whose files are in the store.
+    pub(crate) fn begin(&mut self, action: Action, version: u32, answer: oneshot::Sender<Answer>) {
+        if let Some(refusal) = self.refusal(&action) {
+            return drop(answer.send(Err(refusal)));
+        }
+        self.cancel_change("was stopped by another command");
+        let cause = match action {
+            Action::Start | Action::Stop | Action::Restart => Cause::SameVersion,
+            _ => Cause::OtherVersion,
+        };
+        self.await_change(cause, Some(answer));
+        self.stopped = action == Action::Stop;
+        // A version is tried even if the program is idle.
+        self.scale.wake(Instant::now());
+        match action {
+            Action::Stop => {}
+            Action::Start if !self.instances.is_empty() => {}
+            Action::Start => self.turn_to_present_files(),
+            Action::Restart => {
+                self.turn_to_present_files();
+                self.wanted.release.generation += 1;
+            }
+            Action::Revert => drop(self.wanted.release.versions.pop()),
+            Action::Deploy { file, data } => self.add_version(Version {
+                number: version,
+                file,
+                data,
+            }),
+            Action::DeployCopy { file, data } => self.add_version(Version {
+                number: version,
+                file,
+                data: Some(data),
+            }),
+        }
+    }
+
+    /// Gives up the change that is under way, if there is one.
+    pub(crate) fn cancel_change(&mut self, why: &str) {
+        if let Some(change) = self.change.take() {
+            if change.can_go_back() {
+                self.wanted = change.before;
+            }
+            change
+                .answer
+                .map(|answer| answer.send(Err(format!("{} {why}", self.name))));
+        }
+    }
+
+    /// Follows links that have been switched, and takes a build of the configured file that is newer than the last deploy.
+    fn turn_to_present_files(&mut self) {
+        let mut program = self.wanted.program.clone();
+        program.resolve();
+        self.configure(program);
+        let present = self.configured_file().map(|file| stamp(&file));
+        if let Some(original) = self
+            .originals
+            .get_mut(&self.wanted.release.present().number)
+        {
+            original
+                .superseded_at
+                .take_if(|stamp| Some(&*stamp) != present.as_ref());
+        }
+    }
+
+    /// What the version does not name is the present one's.
+    fn add_version(&mut self, version: Version) {
+        let present = self.wanted.release.present().clone();
+        let stamp = self.configured_file().map(|file| stamp(&file));
+        if let Some(original) = self.originals.get_mut(&present.number) {
+            let inherited = version.file.is_none().then(|| original.clone());
+            original.superseded_at = stamp;
+            self.originals
+                .extend(inherited.map(|original| (version.number, original)));
+        }
+        self.wanted.release.versions.push(Version {
+            number: version.number,
+            file: version.file.or(present.file),
+            data: version.data.or(present.data),
+        });
+        self.drop_old_versions();
+    }
+
+    fn drop_old_versions(&mut self) {
+        let Wanted { program, release } = &mut self.wanted;
+        let too_many = release
+            .versions
+            .len()
+            .saturating_sub(program.keep_versions.max(1));
+        release.versions.drain(..too_many);
+    }
+
+    /// Begins to run as the configuration says. No other change may be under way.
+    pub(crate) fn reconfigure(
+        &mut self,
+        program: Program,
+        answer: Option<oneshot::Sender<Answer>>,
+    ) {
+        self.await_change(Cause::Configuration, answer);
+        // Other roles or another check are tried on a successor, so that a mistake in them ends no instance that works.
+        let before = &self.wanted.program;
+        if (&before.roles, &before.check) != (&program.roles, &program.check) {
+            self.wanted.release.generation += 1;
+        }
+        if before.instances > 0
+            && (self
+                .change
+                .as_ref()
+                .is_some_and(|change| change.answer.is_some())
+                || !self.instances.is_empty())
+        {
+            self.scale.wake(Instant::now());
+        }
+        self.rejected = None;
+        self.configure(program);
+    }
+
+    /// Takes over a program's settings. Deployed files stand in for one configured file only.
+    pub(super) fn configure(&mut self, program: Program) {
+        let (release, home) = (&mut self.wanted.release, &program.resolved.home);
+        let has_moved = release.home.is_some() && home.is_some() && release.home != *home;
+        if release.configured != program.command[0] || has_moved {
+            self.last_version += 1;
+            let data = release.present().data.clone();
+            release.versions = vec![Version {
+                number: self.last_version,
+                file: None,
+                data,
+            }];
+            release.configured.clone_from(&program.command[0]);
+            release.home = None;
+        }
+        release.home = home.clone().or(release.home.take());
+        self.wanted.program = program;
+        self.drop_old_versions();
+    }
+
+    fn await_change(&mut self, cause: Cause, answer: Option<oneshot::Sender<Answer>>) {
+        self.backoffs.clear();
+        self.waiting = None;
+        self.change = Some(Change {
+            before: self.wanted.clone(),
+            cause,
+            began: Instant::now(),
+            failure: None,
+            answer,
+        });
+    }
+
+    /// Sets back what should run. The command is answered at once if there is nothing to go back to, or if going back fails too.
+    pub(super) fn fail_change(&mut self, step: &mut Step<'_>, why: &str) {
+        let Some(mut change) = self.change.take() else {
+            return;
+        };
+        let name = &self.name;
+        let goes_back = change.before != self.wanted && change.can_go_back();
+        let failure = match change.failure.take() {
+            Some(failure) => format!("{failure}; but that fails too: {why}"),
+            None if goes_back => {
+                let tried = std::mem::replace(&mut self.wanted, change.before.clone());
+                if change.cause == Cause::Configuration {
+                    self.rejected = Some(tried.program);
+                }
+                let version = self.wanted.release.present().number;
+                change.failure = Some(format!(
+                    "{name} stays as it was, at version {version}, because the new process failed: {why}"
+                ));
+                self.change = Some(change);
+                return;
+            }
+            None => format!("{name} is not ready, and the daemon keeps trying: {why}"),
+        };
+        change.end(step, Err(failure));
+    }
+
+    /// What should run does: stores that, and answers the command.
+    pub(super) fn complete(&mut self, step: &mut Step<'_>, mut change: Change) {
+        self.save(step);
+        if let Some(unsaved) = self.unsaved.clone() {
+            return change.end(step, Err(unsaved));
+        }
+        self.tidy();
+        let answer = change
+            .failure
+            .take()
+            .map_or_else(|| Ok(vec![self.status()]), Err);
+        change.end(step, answer);
+    }
+}

@@ -1,0 +1,191 @@
+"""Scripts that misbehave, and machines in their ordinary bad states."""
+
+import contextlib
+import os
+import signal
+import socket
+import subprocess
+from pathlib import Path
+
+from machine import eventually, free_port
+
+APP = '[program.app]\ncommand = ["./app"]\nroles = ["app"]\n'
+ASK = ("request", "app", "x", "--wait", "30s", "--timeout", "30s")
+SLEEPS = '[program.app]\ncommand = ["sleep", "600"]\n'
+
+
+def build(machine, says, name="app"):
+    machine.script(name, f"exec rolecast listen app --reply-with 'echo {says}'")
+
+
+def test_a_container_stops_its_programs_in_reverse_order(machine):
+    on_term = "sleep $1; echo $ROLECAST_PROGRAM >>stopped; exit"
+    machine.script("server", f"trap '{on_term}' TERM; while :; do sleep 0.1; done")
+    machine.configure("""[program.db]
+command = ["./server", "0"]
+[program.web]
+command = ["./server", "1"]
+after = ["db"]
+""")
+    machine.start(before=["unshare", "--pid", "--fork", "--mount-proc", "--kill-child"])
+    machine.ready("web")
+    pid = machine.daemon.pid
+    os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), signal.SIGTERM)
+    assert machine.daemon.wait(60) == 0
+    assert (machine.path / "stopped").read_text() == "web\ndb\n"
+
+
+def test_no_process_escapes(machine):
+    machine.script("app", "(env -i setsid sleep 601 &); exec sleep 600")
+    machine.script("forks", "(env -i setsid sleep 602 &)")
+    machine.configure(
+        '[program.app]\ncommand = ["./app"]\n[program.forks]\ncommand = ["./forks"]\n'
+    )
+    machine.start()
+    machine.ready("app")
+    assert "must stay in the foreground" in machine.failure("forks")
+    machine.restart_daemon(signal.SIGKILL)
+    assert machine.processes("sleep\x00601")
+    machine.ok("stop", "--all")
+    assert not machine.processes("sleep\x0060")
+
+
+def test_revert_works_after_a_build_in_place_and_a_failed_reload_stays_undone(machine):
+    build(machine, "old")
+    machine.configure(APP)
+    machine.start()
+    machine.ready("app")
+    build(machine, "new")
+    machine.ok("deploy", "app", "app")
+    assert machine.ok(*ASK) == "new"
+    machine.ok("revert", "app")
+    assert machine.ok(*ASK) == "old"
+    machine.configure(APP.replace("./app", "false"))
+    machine.fails("stays as it was", "reload")
+    pids = machine.ready("app")
+    machine.restart_daemon()
+    assert machine.ready("app") == pids
+
+
+def test_a_switched_link_is_followed(machine):
+    for release in "123":
+        build(machine, release, f"{release}/app")
+        machine.configure(APP, f"{release}/node.toml")
+    current = machine.path / "current"
+    current.symlink_to("1")
+    machine.start("current/node.toml")
+    machine.ready("app")
+    for release, command in [("2", ["reload"]), ("3", ["restart", "app"])]:
+        current.unlink()
+        current.symlink_to(release)
+        machine.ok(*command)
+        assert machine.ok(*ASK) == release
+
+
+def test_data_is_copied_to_another_machine_and_few_versions_are_kept(machine):
+    machine.env["XDG_CONFIG_HOME"] = str(machine.path / "config")
+    key = machine.ok("operator", "new")
+    key = next(word for word in key.replace('"', " ").split() if len(word) == 64)
+    build(machine, "$(cat $ROLECAST_DATA/deep/word)")
+    machine.configure(f'host = "far"\noperators = ["{key}"]\n{APP}keep-versions = 2\n')
+    machine.start()
+    machine.ready("app")
+    for word in ("first", "second"):
+        machine.write("data/deep/word", word)
+        machine.ok("deploy", "app", "--data", "data", "--copy", "--on", "far")
+    assert machine.ok(*ASK) == "second"
+    machine.ok("revert", "app")
+    assert machine.ok(*ASK) == "first"
+    machine.fails("no earlier version", "revert", "app")
+
+
+def test_a_full_disk_and_a_deleted_socket_double_no_instance(machine):
+    state = machine.path / "state"
+    state.mkdir()
+    subprocess.run(
+        ["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", state], check=True
+    )
+    machine.mounts.append(state)
+    machine.configure(SLEEPS)
+    machine.start(before=["sh", "-c", 'exec "$@" >/dev/full', "sh"])
+    first = machine.ready("app")
+    with contextlib.suppress(OSError):
+        (state / "ballast").write_bytes(bytes(2 << 20))
+    os.kill(first[0], signal.SIGKILL)
+    eventually(lambda: machine.ready("app") != first)
+    second = machine.ready("app")
+    (machine.path / "host.sock").unlink()
+    assert machine.ready("app") == second
+    machine.daemon.kill()
+    (state / "ballast").unlink()
+    machine.restart_daemon()
+    assert machine.ready("app") == second == machine.processes("sleep\x00600")
+
+
+def test_idle_connections_leave_files_for_supervision(machine):
+    port = free_port()
+    machine.configure(f'http = "127.0.0.1:{port}"\n{SLEEPS}')
+    machine.start(before=["prlimit", "--nofile=200:200"])
+    first = machine.ready("app")
+    with contextlib.ExitStack() as idle:
+        for _ in range(250):
+            idle.enter_context(socket.create_connection(("127.0.0.1", port)))
+        os.kill(first[0], signal.SIGKILL)
+        eventually(lambda: machine.ready("app") != first)
+
+
+def test_another_user_gets_its_files_and_its_log_and_no_more(machine):
+    lines = (
+        "echo first; echo $(ls /proc/$$/fd/7 2>&-)second >/dev/stderr; exec sleep 600"
+    )
+    machine.script("app", lines)
+    machine.script("next", lines)
+    machine.script("private", "exec sleep 601", "700")
+    machine.configure("""[program.app]
+command = ["./app"]
+user = "nobody"
+replace = "start-first"
+[program.own]
+command = ["./app"]
+replace = "start-first"
+""")
+    machine.start(before=["sh", "-c", 'umask 027; exec "$@" 7<mesh.secret', "sh"])
+    machine.ready("app")
+    assert machine.ok("logs", "app").split() == ["first", "second"]
+    machine.ok("deploy", "app", "next")
+    machine.ok("deploy", "own", "private")
+    (copy,) = [file for file in machine.path.glob("state/programs/own/**/private")]
+    assert copy.stat().st_mode & 0o777 == 0o700
+
+
+def test_a_user_that_is_removed_is_detached(machine):
+    machine.configure(f'attach-users = ["nobody"]\n{SLEEPS}')
+    machine.start()
+    listen = ["rolecast", "listen", "app", "--reply", "here"]
+    with subprocess.Popen(
+        listen,
+        cwd=machine.path,
+        env=machine.env,
+        user="nobody",
+        stdout=subprocess.DEVNULL,
+    ) as listener:
+        try:
+            assert machine.ok(*ASK) == "here"
+            machine.configure(SLEEPS)
+            machine.ok("reload")
+            eventually(lambda: machine.run("request", "app", "x").returncode == 1)
+        finally:
+            listener.kill()
+
+
+def test_messages_name_the_cause(machine):
+    machine.script("app", "exec sleep 600")
+    machine.configure("""[program.bare]
+command = ["app"]
+[program.path]
+command = ["sleep", "600"]
+env = { PATH = "/opt/bin:$PATH" }
+""")
+    machine.start()
+    assert '"./app"' in machine.failure("bare")
+    machine.ready("path")

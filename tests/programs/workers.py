@@ -1,0 +1,126 @@
+"""Python programs that work through the gateway."""
+
+import os
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from machine import eventually, free_port
+
+WORKER = """#!{python}
+import threading, time
+from rolecast import Mesh
+
+def work(_):
+    time.sleep(0.3)
+    return "{name}"
+
+mesh = Mesh({url})
+print("started")
+threading.Thread(target=mesh.work, args=("jobs", work)).start()
+for message in mesh.listen("answer"):
+    message.reply(work(message))
+"""
+PROGRAM = """[program.worker]
+command = ["./one"]
+roles = ["answer", "jobs"]
+"""
+JOB = ("submit", "jobs", "--text", "x", "--attempts", "1", "--timeout", "60s")
+REQUEST = ("request", "answer", "x", "--timeout", "60s")
+
+
+def write_worker(machine, name, url=""):
+    machine.write(name, WORKER.format(python=sys.executable, name=name, url=url))
+
+
+def test_a_python_worker_is_replaced_under_load_without_loss(machine):
+    write_worker(machine, "one")
+    write_worker(machine, "two")
+    machine.write("broken", f"#!{sys.executable}\nimport no_such_module\n")
+    machine.configure(PROGRAM + 'check = { request = "ping", within = "20s" }\n')
+    machine.start()
+    machine.ready("worker")
+    assert "started" in machine.ok("logs", "worker")
+    is_over = threading.Event()
+
+    def load(call):
+        seen = set()
+        while not is_over.is_set():
+            seen.add(machine.ok(*call))
+        return seen
+
+    with ThreadPoolExecutor(4) as pool:
+        loads = [pool.submit(load, call) for call in (JOB, JOB, REQUEST, REQUEST)]
+        try:
+            machine.ok("deploy", "worker", "two")
+            machine.fails("no_such_module", "deploy", "worker", "broken")
+            assert machine.ok(*JOB) == "two"
+            machine.ok("revert", "worker")
+        finally:
+            is_over.set()
+    assert set().union(*(load.result() for load in loads)) == {"one", "two"}
+    pids = machine.ready("worker")
+    machine.restart_daemon()
+    assert machine.ready("worker") == pids
+    assert machine.ok(*JOB) == machine.ok(*REQUEST) == "one"
+    machine.ok("stop", "worker")
+    assert not machine.processes("./one")
+
+
+def test_a_worker_without_its_token_starts_on_demand_and_stops_when_idle(machine):
+    address = f"127.0.0.1:{free_port()}"
+    write_worker(machine, "one", f'"http://{address}"')
+    machine.configure(
+        f'http = "{address}"\n{PROGRAM}start = "on-demand"\nidle-stop = "1s"\n'
+    )
+    machine.start()
+    assert machine.ok(*JOB) == "one"
+    for _ in range(3):
+        eventually(lambda: machine.status("worker")["state"] in ("stopping", "idle"))
+        assert machine.ok(*REQUEST) == "one"
+    assert machine.status("worker")["restarts"] == 0
+
+
+def test_instances_are_added_and_a_dead_one_fails_its_job_at_once(machine):
+    machine.write(
+        "one",
+        f"""#!{sys.executable}
+import os, time
+from rolecast import Mesh
+Mesh().work("jobs", lambda _: open(f"has-{{os.getpid()}}", "w") and time.sleep(600), alive=600)
+""",
+    )
+    machine.configure(
+        '[program.w]\ncommand = ["./one"]\nroles = ["jobs"]\ninstances = [1, 2]\n'
+    )
+    machine.start()
+    with ThreadPoolExecutor(2) as pool:
+        jobs = [pool.submit(machine.fails, "program has ended", *JOB) for _ in range(2)]
+        eventually(lambda: len(list(machine.path.glob("has-*"))) == 2)
+        for file in machine.path.glob("has-*"):
+            os.kill(int(file.name[4:]), signal.SIGKILL)
+    assert [job.result() for job in jobs] == [None, None]
+
+
+def test_a_token_allows_only_what_its_instance_may(machine):
+    machine.script("one", 'echo "$ROLECAST_URL $ROLECAST_TOKEN" >token; exec sleep 600')
+    machine.configure('[program.w]\ncommand = ["./one"]\nmay = ["allowed"]\n')
+    machine.start()
+    machine.ready("w")
+    url, token = (machine.path / "token").read_text().split()
+
+    def status(path, token=token):
+        curl = ["curl", "-s", "--noproxy", "*", "-o/dev/null", "-w%{http_code}", "-dx"]
+        header = f"Authorization: Bearer {token}"
+        return subprocess.check_output(
+            [*curl, "-H", header, f"{url}/v1/{path}"], text=True
+        )
+
+    assert status("queues/allowed/take") == "204"
+    assert status("roles/other/messages") == "403"
+    assert status("programs/w/stop") == "403"
+    assert status("queues/allowed/take", token + "00") == "401"
+    machine.ok("stop", "w")
+    assert status("queues/allowed/take") == "401"
