@@ -1,11 +1,15 @@
 """Scripts that misbehave, and machines in their ordinary bad states."""
 
 import contextlib
+import json
 import os
+import resource
 import signal
 import socket
 import subprocess
+import time
 from pathlib import Path
+from unittest import SkipTest
 
 from machine import eventually, free_port
 
@@ -82,6 +86,32 @@ def test_a_switched_link_is_followed(machine):
         assert machine.ok(*ASK) == release
 
 
+def test_a_restart_goes_back_from_a_broken_release_or_build(machine):
+    machine.script("good/app", "echo good >ran; exec sleep 600")
+    machine.script("bad/app", "exit 1")
+    current = machine.path / "current"
+    current.symlink_to("good")
+    machine.configure('[program.app]\ncommand = ["current/app"]\n')
+    machine.start()
+    machine.ready("app")
+
+    def assert_goes_back():
+        (machine.path / "ran").unlink()
+        machine.fails("stays as it was", "restart", "app")
+        assert (
+            machine.status("app")["state"] == "ready"
+            and (machine.path / "ran").exists()
+        )
+
+    current.unlink()
+    current.symlink_to("bad")
+    assert_goes_back()
+    current.unlink()
+    current.symlink_to("good")
+    machine.script("good/app", "exit 1")
+    assert_goes_back()
+
+
 def test_data_is_copied_to_another_machine_and_few_versions_are_kept(machine):
     machine.env["XDG_CONFIG_HOME"] = str(machine.path / "config")
     key = machine.ok("operator", "new")
@@ -116,9 +146,7 @@ def test_a_full_disk_and_a_deleted_socket_double_no_instance(machine):
     second = machine.ready("app")
     (machine.path / "host.sock").unlink()
     assert machine.ready("app") == second
-    machine.daemon.kill()
-    (state / "ballast").unlink()
-    machine.restart_daemon()
+    machine.restart_daemon(signal.SIGKILL)
     assert machine.ready("app") == second == machine.processes("sleep\x00600")
 
 
@@ -189,3 +217,79 @@ env = { PATH = "/opt/bin:$PATH" }
     machine.start()
     assert '"./app"' in machine.failure("bare")
     machine.ready("path")
+
+
+def test_a_restriction_holds_when_the_daemon_has_one_file_left(machine):
+    listen = "rolecast listen other --json >said 2>&1"
+    machine.script(
+        "app", f"until [ -e go ]; do sleep 0.1; done; {listen}; exec sleep 600"
+    )
+    machine.configure('[program.app]\ncommand = ["./app"]\nmay = ["allowed"]\n')
+    machine.start()
+    machine.ready("app")
+    pid, said = machine.daemon.pid, machine.path / "said"
+    looks = [
+        time.sleep(0.05) or set(map(int, os.listdir(f"/proc/{pid}/fd")))
+        for _ in range(3)
+    ]
+    first_free = min(set(range(1_000)) - set.intersection(*looks))
+    limits = resource.prlimit(pid, resource.RLIMIT_NOFILE)
+    resource.prlimit(pid, resource.RLIMIT_NOFILE, (first_free + 1, limits[1]))
+    (machine.path / "go").touch()
+    assert '"event":"error"' in eventually(lambda: said.exists() and said.read_text())
+
+
+def test_a_cgroup_finds_what_a_killed_guardian_has_left(machine):
+    mounts = [line.split() for line in Path("/proc/mounts").read_text().splitlines()]
+    writable = [
+        mount[1] for mount in mounts if mount[2] == "cgroup2" and "rw" in mount[3][:2]
+    ]
+    if not writable:
+        raise SkipTest("no cgroup of version 2 can be made here")
+    own = Path("/proc/self/cgroup").read_text().split("0::/")[1].strip()
+    cgroup = Path(writable[0], own, machine.path.name)
+    cgroup.mkdir()
+    machine.script("app", "(env -i setsid sleep 601 &); exec sleep 600")
+    machine.configure('[program.app]\ncommand = ["./app"]\n')
+    try:
+        machine.start(
+            before=["sh", "-c", f'echo 0 >{cgroup}/cgroup.procs; exec "$@"', "sh"]
+        )
+        (main,) = machine.ready("app")
+        (escaped,) = machine.processes("sleep\x00601")
+        guardian = Path(f"/proc/{main}/stat").read_text().rsplit(")")[-1].split()[1]
+        os.kill(int(guardian), signal.SIGKILL)
+        eventually(lambda: escaped not in machine.processes())
+        machine.ok("stop", "app")
+        assert not list(cgroup.glob("program-*"))
+    finally:
+        machine.kill_all()
+        eventually(lambda: "populated 0" in (cgroup / "cgroup.events").read_text())
+        for directory in [*cgroup.glob("program-*"), cgroup]:
+            directory.rmdir()
+
+
+def test_an_attached_process_is_back_after_two_days_of_suspend(machine):
+    (library,) = Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1")
+    machine.write("clock", "+0\n")
+    clock = {
+        "LD_PRELOAD": str(library),
+        "FAKETIME_TIMESTAMP_FILE": str(machine.path / "clock"),
+        "FAKETIME_CACHE_DURATION": "1",
+        "FAKETIME_DONT_FAKE_MONOTONIC": "1",
+    }
+    machine.env.update(clock)
+    build(machine, "awake")
+    machine.configure(APP)
+    machine.start()
+    pids = machine.ready("app")
+    machine.write("clock", "+2d\n")
+    time.sleep(4)
+    # A new link checks the certificate, which was for one day.
+    direct = ["--secret-file", "mesh.secret", "--seed"]
+    members = map(json.loads, machine.ok("members", "--json").splitlines())
+    address = next(
+        member["addr"] for member in members if "app" in member.get("roles", [])
+    )
+    assert machine.ok(*ASK, *direct, address) == "awake"
+    assert machine.ready("app") == pids

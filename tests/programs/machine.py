@@ -57,13 +57,16 @@ class Machine:
         self.ok("secret", "new", "--out", "mesh.secret")
         return self
 
-    def __exit__(self, *_):
+    def kill_all(self):
         if self.daemon:
             self.daemon.kill()
             self.daemon.wait()
         for pid in self.processes():
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+
+    def __exit__(self, *_):
+        self.kill_all()
         for mount in self.mounts:
             subprocess.run(["umount", "--lazy", mount], check=True)
         shutil.rmtree(self.path, ignore_errors=True)

@@ -5,6 +5,7 @@ import sys
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from unittest import SkipTest
 
 sys.dont_write_bytecode = True
 
@@ -21,6 +22,9 @@ def main():
         with Machine() as machine:
             try:
                 test(machine)
+            except SkipTest as why:
+                print(f"SKIPPED {test.__name__}: {why}")
+                return "NO_SKIPS" not in os.environ
             except Exception:  # noqa: BLE001
                 print(
                     f"FAILED {test.__name__}\n{traceback.format_exc()}{machine.report()}"

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 from machine import eventually, free_port
@@ -21,7 +22,9 @@ mesh = Mesh({url})
 print("started")
 threading.Thread(target=mesh.work, args=("jobs", work)).start()
 for message in mesh.listen("answer"):
-    message.reply(work(message))
+    print("got", message.text)
+    if message.text != "news":
+        message.reply(work(message))
 """
 PROGRAM = """[program.worker]
 command = ["./one"]
@@ -80,6 +83,9 @@ def test_a_worker_without_its_token_starts_on_demand_and_stops_when_idle(machine
     for _ in range(3):
         eventually(lambda: machine.status("worker")["state"] in ("stopping", "idle"))
         assert machine.ok(*REQUEST) == "one"
+    eventually(lambda: machine.status("worker")["state"] in ("stopping", "idle"))
+    machine.ok("send", "answer", "news")
+    eventually(lambda: "got news" in machine.ok("logs", "worker"))
     assert machine.status("worker")["restarts"] == 0
 
 
@@ -102,6 +108,41 @@ Mesh().work("jobs", lambda _: open(f"has-{{os.getpid()}}", "w") and time.sleep(6
         for file in machine.path.glob("has-*"):
             os.kill(int(file.name[4:]), signal.SIGKILL)
     assert [job.result() for job in jobs] == [None, None]
+
+
+def test_a_listener_works_through_its_messages_before_it_is_stopped(machine):
+    machine.write(
+        "one",
+        f"""#!{sys.executable}
+import time
+from rolecast import Mesh
+for message in Mesh().listen("news"):
+    time.sleep(2)
+    print("handled", message.text)
+""",
+    )
+    machine.configure(
+        '[program.w]\ncommand = ["./one"]\nroles = ["news"]\nstop-within = "10m"\n'
+    )
+    machine.start()
+    machine.ready("w")
+    for text in "ab":
+        machine.ok("send", "news", text)
+    machine.ok("stop", "w")
+    assert machine.ok("logs", "w").count("handled") == 2
+
+
+def test_a_new_worker_waits_for_a_daemon_that_is_away(machine):
+    write_worker(machine, "one")
+    machine.configure(PROGRAM)
+    machine.start()
+    pids = machine.ready("worker")
+    machine.daemon.kill()
+    # Longer than the client's patience with an address that has never answered.
+    time.sleep(3)
+    machine.restart_daemon()
+    assert machine.ready("worker") == pids
+    assert machine.ok(*JOB) == "one"
 
 
 def test_a_token_allows_only_what_its_instance_may(machine):

@@ -120,6 +120,7 @@ fn tenant(known: rolecast_host::Tenant) -> Tenant {
     Tenant {
         mark: known.mark,
         is_stopping: known.is_stopping,
+        unread: known.unread,
     }
 }
 

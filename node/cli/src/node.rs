@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 use rolecast::{Inbox, MeshEvents, Node, RoleName};
 use rolecast_gateway::Gateway;
 use rolecast_gateway::describe::role_names;
-use rolecast_host::{Daemon, Event, raise_file_limit};
+use rolecast_host::{Daemon, Event, create_public, raise_file_limit};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -80,7 +80,12 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         elector: settings.elector,
     };
     let daemon = match args.node.daemon(&settings)? {
-        Some(config) => Some((config, settings.mesh()?)),
+        Some(config) => {
+            let mesh = settings.mesh()?;
+            // The node would make the state directory with a umask that may lock the programs' users out. The daemon reports a failure.
+            let _ = create_public(&config.read()?.directory);
+            Some((config, mesh))
+        }
         None => None,
     };
     let (runs_programs, http_control) = (daemon.is_some(), settings.http.control);

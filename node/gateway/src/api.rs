@@ -14,7 +14,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use rolecast::{ElectorState, LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName};
 use serde_json::{Value, json};
-use tokio::sync::{Semaphore, SemaphorePermit, watch};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::backlog::{ALIVE, ALIVE_EVERY, event};
@@ -30,6 +30,7 @@ use crate::query::{Query, decode};
 use crate::readers::Readers;
 use crate::requests::Requests;
 use crate::room::Room;
+use crate::tenants::Tenant;
 
 /// The most that travels in one piece, as the node's own limits say unless its program changed them.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
@@ -60,8 +61,8 @@ pub(crate) struct Api {
     pub(crate) new_work: Room,
     /// Bounds the requests that wait for the mesh.
     callers: Arc<Semaphore>,
-    /// If these resources are those of one instance: whether it is to get no new work.
-    is_stopping: Option<watch::Receiver<bool>>,
+    /// The instance to which these resources belong, unless they are the node's own.
+    tenant: Option<Tenant>,
     payloads: Arc<Payloads>,
     pub(crate) jobs: Arc<Jobs>,
     pub(crate) programs: Programs,
@@ -79,29 +80,32 @@ impl Api {
         Api {
             expects_others,
             programs,
-            ..Api::with_limits(node, Room::new(), callers)
+            ..Api::with_limits(node, Room::new(), callers, None)
         }
     }
 
     /// The resources of an instance with its own node.
-    pub(crate) fn for_tenant(&self, node: Node, is_stopping: watch::Receiver<bool>) -> Self {
-        Api {
-            is_stopping: Some(is_stopping),
-            ..Api::with_limits(node, self.room.clone(), Arc::clone(&self.callers))
-        }
+    pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant) -> Self {
+        let callers = Arc::clone(&self.callers);
+        Api::with_limits(node, self.room.clone(), callers, Some(tenant))
     }
 
-    fn with_limits(node: Node, room: Room, callers: Arc<Semaphore>) -> Self {
+    fn with_limits(
+        node: Node,
+        room: Room,
+        callers: Arc<Semaphore>,
+        tenant: Option<Tenant>,
+    ) -> Self {
         let requests = Arc::new(Requests::new());
         let payloads = Arc::new(Payloads::new());
         let kept = (Arc::clone(&requests), Arc::clone(&payloads));
-        let readers = Readers::new(node.clone(), kept, room.clone());
+        let readers = Readers::new(node.clone(), kept, room.clone(), tenant.clone());
         Api {
             readers: Arc::new(readers),
             jobs: Arc::new(Jobs::new(node.clone(), room.clone())),
             new_work: room.for_new_work(),
             callers,
-            is_stopping: None,
+            tenant,
             room,
             payloads,
             requests,
@@ -113,12 +117,18 @@ impl Api {
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
-        self.is_stopping.as_ref().is_some_and(|is| *is.borrow())
+        self.tenant
+            .as_ref()
+            .is_some_and(|tenant| *tenant.is_stopping.borrow())
     }
 
     /// Resolves when its instance is to get no new work. Cancel safe.
     pub(crate) async fn stopping(&self) {
-        match self.is_stopping.clone() {
+        match self
+            .tenant
+            .as_ref()
+            .map(|tenant| tenant.is_stopping.clone())
+        {
             Some(mut is_stopping) => drop(is_stopping.wait_for(|is| *is).await),
             None => std::future::pending().await,
         }
@@ -182,7 +192,8 @@ impl Api {
             }
             ["v1", "roles", role, "messages"] => {
                 let lease = lease(&query(&["unique", "lease"])?)?;
-                if self.is_stopping() {
+                if let Some(tenant) = self.tenant.as_ref().filter(|_| self.is_stopping()) {
+                    tenant.set_unread(&role_name(role)?, false);
                     return Err(Problem::busy("this program is being stopped"));
                 }
                 let last_id = parts.headers.get(LAST_EVENT_ID);

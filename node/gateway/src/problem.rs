@@ -149,6 +149,7 @@ impl From<NotSent> for Problem {
             NotSent::NoHolder { .. } | NotSent::NotJoined(_) | NotSent::TooFewHolders { .. } => {
                 (StatusCode::SERVICE_UNAVAILABLE, "no-holder")
             }
+            NotSent::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
             NotSent::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
             NotSent::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),
             NotSent::TooLarge { .. } => (StatusCode::PAYLOAD_TOO_LARGE, "too-large"),
@@ -201,6 +202,7 @@ impl From<RegisterError> for Problem {
                 );
                 return Problem::new(StatusCode::CONFLICT, "held", detail);
             }
+            RegisterError::Forbidden(_) => (StatusCode::FORBIDDEN, "not-allowed"),
             RegisterError::NoElectors => (StatusCode::SERVICE_UNAVAILABLE, "no-electors"),
             RegisterError::LeaseRefused => (StatusCode::CONFLICT, "lease-refused"),
             RegisterError::Closed(_) => (StatusCode::SERVICE_UNAVAILABLE, "closed"),

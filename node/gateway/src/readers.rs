@@ -26,6 +26,7 @@ use crate::payloads::Payloads;
 use crate::problem::Problem;
 use crate::requests::{Requests, next_number};
 use crate::room::Room;
+use crate::tenants::Tenant;
 
 /// So many roles are held for readers at once.
 const ROLES_MAX: usize = 1_024;
@@ -48,6 +49,7 @@ pub(crate) struct Readers {
     requests: Arc<Requests>,
     payloads: Arc<Payloads>,
     room: Room,
+    tenant: Option<Tenant>,
     hubs: Mutex<BTreeMap<Key, Arc<Hub>>>,
     /// Each role is taken up once, though several readers want it at the same moment.
     opening: Mutex<BTreeMap<Key, Arc<tokio::sync::Mutex<()>>>>,
@@ -65,13 +67,19 @@ struct Hub {
 
 impl Readers {
     /// What readers answer and fetch later is kept there.
-    pub(crate) fn new(node: Node, kept: (Arc<Requests>, Arc<Payloads>), room: Room) -> Self {
+    pub(crate) fn new(
+        node: Node,
+        kept: (Arc<Requests>, Arc<Payloads>),
+        room: Room,
+        tenant: Option<Tenant>,
+    ) -> Self {
         let (requests, payloads) = kept;
         Readers {
             node,
             requests,
             payloads,
             room,
+            tenant,
             hubs: Mutex::default(),
             opening: Mutex::default(),
         }
@@ -188,6 +196,9 @@ impl Readers {
                     let mut hubs = self.hubs();
                     if hub.backlog().deserted_since(Instant::now()).is_some() {
                         hubs.remove(&key);
+                        if let Some(tenant) = &self.tenant {
+                            tenant.set_unread(&key.0, false);
+                        }
                         break;
                     }
                 }
@@ -201,6 +212,13 @@ impl Readers {
 
     fn take(&self, role: &RoleName, hub: &Arc<Hub>, arrival: Arrival) {
         let now = unix_ms();
+        let is_one_way = match &arrival {
+            Arrival::Item(InboxItem::Message(message)) => !message.is_request(),
+            arrival => matches!(arrival, Arrival::Item(InboxItem::Large(_))),
+        };
+        if let Some(tenant) = self.tenant.as_ref().filter(|_| is_one_way) {
+            tenant.set_unread(role, true);
+        }
         let (name, data) = match arrival {
             Arrival::Item(InboxItem::Message(message)) => {
                 return self.take_message(hub, message, now);

@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::api::Api;
 use crate::guard::Guard;
 use crate::programs::{AskDaemon, LogRefusal, Programs};
-use crate::tenants::{Host, LEAVES_WITHIN, Tenants};
+use crate::tenants::{Host, Tenants};
 use crate::visit::{HEAD_WITHIN, Visit};
 
 /// So many requests may wait for a job's result, a reply or a receipt; more are refused.
@@ -32,6 +32,8 @@ const SPARE_CONNECTIONS: usize = 512;
 const OTHER_FILES: usize = 128;
 /// The response to the last job's client is written within this time.
 const WRITTEN_WITHIN: Duration = Duration::from_millis(200);
+/// When the daemon stops, its instances have this long to answer the requests that they have.
+const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
 /// A client that is refused may read for so long why.
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
 /// How often the readers' backlogs are held to their common limit.
@@ -289,7 +291,9 @@ impl Drain {
             sleep(WRITTEN_WITHIN).await;
         }
         let nodes: Vec<Node> = self.apis().skip(1).map(|api| api.node.clone()).collect();
-        let leaving = nodes.iter().map(|node| node.shutdown_within(LEAVES_WITHIN));
+        let leaving = nodes
+            .iter()
+            .map(|node| node.shutdown_within(ANSWERED_WITHIN));
         join_all(leaving).await;
     }
 

@@ -2,7 +2,7 @@
 //!
 //! Each one gets a node of its own at its first request, so that the daemon and the mesh see it as an attached program.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper::StatusCode;
-use rolecast::Node;
+use rolecast::{Node, RoleName};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -21,8 +21,8 @@ use crate::query::decode;
 use crate::recorder;
 
 const STARTED_WITHIN: Duration = Duration::from_secs(10);
-/// How long an instance's node waits for acknowledgements when it leaves.
-pub(crate) const LEAVES_WITHIN: Duration = Duration::from_secs(2);
+/// How long the node of an instance that has ended waits for acknowledgements.
+const LEAVES_WITHIN: Duration = Duration::from_secs(2);
 
 /// What the gateway needs of a daemon to serve its instances.
 pub trait Host: Send + Sync + 'static {
@@ -46,6 +46,19 @@ pub struct Tenant {
     pub mark: String,
     /// Whether it is to get no new work. The channel closes when the instance has ended.
     pub is_stopping: watch::Receiver<bool>,
+    /// The roles whose messages it may still be working through.
+    ///
+    /// Nothing answers such messages. But a stopping instance's stream ends, and a reader that asks for the next one has read it all.
+    pub unread: watch::Sender<BTreeSet<RoleName>>,
+}
+
+impl Tenant {
+    pub(crate) fn set_unread(&self, role: &RoleName, is_unread: bool) {
+        self.unread.send_if_modified(|roles| match is_unread {
+            true => !roles.contains(role) && roles.insert(role.clone()),
+            false => roles.remove(role),
+        });
+    }
 }
 
 /// For whom a request does what it does.
@@ -130,7 +143,7 @@ impl Tenants {
         let node = started
             .unwrap_or_else(|_| Err("the daemon does not answer".to_owned()))
             .map_err(|why| Problem::busy(format!("this program cannot join the mesh: {why}")))?;
-        let api = Arc::new(main.for_tenant(node, tenant.is_stopping.clone()));
+        let api = Arc::new(main.for_tenant(node, tenant.clone()));
         self.by_mark().insert(tenant.mark.clone(), Arc::clone(&api));
         tokio::spawn(Arc::clone(self).keep(tenant.clone(), Arc::clone(&api)));
         Ok(api)

@@ -55,6 +55,8 @@ pub(crate) struct Instance {
     pub(crate) has_worked: bool,
     /// Whether it is stopped only because it seemed idle. It may then finish what it has taken, however long that is.
     pub(crate) is_spare: bool,
+    /// Whether it may still be working through messages that it has got over HTTP.
+    pub(crate) has_unread: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -137,6 +139,7 @@ impl Instance {
             leaving: Vec::new(),
             has_worked: false,
             is_spare: false,
+            has_unread: false,
         }
     }
 
@@ -246,8 +249,9 @@ impl Instance {
         attached: &Attachments,
         processes: &Processes,
     ) -> Option<Probe> {
+        let has_left = !self.leaving.iter().any(|id| attached.contains_key(id));
         if let Phase::Leaving { until } = &mut self.phase
-            && !self.is_spare
+            && (!self.is_spare || has_left)
         {
             *until = (*until).min(now + program.stop_within);
         }
@@ -256,9 +260,7 @@ impl Instance {
             Phase::Starting { .. } | Phase::Ready { .. } => {
                 return self.watch(now, program, attached);
             }
-            Phase::Leaving { until }
-                if until <= now || !self.leaving.iter().any(|id| attached.contains_key(id)) =>
-            {
+            Phase::Leaving { until } if until <= now || has_left && !self.has_unread => {
                 // A multicast may be in its hands, which nothing shows.
                 let from = if self.is_spare {
                     now + SPARE_ENDS_WITHIN

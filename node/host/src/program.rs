@@ -298,6 +298,7 @@ impl Supervised {
                 instance.stop(step.now, program, step.attached);
             }
             self.is_meshed |= instance.nodes(step.attached).next().is_some();
+            instance.has_unread = step.tenants.has_unread(&instance.run.mark);
             let was_ready = instance.is_ready();
             step.probes
                 .extend(instance.advance(step.now, program, step.attached, step.processes));

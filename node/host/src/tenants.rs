@@ -4,7 +4,7 @@
 //! So readiness, checks, restrictions, scaling and draining work as for a program that attaches itself.
 //! An instance is known by its token, or else by the process that owns its end of a connection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use data_encoding::HEXLOWER;
 use ring::hmac;
 use ring::rand::{SecureRandom as _, SystemRandom};
-use rolecast::Node;
+use rolecast::{Node, RoleName};
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, watch};
@@ -37,7 +37,14 @@ struct Inner {
     url: String,
     key: hmac::Key,
     inputs: mpsc::Sender<Input>,
-    by_mark: Mutex<BTreeMap<String, (Run, watch::Sender<bool>)>>,
+    by_mark: Mutex<BTreeMap<String, Known>>,
+}
+
+#[derive(Debug)]
+struct Known {
+    run: Run,
+    is_stopping: watch::Sender<bool>,
+    unread: watch::Sender<BTreeSet<RoleName>>,
 }
 
 /// One instance.
@@ -47,6 +54,8 @@ pub struct Tenant {
     pub mark: String,
     /// Whether it is to get no new work. The channel closes when the instance has ended.
     pub is_stopping: watch::Receiver<bool>,
+    /// The roles whose messages it may still be working through. It is not signalled while there is one, up to `stop-within`.
+    pub unread: watch::Sender<BTreeSet<RoleName>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -105,17 +114,22 @@ impl Tenants {
     /// Records what is known of an instance.
     pub(crate) fn update(&self, run: &Run) {
         let mut by_mark = self.by_mark();
-        if let Some((known, is_stopping)) = by_mark.get_mut(&run.mark) {
-            if known != run {
-                known.clone_from(run);
-                is_stopping.send_replace(run.is_stopping);
-            }
-        } else {
-            by_mark.insert(
-                run.mark.clone(),
-                (run.clone(), watch::Sender::new(run.is_stopping)),
-            );
+        let known = by_mark.entry(run.mark.clone()).or_insert_with(|| Known {
+            run: run.clone(),
+            is_stopping: watch::Sender::new(run.is_stopping),
+            unread: watch::Sender::default(),
+        });
+        if known.run != *run {
+            known.run.clone_from(run);
+            known.is_stopping.send_replace(run.is_stopping);
         }
+    }
+
+    pub(crate) fn has_unread(&self, mark: &str) -> bool {
+        let by_mark = self.by_mark();
+        by_mark
+            .get(mark)
+            .is_some_and(|known| !known.unread.borrow().is_empty())
     }
 
     pub(crate) fn remove(&self, mark: &str) {
@@ -123,10 +137,10 @@ impl Tenants {
     }
 
     fn tenant(&self, mark: &str) -> Option<Tenant> {
-        let is_stopping = self.by_mark().get(mark)?.1.subscribe();
-        Some(Tenant {
+        self.by_mark().get(mark).map(|known| Tenant {
             mark: mark.to_owned(),
-            is_stopping,
+            is_stopping: known.is_stopping.subscribe(),
+            unread: known.unread.clone(),
         })
     }
 
@@ -151,7 +165,7 @@ impl Tenants {
         let mut runs: Vec<Run> = self
             .by_mark()
             .values()
-            .map(|(run, _)| run.clone())
+            .map(|known| known.run.clone())
             .collect();
         if runs.is_empty() {
             return Ok(None);
@@ -220,7 +234,7 @@ impl Tenants {
         Ok(node)
     }
 
-    fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, (Run, watch::Sender<bool>)>> {
+    fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Known>> {
         // The map is well-formed at every point.
         self.0
             .by_mark

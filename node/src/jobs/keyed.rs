@@ -326,7 +326,7 @@ impl KeyedJob {
 
     /// Sends all of these parts, and gives the result; sends them again if the worker dies, or says that the job has failed.
     ///
-    /// The parts count only while this waits: dropped before it resolved, or if this node dies, they are withdrawn.
+    /// The parts count only while this waits. Dropped before it resolved, or if this node dies, they are withdrawn.
     ///
     /// # Errors
     /// [`JobError::WorkerLost`] and [`JobError::Failed`]: that was the last of its [attempts](Self::attempts).

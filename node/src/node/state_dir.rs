@@ -76,10 +76,26 @@ impl StateDir {
     pub(crate) fn remember(&self, epoch: Epoch) -> io::Result<()> {
         let mut written = self.written.lock().expect("nothing panics while it writes");
         if epoch > *written {
-            self.write(EPOCH_FILE, &format!("{epoch}\n"))?;
+            let text = format!("{epoch}\n");
+            match self.write(EPOCH_FILE, &text) {
+                Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    self.overwrite(EPOCH_FILE, &text).map_err(|_| error)?;
+                }
+                outcome => outcome?,
+            }
             *written = epoch;
         }
         Ok(())
+    }
+
+    /// Replaces a short text by one of the same length in place, which needs no free space. Disks write a sector whole or not at all.
+    fn overwrite(&self, name: &str, text: &str) -> io::Result<()> {
+        let mut file = File::options().write(true).open(self.path.join(name))?;
+        if file.metadata()?.len() != text.len() as u64 {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        file.write_all(text.as_bytes())?;
+        file.sync_data()
     }
 
     /// The path of one of its files.

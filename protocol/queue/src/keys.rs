@@ -19,6 +19,8 @@ use crate::retry::FailedAt;
 const HEARD_WITHIN: Duration = Duration::from_secs(5);
 /// A placed job that its worker has not reported within this time has lost its clients.
 const OPENED_WITHIN: Duration = Duration::from_secs(5);
+/// A client whose query has timed out asks again within this time.
+const ASKED_AGAIN_WITHIN: Duration = Duration::from_secs(1);
 /// The most waiting jobs; the clients of further ones ask again.
 const WAITING_MAX: usize = 100_000;
 /// How many ended jobs are remembered.
@@ -36,6 +38,8 @@ pub(crate) struct Keys {
     waiting: BTreeMap<JobKey, Waiting>,
     /// Those that a client wants to begin, the most urgent one first.
     order: BTreeSet<(Urgency, JobKey)>,
+    /// Jobs whose queries have just timed out, and when. They still count as waiting.
+    lapsed: BTreeMap<JobKey, (Since, Time)>,
     ended: Ended,
     /// Workers that have not reported their keyed jobs yet.
     unheard: BTreeSet<NodeId>,
@@ -109,6 +113,9 @@ impl Keys {
             avoids,
             ..
         } = place;
+        if urgency.is_some() {
+            self.lapsed.remove(&key);
+        }
         let has_ended = without.is_some_and(|run| self.ended.runs.contains(&run));
         if asks_for_end && has_ended {
             return Some(Answer::Placed(Placed::Ended));
@@ -258,6 +265,8 @@ impl Keys {
             self.unheard.clear();
         }
         let mut answers = Vec::new();
+        self.lapsed
+            .retain(|_, (_, at)| now.since(*at) < ASKED_AGAIN_WITHIN);
         self.waiting.retain(|key, waiting| {
             let is_late = |(_, asked): &mut (QueryId, Time)| now.since(*asked) >= WAIT_FOR;
             let late = waiting.askers.extract_if(.., is_late);
@@ -265,6 +274,7 @@ impl Keys {
             let stays = !waiting.askers.is_empty();
             if let Some(urgency) = waiting.urgency.filter(|_| !stays) {
                 self.order.remove(&(urgency, key.clone()));
+                self.lapsed.insert(key.clone(), (urgency.1, now));
             }
             stays
         });
@@ -273,11 +283,16 @@ impl Keys {
 
     /// Since when the oldest job waits.
     pub(crate) fn oldest(&self) -> Option<Since> {
-        self.order.iter().map(|((_, since), _)| *since).min()
+        let lapsed = self.lapsed.values().map(|(since, _)| *since);
+        self.order
+            .iter()
+            .map(|((_, since), _)| *since)
+            .chain(lapsed)
+            .min()
     }
 
     /// How many jobs wait for a worker.
     pub(crate) fn waiting(&self) -> u64 {
-        self.order.len() as u64
+        (self.order.len() + self.lapsed.len()) as u64
     }
 }

@@ -226,12 +226,9 @@ fn a_version_that_fails_is_removed_and_the_old_one_never_stops() {
             (pids.clone(), &1.into())
         );
     }
-    assert_eq!(
-        fs::read_dir(machine.place.path("state/programs/answer/versions"))
-            .unwrap()
-            .count(),
-        0
-    );
+    let copies = fs::read_dir(machine.place.path("state/programs/answer/versions")).unwrap();
+    let is_first = |copy: fs::DirEntry| copy.path().join("one").exists();
+    assert_eq!(copies.flatten().map(is_first).collect::<Vec<_>>(), [true]);
     assert_eq!(machine.answer(), "one");
 }
 

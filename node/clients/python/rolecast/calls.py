@@ -62,6 +62,8 @@ class Caller:
         self.address = Address(url)
         self.connections = Connections(self.address, tls)
         self.patience = patience
+        self.is_supervised = False
+        """Whether a daemon has given this program the address, which is then known to be right."""
         self._headers = {"User-Agent": "rolecast-python"}
         if token is not None:
             self._headers["Authorization"] = f"Bearer {token.strip()}"

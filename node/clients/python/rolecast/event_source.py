@@ -97,6 +97,8 @@ class EventSource(Iterator[tuple[str, dict[str, Any]]]):
         self._caller = caller
         self._call = call
         self._retry = Retry(f"the stream of {call.path}", caller.patience)
+        if caller.is_supervised:
+            self._retry.worked()
         self._last_id = ""
         self._ready: deque[RawEvent] = deque()
         self._is_closed = threading.Event()

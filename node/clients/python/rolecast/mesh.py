@@ -78,6 +78,7 @@ class Mesh:
         if token is None and url == own_url:
             token = os.environ.get("ROLECAST_TOKEN") or None
         self._caller = Caller(url, token, patience, tls)
+        self._caller.is_supervised = url == own_url and "ROLECAST_RUN" in os.environ
         self._timeout = timeout
 
     def __repr__(self) -> str:

@@ -140,6 +140,8 @@ def jobs_of(
 
 def _jobs(caller: Caller, queue: str, take: Call, alive: float) -> Generator[Job, None, None]:
     retry = Retry(f"the worker of {queue}", caller.patience)
+    if caller.is_supervised:
+        retry.worked()
     signs = _SignsOfLife(alive)
     try:
         while True:

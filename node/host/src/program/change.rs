@@ -1,5 +1,6 @@
 //! The commands that change what a program should run as, and the way back if that fails.
 
+use std::path::PathBuf;
 use std::time::Instant;
 
 use tokio::sync::oneshot;
@@ -9,7 +10,7 @@ use crate::control::{Action, Answer};
 use crate::daemon::Event;
 use crate::settings::Program;
 use crate::store::Version;
-use crate::versions::stamp;
+use crate::versions::{Original, stamp};
 
 /// A change that is under way.
 #[derive(Debug)]
@@ -62,7 +63,7 @@ impl Supervised {
             Action::Stop => None,
             _ if self.is_ending => Some("the daemon is stopping".to_owned()),
             _ if self.change.is_some() => Some(format!(
-                "{name} is being changed by another command: wait until that has ended"
+                "{name} is being changed by another command: wait until that has ended, or end it with `rolecast stop {name}`"
             )),
             Action::Deploy { .. } | Action::DeployCopy { .. } | Action::Revert if self.stopped => {
                 Some(format!(
@@ -97,6 +98,7 @@ impl Supervised {
             Action::Restart => {
                 self.turn_to_present_files();
                 self.wanted.release.generation += 1;
+                self.add_new_build();
             }
             Action::Revert => drop(self.wanted.release.versions.pop()),
             Action::Deploy { file, data } => self.add_version(Version {
@@ -137,6 +139,24 @@ impl Supervised {
             original
                 .superseded_at
                 .take_if(|stamp| Some(&*stamp) != present.as_ref());
+        }
+    }
+
+    /// Makes a version of a build in place, so that the build before it can be brought back.
+    fn add_new_build(&mut self) {
+        let original = self.originals.get(&self.wanted.release.present().number);
+        let is_new = |(original, file): (&Original, PathBuf)| {
+            original.superseded_at.is_none() && original.ran != stamp(&file)
+        };
+        if original.zip(self.configured_file()).is_some_and(is_new) {
+            self.last_version += 1;
+            self.add_version(Version {
+                number: self.last_version,
+                ..Version::default()
+            });
+            if let Some(change) = &mut self.change {
+                change.cause = Cause::OtherVersion;
+            }
         }
     }
 

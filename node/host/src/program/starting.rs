@@ -193,7 +193,18 @@ impl Supervised {
     pub(super) fn configured_file(&self) -> Option<PathBuf> {
         let Wanted { program, release } = &self.wanted;
         let is_run = release.present().file.is_none() && program.command[0].contains('/');
-        is_run.then(|| program.resolved.working_dir.join(&program.command[0]))
+        let spelled = || program.resolved.working_dir.join(&program.command[0]);
+        is_run.then(|| self.file_left_behind().unwrap_or_else(spelled))
+    }
+
+    /// Where the configured file was when it was resolved, if it is still there and a link on the way has been switched since.
+    fn file_left_behind(&self) -> Option<PathBuf> {
+        let Wanted { program, release } = &self.wanted;
+        let home = program.resolved.home.as_ref()?;
+        let spelled = program.resolved.working_dir.join(&program.command[0]);
+        let has_moved = spelled.parent()?.canonicalize().ok().as_ref() != Some(home);
+        Some(home.join(spelled.file_name()?))
+            .filter(|file| has_moved && release.present().file.is_none() && file.exists())
     }
 
     /// The copy to run instead of the configured file, if that has been built anew since this version was superseded. An error is a sentence.
@@ -301,7 +312,7 @@ impl Supervised {
             cgroup: run.cgroup.clone(),
         };
         let mut service = run.launch.service(variables, purpose);
-        if let Some(file) = file {
+        if let Some(file) = file.or_else(|| self.file_left_behind()) {
             service.command[0] = text(&file);
         }
         service.start(&[
