@@ -326,7 +326,8 @@ impl KeyedJob {
 
     /// Sends all of these parts, and gives the result; sends them again if the worker dies, or says that the job has failed.
     ///
-    /// The parts count only while this waits. Dropped before it resolved, or if this node dies, they are withdrawn.
+    /// The parts count only while this waits and this node lives.
+    /// Dropped before it resolved, they are withdrawn.
     ///
     /// # Errors
     /// [`JobError::WorkerLost`] and [`JobError::Failed`]: that was the last of its [attempts](Self::attempts).
