@@ -66,15 +66,24 @@ async fn a_stopped_holder_holds_up_no_other_role_channel_member_or_request() {
     // The holder resumes: nothing is lost, unless it was declared down meanwhile, which it would be told.
     stopped.process.signal(Signal::SIGCONT);
     let last = async {
-        sender.wait_for("stuck", 1).await.expect("it is not closed");
-        stuck.multicast("the last").await
+        let mut was_lost = false;
+        loop {
+            sender.wait_for("stuck", 1).await.expect("it is not closed");
+            // It may be declared down at this very moment.
+            if let Ok(receipt) = stuck.multicast("the last").await
+                && receipt.acked().await.expect("not closed").acknowledged == 1
+            {
+                return was_lost;
+            }
+            was_lost = true;
+        }
     };
     let last = tokio::time::timeout(SOON, last).await;
-    last.expect("there is room again")
-        .expect("there is a holder");
+    let was_lost = last.expect("there is room again");
     stopped.process.wait_for("the last message", |objects| {
         let last = |o: &serde_json::Value| o["event"] == "message" && o["payload"] == "the last";
-        objects.iter().any(last).then_some(())
+        let told = |o: &serde_json::Value| o["event"] == "gap" && o["why"] == "declared down";
+        (objects.iter().any(last) && (!was_lost || objects.iter().any(told))).then_some(())
     });
     // A node that closes waits for its peers to hear of it, which those that close too do not do one after the other.
     tokio::join!(third.shutdown(), other.shutdown(), sender.shutdown());
