@@ -54,7 +54,7 @@ pub(crate) async fn bind(path: &Path) -> Result<UnixListener, String> {
     })
 }
 
-/// Serves the daemon's socket for ever, and makes it anew if it is deleted, as cleaners of `/tmp` and `/run` do.
+/// Serves the daemon's socket for ever, and recreates it if it is deleted, as cleaners of `/tmp` and `/run` do.
 pub(crate) async fn keep(mut listener: UnixListener, path: PathBuf, inputs: mpsc::Sender<Input>) {
     loop {
         let replaced = async {

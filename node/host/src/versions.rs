@@ -7,7 +7,7 @@
 //! | `STAMP/FILE` | a build of the configured file that has run |
 //!
 //! The configured file runs in its place, since it may look for other files beside itself.
-//! Its copy runs only if a version is brought back after the file has been built anew.
+//! Its copy runs only if a version is brought back after the file has been rebuilt.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;

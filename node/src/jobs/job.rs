@@ -79,7 +79,7 @@ fn overdue(limit: Duration) -> Ended {
     Ended::Failed(format!("the time limit of {limit:?} was exceeded"))
 }
 
-/// Counts the end of a job, and tells whoever waits for it.
+/// Counts the end of a job, and notifies its waiters.
 async fn deliver(
     desk: &Arc<Desk>,
     awaited: Awaited,

@@ -207,7 +207,7 @@ impl Supervised {
             .filter(|file| has_moved && release.present().file.is_none() && file.exists())
     }
 
-    /// The copy to run instead of the configured file, if that has been built anew since this version was superseded. An error is a sentence.
+    /// The copy to run instead of the configured file, if that has been rebuilt since this version was superseded. An error is a sentence.
     fn file_to_run(&mut self) -> Result<Option<PathBuf>, String> {
         let (Some(file), number) = (self.configured_file(), self.wanted.release.present().number)
         else {
