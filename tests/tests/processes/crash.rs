@@ -47,10 +47,11 @@ fn what_reached_one_survivor_reaches_all() {
             wait_for_message(survivor, &line(FOR_ALL));
         }
         let witness = &survivors[round % SURVIVORS];
+        let origin = wait_for_message(witness, &line(FOR_ALL));
         let held_up: Vec<&Member> = survivors.iter().filter(|s| s.id != witness.id).collect();
         signal_all(&held_up, Signal::SIGSTOP);
         write_lines(&mut lines, FOR_ALL + 1..=FOR_ONE, line);
-        let origin = wait_for_message(witness, &line(FOR_ONE));
+        witness.process.wait_for_line(&line(FOR_ONE));
         sender.kill();
         signal_all(&held_up, Signal::SIGCONT);
         let agreed = agreed_messages(&survivors, &origin);
@@ -156,5 +157,5 @@ fn assert_no_gaps(survivors: &[Member]) {
 const LINE_BYTES: usize = 4_000;
 /// The messages that all have before all but one are held up.
 const FOR_ALL: u64 = 10;
-/// The last message that one of them gets alone.
-const FOR_ONE: u64 = 500;
+/// The last message that one of them gets alone. It must have it well before the others are declared failed, also on a busy machine.
+const FOR_ONE: u64 = 150;

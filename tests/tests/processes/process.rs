@@ -100,6 +100,16 @@ impl Process {
         })
     }
 
+    /// Waits until a line of the standard output has this text. It parses nothing, so it takes little processor time.
+    pub(crate) fn wait_for_line(&self, text: &str) {
+        let mut seen = 0;
+        let found = self.stdout.wait(|lines| {
+            let unseen = &lines[std::mem::replace(&mut seen, lines.len())..];
+            unseen.iter().any(|line| line.contains(text)).then_some(())
+        });
+        found.unwrap_or_else(|why| panic!("a line with {text:?}: {why}\n{self:?}"));
+    }
+
     /// Waits until the standard error has this text.
     pub(crate) fn wait_for_complaint(&self, text: &str) -> String {
         let found = self.stderr.wait(|lines| {
