@@ -7,7 +7,7 @@ for message in mesh.listen("db:master"):
     message.reply(b"42")
 """
 
-from .errors import MayHaveArrived, NotSent, RolecastError, Unreachable
+from .errors import JobFailed, MayHaveArrived, NotSent, RolecastError, Unreachable
 from .events import (
     Closed,
     Event,
@@ -25,8 +25,9 @@ from .events import (
     Taken,
     Unread,
 )
-from .listening import Events, Messages
-from .mesh import Mesh, Reply, Result, Sent
+from .listening import Events, Messages, Ownership
+from .mesh import Mesh, Ticket
+from .operations import NoReply, Reply, Result, Sent
 from .payload import Payload
 from .working import Job
 
@@ -37,6 +38,7 @@ __all__ = [
     "Gap",
     "Holding",
     "Job",
+    "JobFailed",
     "Lagged",
     "Lost",
     "MayHaveArrived",
@@ -46,8 +48,10 @@ __all__ = [
     "Messages",
     "Missed",
     "NoQuorum",
+    "NoReply",
     "NotSent",
     "Owner",
+    "Ownership",
     "Payload",
     "Reply",
     "Result",
@@ -56,6 +60,7 @@ __all__ = [
     "Skipped",
     "Started",
     "Taken",
+    "Ticket",
     "Unreachable",
     "Unread",
 ]

@@ -1,120 +1,101 @@
-"""Calls to a node: a request, its answer, and what is done when there is none."""
+"""Calls to a node, without I/O: a request, its answer, and what is done when there is none.
+
+An operation that takes several calls is a generator, which yields each call and gets its answer or its
+error back. The blocking client and the asyncio client run the same generators.
+"""
 
 from __future__ import annotations
 
 import json
-import logging
+import os
 import ssl
 import time
+from collections.abc import Generator, Mapping
 from dataclasses import dataclass, field
-from http.client import HTTPConnection, HTTPException, HTTPMessage
-from typing import Any
+from typing import Any, TypeAlias, TypeVar
 from urllib.parse import quote, urlencode
 
-from .connection import Address, Connections
-from .errors import MayHaveArrived, NotSent, RolecastError, error_of
-from .payload import Body, Payload
+from .connection import CONNECT_WITHIN_S, Address
+from .errors import MayHaveArrived, NotSent, RolecastError, error_of, reason_of
+from .payload import STREAMED_ABOVE_BYTES, Body
 from .retry import Retry
 
-logger = logging.getLogger("rolecast")
+T = TypeVar("T")
+
+Query: TypeAlias = dict[str, str | int | float | bool | None]
 
 # The node's own answer that the time is over comes first.
 _GRACE_S = 10.0
-# A node passes on longer bodies before it has all of them.
-_PASSED_ON_WHOLE_BYTES = 64 * 1024
-# What was to be answered or ended is not there any more.
-_GONE = {404, 409}
 
 
-@dataclass
+@dataclass(eq=False)
 class Call:
     """A request to a node."""
 
     method: str
     path: str
-    query: dict[str, str | int | float | bool | None] = field(default_factory=dict)
+    query: Query = field(default_factory=dict)
     """What stands behind the `?`, but for None."""
     body: Body | None = None
     accept: str = "*/*"
     timeout: float | None = None
     """How many seconds the node may take; None is as long as it lives."""
     patience: float | None = None
-    """For how many seconds it is tried again; None is as long as the caller says."""
+    """For how many seconds it is tried again at most; None is as long as the endpoint says."""
     is_repeatable: bool = False
     """Whether it may arrive twice without harm."""
+    is_lookup: bool = False
+    """Whether the node's errors are stored outcomes, which another attempt would only repeat."""
+    connect_within: float = CONNECT_WITHIN_S
+
+    @property
+    def silence_max(self) -> float | None:
+        """After how many seconds without a byte the connection counts as broken."""
+        return None if self.timeout is None else self.timeout + min(self.timeout, _GRACE_S)
 
 
-@dataclass
+@dataclass(slots=True)
 class Answer:
     """What a node answered."""
 
     status: int
-    headers: HTTPMessage
+    headers: Mapping[str, str]
+    """The headers, with their names in lower case."""
     body: bytes
 
+    def error(self) -> RolecastError:
+        """Make an error of an answer whose status is not a success."""
+        return error_of(self.status, self.headers.get("content-type", ""), self.body)
 
-class Caller:
-    """Calls one node. Threads may share it."""
+
+Steps: TypeAlias = Generator[Call, Answer, T]
+"""An operation: the calls that it makes, and its result."""
+
+
+class Endpoint:
+    """A node, and how it is called: what `Mesh` was told, or what the environment says."""
 
     def __init__(
-        self, url: str, token: str | None, patience: float, tls: ssl.SSLContext | None
+        self,
+        url: str | None,
+        token: str | None,
+        timeout: float,
+        patience: float,
+        tls: ssl.SSLContext | None,
     ) -> None:
+        own_url = os.environ.get("ROLECAST_URL") or "http://127.0.0.1:7480"
+        url = own_url if url is None else url
+        if token is None and url == own_url:
+            token = os.environ.get("ROLECAST_TOKEN") or None
         self.address = Address(url)
-        self.connections = Connections(self.address, tls)
+        self.tls = (tls or ssl.create_default_context()) if self.address.is_https else None
+        self.timeout = timeout
         self.patience = patience
-        self.is_supervised = False
+        self.is_supervised = url == own_url and "ROLECAST_RUN" in os.environ
         """Whether a daemon has given this program the address, which is then known to be right."""
         self._headers = {"User-Agent": "rolecast-python"}
         if token is not None:
             self._headers["Authorization"] = f"Bearer {token.strip()}"
-
-    def call(self, call: Call) -> Answer:
-        """Send a request and wait for the answer; errors say whether anything may have arrived.
-
-        It is sent again for a short while if nothing has arrived, and the node may be back soon.
-        """
-        patience = self.patience if call.patience is None else call.patience
-        retry = Retry(f"{call.method} {call.path}", patience)
-        while True:
-            try:
-                return self._call_once(call)
-            except RolecastError as error:
-                may_repeat = call.is_repeatable or not error.may_have_arrived
-                if not may_repeat or (call.body and not call.body.is_repeatable):
-                    raise
-                pause = retry.pause_after(error)
-            time.sleep(pause)
-
-    def json(self, path: str, timeout: float) -> Any:
-        """Get a JSON document."""
-        call = Call("GET", path, accept="application/json", timeout=timeout, is_repeatable=True)
-        return self.parse(self.call(call))
-
-    def parse(self, answer: Answer) -> Any:
-        """Read an answer that is JSON."""
-        try:
-            return json.loads(answer.body)
-        except ValueError as error:
-            detail = f"what answers at {self.address} is no Rolecast node: it does not send JSON"
-            raise MayHaveArrived(detail, type="foreign", status=answer.status) from error
-
-    def tell(self, path: str, payload: Payload, timeout: float | None, what: str) -> bool:
-        """Bring the node a reply or a result; say whether it took it.
-
-        A program that serves others goes on when one of them is gone, or the node has restarted:
-        that is logged, and not raised.
-        """
-        body = Body(payload)
-        patience = None if timeout is None else min(timeout, self.patience)
-        call = Call("POST", path, body=body, timeout=timeout, is_repeatable=True, patience=patience)
-        try:
-            self.call(call)
-        except RolecastError as error:
-            if error.status in _GONE or error.is_temporary:
-                logger.warning("%s is of no use any more: %s", what, error)
-                return False
-            raise
-        return True
 
     def target(self, call: Call) -> str:
         """Give the path of a request as it is sent."""
@@ -125,66 +106,47 @@ class Caller:
         """Give what every request has to say."""
         return {**self._headers, "Accept": accept}
 
-    def _call_once(self, call: Call) -> Answer:
-        connection = self.connections.take()
-        try:
-            answer, stays_open = self._exchange(connection, call)
-        except BaseException:
-            # Also after Ctrl-C: the answer to this call must not be taken for that to the next.
-            connection.close()
-            raise
-        if stays_open:
-            self.connections.give_back(connection)
-        else:
-            connection.close()
-        if answer.status >= 300:
-            content_type = answer.headers.get("Content-Type", "")
-            raise error_of(answer.status, content_type, answer.body)
-        return answer
+    def retry(self, call: Call, began: float) -> Retry:
+        """Give the pauses between the attempts at a call that began at this monotonic time."""
+        patience = self.patience if call.patience is None else min(call.patience, self.patience)
+        return Retry(f"{call.method} {call.path}", patience - (time.monotonic() - began))
 
-    def _exchange(self, connection: HTTPConnection, call: Call) -> tuple[Answer, bool]:
-        timeout = call.timeout
-        connection.sock.settimeout(None if timeout is None else timeout + min(timeout, _GRACE_S))
-        cut_off = self._send(connection, call)
+    def parse(self, answer: Answer) -> dict[str, Any]:
+        """Read an answer that is a JSON object."""
         try:
-            response = connection.getresponse()
-            body = response.read()
-        except (OSError, HTTPException) as error:
-            if cut_off is not None:
-                raise cut_off from error
-            reason = str(error) or type(error).__name__
-            raise MayHaveArrived(
-                f"{self.address} broke off without an answer ({reason}); what was sent may have "
-                "arrived",
-                type="cut-off",
-            ) from error
-        answer = Answer(response.status, response.headers, body)
-        return answer, cut_off is None and not response.will_close
+            said = json.loads(answer.body)
+        except ValueError:
+            said = None
+        if not isinstance(said, dict):
+            raise self.foreign("it does not send JSON", answer.status)
+        return said
 
-    def _send(self, connection: HTTPConnection, call: Call) -> RolecastError | None:
-        """Send a request; an error is what it comes to unless the node has answered early."""
-        headers = self.headers(call.accept)
-        content = None
-        if call.body is not None:
-            content = call.body.content()
-            if call.body.length is not None:
-                headers["Content-Length"] = str(call.body.length)
-        elif call.method == "POST":
-            headers["Content-Length"] = "0"
-        try:
-            connection.request(call.method, self.target(call), content, headers)
-        except OSError as error:
-            if call.body is not None and call.body.problem is error:
-                raise
-            length = 0 if call.body is None else call.body.length
-            was_short = length is not None and length <= _PASSED_ON_WHOLE_BYTES
-            kind = NotSent if was_short else MayHaveArrived
-            reason = error.strerror or str(error)
-            cut_off = kind(f"{self.address} broke off in the middle ({reason})", type="cut-off")
-            if isinstance(error, TimeoutError):
-                raise cut_off from error
-            return cut_off
-        return None
+    def foreign(self, why: str, status: int | None = None) -> RolecastError:
+        """Make the error for an answer that no node would give."""
+        detail = f"what answers at {self.address} is no Rolecast node: {why}"
+        return MayHaveArrived(detail, type="foreign", status=status)
+
+    def unanswered(self, error: BaseException) -> RolecastError:
+        """Make the error for a connection that broke after the request was sent."""
+        return MayHaveArrived(
+            f"{self.address} broke off without an answer ({reason_of(error)}); what was sent may "
+            "have arrived",
+            type="cut-off",
+        )
+
+    def unfinished(self, body: Body | None, error: BaseException) -> RolecastError:
+        """Make the error for a connection that broke while the request was sent."""
+        length = 0 if body is None else body.length
+        kind = NotSent if length is not None and length <= STREAMED_ABOVE_BYTES else MayHaveArrived
+        return kind(f"{self.address} broke off in the middle ({reason_of(error)})", type="cut-off")
+
+
+def may_repeat(call: Call, body: Body | None, error: RolecastError) -> bool:
+    """Say whether a call that failed can be made again without doing anything twice."""
+    if call.is_lookup and error.status is not None and error.type not in ("foreign", "busy"):
+        return False
+    is_harmless = call.is_repeatable or not error.may_have_arrived
+    return is_harmless and (body is None or body.is_repeatable)
 
 
 def segment(name: str) -> str:

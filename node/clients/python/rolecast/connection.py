@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import select
 import socket
 import ssl
+import threading
 import time
 import weakref
 from collections import deque
 from http.client import HTTPConnection, HTTPSConnection
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
-from .errors import NotSent, Unreachable
+from .errors import NotSent, Unreachable, reason_of
 
 # A node closes connections that are idle for longer, and what is sent at that moment would be lost.
-_IDLE_MAX_S = 5.0
+IDLE_MAX_S = 5.0
+CONNECT_WITHIN_S = 10.0
 _IDLE_CONNECTIONS_MAX = 16
-_CONNECT_WITHIN_S = 10.0
 _BLOCK_BYTES = 256 * 1024
 # A peer that vanished without a word is noticed after about half a minute.
 _KEEPALIVE = {"TCP_KEEPIDLE": 15, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}
@@ -35,11 +37,64 @@ class Address:
         self.is_https = parts.scheme == "https"
         self.host = parts.hostname
         self.port = parts.port or (443 if self.is_https else 80)
-        self.path = parts.path.rstrip("/")
+        self.path = quote(parts.path.rstrip("/"), safe="/%:@!$&'()*+,;=")
 
     def __str__(self) -> str:
-        host = f"[{self.host}]" if ":" in self.host else self.host
-        return f"{'https' if self.is_https else 'http'}://{host}:{self.port}{self.path}"
+        return f"{'https' if self.is_https else 'http'}://{self.authority}{self.path}"
+
+    @property
+    def authority(self) -> str:
+        """The host and the port."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def unreachable(self, error: BaseException) -> NotSent:
+        """Explain why no connection could be opened, and what to do about it."""
+        if isinstance(error, ssl.SSLCertVerificationError):
+            return NotSent(
+                f"the certificate of {self} is not trusted ({error.verify_message}); if it is its "
+                "own, name it: Mesh(..., tls=ssl.create_default_context(cafile=...))",
+                type="certificate",
+            )
+        reason = reason_of(error)
+        if isinstance(error, ssl.SSLError) and not isinstance(error, ssl.SSLEOFError):
+            detail = f"{self} does not speak HTTPS ({reason}); try http://"
+            is_plain = getattr(error, "reason", None) == "WRONG_VERSION_NUMBER"
+            return Unreachable(detail, type="foreign" if is_plain else "unreachable")
+        return Unreachable(
+            f"no node answers at {self} ({reason}), and nothing was sent; "
+            f"start one with `rolecast node --http {self.authority}`",
+            type="unreachable",
+        )
+
+
+class Interrupt:
+    """Lets another thread end the wait for an answer."""
+
+    def __init__(self) -> None:
+        # Reentrant, because finalizers and signal handlers run between any two statements.
+        self._lock = threading.RLock()
+        self._sock: socket.socket | None = None
+        self._how: int | None = None
+
+    def watch(self, sock: socket.socket) -> None:
+        """Note the connection on which the answer is awaited."""
+        with self._lock:
+            self._sock = sock
+            if self._how is not None:
+                shut_down(sock, self._how)
+
+    def unwatch(self) -> bool:
+        """Forget the connection; say whether it can be used again."""
+        with self._lock:
+            self._sock = None
+            return self._how is None
+
+    def shut_down(self, how: int) -> None:
+        """Shut down this connection, and every later one, as `socket.shutdown` does."""
+        with self._lock:
+            self._how = how
+            if self._sock is not None:
+                shut_down(self._sock, how)
 
 
 class Connections:
@@ -50,75 +105,65 @@ class Connections:
 
     def __init__(self, address: Address, tls: ssl.SSLContext | None) -> None:
         self.address = address
-        self._tls = tls or (ssl.create_default_context() if address.is_https else None)
+        self._tls = tls
         # Its methods are atomic, so that no lock can be left locked in a forked process.
         self._idle: deque[tuple[HTTPConnection, float, int]] = deque(maxlen=_IDLE_CONNECTIONS_MAX)
         weakref.finalize(self, _close_all, self._idle)
 
-    def take(self) -> HTTPConnection:
+    def take(self, within: float) -> HTTPConnection:
         """Give an idle connection, or a new one."""
         while self._idle:
             try:
                 connection, idle_since, process = self._idle.pop()
             except IndexError:
                 break
-            is_fresh = time.monotonic() < idle_since + _IDLE_MAX_S
-            if is_fresh and process == os.getpid() and not _is_closed(connection):
+            is_fresh = time.monotonic() < idle_since + IDLE_MAX_S
+            if is_fresh and process == os.getpid() and not is_closed(connection.sock):
                 return connection
             connection.close()
-        return self.open()
+        return self.open(within)
 
     def give_back(self, connection: HTTPConnection) -> None:
         """Keep a connection for the next call."""
         self._idle.append((connection, time.monotonic(), os.getpid()))
 
-    def open(self) -> HTTPConnection:
+    def open(self, within: float = CONNECT_WITHIN_S) -> HTTPConnection:
         """Open a connection; `Unreachable` says that there is none."""
         address = self.address
         if address.is_https:
             connection: HTTPConnection = HTTPSConnection(
                 address.host,
                 address.port,
-                timeout=_CONNECT_WITHIN_S,
+                timeout=within,
                 context=self._tls,
                 blocksize=_BLOCK_BYTES,
             )
         else:
             connection = HTTPConnection(
-                address.host, address.port, timeout=_CONNECT_WITHIN_S, blocksize=_BLOCK_BYTES
+                address.host, address.port, timeout=within, blocksize=_BLOCK_BYTES
             )
         try:
             connection.connect()
-        except ssl.SSLCertVerificationError as error:
-            connection.close()
-            raise NotSent(
-                f"the certificate of {address} is not trusted ({error.verify_message}); if it is its "
-                "own, name it: Mesh(..., tls=ssl.create_default_context(cafile=...))",
-                type="certificate",
-            ) from error
         except OSError as error:
             connection.close()
-            raise Unreachable(self._advice(error), type="unreachable") from error
-        _keep_alive(connection.sock)
+            raise address.unreachable(error) from error
+        keep_alive(connection.sock)
         return connection
 
     def close(self) -> None:
         """Close the idle connections."""
         _close_all(self._idle)
 
-    def _advice(self, error: OSError) -> str:
-        reason = error.strerror or str(error) or type(error).__name__
-        if isinstance(error, ssl.SSLError):
-            return f"{self.address} does not speak HTTPS ({reason}); try http://"
-        host = self.address.host
-        place = f"{f'[{host}]' if ':' in host else host}:{self.address.port}"
-        return (
-            f"no node answers at {self.address} ({reason}), and nothing was sent; "
-            f"start one with `rolecast node --http {place}`"
-        )
+
+def shut_down(sock: socket.socket, how: int) -> None:
+    """Shut down a socket that may be closed already, and on which another thread may wait."""
+    with contextlib.suppress(OSError):
+        # The method of a TLS socket would take the encryption away from under a reading thread.
+        socket.socket.shutdown(sock, how)
 
 
-def _keep_alive(sock: socket.socket) -> None:
+def keep_alive(sock: socket.socket) -> None:
+    """Have the system probe a silent connection."""
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _KEEPALIVE.items():
         # Not every system has them.
@@ -127,9 +172,8 @@ def _keep_alive(sock: socket.socket) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, option, value)
 
 
-def _is_closed(connection: HTTPConnection) -> bool:
+def is_closed(sock: socket.socket | None) -> bool:
     """Say whether the node has closed an idle connection: nothing else can come there."""
-    sock = connection.sock
     if sock is None:
         return True
     if hasattr(select, "poll"):

@@ -56,6 +56,19 @@ class MayHaveArrived(RolecastError):
     may_have_arrived: ClassVar[bool] = True
 
 
+class JobFailed(MayHaveArrived):
+    """A job has failed for good: its worker rejected it, or it has used up its attempts."""
+
+    reason: str = ""
+    """Why the last attempt failed, in the worker's own words."""
+
+    attempts: int = 0
+    """How many attempts were made."""
+
+    node: str = ""
+    """The node of the worker that made the last attempt."""
+
+
 _TEMPORARY_TYPES = {"unreachable", "cut-off"}
 _TEMPORARY_STATUSES = {429, 502, 503, 504}
 
@@ -76,4 +89,15 @@ def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
         detail += "; here: Mesh(..., token=...)"
     kind = MayHaveArrived if problem.get("may_have_arrived", status >= 500) else NotSent
     name = str(problem.get("type", "unknown")).removeprefix(_TYPE_PREFIX)
-    return kind(detail, type=name, status=status)
+    if name != "failed":
+        return kind(detail, type=name, status=status)
+    failure = JobFailed(detail, type=name, status=status)
+    failure.reason = str(problem.get("reason", detail))
+    failure.attempts = problem.get("attempts") or 0
+    failure.node = problem.get("node") or ""
+    return failure
+
+
+def reason_of(error: BaseException) -> str:
+    """Describe an error of the system or of a connection in a few words."""
+    return getattr(error, "strerror", None) or str(error) or type(error).__name__

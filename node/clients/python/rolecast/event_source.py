@@ -7,27 +7,36 @@ and the node goes on behind it.
 
 from __future__ import annotations
 
-import contextlib
 import json
+import os
+import re
 import socket
 import threading
 from collections import deque
 from collections.abc import Iterator
-from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException, HTTPResponse
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias
 
-from .calls import Call, Caller
-from .errors import MayHaveArrived, RolecastError, error_of
+from . import operations
+from .caller import Caller, answer_of
+from .calls import Answer, Call, Endpoint, Query, segment
+from .connection import Interrupt, shut_down
+from .errors import MayHaveArrived, RolecastError, reason_of
 from .retry import Retry
 
-# The node sends a comment every 15 s.
-_SILENT_MAX_S = 45.0
+Arrival: TypeAlias = tuple[str, dict[str, Any]]
+"""The name and the data of an event."""
+
+SILENT_MAX_S = 20.0
+"""A stream is broken after so much silence: the node sends a comment every 5 s."""
+
 _READ_BYTES = 256 * 1024
+# An event as the node writes it, which is read in one step.
+_USUAL = re.compile(rb"id: ([-0-9]+)\nevent: ([-a-z]+)\ndata: (.*)\n\n")
+_decode = json.JSONDecoder().raw_decode
 
 
-@dataclass(frozen=True)
-class RawEvent:
+class RawEvent(NamedTuple):
     """An event as it came."""
 
     name: str
@@ -52,6 +61,13 @@ class EventParser:
             piece = piece[1:]
             self._after_cr = False
         events = []
+        if not (self._line or self._data or self._name or self._after_cr or b"\r" in piece):
+            at = 0
+            while usual := _USUAL.match(piece, at):
+                id_, name, data = usual.groups()
+                self._id, self._is_first_line, at = id_.decode(), False, usual.end()
+                events.append(RawEvent(name.decode(), data.decode("utf-8", "replace"), self._id))
+            piece = piece[at:]
         for line in piece.splitlines(keepends=True):
             self._line.append(line.rstrip(b"\r\n"))
             self._after_cr = line.endswith(b"\r")
@@ -86,117 +102,132 @@ class EventParser:
         return RawEvent(name, "\n".join(data), self._id) if data else None
 
 
-class EventSource(Iterator[tuple[str, dict[str, Any]]]):
-    """The events of one resource: the name and the data of each.
+class Cursor:
+    """Which stream is read, and how far. It outlives the connections, and does no I/O."""
 
-    It opens its first connection at once, and raises why there is none.
-    Later ones replace what breaks, with growing pauses, for as long as it takes.
+    def __init__(self, endpoint: Endpoint, call: Call, patience: float | None) -> None:
+        self.call = call
+        self.retry = Retry(f"the stream of {call.path}", patience)
+        self._endpoint = endpoint
+        self._last_id = ""
+        self._parser = EventParser()
+
+    @classmethod
+    def of_role(
+        cls, endpoint: Endpoint, role: str, unique: bool = False, lease: float | None = None
+    ) -> Cursor:
+        """Read a role, and wait for the node for as long as it takes."""
+        query: Query = {"unique": unique or None, "renew": unique or None, "lease": lease}
+        return cls(endpoint, Call("GET", f"/v1/roles/{segment(role)}/messages", query), None)
+
+    @classmethod
+    def of_mesh(cls, endpoint: Endpoint) -> Cursor:
+        """Read what happens in the mesh."""
+        patience = None if endpoint.is_supervised else endpoint.patience
+        return cls(endpoint, Call("GET", "/v1/events"), patience)
+
+    def headers(self) -> dict[str, str]:
+        """Give the headers of the request that opens or resumes the stream."""
+        headers = self._endpoint.headers("text/event-stream")
+        if self._last_id:
+            headers["Last-Event-ID"] = self._last_id
+        return headers
+
+    def handle_answer(self, answer: Answer) -> None:
+        """Begin to read a connection; raise unless its answer is a stream."""
+        if answer.status != 200:
+            raise answer.error()
+        if not answer.headers.get("content-type", "").startswith("text/event-stream"):
+            raise self._endpoint.foreign("it sends no events", answer.status)
+        self._parser = EventParser(self._last_id)
+        self.retry.worked()
+
+    def feed(self, piece: bytes) -> list[Arrival]:
+        """Take the next bytes, and give the events that they complete; no bytes are the end."""
+        if not piece:
+            raise MayHaveArrived("the node ended the stream", type="cut-off")
+        events = self._parser.feed(piece)
+        arrivals = [(name, _object(data)) for name, data, _ in events]
+        if events:
+            self._last_id = events[-1].id
+        return arrivals
+
+
+class EventSource(Iterator[Arrival]):
+    """The events of one resource, read on blocking connections.
+
+    A connection that breaks is replaced, with growing pauses, for as long as it takes.
     """
 
-    def __init__(self, caller: Caller, call: Call) -> None:
+    def __init__(self, caller: Caller, cursor: Cursor) -> None:
         self._caller = caller
-        self._call = call
-        self._retry = Retry(f"the stream of {call.path}", caller.patience)
-        if caller.is_supervised:
-            self._retry.worked()
-        self._last_id = ""
-        self._ready: deque[RawEvent] = deque()
+        self._cursor = cursor
+        self._process = os.getpid()
+        self._ready: deque[Arrival] = deque()
         self._is_closed = threading.Event()
+        self._fetching = Interrupt()
         self._connection: HTTPConnection | None = None
         self._sock: socket.socket | None = None
         self._response: HTTPResponse | None = None
-        self._parser = EventParser()
-        self._reopen()
 
-    def __next__(self) -> tuple[str, dict[str, Any]]:
-        while not self._is_closed.is_set():
-            if self._ready:
-                event = self._ready.popleft()
-                self._last_id = event.id
-                return event.name, _object(event.data)
-            try:
-                self._ready.extend(self._parser.feed(self._read()))
-            except RolecastError as error:
-                self._disconnect()
-                if not self._is_closed.is_set():
-                    self._is_closed.wait(self._retry.pause_after(error))
-                    self._reopen()
-            except BaseException:
-                # After Ctrl-C in the middle of a piece, the rest would be misread.
-                self._disconnect()
-                raise
-        self._disconnect()
+    @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._is_closed.is_set()
+
+    def __next__(self) -> Arrival:
+        while not self.is_closed:
+            if not self._ready:
+                self._ready.extend(self.read())
+                continue
+            # It stays in line during a fetch, so that Ctrl-C there ends in `Unread`, not in a gap.
+            arrival = self.complete(self._ready[0])
+            self._ready.popleft()
+            return arrival
+        self.disconnect()
         raise StopIteration
 
     def __del__(self) -> None:
-        self._disconnect()
+        self.disconnect()
+
+    def open(self) -> None:
+        """Open a connection unless there is one, however long it takes."""
+        while self._response is None and not self.is_closed:
+            try:
+                self._connect()
+            except BaseException as error:
+                self._recover(error)
+
+    def read(self) -> list[Arrival]:
+        """Wait for the next events; there are none after `close`."""
+        while True:
+            self.open()
+            if self._response is None or self.is_closed:
+                return []
+            try:
+                if arrivals := self._cursor.feed(_read_piece(self._response)):
+                    return arrivals
+            except BaseException as error:
+                self._recover(error)
+
+    def complete(self, arrival: Arrival) -> Arrival:
+        """Fetch the payload of an event, if it was too long for the stream."""
+        name, data = arrival
+        if "payload_at" not in data:
+            return arrival
+        return name, self._caller.run(operations.fetch_payload(data), self._fetching)
 
     def close(self) -> None:
         """End it; a thread that waits for the next event goes on at once."""
         self._is_closed.set()
-        sock = self._sock
-        if sock is not None:
-            # It may be closed already.
-            with contextlib.suppress(OSError):
-                # Its own method would take the encryption away from under a reading thread.
-                socket.socket.shutdown(sock, socket.SHUT_RDWR)
+        # A forked child shares the sockets with its parent.
+        if self._process == os.getpid():
+            self._fetching.shut_down(socket.SHUT_RDWR)
+            if (sock := self._sock) is not None:
+                shut_down(sock, socket.SHUT_RDWR)
 
     def disconnect(self) -> None:
         """Free what `close` leaves to the reader, when there is no reader any more."""
-        self._disconnect()
-
-    def _read(self) -> bytes:
-        if self._response is None:
-            raise MayHaveArrived("it was interrupted", type="cut-off")
-        try:
-            piece = self._response.read1(_READ_BYTES)
-        except (OSError, HTTPException, ValueError) as error:
-            reason = str(error) or type(error).__name__
-            raise MayHaveArrived(f"the connection broke ({reason})", type="cut-off") from error
-        if not piece:
-            raise MayHaveArrived("the node ended the stream", type="cut-off")
-        return piece
-
-    def _reopen(self) -> None:
-        """Open a connection, however long it takes."""
-        while not self._is_closed.is_set():
-            try:
-                self._open()
-            except RolecastError as error:
-                self._disconnect()
-                self._is_closed.wait(self._retry.pause_after(error))
-            except BaseException:
-                self._disconnect()
-                raise
-            else:
-                self._retry.worked()
-                return
-
-    def _open(self) -> None:
-        headers = self._caller.headers("text/event-stream")
-        if self._last_id:
-            headers["Last-Event-ID"] = self._last_id
-        connection = self._caller.connections.open()
-        self._connection, self._sock = connection, connection.sock
-        connection.sock.settimeout(_SILENT_MAX_S)
-        try:
-            connection.request(self._call.method, self._caller.target(self._call), headers=headers)
-            response = connection.getresponse()
-            self._response = response
-            content_type = response.headers.get("Content-Type", "")
-            if response.status != 200:
-                raise error_of(response.status, content_type, response.read())
-        except (OSError, HTTPException) as error:
-            reason = str(error) or type(error).__name__
-            raise MayHaveArrived(f"the connection broke ({reason})", type="cut-off") from error
-        if not content_type.startswith("text/event-stream"):
-            detail = (
-                f"what answers at {self._caller.address} is no Rolecast node: it sends no events"
-            )
-            raise MayHaveArrived(detail, type="foreign", status=response.status)
-        self._parser = EventParser(self._last_id)
-
-    def _disconnect(self) -> None:
         response, connection = self._response, self._connection
         self._response = self._connection = self._sock = None
         if response is not None:
@@ -204,10 +235,46 @@ class EventSource(Iterator[tuple[str, dict[str, Any]]]):
         if connection is not None:
             connection.close()
 
+    def _recover(self, error: BaseException) -> None:
+        """Drop the connection and pause; raise the error if another connection would not help."""
+        # Also after Ctrl-C in the middle of a piece, whose rest would be misread.
+        self.disconnect()
+        if not isinstance(error, RolecastError):
+            raise error
+        if not self.is_closed:
+            self._is_closed.wait(self._cursor.retry.pause_after(error))
+
+    def _connect(self) -> None:
+        connection = self._caller.connections.open()
+        self._connection, self._sock = connection, connection.sock
+        if self.is_closed:
+            return
+        connection.sock.settimeout(SILENT_MAX_S)
+        target = self._caller.endpoint.target(self._cursor.call)
+        try:
+            connection.request("GET", target, headers=self._cursor.headers())
+            self._response = response = connection.getresponse()
+            answer = answer_of(response, b"" if response.status == 200 else response.read())
+        except (OSError, HTTPException) as error:
+            raise self._caller.broken(error) from error
+        self._cursor.handle_answer(answer)
+
+
+def stream_broke(error: BaseException) -> RolecastError:
+    """Make the error for a connection that broke in the middle of a stream."""
+    return MayHaveArrived(f"the connection broke ({reason_of(error)})", type="cut-off")
+
+
+def _read_piece(response: HTTPResponse) -> bytes:
+    try:
+        return response.read1(_READ_BYTES)
+    except (OSError, HTTPException, ValueError) as error:
+        raise stream_broke(error) from error
+
 
 def _object(data: str) -> dict[str, Any]:
     try:
-        value = json.loads(data)
+        value = _decode(data.lstrip())[0]
     except ValueError:
         value = data
     return value if isinstance(value, dict) else {"data": value}

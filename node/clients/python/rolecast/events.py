@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
+from functools import partial
 from typing import Any
 
-from .payload import Payload, Readable, payload_of
+from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of
+
+logger = logging.getLogger("rolecast")
 
 
 @dataclass(frozen=True)
@@ -40,21 +44,21 @@ class Message(Event, Readable):
     fence: int | None = None
     """With `unique=True`: a number larger than that of every owner before, to be checked by what the
     owner writes to."""
-    _reply: Callable[[Payload], bool] | None = field(default=None, repr=False, compare=False)
+    _reply: Callable[[Body], Any] | None = field(default=None, repr=False, compare=False)
 
     @property
     def is_request(self) -> bool:
         """Whether its sender waits for a reply."""
         return self._reply is not None
 
-    def reply(self, payload: Payload) -> bool:
+    def reply(self, payload: Payload | None = None, *, json: Any = NO_JSON) -> bool:
         """Answer a request; say whether the node took the reply.
 
         It did not if nobody waits for one: the message is no request, its sender has gone, or the
         node has restarted. A program that answers many goes on then, so that this is no error.
         `NotSent` says that the reply is too large, or that the token is wrong.
         """
-        return self._reply is not None and self._reply(payload)
+        return self._reply is not None and self._reply(body_of(payload, json))
 
 
 @dataclass(frozen=True)
@@ -137,7 +141,7 @@ class Skipped(Event):
 
 @dataclass(frozen=True)
 class Owner(Event):
-    """The role is this node's own from here on."""
+    """This program owns the role from here on."""
 
     role: str = ""
     fence: int = 0
@@ -145,7 +149,7 @@ class Owner(Event):
 
 @dataclass(frozen=True)
 class Taken(Event):
-    """Another node owns the role, and this one waits for its turn."""
+    """Another program owns the role, and this one waits for its turn."""
 
     role: str = ""
     by: str = ""
@@ -154,11 +158,13 @@ class Taken(Event):
 
 @dataclass(frozen=True)
 class Lost(Event):
-    """This node owns the role no longer."""
+    """This program has lost the role, and has to stop acting as its owner."""
 
     role: str = ""
     fence: int = 0
     reason: str = ""
+    """`expired` if no renewal was confirmed in time, `gone` if the node does not know the claim,
+    `lease` if the node lost the electors, `released` or `closed`."""
 
 
 @dataclass(frozen=True)
@@ -198,16 +204,56 @@ _KINDS: dict[str, type[Event]] = {
 }
 
 
-def role_event(name: str, data: dict[str, Any], **more: Any) -> Event:
-    """Make an object of an event of a role; `more` is what only the client knows of a message."""
-    if name == "large":
-        # A message like any other, unless it could not be read.
-        if data.get("problem"):
-            return _event(Unread, name, data)
-        more["kind"] = "multicast"
-    elif name != "message":
-        return _event(_KINDS.get(name, Event), name, data)
-    return _event(Message, name, data, payload=payload_of(data), **more)
+MESSAGE_EVENTS = ("message", "large")
+"""The names of the events that bring a payload."""
+
+
+class RoleParser:
+    """Makes objects of a role's events, with what messages need to be answered."""
+
+    def __init__(
+        self, message: type[Message], reply: Callable[[int, Body], Any], fence: int | None = None
+    ) -> None:
+        self._class = message
+        self._reply = reply
+        self._fence = fence
+
+    def __call__(self, name: str, data: dict[str, Any]) -> Event:
+        """Make an object of an event. A payload behind `payload_at` has to be fetched first."""
+        if name in MESSAGE_EVENTS:
+            if data.get("problem"):
+                return _event(Unread, name, data)
+            if "payload" not in data and "payload_hex" not in data:
+                return _event(Unread, name, data, problem="the node sent no payload")
+            return self._message(name, data)
+        event = _event(_KINDS.get(name, Event), name, data)
+        if isinstance(event, Owner):
+            self._fence = event.fence
+        elif isinstance(event, Lost):
+            self._fence = None
+        return event
+
+    def _message(self, name: str, data: dict[str, Any]) -> Message:
+        get = data.get
+        request = get("request")
+        # The constructor of a frozen dataclass takes several times as long.
+        message = object.__new__(self._class)
+        fields = {
+            "name": name,
+            "data": data,
+            "payload": payload_of(data),
+            "role": get("role", ""),
+            "kind": get("kind", "multicast"),
+            "origin": get("origin", ""),
+            "epoch": get("epoch", 0),
+            "seq": get("seq"),
+            "position": get("position"),
+            "unix_ms": get("unix_ms", 0),
+            "fence": self._fence,
+            "_reply": None if request is None else partial(self._reply, request),
+        }
+        object.__setattr__(message, "__dict__", fields)
+        return message
 
 
 def mesh_event(name: str, data: dict[str, Any]) -> Event:
@@ -215,7 +261,21 @@ def mesh_event(name: str, data: dict[str, Any]) -> Event:
     return _event(_KINDS[name] if name in ("skipped", "closed") else MeshEvent, name, data)
 
 
+def log_event(role: str, event: Event) -> None:
+    """Tell of what is no message: a warning if something is missing."""
+    is_missing = isinstance(event, _MISSING) or (isinstance(event, Lagged) and not event.superseded)
+    level = logging.WARNING if is_missing else logging.INFO
+    if logger.isEnabledFor(level):
+        details = {name: value for name, value in event.data.items() if name not in _KNOWN_ANYWAY}
+        about = (event.__doc__ or "").partition("\n")[0]
+        logger.log(level, "role %s: %s: %s %s", role, event.name, about, details or "")
+
+
 def _event(event: type[Event], name: str, data: dict[str, Any], **more: Any) -> Event:
     known = {field.name for field in fields(event)} - {"name", "data", "payload"}
     said = {name: value for name, value in data.items() if name in known}
     return event(name=name, data=data, **{**said, **more})
+
+
+_MISSING = (Gap, Missed, Skipped, Unread, Lost, NoQuorum, Closed)
+_KNOWN_ANYWAY = {"event", "role", "unix_ms"}

@@ -2,31 +2,15 @@
 
 from __future__ import annotations
 
-import logging
+import weakref
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from .calls import Call, Caller, segment
-from .event_source import EventSource
-from .events import (
-    Closed,
-    Event,
-    Gap,
-    Lagged,
-    Lost,
-    Message,
-    Missed,
-    NoQuorum,
-    Owner,
-    Skipped,
-    Taken,
-    Unread,
-    mesh_event,
-    role_event,
-)
-from .payload import Payload
-
-logger = logging.getLogger("rolecast")
+from .caller import Caller
+from .claimant import BaseOwnership, Claimant
+from .event_source import Arrival, Cursor, EventSource
+from .events import Event, Message, RoleParser, log_event, mesh_event
+from .lease import Lease
 
 
 class Events(Iterator[Event]):
@@ -35,7 +19,10 @@ class Events(Iterator[Event]):
     One thread reads it; any thread may close it. It also ends with a `with` block.
     """
 
-    def __init__(self, source: EventSource, parse: Callable[[str, dict[str, Any]], Event]) -> None:
+    def __init__(
+        self, source: EventSource | _ClaimSource, parse: Callable[[str, dict[str, Any]], Event]
+    ) -> None:
+        source.open()
         self._source = source
         self._parse = parse
 
@@ -50,7 +37,7 @@ class Events(Iterator[Event]):
         self._source.disconnect()
 
     def close(self) -> None:
-        """Read no more. The node gives the role up if nobody reads it again within 30 s."""
+        """Read no more. A unique role is released at once, and any other after 30 s."""
         self._source.close()
 
 
@@ -68,7 +55,7 @@ class Messages(Iterator[Message]):
         for event in self._events:
             if isinstance(event, Message):
                 return event
-            _log(self._role, event)
+            log_event(self._role, event)
         raise StopIteration
 
     def __enter__(self) -> Messages:
@@ -78,58 +65,92 @@ class Messages(Iterator[Message]):
         self._events.__exit__()
 
     def close(self) -> None:
-        """Read no more. The node gives the role up if nobody reads it again within 30 s."""
+        """Read no more. A unique role is released at once, and any other after 30 s."""
         self._events.close()
 
 
-class _RoleParser:
-    """Makes objects of a role's events, with what messages need to be answered."""
+class Ownership(BaseOwnership):
+    """A unique role that this program owns, until it is `lost`. Any thread may use it."""
 
-    def __init__(self, caller: Caller, timeout: float) -> None:
-        self._caller = caller
-        self._timeout = timeout
-        self._fence: int | None = None
+    def __init__(self, caller: Caller, claimant: Claimant, lease: Lease) -> None:
+        super().__init__(claimant, lease)
+        self._parse = RoleParser(Message, caller.reply, lease.fence)
 
-    def __call__(self, name: str, data: dict[str, Any]) -> Event:
-        reply = None
-        if name == "message" and data.get("request") is not None:
-            reply = self._replier(data["request"])
-        event = role_event(name, data, fence=self._fence, _reply=reply)
-        if isinstance(event, Owner):
-            self._fence = event.fence
-        elif isinstance(event, (Lost, Taken)):
-            self._fence = None
-        return event
+    def __enter__(self) -> Ownership:
+        return self
 
-    def _replier(self, request: object) -> Callable[[Payload], bool]:
-        path = f"/v1/requests/{request}/reply"
-        what = f"the reply to request {request}"
-        return lambda payload: self._caller.tell(path, payload, self._timeout, what)
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def wait(self, seconds: float | None = None) -> bool:
+        """Sleep until the role is lost, or for so many seconds; give `lost`."""
+        self._claimant.until(lambda: self.lost or None, seconds)
+        return self.lost
+
+    def messages(self) -> Iterator[Message]:
+        """Give the messages to the role, until it is lost.
+
+        While nothing reads them, the last 1,024 are kept, requests time out, and a warning is logged.
+        """
+        with self._claimant.reading():
+            while isinstance(arrival := self._claimant.until(self._poll), tuple):
+                if isinstance(event := self._parse(*arrival), Message):
+                    yield event
+                else:
+                    log_event(self.role, event)
+
+    def close(self) -> None:
+        """Make `lost` true, and then release the role."""
+        self._claimant.close()
 
 
-def events_of_role(
-    caller: Caller, role: str, unique: bool, lease: float | None, timeout: float
-) -> Events:
+class _ClaimSource(Iterator[Arrival]):
+    """The events of a unique role. The claim ends with this object, or with the program."""
+
+    def __init__(self, claimant: Claimant) -> None:
+        self._claimant = claimant
+        weakref.finalize(self, claimant.close)
+
+    def __next__(self) -> Arrival:
+        arrival = self._claimant.until(self._claimant.poll_event)
+        if not isinstance(arrival, tuple):
+            raise StopIteration
+        return arrival
+
+    def open(self) -> None:
+        try:
+            self._claimant.until(self._claimant.poll_claimed)
+        except BaseException:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        self._claimant.close()
+
+    def disconnect(self) -> None:
+        """Do nothing: the claimant's thread frees the connection."""
+
+
+def events_of_role(caller: Caller, role: str, unique: bool, lease: float | None) -> Events:
     """Hold a role, and read all that comes."""
-    path = f"/v1/roles/{segment(role)}/messages"
-    call = Call("GET", path, query={"unique": True if unique else None, "lease": lease})
-    return Events(EventSource(caller, call), _RoleParser(caller, timeout))
+    parse = RoleParser(Message, caller.reply)
+    if unique:
+        return Events(_ClaimSource(Claimant(caller, role, lease)), parse)
+    return Events(EventSource(caller, Cursor.of_role(caller.endpoint, role, lease=lease)), parse)
 
 
 def events_of_mesh(caller: Caller) -> Events:
     """Read what happens in the mesh."""
-    return Events(EventSource(caller, Call("GET", "/v1/events")), mesh_event)
+    return Events(EventSource(caller, Cursor.of_mesh(caller.endpoint)), mesh_event)
 
 
-def _log(role: str, event: Event) -> None:
-    """Tell of what is no message: a warning if something is missing."""
-    is_missing = isinstance(event, _MISSING) or (isinstance(event, Lagged) and not event.superseded)
-    level = logging.WARNING if is_missing else logging.INFO
-    if logger.isEnabledFor(level):
-        details = {name: value for name, value in event.data.items() if name not in _KNOWN_ANYWAY}
-        about = (event.__doc__ or "").partition("\n")[0]
-        logger.log(level, "role %s: %s: %s %s", role, event.name, about, details or "")
-
-
-_MISSING = (Gap, Missed, Skipped, Unread, Lost, NoQuorum, Closed)
-_KNOWN_ANYWAY = {"event", "role", "unix_ms"}
+def own(caller: Caller, role: str, lease_s: float | None, timeout: float | None) -> Ownership:
+    """Wait until this program owns a role."""
+    claimant = Claimant(caller, role, lease_s)
+    try:
+        if (lease := claimant.until(claimant.poll_lease, timeout)) is None:
+            raise claimant.too_late(timeout)
+        return Ownership(caller, claimant, lease)
+    except BaseException:
+        claimant.close()
+        raise

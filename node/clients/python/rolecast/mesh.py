@@ -2,55 +2,56 @@
 
 from __future__ import annotations
 
-import json
-import os
-import ssl
-from collections.abc import Callable, Generator
-from dataclasses import dataclass
-from typing import Any, overload
+from collections.abc import Generator
+from typing import TYPE_CHECKING, Any, Literal, overload
 
-from .calls import Answer, Call, Caller, segment
-from .listening import Events, Messages, events_of_mesh, events_of_role
-from .payload import Body, Payload, Readable
-from .working import Job, do_jobs, jobs_of
+from . import listening, operations
+from .caller import Caller
+from .client import BaseMesh
+from .jobs import WorkerConfig
+from .listening import Events, Messages, Ownership
+from .operations import (
+    BaseTicket,
+    JobOptions,
+    JobState,
+    NoReply,
+    Reply,
+    Result,
+    Sent,
+    Submission,
+)
+from .payload import NO_JSON, Payload, body_of
+from .working import Handler, Job, Worker
 
-# The node waits 30 s for dead electors to be declared failed, and 30 s for the new group.
-_RECOVERED_WITHIN = 65.0
-
-
-@dataclass(frozen=True)
-class Sent:
-    """What became of a message."""
-
-    id: str | None
-    """The message's id, if it has one."""
-    holders: int
-    """To how many holders it went."""
-    node: str | None = None
-    """Who took it, if it was for one."""
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
 
-@dataclass(frozen=True)
-class Reply(Readable):
-    """The reply to a request."""
+class Ticket(BaseTicket):
+    """A job that waits at a node, and whose result can be fetched later, also by another program."""
 
-    payload: bytes
-    node: str
-    """Who replied."""
+    def __init__(self, caller: Caller, id: int | str) -> None:
+        super().__init__(caller.endpoint, id)
+        self._caller = caller
+
+    def result(self, timeout: float | None = None) -> Result:
+        """Wait for the result, and raise what `submit` would have raised.
+
+        After `timeout` seconds the error has the type `timeout`, and the job goes on.
+        The type `gone` says that the ticket was cancelled or forgotten, or that the node has restarted.
+        """
+        return self._caller.run(self._result(timeout))
+
+    def state(self) -> JobState:
+        """Say whether the job is `waiting`, `running`, `done` or `failed`."""
+        return self._caller.run(self._state())
+
+    def cancel(self) -> bool:
+        """Cancel the job and forget the ticket; say whether the node still knew it."""
+        return self._caller.run(self._cancel())
 
 
-@dataclass(frozen=True)
-class Result(Readable):
-    """The result of a job."""
-
-    payload: bytes
-    node: str
-    """Who did it."""
-    attempts: int
-    """How many attempts it took."""
-
-
-class Mesh:
+class Mesh(BaseMesh):
     """The mesh, as seen through a node that was started with `rolecast node --http 127.0.0.1:7480`.
 
     It opens connections when they are needed, so that making one never fails but for a wrong address.
@@ -64,26 +65,6 @@ class Mesh:
     - `tls`: whom to trust with https, if not the authorities that the system knows.
     """
 
-    def __init__(
-        self,
-        url: str | None = None,
-        *,
-        token: str | None = None,
-        timeout: float = 30.0,
-        patience: float = 2.0,
-        tls: ssl.SSLContext | None = None,
-    ) -> None:
-        own_url = os.environ.get("ROLECAST_URL") or "http://127.0.0.1:7480"
-        url = own_url if url is None else url
-        if token is None and url == own_url:
-            token = os.environ.get("ROLECAST_TOKEN") or None
-        self._caller = Caller(url, token, patience, tls)
-        self._caller.is_supervised = url == own_url and "ROLECAST_RUN" in os.environ
-        self._timeout = timeout
-
-    def __repr__(self) -> str:
-        return f"Mesh({str(self._caller.address)!r})"
-
     def __enter__(self) -> Mesh:
         return self
 
@@ -92,92 +73,139 @@ class Mesh:
 
     def close(self) -> None:
         """Close idle connections. The mesh can be used again, and streams go on."""
-        self._caller.connections.close()
+        self._blocking.connections.close()
 
     def send(
-        self, role: str, payload: Payload, to: str | None = None, timeout: float | None = None
+        self,
+        role: str,
+        payload: Payload | None = None,
+        to: str | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+        order: Literal["total"] | None = None,
+        ack: bool = False,
     ) -> Sent:
-        """Send a message to every holder of a role, or `to` "one" of them or a certain node.
+        """Send a message to every holder of a role or pattern, or `to` "one" or a certain node.
+
+        - `order="total"`: every holder gets the messages of all senders in the same order.
+        - `ack=True`: wait until every holder has acknowledged the message, or has lost it.
 
         `NotSent` says that nobody got it, and `MayHaveArrived` that nobody knows.
         """
-        answer = self._post(f"/v1/roles/{segment(role)}/messages", payload, to, timeout)
-        said = self._caller.parse(answer)
-        return Sent(said.get("id"), said.get("holders", 1), said.get("node"))
+        call, body = self._role_call(role, "messages", to, timeout), body_of(payload, json)
+        return self._blocking.run(operations.send(self._endpoint, call, body, order, ack))
 
     def request(
-        self, role: str, payload: Payload, to: str | None = None, timeout: float | None = None
+        self,
+        role: str,
+        payload: Payload | None = None,
+        to: str | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
     ) -> Reply:
         """Ask one holder of a role, or the node `to`, and wait for its reply.
 
         `NotSent` says that nobody was asked, and `MayHaveArrived` that somebody may have acted on
         it, but has not replied.
         """
-        answer = self._post(f"/v1/roles/{segment(role)}/requests", payload, to, timeout)
-        return Reply(answer.body, answer.headers.get("Rolecast-Node", ""))
+        call = self._role_call(role, "requests", to, timeout)
+        answer = self._blocking.call(call, body_of(payload, json))
+        return Reply(answer.body, answer.headers.get("rolecast-node", ""))
+
+    def request_all(
+        self,
+        role: str,
+        payload: Payload | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+    ) -> list[Reply | NoReply]:
+        """Ask every holder of a role or pattern, and give what each has answered in time."""
+        call, body = self._role_call(role, "requests", "all", timeout), body_of(payload, json)
+        return self._blocking.run(operations.request_all(self._endpoint, call, body))
 
     def listen(self, role: str, unique: bool = False, lease: float | None = None) -> Messages:
         """Hold a role, and give the messages to it; requests among them wait for `reply`.
 
-        The node holds the role when this returns; with `unique`, it does so when its turn comes, and
-        messages come only while it is the only owner.
-        `lease` is for how many seconds the node owns it without word from the electors: 1 to 60, and 2
-        by default. More than 2 needs a state directory on every elector.
+        The node holds the role when this returns; with `unique`, it does so when this program's turn
+        comes, and messages come only while the program has a valid lease.
+        `lease` is for how many seconds the program owns it without a renewal: 1 to 60, and 2 by
+        default. More than 2 needs a state directory on every elector.
         What is missing between messages is logged as a warning; `events` gives it as objects.
-        The stream goes on by itself when the node was away; only if it cannot be opened at first,
-        or the node refuses it, there is an error.
+        It waits for a node that is away, also at the start; there is an error only if the node refuses.
         """
         return Messages(self.events(role, unique, lease), role)
 
     def events(self, role: str, unique: bool = False, lease: float | None = None) -> Events:
         """Hold a role, and give all that comes: messages, gaps, changes of the owner and so on."""
-        return events_of_role(self._caller, role, unique, lease, self._timeout)
+        return listening.events_of_role(self._blocking, role, unique, lease)
+
+    def own(
+        self, role: str, *, lease: float | None = None, timeout: float | None = None
+    ) -> Ownership:
+        """Wait until this program is the only owner of a role; a `with` block releases it.
+
+        A thread renews the `lease`, which is as for `listen`.
+        After `timeout` seconds without the role, `NotSent` has the type `timeout`.
+        """
+        return listening.own(self._blocking, role, lease, timeout)
 
     def watch(self) -> Events:
         """Give what happens in the mesh: who joins, leaves or is down."""
-        return events_of_mesh(self._caller)
+        return listening.events_of_mesh(self._blocking)
+
+    @overload
+    def submit(
+        self,
+        queue: str,
+        payload: Payload | None = None,
+        *,
+        wait: Literal[True] = True,
+        **options: Unpack[JobOptions],
+    ) -> Result: ...
+
+    @overload
+    def submit(
+        self,
+        queue: str,
+        payload: Payload | None = None,
+        *,
+        wait: Literal[False],
+        **options: Unpack[JobOptions],
+    ) -> Ticket: ...
 
     def submit(
         self,
         queue: str,
-        payload: Payload,
+        payload: Payload | None = None,
         *,
-        priority: int | None = None,
-        attempts: int | None = None,
-        back_off: tuple[float, float] | None = None,
-        deadline: float | None = None,
-        timeout: float | None = None,
-    ) -> Result:
-        """Have a job done, and wait for its result, however long that takes.
+        wait: bool = True,
+        **options: Unpack[JobOptions],
+    ) -> Result | Ticket:
+        """Have a job done, and wait for its result; with `wait=False`, give a ticket for it.
 
+        - `json`: a value to send instead of a payload.
         - `priority`: 0 to 255; the largest comes first.
         - `attempts`: how often it is tried if it fails or its worker dies; 3 if nothing else is said.
         - `back_off`: the first and the longest pause between attempts, in seconds; they double.
         - `deadline`: after how many seconds it is too late to begin with it.
         - `timeout`: after how many seconds it has to be done.
+        - `key`, `parts`, `part`: the payload is one of so many parts of the job with this key, and
+          has this name. It is posted again if the job starts over, unless it is a pipe.
 
-        `NotSent` says that no worker began with it. `MayHaveArrived` says that one may have; with the
-        type `failed` its `detail` tells why the worker could not do it.
+        `NotSent` says that no worker began with it, and `MayHaveArrived` that one may have.
+        `JobFailed` tells why the workers could not do it.
         """
-        limits = [limit for limit in (deadline, timeout) if limit is not None]
-        call = Call(
-            "POST",
-            f"/v1/queues/{segment(queue)}/jobs",
-            {
-                "priority": priority,
-                "attempts": attempts,
-                "back_off": None if back_off is None else "{:f}..{:f}".format(*back_off),
-                "deadline": deadline,
-                "timeout": timeout,
-            },
-            body=Body(payload),
-            timeout=timeout,
-            patience=min([self._caller.patience, *limits]),
-        )
-        answer = self._caller.call(call)
-        headers = answer.headers
-        attempts_taken = int(headers.get("Rolecast-Attempts", "1"))
-        return Result(answer.body, headers.get("Rolecast-Node", ""), attempts_taken)
+        job = Submission.of(queue, payload, options)
+        if wait:
+            return self._blocking.run(job.result())
+        return self.ticket(self._blocking.run(job.ticket(self._endpoint)))
+
+    def ticket(self, id: int | str) -> Ticket:
+        """Give the ticket with this id, which this node gave out. The node is not asked."""
+        return Ticket(self._blocking, id)
 
     @overload
     def work(
@@ -193,7 +221,7 @@ class Mesh:
     def work(
         self,
         queue: str,
-        function: Callable[[Job], Payload | None],
+        function: Handler,
         *,
         alive: float = 30.0,
         time_limit: float | None = None,
@@ -203,15 +231,15 @@ class Mesh:
     def work(
         self,
         queue: str,
-        function: Callable[[Job], Payload | None] | None = None,
+        function: Handler | None = None,
         *,
         alive: float = 30.0,
         time_limit: float | None = None,
         rate: float | str | None = None,
     ) -> Generator[Job, None, None] | None:
-        """Do the jobs of a queue, one after the other.
+        """Do the jobs of a queue, one after the other, until SIGTERM or `drain`.
 
-        With a function, it is called with each job until the program ends; what it returns is the
+        With a function, which may be `async def`, it is called with each job; what it returns is the
         result, and an exception is the reason why the job has failed.
         Without one, this gives the jobs, and each has to be ended with `done` or `failed` before the
         next: one that is not has failed.
@@ -222,16 +250,15 @@ class Mesh:
         - `time_limit`: after how many seconds a job has failed; `job.is_lost` then becomes true.
         - `rate`: how many jobs all workers together begin at most, a second or as in `"30/m"`.
         """
-        jobs = jobs_of(self._caller, queue, alive, time_limit, rate)
+        worker = Worker(self._blocking, WorkerConfig(queue, alive, time_limit, rate), self._workers)
         if function is None:
-            return jobs
-        do_jobs(jobs, function)
+            return worker.jobs()
+        worker.run(function)
         return None
 
     def node(self) -> dict[str, Any]:
         """Describe the node itself: `node`, `addr`, `epoch`, `version`."""
-        said: dict[str, Any] = self._caller.json("/v1/node", self._timeout)
-        return said
+        return self._blocking.run(operations.look_at(self._endpoint, "node"))
 
     def members(self) -> list[dict[str, Any]]:
         """List who is in the mesh, each as from `rolecast members --json`."""
@@ -258,17 +285,7 @@ class Mesh:
 
         Call it only if the majority is gone for good: if it is merely cut off, a role can have two owners.
         """
-        answer = self._caller.call(Call("POST", "/v1/electors/recover", timeout=_RECOVERED_WITHIN))
-        seats: list[int] = json.loads(answer.body)["seats"]
-        return seats
+        return self._blocking.run(operations.recover_electors(self._endpoint))
 
     def _list(self, what: str) -> list[dict[str, Any]]:
-        said: list[dict[str, Any]] = self._caller.json(f"/v1/{what}", self._timeout)[what]
-        return said
-
-    def _post(self, path: str, payload: Payload, to: str | None, timeout: float | None) -> Answer:
-        timeout = self._timeout if timeout is None else timeout
-        query: dict[str, str | int | float | bool | None] = {"to": to, "timeout": float(timeout)}
-        patience = min(self._caller.patience, timeout)
-        call = Call("POST", path, query, Body(payload), timeout=timeout, patience=patience)
-        return self._caller.call(call)
+        return self._blocking.run(operations.list_of(self._endpoint, what))

@@ -19,13 +19,13 @@ _WORKS_AFTER_S = 2 * _PAUSE_MAX_S
 class Retry:
     """The growing pause between attempts: about 0.1 s at first, and at most 5 s.
 
-    What has never worked is given up after `patience` seconds, so that a wrong address is noticed.
+    What has never worked is given up after `patience` seconds, unless that is None.
     What has worked once is tried for ever: the node restarts, or the network comes back.
     """
 
-    def __init__(self, what: str, patience: float) -> None:
+    def __init__(self, what: str, patience: float | None) -> None:
         self._what = what
-        self._until: float | None = time.monotonic() + patience
+        self._until = None if patience is None else time.monotonic() + patience
         self._pause = _PAUSE_FIRST_S
         self._failed_at = 0.0
         self._is_failing = False
@@ -45,7 +45,7 @@ class Retry:
                 raise error
             pause = min(pause, self._until - now)
         elif not self._is_failing:
-            logger.warning("%s was cut off, and is tried again: %s", self._what, error)
+            logger.warning("%s waits for its node: %s", self._what, error)
         self._is_failing = True
         self._pause = min(2 * self._pause, _PAUSE_MAX_S)
         return pause

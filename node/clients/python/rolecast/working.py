@@ -2,192 +2,147 @@
 
 from __future__ import annotations
 
-import logging
+import _thread
+import inspect
+import socket
 import threading
-import time
-import traceback
-from collections.abc import Callable, Generator
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import ExitStack, closing
+from typing import Any, TypeAlias
 
-from .calls import Answer, Call, Caller, segment
+from .caller import Caller
+from .calls import Answer
+from .connection import Interrupt
+from .draining import drained_on_sigterm
 from .errors import RolecastError
-from .payload import Payload, Readable
-from .retry import Retry
-
-logger = logging.getLogger("rolecast")
-
-# The node waits so long for a job before it says that there is none.
-_WAIT_S = 20.0
-# Of so many chances to say in time that somebody works on a job, one is enough.
-_SIGNS_OF_LIFE = 3
-_TELL_WITHIN_S = 30.0
-# A program that ends does not wait longer to give its job back.
-_LEAVE_WITHIN_S = 1.0
-_REASON_CHARS_MAX = 4_000
+from .jobs import LEAVE_WITHIN_S, BaseJob, BaseWorker, WorkerConfig, Workers
+from .payload import NO_JSON, Payload, body_of
 
 
-class Job(Readable):
+class Job(BaseJob):
     """A job, which is this program's until it says `done` or `failed`."""
 
-    payload: bytes
-    """What is to be done."""
-
-    attempt: int
-    """1 at first; with a larger number, some of it may have been done already."""
-
-    is_lost: bool
-    """Whether it is of no use to go on: its client has gone, or another worker has the job."""
-
     def __init__(self, caller: Caller, queue: str, answer: Answer) -> None:
-        self.queue = queue
-        self.payload = answer.body
-        self.attempt = int(answer.headers.get("Rolecast-Attempt", "1"))
-        self.is_lost = False
-        self.has_ended = False
-        self._number = answer.headers["Rolecast-Job"]
+        super().__init__(queue, answer)
         self._caller = caller
 
-    def __repr__(self) -> str:
-        return f"Job(queue={self.queue!r}, attempt={self.attempt}, payload={self.payload[:50]!r})"
-
-    def done(self, result: Payload = b"") -> bool:
+    def done(self, result: Payload | None = None, *, json: Any = NO_JSON) -> bool:
         """End it with its result; say whether the node took that.
 
         It did not if the job is lost. `NotSent` says that the result is too large, or the token
         is wrong, and the job has not ended.
         """
-        return self._end("done", result)
+        return self._caller.run(self._end("done", body_of(result, json, b"")))
 
     def failed(self, reason: str) -> bool:
         """End it without a result. It is tried again, as often as its client wants."""
-        return self._end("failed", _encoded(reason))
+        return self._caller.run(self._end_without_result("failed", reason))
 
     def reject(self, reason: str) -> bool:
         """End it without a result, and without another attempt: for a job that cannot be done."""
-        return self._end("reject", _encoded(reason))
-
-    def _end(self, how: str, what: Payload, timeout: float = _TELL_WITHIN_S) -> bool:
-        if self.has_ended:
-            raise ValueError("the job has ended already")
-        path = f"/v1/jobs/{self._number}/{how}"
-        # First, so that a sign of life on its way is not told that the job is lost.
-        self.has_ended = True
-        try:
-            was_taken = self._caller.tell(path, what, timeout, f"{how!r} of a job of {self.queue}")
-        except BaseException:
-            self.has_ended = False
-            raise
-        self.is_lost = not was_taken
-        return was_taken
-
-    def _give_back(self) -> None:
-        """End it because its worker let go of it."""
-        reason = "its worker went on, or ended, with neither a result nor a reason"
-        logger.warning("a job of %s has failed: %s", self.queue, reason)
-        try:
-            self._end("failed", reason, timeout=_LEAVE_WITHIN_S)
-        except RolecastError as error:
-            logger.warning("the node could not be told so: %s", error)
-
-    def _say_alive(self) -> None:
-        call = Call("POST", f"/v1/jobs/{self._number}/alive", timeout=_TELL_WITHIN_S, patience=0)
-        try:
-            self._caller.call(call)
-        except RolecastError as error:
-            if not error.is_temporary and not self.has_ended:
-                self.is_lost = True
-                logger.warning("a job of %s is lost: %s", self.queue, error)
+        return self._caller.run(self._end_without_result("reject", reason))
 
 
-def _encoded(reason: str) -> bytes:
-    """Encode a reason, which may quote a file name that is not UTF-8."""
-    return reason.encode(errors="backslashreplace") if isinstance(reason, str) else reason
+Handler: TypeAlias = Callable[[Job], Payload | Awaitable[Payload | None] | None]
 
 
-class _SignsOfLife:
-    """A thread that says from time to time that a worker still has its job."""
+class Worker(BaseWorker):
+    """Takes jobs on blocking connections, while a thread sends the heartbeats."""
 
-    def __init__(self, alive: float) -> None:
-        self.job: Job | None = None
-        self._every = alive / _SIGNS_OF_LIFE
+    def __init__(self, caller: Caller, config: WorkerConfig, workers: Workers) -> None:
+        super().__init__(caller, config)
+        self._workers = workers
+        self._poll = Interrupt()
+        self._is_woken = threading.Event()
         self._is_over = threading.Event()
-        threading.Thread(target=self._run, name="rolecast-alive", daemon=True).start()
 
-    def _run(self) -> None:
-        while not self._is_over.wait(self._every):
-            job = self.job
-            if job is not None and not job.has_ended and not job.is_lost:
-                job._say_alive()
+    def jobs(self) -> Generator[Job, None, None]:
+        """Give jobs, one after the other, for as long as they are wanted."""
+        threading.Thread(target=self._send_heartbeats, name="rolecast-alive", daemon=True).start()
+        self._workers.add(self)
+        try:
+            with drained_on_sigterm(self):
+                while job := self._next_job():
+                    try:
+                        yield job
+                    finally:
+                        self.blocking.run(job._abandon())
+                        self.job = None
+        finally:
+            self._workers.running.discard(self)
+            self._is_over.set()
 
-    def end(self) -> None:
-        self._is_over.set()
+    def run(self, function: Handler) -> None:
+        """Do jobs with a function, whose exceptions are failures."""
+        # The jobs are closed also after Ctrl-C, whose traceback would keep the last one in hand.
+        with closing(_Coroutines(function)) as coroutines, closing(self.jobs()) as jobs:
+            for job in jobs:
+                try:
+                    result = function(job)
+                    if isinstance(result, Awaitable):
+                        result = coroutines.run(result)
+                    self.blocking.run(job._finish(result))
+                except Exception as error:
+                    self.blocking.run(job._fail(error))
 
+    def drain(self) -> None:
+        """Take no more jobs. Any thread and any signal handler may call this."""
+        if not self.is_draining:
+            super().drain()
+            # Events and `threading.Thread` take locks that the interrupted code may hold.
+            _thread.start_new_thread(self._withdraw_poll, ())
 
-def jobs_of(
-    caller: Caller, queue: str, alive: float, time_limit: float | None, rate: float | str | None
-) -> Generator[Job, None, None]:
-    """Give jobs, one after the other, for as long as they are wanted."""
-    path = f"/v1/queues/{segment(queue)}/take"
-    query: dict[str, str | int | float | bool | None] = {
-        "wait": _WAIT_S,
-        "alive": float(alive),
-        "time_limit": time_limit,
-        "rate": rate,
-    }
-    take = Call("POST", path, query, accept="application/octet-stream", timeout=_WAIT_S, patience=0)
-    return _jobs(caller, queue, take, alive if time_limit is None else min(alive, time_limit))
+    def _withdraw_poll(self) -> None:
+        # Closing only the sending half ends the poll, but a job that is on its way still arrives.
+        self._poll.shut_down(socket.SHUT_WR)
+        self._is_woken.set()
+        if not self._is_over.wait(LEAVE_WITHIN_S):
+            self._poll.shut_down(socket.SHUT_RDWR)
 
-
-def _jobs(caller: Caller, queue: str, take: Call, alive: float) -> Generator[Job, None, None]:
-    retry = Retry(f"the worker of {queue}", caller.patience)
-    if caller.is_supervised:
-        retry.worked()
-    signs = _SignsOfLife(alive)
-    try:
-        while True:
+    def _next_job(self) -> Job | None:
+        while not self.is_draining:
             try:
-                answer = caller.call(take)
+                answer = self.blocking.call(self._take, interrupt=self._poll)
             except RolecastError as error:
-                # A job that did not get here goes back to the queue.
-                time.sleep(retry.pause_after(error))
+                self._is_woken.wait(self._pause_after(error))
                 continue
-            retry.worked()
-            if answer.status == 204:
-                continue
-            job = Job(caller, queue, answer)
-            signs.job = job
-            try:
-                yield job
-            finally:
-                signs.job = None
-                if not job.has_ended:
-                    job._give_back()
-    finally:
-        signs.end()
+            if self._has_job(answer):
+                self.job = job = Job(self.blocking, self.config.queue, answer)
+                if not self.is_draining:
+                    return job
+                self.give_back()
+        return None
+
+    def _send_heartbeats(self) -> None:
+        while not self._is_over.wait(self.config.heartbeat_s):
+            if (job := self.job) is not None:
+                self.blocking.run(job._heartbeat())
 
 
-def _end_with(job: Job, result: Payload) -> None:
-    """End a job that is done. Doing it again would not make its result smaller."""
-    try:
-        job.done(result)
-    except RolecastError as error:
-        if error.type != "too-large" or job.has_ended:
-            raise
-        logger.warning("the result of a job of %s is too large: %s", job.queue, error)
-        job.reject(f"its result is too large: {error}")
+class _Coroutines:
+    """Runs the coroutines of an `async def` handler, all on one event loop."""
 
+    def __init__(self, function: Handler) -> None:
+        self._cleanup = ExitStack()
+        self._loop: Any = None
+        if inspect.iscoroutinefunction(function):
+            self._start()
 
-def do_jobs(jobs: Generator[Job, None, None], function: Callable[[Job], Payload | None]) -> None:
-    """Do jobs with a function, whose exceptions are failures."""
-    # Also after Ctrl-C, whose traceback would keep the last job in hand.
-    with closing(jobs):
-        for job in jobs:
-            try:
-                result = function(job)
-                if not job.has_ended:
-                    _end_with(job, b"" if result is None else result)
-            except Exception as error:
-                logger.warning("a job of %s has failed", job.queue, exc_info=True)
-                if not job.has_ended:
-                    reason = "".join(traceback.format_exception_only(type(error), error)).strip()
-                    job.failed(reason[:_REASON_CHARS_MAX])
+    def run(self, awaitable: Awaitable[Payload | None]) -> Payload | None:
+        if self._loop is None:
+            self._start()
+        result: Payload | None = self._loop.run_until_complete(awaitable)
+        return result
+
+    def close(self) -> None:
+        self._cleanup.close()
+
+    def _start(self) -> None:
+        # Most programs of this client never need asyncio, which is slow to import.
+        import asyncio
+
+        if asyncio._get_running_loop() is not None:
+            raise RuntimeError("inside an event loop, use `from rolecast.aio import Mesh`")
+        self._loop = loop = asyncio.new_event_loop()
+        self._cleanup.callback(loop.close)
+        self._cleanup.callback(lambda: loop.run_until_complete(loop.shutdown_asyncgens()))

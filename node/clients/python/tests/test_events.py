@@ -9,12 +9,10 @@ import unittest
 from rolecast import (
     Event,
     Gap,
-    Holding,
     Mesh,
     MeshEvent,
     Message,
     NotSent,
-    Owner,
     Skipped,
     Unread,
 )
@@ -121,24 +119,6 @@ class Listening(NodeCase):
         with self.assertRaises(NotSent) as caught:
             self.mesh.listen("chat")
         self.assertEqual(caught.exception.type, "held")
-
-    def test_unique_roles_have_fences(self):
-        message = {"payload": "x", "kind": "single"}
-        pieces = [
-            event("holding", "1", role="chat"),
-            event("owner", "2", role="chat", fence=7),
-            event("message", "3", **message),
-            event("lost", "4", role="chat", fence=7, reason="lease"),
-            event("owner", "5", role="chat", fence=9),
-            event("message", "6", **message),
-        ]
-        self.node.on(READ, Stream(pieces))
-        with self.mesh.events("chat", unique=True, lease=1.5) as events:
-            holding, owner, first, *_, last = itertools.islice(events, 6)
-        self.assertIsInstance(holding, Holding)
-        self.assertIsInstance(owner, Owner)
-        self.assertEqual((first.fence, last.fence), (7, 9))
-        self.assertEqual(self.node.of(READ)[0].query, {"unique": "true", "lease": "1.500"})
 
     def test_the_mesh_is_watched(self):
         self.node.on("GET /v1/events", Stream([event("down", node="f")]))

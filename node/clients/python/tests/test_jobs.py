@@ -105,7 +105,10 @@ class Jobs(NodeCase):
         jobs.close()
         self.assertEqual(self.ended(2, "done"), [b""])
 
-    def test_a_worker_without_a_node_is_told_so(self):
-        self.node.on(TAKE, problem(503, "closed"))
-        with Mesh(self.node.url, patience=0.1) as mesh, self.assertRaises(NotSent):
-            next(mesh.work("resize"))
+    def test_a_worker_waits_for_a_node_that_it_has_never_reached(self):
+        self.node.on(TAKE, BreakOff(), problem(503, "closed"), job(1))
+        self.accept(1)
+        with Mesh(self.node.url, patience=0) as mesh, self.assertLogs("rolecast", "WARNING"):
+            jobs = mesh.work("resize")
+            self.assertTrue(next(jobs).done())
+            jobs.close()

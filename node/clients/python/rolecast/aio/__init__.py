@@ -1,0 +1,65 @@
+"""The asyncio client of a Rolecast node, with the same names as the blocking one.
+
+from rolecast.aio import Mesh
+
+mesh = Mesh("http://127.0.0.1:7480")
+async for message in mesh.listen("db:master"):
+    await message.reply(b"42")
+"""
+
+from ..errors import JobFailed, MayHaveArrived, NotSent, RolecastError, Unreachable
+from ..events import (
+    Closed,
+    Event,
+    Gap,
+    Holding,
+    Lagged,
+    Lost,
+    MeshEvent,
+    Missed,
+    NoQuorum,
+    Owner,
+    Skipped,
+    Started,
+    Taken,
+    Unread,
+)
+from ..operations import NoReply, Reply, Result, Sent
+from ..payload import Payload
+from .listening import Events, Message, Messages, Ownership
+from .mesh import Mesh, Ticket
+from .working import Job
+
+__all__ = [
+    "Closed",
+    "Event",
+    "Events",
+    "Gap",
+    "Holding",
+    "Job",
+    "JobFailed",
+    "Lagged",
+    "Lost",
+    "MayHaveArrived",
+    "Mesh",
+    "MeshEvent",
+    "Message",
+    "Messages",
+    "Missed",
+    "NoQuorum",
+    "NoReply",
+    "NotSent",
+    "Owner",
+    "Ownership",
+    "Payload",
+    "Reply",
+    "Result",
+    "RolecastError",
+    "Sent",
+    "Skipped",
+    "Started",
+    "Taken",
+    "Ticket",
+    "Unreachable",
+    "Unread",
+]

@@ -1,0 +1,396 @@
+"""Makes calls on asyncio connections.
+
+A call has a connection to itself, because the node answers the requests of a connection in order, and
+withdraws a request when its connection closes. Replies are answered at once, so they share one
+connection, and those of one turn of the loop go out in one write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import time
+from collections.abc import Mapping
+from typing import TypeVar
+
+from .. import operations
+from ..calls import Answer, Call, Endpoint, Steps, may_repeat
+from ..connection import IDLE_MAX_S, is_closed, keep_alive
+from ..errors import RolecastError
+from ..payload import STREAMED_ABOVE_BYTES, Body
+from .connection import Connection, NotHttp
+from .threads import Background
+
+T = TypeVar("T")
+
+# One timer serves the time limits of all connections.
+_TICK_S = 0.25
+# A connection that was idle for longer may have been closed while the loop was blocked.
+_TRUSTED_S = 0.005
+_HEADS_MAX = 1024
+_REPLY_CONNECTIONS_MAX = 16
+_REPLY = Call("POST", "/v1/requests/\0/reply")
+
+
+class Withdrawal:
+    """Withdraws a call without losing an answer that is already on its way."""
+
+    def __init__(self) -> None:
+        self.is_requested = False
+        self._connection: Connection | None = None
+
+    def watch(self, connection: Connection | None) -> None:
+        """Note the connection on which the answer is awaited."""
+        self._connection = connection
+        if self.is_requested:
+            self.request()
+
+    def request(self) -> None:
+        """Close the sending half of the connection, upon which the node closes the other."""
+        self.is_requested = True
+        if self._connection is not None and self._connection.is_open:
+            with contextlib.suppress(OSError):
+                self._connection.sock.shutdown(socket.SHUT_WR)
+
+
+class Caller:
+    """Calls one node, from one event loop at a time."""
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.endpoint = endpoint
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._connections: set[Connection] = set()
+        self._idle: list[Connection] = []
+        self._is_ticking = False
+        self._heads: dict[Call, bytes] = {}
+        self._replies: _Replies | None = None
+
+    async def run(self, steps: Steps[T]) -> T:
+        """Make the calls of an operation, and give its result."""
+        outcome: Answer | BaseException | None = None
+        while True:
+            try:
+                if isinstance(outcome, BaseException):
+                    call = steps.throw(outcome)
+                else:
+                    call = next(steps) if outcome is None else steps.send(outcome)
+            except StopIteration as end:
+                result: T = end.value
+                return result
+            try:
+                outcome = await self.call(call)
+            except GeneratorExit:
+                raise
+            except BaseException as error:
+                outcome = error
+
+    async def call(
+        self, call: Call, body: Body | None = None, withdrawal: Withdrawal | None = None
+    ) -> Answer:
+        """Send a request and wait for the answer, with the retries of the blocking caller."""
+        head = self._heads.get(call) or self._head_of(call, is_shared=body is not None)
+        body, began, retry = body or call.body, time.monotonic(), None
+        while True:
+            try:
+                connection = self.take_idle() or await self.open(call.connect_within)
+                connection.silence_max = call.silence_max
+                answer = await self.exchange(connection, head, body, withdrawal)
+                self.give_back(connection)
+                if answer.status < 300:
+                    return answer
+                raise answer.error()
+            except RolecastError as error:
+                if not may_repeat(call, body, error):
+                    raise
+                retry = retry or self.endpoint.retry(call, began)
+                pause = retry.pause_after(error)
+            await asyncio.sleep(pause)
+
+    def reply(self, request: int, body: Body) -> asyncio.Future[bool]:
+        """Answer a request; the future says whether the node took the reply."""
+        self._bind()
+        if self._replies is None:
+            self._replies = _Replies(self, asyncio.get_running_loop())
+        return self._replies.add(request, body)
+
+    async def flush(self) -> None:
+        """Wait until the node has answered the replies that were made so far."""
+        self._bind()
+        if self._replies is not None and self._replies.unanswered:
+            await asyncio.wait([reply.settled() for reply in self._replies.unanswered])
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        while self._idle:
+            self._idle.pop().close()
+
+    def head(self, call: Call, headers: Mapping[str, str]) -> bytes:
+        """Give a request's first line and headers, without those of its body and the empty line."""
+        host = self.endpoint.address.authority
+        lines = [
+            f"{call.method} {self.endpoint.target(call)} HTTP/1.1",
+            f"Host: {host if host.isascii() else host.encode('idna').decode()}",
+            *(f"{name}: {value}" for name, value in headers.items()),
+        ]
+        if any("\r" in line or "\n" in line for line in lines):
+            raise ValueError("a token has only one line")
+        return "\r\n".join([*lines, ""]).encode("latin-1")
+
+    def take_idle(self) -> Connection | None:
+        """Give an idle connection, if there is one."""
+        if self._loop is not asyncio.get_running_loop():
+            self._bind()
+        while self._idle:
+            connection = self._idle.pop()
+            idle_s = time.monotonic() - connection.idle_since
+            if connection.is_open and (
+                idle_s < _TRUSTED_S or (idle_s < IDLE_MAX_S and not is_closed(connection.sock))
+            ):
+                return connection
+            connection.close()
+        return None
+
+    def give_back(self, connection: Connection) -> None:
+        """Keep a connection for the next call."""
+        if connection.is_open:
+            connection.idle_since = time.monotonic()
+            self._idle.append(connection)
+
+    async def open(self, within: float) -> Connection:
+        """Open a connection; `Unreachable` says that there is none."""
+        loop, address = self._bind(), self.endpoint.address
+        opening = asyncio.ensure_future(
+            loop.create_connection(
+                lambda: Connection(loop), address.host, address.port, ssl=self.endpoint.tls
+            )
+        )
+        try:
+            # Before Python 3.12, `wait_for` can swallow a cancellation.
+            await asyncio.wait([opening], timeout=within)
+            if not opening.done():
+                raise TimeoutError("timed out")
+            connection = opening.result()[1]
+        except BaseException as error:
+            if not opening.cancel() and not opening.cancelled() and not opening.exception():
+                opening.result()[1].close()
+            if isinstance(error, OSError):
+                raise address.unreachable(error) from error
+            raise
+        # The peer may have closed it already.
+        with contextlib.suppress(OSError):
+            keep_alive(connection.sock)
+        self._connections.add(connection)
+        if not self._is_ticking:
+            self._tick()
+        return connection
+
+    async def exchange(
+        self,
+        connection: Connection,
+        head: bytes,
+        body: Body | None,
+        withdrawal: Withdrawal | None = None,
+    ) -> Answer:
+        """Send one request and wait for its answer. Any error closes the connection."""
+        if not connection.is_open:
+            raise self.endpoint.unfinished(None, ConnectionError("the connection was closed"))
+        answered: asyncio.Future[Answer] = connection.loop.create_future()
+        connection.waiters.append(answered)
+        connection.silent_s = 0.0
+        data, is_sent = b"" if body is None else body.data, True
+        try:
+            if data is not None and len(data) <= STREAMED_ABOVE_BYTES:
+                connection.transport.write(
+                    b"%bContent-Length: %d\r\n\r\n%b" % (head, len(data), bytes(data))
+                )
+            elif body is not None:
+                is_sent = await _send_long(connection, head, body)
+            if withdrawal is not None:
+                withdrawal.watch(connection)
+            answer = await answered
+        except BaseException as error:
+            if not answered.cancel() and not answered.cancelled():
+                answered.exception()
+            connection.close()
+            if not isinstance(error, OSError) or (body is not None and body.problem is error):
+                raise
+            if isinstance(error, NotHttp):
+                raise self.endpoint.foreign("it does not speak HTTP") from error
+            if is_sent:
+                raise self.endpoint.unanswered(error) from error
+            raise self.endpoint.unfinished(body, error) from error
+        finally:
+            if withdrawal is not None:
+                withdrawal.watch(None)
+        if not is_sent or (withdrawal is not None and withdrawal.is_requested):
+            connection.close()
+        return answer
+
+    def _head_of(self, call: Call, is_shared: bool) -> bytes:
+        head = self.head(call, self.endpoint.headers(call.accept))
+        if is_shared:
+            if len(self._heads) >= _HEADS_MAX:
+                self._heads.clear()
+            self._heads[call] = head
+        return head
+
+    def _bind(self) -> asyncio.AbstractEventLoop:
+        """Forget the connections of another loop, such as that of an earlier `asyncio.run`."""
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._loop, self._connections, self._idle = loop, set(), []
+            self._is_ticking, self._replies = False, None
+        return loop
+
+    def _tick(self) -> None:
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            return
+        stale_before = time.monotonic() - IDLE_MAX_S
+        while self._idle and self._idle[0].idle_since < stale_before:
+            self._idle.pop(0).close()
+        for connection in list(self._connections):
+            connection.handle_tick(_TICK_S)
+            if not connection.is_open:
+                self._connections.discard(connection)
+        self._is_ticking = bool(self._connections)
+        if self._is_ticking:
+            loop.call_later(_TICK_S, self._tick)
+
+
+async def _send_long(connection: Connection, head: bytes, body: Body) -> bool:
+    """Send a body block by block; say whether all of it went out before the answer or the end."""
+    write, blocks = connection.transport.write, body.blocks()
+    is_chunked = body.length is None
+    framing = "Transfer-Encoding: chunked" if is_chunked else f"Content-Length: {body.length}"
+    write(b"%b%b\r\n\r\n" % (head, framing.encode()))
+    # Waiting for a slow file is not the node's silence.
+    silence_max, left = connection.silence_max, body.length
+    while left != 0:
+        connection.silence_max = None
+        block = next(blocks) if body.data else await Background(lambda: next(blocks, b""))
+        connection.silence_max = silence_max
+        if not connection.is_open or not connection.waiters:
+            return False
+        write(b"%x\r\n%b\r\n" % (len(block), bytes(block)) if is_chunked else block)
+        if not block:
+            break
+        left = None if left is None else left - len(block)
+        await connection.drain()
+    # After an early answer, the rest of the body must not be taken for the next request.
+    return bool(connection.waiters) or not connection.transport.get_write_buffer_size()
+
+
+class _Reply:
+    """A reply on its way to the node."""
+
+    __slots__ = ("_replies", "_settled", "body", "request", "taken")
+
+    def __init__(self, replies: _Replies, request: int, body: Body) -> None:
+        self._replies = replies
+        self._settled: asyncio.Future[None] | None = None
+        self.request = request
+        self.body = body
+        self.taken: asyncio.Future[bool] = replies.loop.create_future()
+
+    def settled(self) -> asyncio.Future[None]:
+        """Give a future for its end, which the program cannot cancel as it can `taken`."""
+        self._settled = self._settled or self._replies.loop.create_future()
+        return self._settled
+
+    def done(self) -> bool:
+        return False
+
+    def set_result(self, answer: Answer) -> None:
+        if answer.status == 204:
+            self.settle(True)
+        else:
+            self._replies.send_alone(self)
+        self._replies.handle_answer()
+
+    def set_exception(self, _: OSError) -> None:
+        self._replies.send_alone(self)
+
+    def settle(self, outcome: bool | Exception) -> None:
+        self._replies.unanswered.discard(self)
+        if self._settled is not None:
+            self._settled.set_result(None)
+        if self.taken.done():
+            return
+        if isinstance(outcome, bool):
+            self.taken.set_result(outcome)
+        else:
+            self.taken.set_exception(outcome)
+
+
+class _Replies:
+    """Pipelines short replies on one connection.
+
+    A reply may arrive twice without harm. One that does not succeed here is sent again as an ordinary
+    call, which has the retries and makes the errors.
+    """
+
+    def __init__(self, caller: Caller, loop: asyncio.AbstractEventLoop) -> None:
+        self.loop = loop
+        self.unanswered: set[_Reply] = set()
+        self._caller = caller
+        head = caller.head(_REPLY, caller.endpoint.headers(_REPLY.accept))
+        self._format = head.replace(b"%", b"%%").replace(b"\0", b"%d", 1)
+        self._format += b"Content-Length: %d\r\n\r\n%b"
+        self._silence_max = Call("POST", "", timeout=caller.endpoint.timeout).silence_max
+        self._connection: Connection | None = None
+        self._batch: list[_Reply] = []
+        self._slots = asyncio.Semaphore(_REPLY_CONNECTIONS_MAX)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def add(self, request: int, body: Body) -> asyncio.Future[bool]:
+        reply = _Reply(self, request, body)
+        self.unanswered.add(reply)
+        if body.data is None or len(body.data) > STREAMED_ABOVE_BYTES:
+            self.send_alone(reply)
+            return reply.taken
+        self._batch.append(reply)
+        if len(self.unanswered) == 1:
+            # A program that awaits each reply saves a turn of the loop.
+            self._write()
+        elif len(self._batch) == 1:
+            self.loop.call_soon(self._write)
+        return reply.taken
+
+    def handle_answer(self) -> None:
+        """Give the connection back once all replies on it are answered."""
+        if self._connection is not None and not self._connection.waiters:
+            self._caller.give_back(self._connection)
+            self._connection = None
+
+    def send_alone(self, reply: _Reply) -> None:
+        task = self.loop.create_task(self._call(reply))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    def _write(self) -> None:
+        batch, self._batch = self._batch, []
+        if self._connection is None or not self._connection.is_open:
+            self._connection = self._caller.take_idle()
+        connection = self._connection
+        if connection is None:
+            for reply in batch:
+                self.send_alone(reply)
+            return
+        connection.silence_max = self._silence_max
+        connection.waiters.extend(batch)
+        requests = [self._format % (r.request, r.body.length, r.body.data) for r in batch]
+        connection.transport.write(b"".join(requests))
+
+    async def _call(self, reply: _Reply) -> None:
+        steps = operations.reply(self._caller.endpoint, reply.request, reply.body)
+        outcome: bool | Exception = False
+        try:
+            # A file may take long, and must not hold up the others.
+            async with contextlib.nullcontext() if reply.body.data is None else self._slots:
+                outcome = await self._caller.run(steps)
+        except Exception as error:
+            outcome = error
+        finally:
+            reply.settle(outcome)

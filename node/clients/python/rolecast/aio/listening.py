@@ -1,0 +1,326 @@
+"""Reading what comes to a role, or what happens in the mesh, with asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from functools import partial
+from typing import Any, TypeVar
+
+from .. import events, operations
+from ..claimant import BaseOwnership, Claimant
+from ..connection import CONNECT_WITHIN_S
+from ..errors import RolecastError
+from ..event_source import SILENT_MAX_S, Arrival, Cursor, stream_broke
+from ..events import Event, RoleParser, log_event
+from ..lease import Lease, now
+from ..payload import NO_JSON, Payload, body_of
+from .caller import Caller
+from .connection import Connection
+from .threads import Background, Finished, call_soon
+
+T = TypeVar("T")
+S = TypeVar("S", bound="_Stream")
+
+
+class Message(events.Message):
+    """A message to the role."""
+
+    def reply(  # type: ignore[override]
+        self, payload: Payload | None = None, *, json: Any = NO_JSON
+    ) -> asyncio.Future[bool]:
+        """Answer a request; the future says whether the node took the reply.
+
+        The reply is sent whether or not the future is awaited. A loop that does not await it goes on
+        to the next message without a round trip to the node.
+        """
+        if self._reply is None:
+            refused: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+            refused.set_result(False)
+            return refused
+        taken: asyncio.Future[bool] = self._reply(body_of(payload, json))
+        return taken
+
+
+class EventSource:
+    """The events of one resource, over as many connections as it takes."""
+
+    def __init__(self, caller: Caller, cursor: Cursor) -> None:
+        self._ready: deque[Arrival] = deque()
+        self._caller = caller
+        self._cursor = cursor
+        self._is_closed = False
+        self._connection: Connection | None = None
+        # A connect or a fetch goes on when its reader is cancelled, so that nothing is lost.
+        self._task: asyncio.Future[None] | None = None
+
+    async def open(self) -> None:
+        """Open a connection unless there is one, however long it takes."""
+        if self._connection is None and not self._is_closed:
+            await self._finish(lambda: self._connect(0.0))
+
+    async def next(self) -> Arrival | None:
+        """Give the next event, or None after `close`. It may be cancelled."""
+        while not self._is_closed:
+            if self._task is not None or (self._ready and "payload_at" in self._ready[0][1]):
+                await self._finish(self._fetch)
+            elif self._ready:
+                return self._ready.popleft()
+            elif self._connection is None:
+                await self.open()
+            else:
+                try:
+                    self._ready.extend(self._cursor.feed(await self._connection.read()))
+                except OSError as error:
+                    self._reconnect(stream_broke(error))
+                except RolecastError as error:
+                    self._reconnect(error)
+        return None
+
+    def close(self) -> Awaitable[None]:
+        """End it; a task that waits for the next event goes on at once."""
+        self._is_closed = True
+        self._ready.clear()
+        if self._connection is not None:
+            self._connection.close()
+        if self._task is not None:
+            self._task.cancel()
+        return Finished()
+
+    def abandon(self) -> None:
+        """Close it from a finalizer, which may run in any thread."""
+        if self._task is not None:
+            call_soon(self._task.get_loop(), self.close)
+        elif self._connection is not None:
+            call_soon(self._connection.loop, self.close)
+
+    async def _finish(self, start: Callable[[], Awaitable[None]]) -> None:
+        """Wait for the task, which is started unless there is one."""
+        task = self._task = self._task or asyncio.ensure_future(start())
+        await asyncio.wait([task])
+        self._task = None
+        if not task.cancelled():
+            task.result()
+
+    async def _fetch(self) -> None:
+        name, data = self._ready.popleft()
+        data = await self._caller.run(operations.fetch_payload(data))
+        del data["payload_at"]
+        self._ready.appendleft((name, data))
+
+    def _reconnect(self, error: RolecastError) -> None:
+        self._connection = None
+        if not self._is_closed:
+            pause = self._cursor.retry.pause_after(error)
+            self._task = asyncio.ensure_future(self._connect(pause))
+
+    async def _connect(self, pause: float) -> None:
+        head = self._caller.head(self._cursor.call, self._cursor.headers())
+        while self._connection is None:
+            await asyncio.sleep(pause)
+            connection = None
+            try:
+                connection = await self._caller.open(CONNECT_WITHIN_S)
+                connection.is_stream, connection.silence_max = True, SILENT_MAX_S
+                self._cursor.handle_answer(await self._caller.exchange(connection, head, None))
+                self._connection = connection
+            except RolecastError as error:
+                if connection is not None:
+                    connection.close()
+                pause = self._cursor.retry.pause_after(error)
+
+
+class ClaimSource:
+    """The events of a unique role. The claim is made when it is first awaited."""
+
+    def __init__(self, claim: Callable[[], Claimant]) -> None:
+        self._claim = claim
+        self._claimant: Claimant | None = None
+        self._is_closed = False
+
+    async def open(self) -> None:
+        """Wait until the node has the claim."""
+        if not self._is_closed:
+            self._claimant = self._claimant or self._claim()
+            await _until(self._claimant, self._claimant.poll_claimed)
+
+    async def next(self) -> Arrival | None:
+        """Give the next event, or None after `close`. It may be cancelled."""
+        if self._is_closed:
+            return None
+        self._claimant = self._claimant or self._claim()
+        arrival = await _until(self._claimant, self._claimant.poll_event)
+        return arrival if isinstance(arrival, tuple) else None
+
+    def close(self) -> Awaitable[None]:
+        """End the lease at once, and release the role."""
+        self._is_closed = True
+        return Finished() if self._claimant is None else _release(self._claimant)
+
+    def abandon(self) -> None:
+        """Close it from a finalizer, which may be the last thing that the program does."""
+        if self._claimant is not None:
+            self._claimant.close()
+
+
+class _Stream:
+    """A stream that is opened by `await`, by `async with`, or when it is first read."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        source: EventSource | ClaimSource,
+        parse: Callable[[str, dict[str, Any]], Event],
+        role: str = "",
+    ) -> None:
+        self._caller = caller
+        self._source = source
+        self._parse = parse
+        self._role = role
+        weakref.finalize(self, source.abandon)
+
+    def __await__(self: S) -> Generator[Any, None, S]:
+        return self.__aenter__().__await__()
+
+    def __aiter__(self: S) -> S:
+        return self
+
+    async def __aenter__(self: S) -> S:
+        try:
+            await self._source.open()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        try:
+            await self._caller.flush()
+        finally:
+            await self.close()
+
+    def close(self) -> Awaitable[None]:
+        """Read no more. Await the result to know that a unique role is released."""
+        return self._source.close()
+
+
+class Events(_Stream):
+    """Events as they come, until `close()`. One task reads it; a cancelled read loses nothing."""
+
+    async def __anext__(self) -> Event:
+        if (arrival := await self._source.next()) is None:
+            raise StopAsyncIteration
+        return self._parse(*arrival)
+
+
+class Messages(_Stream):
+    """The messages to a role, until `close()`; what is missing between them is logged as a warning.
+
+    One task reads it; a cancelled read loses nothing.
+    """
+
+    async def __anext__(self) -> Message:
+        while (arrival := await self._source.next()) is not None:
+            if isinstance(event := self._parse(*arrival), Message):
+                return event
+            log_event(self._role, event)
+        raise StopAsyncIteration
+
+
+class Ownership(BaseOwnership):
+    """A unique role that this program owns, until it is `lost`."""
+
+    def __init__(self, caller: Caller, claimant: Claimant, lease: Lease) -> None:
+        super().__init__(claimant, lease)
+        self._caller = caller
+
+    async def __aenter__(self) -> Ownership:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self._claimant.abandon()
+        try:
+            await self._caller.flush()
+        finally:
+            await self.close()
+
+    async def wait(self, seconds: float | None = None) -> bool:
+        """Sleep until the role is lost, or for so many seconds; give `lost`."""
+        await _until(self._claimant, lambda: self.lost or None, seconds)
+        return self.lost
+
+    async def messages(self) -> AsyncIterator[Message]:
+        """Give the messages to the role, until it is lost.
+
+        While nothing reads them, the last 1,024 are kept, requests time out, and a warning is logged.
+        """
+        parse = RoleParser(Message, self._caller.reply, self.fence)
+        with self._claimant.reading():
+            while isinstance(arrival := await _until(self._claimant, self._poll), tuple):
+                if isinstance(event := parse(*arrival), Message):
+                    yield event
+                else:
+                    log_event(self.role, event)
+
+    def close(self) -> Awaitable[None]:
+        """Make `lost` true, and then release the role. Await the result to know that it is free."""
+        return _release(self._claimant)
+
+
+class Owning:
+    """The wait for a unique role, for `async with` or `await`."""
+
+    def __init__(
+        self, caller: Caller, claim: Callable[[], Claimant], timeout: float | None
+    ) -> None:
+        self._caller = caller
+        self._claim = claim
+        self._timeout = timeout
+
+    def __await__(self) -> Generator[Any, None, Ownership]:
+        return self._acquire().__await__()
+
+    async def __aenter__(self) -> Ownership:
+        self._ownership = await self._acquire()
+        return self._ownership
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._ownership.__aexit__()
+
+    async def _acquire(self) -> Ownership:
+        claimant = self._claim()
+        try:
+            if (lease := await _until(claimant, claimant.poll_lease, self._timeout)) is None:
+                raise claimant.too_late(self._timeout)
+        except BaseException:
+            await _release(claimant)
+            raise
+        return Ownership(self._caller, claimant, lease)
+
+
+def _release(claimant: Claimant) -> Awaitable[None]:
+    claimant.abandon()
+    return Background(claimant.close)
+
+
+async def _until(
+    claimant: Claimant, attempt: Callable[[], T | None], timeout: float | None = None
+) -> T | None:
+    """Do what `Claimant.until` does, without blocking the loop."""
+    loop, changed = asyncio.get_running_loop(), asyncio.Event()
+    deadline = None if timeout is None else now() + timeout
+    wake = partial(call_soon, loop, changed.set)
+    claimant.wakers.add(wake)
+    try:
+        while (found := attempt()) is None and (pause := claimant.pause(deadline)) is not None:
+            timer = loop.call_later(pause, changed.set)
+            try:
+                await changed.wait()
+            finally:
+                timer.cancel()
+            changed.clear()
+        return found
+    finally:
+        claimant.wakers.discard(wake)

@@ -1,0 +1,253 @@
+"""The mesh, as seen through one of its nodes, with asyncio."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Awaitable, Coroutine
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Literal, overload
+
+from .. import operations
+from ..claimant import Claimant
+from ..client import BaseMesh
+from ..event_source import Cursor
+from ..events import RoleParser, mesh_event
+from ..jobs import WorkerConfig
+from ..operations import BaseTicket, JobOptions, JobState, NoReply, Reply, Result, Sent, Submission
+from ..payload import NO_JSON, Payload, body_of
+from .caller import Caller
+from .listening import ClaimSource, Events, EventSource, Message, Messages, Owning
+from .working import Handler, Job, Worker, run_all
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+
+class Ticket(BaseTicket):
+    """A job that waits at a node; `rolecast.Ticket` describes the methods."""
+
+    def __init__(self, caller: Caller, id: int | str) -> None:
+        super().__init__(caller.endpoint, id)
+        self._caller = caller
+
+    async def result(self, timeout: float | None = None) -> Result:
+        """Wait for the result. Neither a timeout nor a cancellation ends the job."""
+        return await self._caller.run(self._result(timeout))
+
+    async def state(self) -> JobState:
+        """Say whether the job is `waiting`, `running`, `done` or `failed`."""
+        return await self._caller.run(self._state())
+
+    async def cancel(self) -> bool:
+        """Cancel the job and forget the ticket; say whether the node still knew it."""
+        return await self._caller.run(self._cancel())
+
+
+class Mesh(BaseMesh):
+    """The mesh, as seen through a node; `rolecast.Mesh` describes the arguments and the errors.
+
+    The tasks of one event loop may share it.
+    Cancelling a call closes its connection, upon which the node withdraws the request or the job.
+    """
+
+    @cached_property
+    def _caller(self) -> Caller:
+        return Caller(self._endpoint)
+
+    async def __aenter__(self) -> Mesh:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    def close(self) -> Awaitable[None]:
+        """Close idle connections once the replies are sent. The mesh can be used again."""
+        return asyncio.ensure_future(self._close())
+
+    async def send(
+        self,
+        role: str,
+        payload: Payload | None = None,
+        to: str | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+        order: Literal["total"] | None = None,
+        ack: bool = False,
+    ) -> Sent:
+        """Send a message to every holder of a role or pattern, or `to` "one" or a certain node."""
+        call, body = self._role_call(role, "messages", to, timeout), body_of(payload, json)
+        return await self._caller.run(operations.send(self._endpoint, call, body, order, ack))
+
+    async def request(
+        self,
+        role: str,
+        payload: Payload | None = None,
+        to: str | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+    ) -> Reply:
+        """Ask one holder of a role, or the node `to`, and wait for its reply."""
+        call = self._role_call(role, "requests", to, timeout)
+        answer = await self._caller.call(call, body_of(payload, json))
+        return Reply(answer.body, answer.headers.get("rolecast-node", ""))
+
+    async def request_all(
+        self,
+        role: str,
+        payload: Payload | None = None,
+        timeout: float | None = None,
+        *,
+        json: Any = NO_JSON,
+    ) -> list[Reply | NoReply]:
+        """Ask every holder of a role or pattern, and give what each has answered in time."""
+        call, body = self._role_call(role, "requests", "all", timeout), body_of(payload, json)
+        return await self._caller.run(operations.request_all(self._endpoint, call, body))
+
+    def listen(self, role: str, unique: bool = False, lease: float | None = None) -> Messages:
+        """Give the messages to a role, for `async for`.
+
+        The role is held from the first read on; after `async with` or `await`, it is held already.
+        """
+        parse = RoleParser(Message, self._caller.reply)
+        return Messages(self._caller, self._source(role, unique, lease), parse, role)
+
+    def events(self, role: str, unique: bool = False, lease: float | None = None) -> Events:
+        """Give all that comes to a role: messages, gaps, changes of the owner and so on."""
+        parse = RoleParser(Message, self._caller.reply)
+        return Events(self._caller, self._source(role, unique, lease), parse)
+
+    def own(self, role: str, *, lease: float | None = None, timeout: float | None = None) -> Owning:
+        """Wait until this program is the only owner of a role; `async with` releases it."""
+        return Owning(self._caller, partial(Claimant, self._blocking, role, lease), timeout)
+
+    def watch(self) -> Events:
+        """Give what happens in the mesh: who joins, leaves or is down."""
+        source = EventSource(self._caller, Cursor.of_mesh(self._endpoint))
+        return Events(self._caller, source, mesh_event)
+
+    @overload
+    async def submit(
+        self,
+        queue: str,
+        payload: Payload | None = None,
+        *,
+        wait: Literal[True] = True,
+        **options: Unpack[JobOptions],
+    ) -> Result: ...
+
+    @overload
+    async def submit(
+        self,
+        queue: str,
+        payload: Payload | None = None,
+        *,
+        wait: Literal[False],
+        **options: Unpack[JobOptions],
+    ) -> Ticket: ...
+
+    async def submit(
+        self,
+        queue: str,
+        payload: Payload | None = None,
+        *,
+        wait: bool = True,
+        **options: Unpack[JobOptions],
+    ) -> Result | Ticket:
+        """Have a job done, and wait for its result; with `wait=False`, give a ticket for it."""
+        job = Submission.of(queue, payload, options)
+        if wait:
+            return await self._caller.run(job.result())
+        return self.ticket(await self._caller.run(job.ticket(self._endpoint)))
+
+    def ticket(self, id: int | str) -> Ticket:
+        """Give the ticket with this id, which this node gave out. The node is not asked."""
+        return Ticket(self._caller, id)
+
+    @overload
+    def work(
+        self,
+        queue: str,
+        *,
+        alive: float = 30.0,
+        time_limit: float | None = None,
+        rate: float | str | None = None,
+    ) -> AsyncGenerator[Job, None]: ...
+
+    @overload
+    def work(
+        self,
+        queue: str,
+        function: Handler,
+        *,
+        at_once: int = 1,
+        alive: float = 30.0,
+        time_limit: float | None = None,
+        rate: float | str | None = None,
+    ) -> Coroutine[Any, Any, None]: ...
+
+    def work(
+        self,
+        queue: str,
+        function: Handler | None = None,
+        *,
+        at_once: int = 1,
+        alive: float = 30.0,
+        time_limit: float | None = None,
+        rate: float | str | None = None,
+    ) -> AsyncGenerator[Job, None] | Coroutine[Any, Any, None]:
+        """Do the jobs of a queue, until SIGTERM or `drain`.
+
+        With a function, await this: it does up to `at_once` jobs at a time. A plain function runs in
+        a thread, and gets a `rolecast.Job`. Without a function, this gives the jobs to `async for`.
+        Cancelling it fails the jobs in hand, so that they are tried again.
+        """
+        if at_once < 1 or (function is None and at_once > 1):
+            raise ValueError("at_once is at least 1, and more than 1 needs a function")
+        config = WorkerConfig(queue, alive, time_limit, rate)
+        workers = [
+            Worker(self._caller, self._blocking, config, self._workers) for _ in range(at_once)
+        ]
+        return workers[0].jobs() if function is None else run_all(workers, function)
+
+    async def node(self) -> dict[str, Any]:
+        """Describe the node itself: `node`, `addr`, `epoch`, `version`."""
+        return await self._caller.run(operations.look_at(self._endpoint, "node"))
+
+    async def members(self) -> list[dict[str, Any]]:
+        """List who is in the mesh."""
+        return await self._list("members")
+
+    async def roles(self) -> list[dict[str, Any]]:
+        """List the roles and their holders."""
+        return await self._list("roles")
+
+    async def queues(self) -> list[dict[str, Any]]:
+        """List the queues."""
+        return await self._list("queues")
+
+    async def electors(self) -> list[dict[str, Any]]:
+        """List who decides about unique roles."""
+        return await self._list("electors")
+
+    async def owners(self) -> list[dict[str, Any]]:
+        """List the unique roles that have an owner."""
+        return await self._list("owners")
+
+    async def recover_electors(self) -> list[int]:
+        """Have the electors in reach found a new group; see `rolecast.Mesh.recover_electors`."""
+        return await self._caller.run(operations.recover_electors(self._endpoint))
+
+    async def _list(self, what: str) -> list[dict[str, Any]]:
+        return await self._caller.run(operations.list_of(self._endpoint, what))
+
+    async def _close(self) -> None:
+        await self._caller.flush()
+        self._caller.close()
+        self._blocking.connections.close()
+
+    def _source(self, role: str, unique: bool, lease: float | None) -> EventSource | ClaimSource:
+        if unique:
+            return ClaimSource(partial(Claimant, self._blocking, role, lease))
+        return EventSource(self._caller, Cursor.of_role(self._endpoint, role, lease=lease))

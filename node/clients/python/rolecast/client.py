@@ -1,0 +1,41 @@
+"""What the blocking `Mesh` and the asyncio `Mesh` have in common."""
+
+from __future__ import annotations
+
+import ssl
+
+from .caller import Caller
+from .calls import Call, Endpoint
+from .jobs import Workers
+from .operations import role_call
+
+
+class BaseMesh:
+    """The settings of a client, and its workers."""
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        token: str | None = None,
+        timeout: float = 30.0,
+        patience: float = 2.0,
+        tls: ssl.SSLContext | None = None,
+    ) -> None:
+        self._endpoint = Endpoint(url, token, timeout, patience, tls)
+        self._blocking = Caller(self._endpoint)
+        self._workers = Workers()
+
+    def __repr__(self) -> str:
+        return f"Mesh({str(self._endpoint.address)!r})"
+
+    def drain(self) -> None:
+        """Have every `work` of this mesh finish its job and return, as SIGTERM does.
+
+        It returns at once, and any thread or signal handler may call it.
+        A `work` that is called afterwards takes no job.
+        """
+        self._workers.drain()
+
+    def _role_call(self, role: str, resource: str, to: str | None, timeout: float | None) -> Call:
+        return role_call(role, resource, to, self._endpoint.timeout if timeout is None else timeout)

@@ -1,0 +1,179 @@
+"""SIGTERM for the workers of this process: the first signal drains them, the second ends the process.
+
+The signal is caught only while there are workers, and a handler of the program is still called.
+
+`signal.signal` works only in the main thread. If all workers are in other threads, `faulthandler`
+catches the signal instead: any thread may register it, and the traceback that it writes to a pipe wakes
+a thread of this module. The main thread then knows nothing of the signal, so the signal is raised again
+shortly after the workers have returned, and ends the program as it would have without them.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import signal
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from types import FrameType
+from typing import Any, Protocol
+
+# A main thread that only waits for its workers has this long to end the program by itself.
+_EXIT_WITHIN_S = 1.0
+_TRACEBACK_HEAD = b"Stack (most recent call first):"
+
+
+class Drainable(Protocol):
+    """A worker, as a signal handler sees it."""
+
+    def drain(self) -> None:
+        """Take no more jobs. It must neither block nor take a lock."""
+
+    def give_back(self) -> None:
+        """Give the job in hand back to its queue, and wait briefly until the node has it."""
+
+
+class _Sigterm:
+    """The workers of this process, and how the signal reaches them."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        # Each worker, and whether it is in the main thread.
+        self._workers: dict[Drainable, bool] = {}
+        self._signals = 0
+        self._is_handled = False
+        self._is_piped = False
+        # What the program had chosen for the signal when it was taken over.
+        self._previous: Any = signal.SIG_DFL
+        self._pipe: int | None = None
+
+    def add(self, worker: Drainable) -> None:
+        with self._changed:
+            self._workers[worker] = _is_main_thread()
+            if self._signals:
+                worker.drain()
+            self._update()
+
+    def remove(self, worker: Drainable) -> None:
+        with self._changed:
+            self._workers.pop(worker, None)
+            if not self._workers:
+                self._signals = 0
+            self._update()
+            self._changed.notify_all()
+
+    def reset_after_fork(self) -> None:
+        """Forget the parent's workers, so that a child neither drains them nor ignores the signal."""
+        self._changed = threading.Condition()
+        self._workers, self._signals, self._pipe = {}, 0, None
+        self._update()
+
+    def _update(self) -> None:
+        """Catch the signal in the way that suits the workers, or not at all."""
+        wants_handler = any(self._workers.values())
+        if self._is_piped and (wants_handler or not self._workers):
+            self._unpipe()
+        if self._is_handled and not wants_handler and _is_main_thread():
+            self._is_handled = False
+            if signal.getsignal(signal.SIGTERM) == self._on_signal:
+                signal.signal(signal.SIGTERM, self._previous)
+        if self._is_handled or self._is_piped or not self._workers:
+            return
+        current = signal.getsignal(signal.SIGTERM)
+        # None is a handler that was not installed from Python, and could not be restored.
+        if current in (signal.SIG_IGN, None):
+            return
+        if current != self._on_signal:
+            self._previous = current
+        if wants_handler and _is_main_thread():
+            signal.signal(signal.SIGTERM, self._on_signal)
+            self._is_handled = True
+        elif hasattr(faulthandler, "register") and current != self._on_signal:
+            self._register(chain=callable(current))
+            self._is_piped = True
+
+    def _register(self, chain: bool) -> None:
+        if self._pipe is None:
+            read_end, self._pipe = os.pipe()
+            name = "rolecast-sigterm"
+            threading.Thread(target=self._watch, args=(read_end,), name=name, daemon=True).start()
+        faulthandler.register(signal.SIGTERM, self._pipe, all_threads=False, chain=chain)
+
+    def _unpipe(self) -> None:
+        current = signal.getsignal(signal.SIGTERM)
+        if current == self._previous:
+            faulthandler.unregister(signal.SIGTERM)
+        elif _is_main_thread():
+            # The program has installed a handler meanwhile, which unregistering overwrites.
+            faulthandler.unregister(signal.SIGTERM)
+            signal.signal(signal.SIGTERM, current)
+        else:
+            return
+        self._is_piped = False
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        if not self._workers and not callable(self._previous):
+            signal.signal(number, signal.SIG_DFL)
+            signal.raise_signal(number)
+        is_second = self._drain()
+        try:
+            if callable(self._previous):
+                self._previous(number, frame)
+        finally:
+            if is_second:
+                self._exit()
+
+    def _watch(self, read_end: int) -> None:
+        with open(read_end, "rb") as tracebacks:
+            for line in tracebacks:
+                if not line.startswith(_TRACEBACK_HEAD):
+                    continue
+                if self._drain():
+                    self._exit()
+                if not callable(self._previous):
+                    threading.Thread(target=self._raise_again, daemon=True).start()
+
+    def _drain(self) -> bool:
+        """Count a signal, and drain the workers; say whether it is the second."""
+        workers = list(self._workers)
+        self._signals += bool(workers)
+        is_second = self._signals > 1
+        for worker in workers:
+            worker.drain()
+        return is_second
+
+    def _exit(self) -> None:
+        try:
+            for worker in list(self._workers):
+                worker.give_back()
+            sys.stdout.flush()
+        finally:
+            os._exit(128 + signal.SIGTERM)
+
+    def _raise_again(self) -> None:
+        with self._changed:
+            self._changed.wait_for(lambda: not self._workers)
+        time.sleep(_EXIT_WITHIN_S)
+        os.kill(os.getpid(), signal.SIGTERM)
+
+
+@contextlib.contextmanager
+def drained_on_sigterm(worker: Drainable) -> Iterator[None]:
+    """Have SIGTERM drain a worker during this block."""
+    _sigterm.add(worker)
+    try:
+        yield
+    finally:
+        _sigterm.remove(worker)
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
+
+
+_sigterm = _Sigterm()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_sigterm.reset_after_fork)

@@ -1,0 +1,193 @@
+"""Jobs and their workers, without I/O, for both clients."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from dataclasses import dataclass
+
+from . import operations
+from .caller import Caller
+from .calls import Answer, Call, Query, Steps, segment
+from .errors import RolecastError
+from .payload import Body, Payload, Readable
+from .retry import Retry
+
+logger = logging.getLogger("rolecast")
+
+LEAVE_WITHIN_S = 1.0
+"""A worker that stops does not wait longer for its node."""
+
+# Of so many chances to say in time that somebody works on a job, one is enough.
+_HEARTBEATS = 3
+_TELL_WITHIN_S = 30.0
+_REASON_CHARS_MAX = 4_000
+
+
+@dataclass(frozen=True)
+class WorkerConfig:
+    """A queue and the options of its worker, as `Mesh.work` describes them."""
+
+    queue: str
+    alive: float
+    time_limit: float | None
+    rate: float | str | None
+
+    def __post_init__(self) -> None:
+        segment(self.queue)
+
+    @property
+    def heartbeat_s(self) -> float:
+        """How often the node is told that the job is still worked on."""
+        return min(self.alive, self.time_limit or self.alive) / _HEARTBEATS
+
+    def take(self) -> Call:
+        """Describe the call that waits for a job."""
+        path, wait = f"/v1/queues/{segment(self.queue)}/take", operations.POLL_S
+        query: Query = {
+            "wait": wait,
+            "alive": float(self.alive),
+            "time_limit": self.time_limit,
+            "rate": self.rate,
+        }
+        accept = "application/octet-stream"
+        return Call("POST", path, query, accept=accept, timeout=wait, patience=0)
+
+
+class BaseJob(Readable):
+    """A job, which is this program's until it says `done` or `failed`."""
+
+    payload: bytes
+    """What is to be done."""
+
+    attempt: int
+    """1 at first; with a larger number, some of it may have been done already."""
+
+    is_lost: bool
+    """Whether it is of no use to go on: its client has gone, or another worker has the job."""
+
+    def __init__(self, queue: str, answer: Answer) -> None:
+        self.queue = queue
+        self.payload = answer.body
+        self.attempt = int(answer.headers.get("rolecast-attempt", "1"))
+        self.is_lost = False
+        self.has_ended = False
+        self._path = f"/v1/jobs/{answer.headers['rolecast-job']}"
+
+    def __repr__(self) -> str:
+        return f"Job(queue={self.queue!r}, attempt={self.attempt}, payload={self.payload[:50]!r})"
+
+    def _end(self, how: str, body: Body, timeout: float = _TELL_WITHIN_S) -> Steps[bool]:
+        if self.has_ended:
+            raise ValueError("the job has ended already")
+        what = f"{how!r} of a job of {self.queue}"
+        # First, so that a heartbeat on its way is not told that the job is lost.
+        self.has_ended = True
+        try:
+            was_taken = yield from operations.tell(f"{self._path}/{how}", body, timeout, what)
+        except BaseException:
+            self.has_ended = False
+            raise
+        self.is_lost = not was_taken
+        return was_taken
+
+    def _end_without_result(self, how: str, reason: str) -> Steps[bool]:
+        # A reason may quote a file name that is not UTF-8.
+        encoded = reason.encode(errors="backslashreplace") if isinstance(reason, str) else reason
+        return self._end(how, Body(encoded))
+
+    def _finish(self, result: Payload | None) -> Steps[None]:
+        """End it with what its function returned. Doing it again would not make that smaller."""
+        if self.has_ended:
+            return
+        try:
+            yield from self._end("done", Body(b"" if result is None else result))
+        except RolecastError as error:
+            if error.type != "too-large" or self.has_ended:
+                raise
+            logger.warning("the result of a job of %s is too large: %s", self.queue, error)
+            yield from self._end_without_result("reject", f"its result is too large: {error}")
+
+    def _fail(self, error: Exception) -> Steps[None]:
+        """End it with what its function raised."""
+        logger.warning("a job of %s has failed", self.queue, exc_info=error)
+        if not self.has_ended:
+            reason = "".join(traceback.format_exception_only(type(error), error)).strip()
+            yield from self._end_without_result("failed", reason[:_REASON_CHARS_MAX])
+
+    def _abandon(self) -> Steps[None]:
+        """Fail it unless it has ended, because its worker let go of it."""
+        if not self.has_ended:
+            reason = "its worker went on, or ended, with neither a result nor a reason"
+            logger.warning("a job of %s has failed: %s", self.queue, reason)
+            yield from self._leave("failed", reason)
+
+    def _leave(self, how: str, reason: str = "") -> Steps[None]:
+        try:
+            if not self.has_ended:
+                yield from self._end(how, Body(reason), LEAVE_WITHIN_S)
+        except RolecastError as error:
+            logger.warning("the node could not be told %r of a job: %s", how, error)
+
+    def _heartbeat(self) -> Steps[None]:
+        if self.has_ended or self.is_lost:
+            return
+        try:
+            yield Call("POST", f"{self._path}/alive", timeout=_TELL_WITHIN_S, patience=0)
+        except RolecastError as error:
+            if not error.is_temporary and not self.has_ended:
+                self.is_lost = True
+                logger.warning("a job of %s is lost: %s", self.queue, error)
+
+
+class BaseWorker:
+    """Takes one job after the other, until it is drained."""
+
+    def __init__(self, blocking: Caller, config: WorkerConfig) -> None:
+        self.config = config
+        self.is_draining = False
+        self.job: BaseJob | None = None
+        """The job in hand."""
+        self.blocking = blocking
+        self._take = config.take()
+        self._retry = Retry(f"the worker of {config.queue}", None)
+
+    def drain(self) -> None:
+        """Take no more jobs. Any thread and any signal handler may call this."""
+        self.is_draining = True
+
+    def give_back(self) -> None:
+        """Give the job in hand back to its queue, which counts as no attempt."""
+        if (job := self.job) is not None:
+            self.blocking.run(job._leave("back"))
+
+    def _has_job(self, answer: Answer) -> bool:
+        """Say whether the answer to a poll is a job."""
+        if answer.status != 204 and "rolecast-job" not in answer.headers:
+            raise self.blocking.endpoint.foreign("it sends no jobs", answer.status)
+        self._retry.worked()
+        return answer.status != 204
+
+    def _pause_after(self, error: RolecastError) -> float:
+        """Say how long to wait after a poll that failed; a job in it goes back to the queue."""
+        return 0.0 if self.is_draining else self._retry.pause_after(error)
+
+
+class Workers:
+    """The workers of one `Mesh`, which the program can drain together."""
+
+    def __init__(self) -> None:
+        self.running: set[BaseWorker] = set()
+        self._is_drained = False
+
+    def add(self, worker: BaseWorker) -> None:
+        """Note a worker; one that starts after `drain` takes no job."""
+        self.running.add(worker)
+        if self._is_drained:
+            worker.drain()
+
+    def drain(self) -> None:
+        """Drain them all."""
+        self._is_drained = True
+        for worker in list(self.running):
+            worker.drain()

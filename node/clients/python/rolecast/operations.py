@@ -1,0 +1,315 @@
+"""The operations of the HTTP API and their results, for both clients."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import Any, Literal, TypeAlias, TypedDict
+
+from .calls import Answer, Call, Endpoint, Query, Steps, segment
+from .errors import MayHaveArrived, RolecastError
+from .payload import NO_JSON, Body, Payload, Readable, body_of, payload_of
+
+logger = logging.getLogger("rolecast")
+
+JobState: TypeAlias = Literal["waiting", "running", "done", "failed"]
+
+POLL_S = 20.0
+"""How long one request waits for a job or a result: less than proxies allow by default."""
+
+# The node waits 30 s for dead electors to be declared failed, and 30 s for the new group.
+_RECOVERED_WITHIN_S = 65.0
+# The sender of a streamed payload may pause for 30 s.
+_PAYLOAD_SILENT_S = 35.0
+# What was to be answered or ended is not there any more.
+_GONE = {404, 409}
+# The node's default.
+_ATTEMPTS = 3
+
+
+@dataclass(frozen=True)
+class Sent:
+    """What became of a message."""
+
+    id: str | None
+    """The message's id, if it has one."""
+    holders: int
+    """To how many holders it went; 0 in total order, where the sender does not learn that."""
+    node: str | None = None
+    """Who took it, if it was for one."""
+    position: int | None = None
+    """With `order="total"`: its place in the role's order."""
+    roles: Mapping[str, int] = field(default_factory=dict, hash=False)
+    """With a pattern: the number of holders of each role that matched."""
+    acknowledged: int | None = None
+    """With `ack=True`: how many holders acknowledged it."""
+    lost: tuple[str, ...] = ()
+    """With `ack=True`: the nodes that did not acknowledge it."""
+
+
+@dataclass(frozen=True)
+class Reply(Readable):
+    """The reply to a request."""
+
+    payload: bytes
+    node: str
+    """Who replied."""
+
+
+@dataclass(frozen=True)
+class NoReply:
+    """A holder that was asked by `request_all`, and did not reply."""
+
+    node: str
+    problem: str
+    """What happened, as a sentence."""
+    may_have_arrived: bool
+    """Whether the holder may have had the request, and acted on it."""
+
+
+@dataclass(frozen=True)
+class Result(Readable):
+    """The result of a job."""
+
+    payload: bytes
+    node: str
+    """Who did it."""
+    attempts: int
+    """How many attempts it took."""
+
+
+class JobOptions(TypedDict, total=False):
+    """The keyword arguments of `Mesh.submit`."""
+
+    json: Any
+    priority: int | None
+    attempts: int | None
+    back_off: tuple[float, float] | None
+    deadline: float | None
+    timeout: float | None
+    key: str | None
+    parts: int | None
+    part: str | None
+
+
+@dataclass(frozen=True)
+class Submission:
+    """A job and its options, as `Mesh.submit` describes them."""
+
+    queue: str
+    body: Body
+    priority: int | None = None
+    attempts: int | None = None
+    back_off: tuple[float, float] | None = None
+    deadline: float | None = None
+    timeout: float | None = None
+    key: str | None = None
+    parts: int | None = None
+    part: str | None = None
+
+    @classmethod
+    def of(cls, queue: str, payload: Payload | None, options: JobOptions) -> Submission:
+        """Check the arguments of `Mesh.submit`."""
+        others: dict[str, Any] = dict(options)
+        if unknown := others.keys() - JobOptions.__annotations__.keys():
+            raise TypeError(f"submit() got an unexpected keyword argument {min(unknown)!r}")
+        body = body_of(payload, others.pop("json", NO_JSON))
+        return cls(queue, body, **others)
+
+    def result(self) -> Steps[Result]:
+        """Submit the job, and wait for its result."""
+        return _result_of((yield from self._post(None)))
+
+    def ticket(self, endpoint: Endpoint) -> Steps[int]:
+        """Leave the job at the node, and give the id of its ticket."""
+        return int(endpoint.parse((yield from self._post(0)))["ticket"])
+
+    def _post(self, wait: int | None) -> Steps[Answer]:
+        """Post the job, and a keyed part again each time that its job starts over."""
+        began, submission, posts = time.monotonic(), self, 1
+        while True:
+            try:
+                return (yield submission._call(wait))
+            except RolecastError as error:
+                if self.timeout is not None:
+                    submission = replace(self, timeout=self.timeout - (time.monotonic() - began))
+                is_late = submission.timeout is not None and submission.timeout < 0.001
+                is_spent = is_late or posts >= (self.attempts or _ATTEMPTS)
+                if error.type != "send-again" or is_spent or not self.body.is_repeatable:
+                    raise
+                posts += 1
+
+    def _call(self, wait: int | None) -> Call:
+        query: Query = {
+            "priority": self.priority,
+            "attempts": self.attempts,
+            "back_off": None if self.back_off is None else "{:f}..{:f}".format(*self.back_off),
+            "deadline": self.deadline,
+            "timeout": self.timeout,
+            "key": self.key,
+            "parts": self.parts,
+            "part": self.part,
+            "wait": wait,
+        }
+        limits = [limit for limit in (self.deadline, self.timeout) if limit is not None]
+        return Call(
+            "POST",
+            f"/v1/queues/{segment(self.queue)}/jobs",
+            query,
+            self.body,
+            timeout=self.timeout if wait is None or self.key is not None else POLL_S,
+            patience=min(limits, default=None),
+        )
+
+
+class BaseTicket:
+    """A job that waits at a node, and whose result can be fetched later."""
+
+    def __init__(self, endpoint: Endpoint, id: int | str) -> None:
+        self.id = int(id)
+        """The number with which `Mesh.ticket` finds the job at the same node."""
+        self._endpoint = endpoint
+        self._path = f"/v1/tickets/{self.id}"
+
+    def __repr__(self) -> str:
+        return f"Ticket({self.id})"
+
+    def _result(self, timeout: float | None) -> Steps[Result]:
+        until = float("inf") if timeout is None else time.monotonic() + timeout
+        while True:
+            answer = yield from self._get(max(0.0, min(POLL_S, until - time.monotonic())))
+            if answer.status != 202:
+                return _result_of(answer)
+            if time.monotonic() >= until:
+                detail = f"the job of ticket {self.id} has not ended within {timeout} s; it goes on"
+                raise MayHaveArrived(detail, type="timeout")
+
+    def _state(self) -> Steps[JobState]:
+        try:
+            answer = yield from self._get(0.0)
+        except RolecastError as error:
+            is_outcome = error.status is not None and error.status >= 500
+            if error.type == "send-again" or (is_outcome and error.type not in ("foreign", "busy")):
+                return "failed"
+            raise
+        if answer.status != 202:
+            return "done"
+        return "running" if self._endpoint.parse(answer)["state"] == "running" else "waiting"
+
+    def _cancel(self) -> Steps[bool]:
+        try:
+            yield Call("DELETE", self._path, timeout=self._endpoint.timeout, is_repeatable=True)
+        except RolecastError as error:
+            if error.type == "gone":
+                return False
+            raise
+        return True
+
+    def _get(self, wait: float) -> Steps[Answer]:
+        call = Call("GET", self._path, {"wait": wait}, is_repeatable=True, is_lookup=True)
+        call.timeout = max(wait, self._endpoint.timeout)
+        try:
+            return (yield call)
+        except RolecastError as error:
+            if error.type == "gone":
+                # The job may have run before the node forgot it.
+                raise MayHaveArrived(error.detail, type="gone", status=error.status) from None
+            raise
+
+
+def send(endpoint: Endpoint, call: Call, body: Body, order: str | None, ack: bool) -> Steps[Sent]:
+    """Send a message with a call from `role_call`."""
+    query = {**call.query, "order": order, "ack": ack or None}
+    said = endpoint.parse((yield replace(call, query=query, body=body)))
+    return Sent(
+        id=said.get("id"),
+        holders=said.get("holders", 0 if "position" in said else 1),
+        node=said.get("node"),
+        position=said.get("position"),
+        roles={role["role"]: role["holders"] for role in said.get("roles", ())},
+        acknowledged=said.get("acknowledged"),
+        lost=tuple(said.get("lost", ())),
+    )
+
+
+def request_all(endpoint: Endpoint, call: Call, body: Body) -> Steps[list[Reply | NoReply]]:
+    """Ask every holder with a call from `role_call`."""
+    said = endpoint.parse((yield replace(call, body=body, accept="application/json")))
+    return [
+        NoReply(answer["node"], answer["problem"], answer.get("may_have_arrived", True))
+        if "problem" in answer
+        else Reply(payload_of(answer), answer["node"])
+        for answer in said["answers"]
+    ]
+
+
+@lru_cache(maxsize=1024)
+def role_call(role: str, resource: str, to: str | None, timeout: float) -> Call:
+    """Describe a call to the `messages` or `requests` of a role. It is shared: do not change it."""
+    path = f"/v1/roles/{segment(role)}/{resource}"
+    query: Query = {"to": to, "timeout": float(timeout)}
+    return Call("POST", path, query, timeout=timeout, patience=timeout)
+
+
+def reply(endpoint: Endpoint, request: int, body: Body) -> Steps[bool]:
+    """Answer a request; say whether the node took the reply."""
+    path = f"/v1/requests/{request}/reply"
+    return tell(path, body, endpoint.timeout, f"the reply to request {request}")
+
+
+def tell(path: str, body: Body, timeout: float, what: str) -> Steps[bool]:
+    """Bring the node a reply or a result; say whether it took it.
+
+    A program that serves others goes on when one of them is gone, or the node has restarted:
+    that is logged, and not raised.
+    """
+    call = Call("POST", path, body=body, timeout=timeout, is_repeatable=True, patience=timeout)
+    call.connect_within = min(call.connect_within, timeout)
+    try:
+        yield call
+    except RolecastError as error:
+        if error.status in _GONE or error.is_temporary:
+            logger.warning("%s is of no use any more: %s", what, error)
+            return False
+        raise
+    return True
+
+
+def fetch_payload(data: dict[str, Any]) -> Steps[dict[str, Any]]:
+    """Complete an event that has `payload_at` with its `payload`, or with the `problem`."""
+    # The path before the number is that of the node's public URL, which need not be ours.
+    number = str(data["payload_at"]).rpartition("/")[2]
+    try:
+        answer = yield Call("GET", f"/v1/payloads/{number}", timeout=_PAYLOAD_SILENT_S, patience=0)
+    except RolecastError as error:
+        why = "it was cut short" if error.type == "cut-off" else error.detail
+        return {**data, "problem": f"its payload could not be fetched: {why}"}
+    if data.get("bytes") not in (None, len(answer.body)):
+        return {**data, "problem": f"only {len(answer.body)} bytes of its payload came"}
+    return {**data, "payload": answer.body}
+
+
+def look_at(endpoint: Endpoint, what: str) -> Steps[dict[str, Any]]:
+    """Get the JSON document at `/v1/{what}`."""
+    call = Call("GET", f"/v1/{what}", accept="application/json", is_repeatable=True)
+    call.timeout = endpoint.timeout
+    return endpoint.parse((yield call))
+
+
+def list_of(endpoint: Endpoint, what: str) -> Steps[list[dict[str, Any]]]:
+    """Get the list of members, roles, queues, electors or owners."""
+    return list((yield from look_at(endpoint, what))[what])
+
+
+def recover_electors(endpoint: Endpoint) -> Steps[list[int]]:
+    """Found a group of electors, and give their seats."""
+    answer = yield Call("POST", "/v1/electors/recover", timeout=_RECOVERED_WITHIN_S)
+    return list(endpoint.parse(answer)["seats"])
+
+
+def _result_of(answer: Answer) -> Result:
+    attempts = int(answer.headers.get("rolecast-attempts", "1"))
+    return Result(answer.body, answer.headers.get("rolecast-node", ""), attempts)
