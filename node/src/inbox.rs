@@ -18,7 +18,7 @@ use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
 use futures_core::Stream;
@@ -192,6 +192,18 @@ impl Inbox {
         std::future::poll_fn(|cx| self.poll_many(cx, into, limit)).await
     }
 
+    /// How many bytes of their senders' [windows](crate::Limits::flow_window_bytes) the unread multicasts use.
+    ///
+    /// A program that pauses can watch this, and give the role up before it holds a sender back.
+    pub fn unread_bytes(&mut self) -> usize {
+        self.take_arrivals(&mut Context::from_waker(Waker::noop()));
+        let batches = self.arrived.iter().map(|arrival| match arrival {
+            Arrival::Delivery(Delivery::Messages { batch, .. }) => batch.cost_bytes(),
+            _ => 0,
+        });
+        batches.sum()
+    }
+
     /// Gives the role up.
     ///
     /// What was delivered before may still be taken; then the inbox ends, with [`InboxItem::Closed`].
@@ -313,14 +325,19 @@ impl Inbox {
     ///
     /// Otherwise two holders that start with payloads of different senders would deadlock.
     pub(crate) fn gather_ahead(&mut self, cx: &mut Context<'_>) {
-        let mut come = VecDeque::new();
-        while self.queue.poll_take(cx, &mut come) == Poll::Ready(true) {
-            self.arrived.append(&mut come);
-        }
+        self.take_arrivals(cx);
         for arrival in &self.arrived {
             if let Arrival::Large(announced) = arrival {
                 announced.download.gather(&self.shared);
             }
+        }
+    }
+
+    /// Moves all that the driver has queued into `arrived`.
+    fn take_arrivals(&mut self, cx: &mut Context<'_>) {
+        let mut come = VecDeque::new();
+        while self.queue.poll_take(cx, &mut come) == Poll::Ready(true) {
+            self.arrived.append(&mut come);
         }
     }
 

@@ -30,6 +30,7 @@ PROGRAM = """[program.worker]
 command = ["./one"]
 roles = ["answer", "jobs"]
 """
+SLEEPS = '[program.app]\ncommand = ["sleep", "600"]\n'
 JOB = ("submit", "jobs", "--text", "x", "--attempts", "1", "--timeout", "60s")
 REQUEST = ("request", "answer", "x", "--timeout", "60s")
 
@@ -165,3 +166,49 @@ def test_a_token_allows_only_what_its_instance_may(machine):
     assert status("queues/allowed/take", token + "00") == "401"
     machine.ok("stop", "w")
     assert status("queues/allowed/take") == "401"
+
+
+def test_a_ticket_outlives_the_instance_that_asked_for_it(machine):
+    machine.script(
+        "one",
+        """call() { curl -s --noproxy '*' -H "Authorization: Bearer $ROLECAST_TOKEN" "$@"; }
+if test -s ticket; then
+    call "$ROLECAST_URL/v1/tickets/$(tr -dc 0-9 <ticket)?wait=60" >result
+else
+    call -d hello "$ROLECAST_URL/v1/queues/later/jobs?wait=0" >ticket
+fi
+exec sleep 600""",
+    )
+    machine.configure('[program.web]\ncommand = ["./one"]\nreplace = "stop-first"\n')
+    machine.start()
+    ticket, result = machine.path / "ticket", machine.path / "result"
+    eventually(lambda: ticket.exists() and ticket.read_text())
+    machine.ok("restart", "web")
+    command = ["rolecast", "work", "later", "--with", "tr a-z A-Z"]
+    quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+    subprocess.Popen(command, cwd=machine.path, env=machine.env, **quiet)
+    assert eventually(lambda: result.exists() and result.read_text()) == "HELLO"
+
+
+def test_an_owner_whose_machine_vanishes_loses_its_role_within_30_s(machine):
+    machine.configure('http = "127.0.0.1:7480"\nelector = "1/1"\n' + SLEEPS)
+    machine.start(before=["unshare", "-n", "sh", "-c", 'ip l set lo up; exec "$@"', ""])
+    inside = ["nsenter", "-n", "-t", str(machine.daemon.pid)]
+
+    def claim(port):
+        url = "http://127.0.0.1:7480/v1/roles/cron/messages?unique=true"
+        curl = ["curl", "-sN", "--noproxy", "*", "--local-port", port, "-o", port, url]
+        subprocess.Popen([*inside, *curl], cwd=machine.path)
+        events = machine.path / port
+        return lambda name: events.exists() and f"event: {name}" in events.read_text()
+
+    first_has = claim("5001")
+    eventually(lambda: first_has("owner"))
+    second_has = claim("5002")
+    eventually(lambda: second_has("taken"))
+    drop = "table ip t { chain c { type filter hook input priority 0; tcp dport 5001 drop; }; }"
+    subprocess.run([*inside, "nft", drop], check=True)
+    vanished_at = time.monotonic()
+    eventually(lambda: second_has("owner"))
+    # 30 s until it is noticed, and 3 s for a reconnect.
+    assert time.monotonic() - vanished_at < 33

@@ -157,6 +157,7 @@ impl ConfigFile {
             "http-token-file" => self.http.token_file = Some(typed(key, value, TEXT)?),
             "http-cert" => self.http.cert = Some(typed(key, value, TEXT)?),
             "http-key" => self.http.key = Some(typed(key, value, TEXT)?),
+            "http-public-url" => self.http.public_url = Some(typed(key, value, TEXT)?),
             "http-control" => self.http.control = typed(key, value, "true or false")?,
             "attach" => self.attach = Some(typed(key, value, TEXT)?),
             "attach-users" => self.attach_users = typed(key, value, TEXTS)?,
@@ -241,7 +242,7 @@ const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";
 pub(crate) const TEXTS: &str = "a list of texts, such as [\"a\", \"b\"]";
 
 /// Every key, for suggestions.
-pub(crate) const KEYS: [&str; 26] = [
+pub(crate) const KEYS: [&str; 27] = [
     "advertise",
     "attach",
     "attach-users",
@@ -253,6 +254,7 @@ pub(crate) const KEYS: [&str; 26] = [
     "http-cert",
     "http-control",
     "http-key",
+    "http-public-url",
     "http-token-file",
     "instance",
     "key",
@@ -313,6 +315,7 @@ mod tests {
             http-token-file = "http.token"
             http-cert = "http.pem"
             http-key = "http.key"
+            http-public-url = "https://ops.example.com/mesh/"
             http-control = false
             attach = "host.sock"
             attach-users = ["www-data"]

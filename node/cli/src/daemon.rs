@@ -119,6 +119,7 @@ struct Instances(Tenants);
 fn tenant(known: rolecast_host::Tenant) -> Tenant {
     Tenant {
         mark: known.mark,
+        is_restricted: known.is_restricted,
         is_stopping: known.is_stopping,
         unread: known.unread,
     }

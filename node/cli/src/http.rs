@@ -24,6 +24,10 @@ pub(crate) struct HttpOptions {
     /// The key of that certificate, in PEM
     #[arg(id = "http_key", long = "http-key", value_name = "FILE")]
     pub(crate) key: Option<PathBuf>,
+    /// The address under which a reverse proxy serves it, such as https://ops.example.com/mesh/; the page's form needs it there
+    #[arg(id = "http_public_url", long = "http-public-url", value_name = "URL")]
+    #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
+    pub(crate) public_url: Option<String>,
     /// Whether clients on other machines may change the daemon's programs; only the file says so.
     #[arg(skip)]
     pub(crate) control: bool,
@@ -41,6 +45,7 @@ impl HttpOptions {
             token_file: self.token_file.or(file.token_file),
             cert: certificates.0,
             key: certificates.1,
+            public_url: self.public_url.or(file.public_url),
             control: file.control,
         }
     }
@@ -48,11 +53,12 @@ impl HttpOptions {
     /// Checks everything that can be checked before anything runs, and begins to collect metrics if HTTP is wanted.
     pub(crate) fn settings(self, expects_others: bool) -> Result<Option<Settings>, Failure> {
         let Some(address) = self.address else {
-            return match self.token_file.or(self.cert).or(self.key) {
-                Some(_) => Err(Failure::usage(
+            let file = self.token_file.or(self.cert).or(self.key);
+            return match file.is_some() || self.public_url.is_some() {
+                true => Err(Failure::usage(
                     "no address says where HTTP is served: pass --http HOST:PORT, such as 127.0.0.1:7480",
                 )),
-                None => Ok(None),
+                false => Ok(None),
             };
         };
         let certificate = match (self.cert, self.key) {
@@ -67,11 +73,15 @@ impl HttpOptions {
         let address = address_of(&address);
         check_address("--http", &address)?;
         let token = self.token_file.as_deref().map(read_token).transpose()?;
+        let public_url = self.public_url.map(|url| url.parse()).transpose();
+        let public_url =
+            public_url.map_err(|why| Failure::usage(format!("--http-public-url: {why}")))?;
         collect_metrics();
         Ok(Some(Settings {
             address,
             token,
             certificate,
+            public_url,
             expects_others,
         }))
     }

@@ -150,7 +150,7 @@ async fn serve(
         }
         if let jobs @ 1.. = drain.begin() {
             output.note(format_args!(
-                "waiting for {} of HTTP workers",
+                "waiting for {} of HTTP workers and tickets",
                 number_of(jobs, "job")
             ));
         }
@@ -296,8 +296,8 @@ const EXAMPLES: &str = "Examples:
         secret-file = \"mesh.secret\"
         roles = [\"db:master\"]
       (further keys: site, host, service, instance, labels, state-dir, profile,
-      links-max, elector, http, http-token-file, http-cert, http-key, and ca,
-      cert, key instead of secret-file;
+      links-max, elector, http, http-token-file, http-cert, http-key,
+      http-public-url, and ca, cert, key instead of secret-file;
       relative paths start at the file's directory)
       With programs in the file, the node starts, watches and replaces them:
         [program.resize]

@@ -6,10 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream, StreamExt as _};
-use hyper::body::{Body as _, Incoming};
-use hyper::header::{
-    ACCEPT, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue,
-};
+use hyper::body::Incoming;
+use hyper::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use rolecast::{ElectorState, LinkState, MemberInfo, MeshEvent, Node, NodeId, RoleName};
@@ -17,33 +15,35 @@ use serde_json::{Value, json};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
+use crate::arrivals::Arrivals;
 use crate::backlog::{ALIVE, ALIVE_EVERY, event};
 use crate::body::{self, Body, full, pieces};
+use crate::claims::{Claims, Terms};
+use crate::clients::Clients;
 use crate::describe::{self, unix_ms};
-use crate::figures::{self, Counts};
+use crate::figures::{self, Counts, Load};
+use crate::hub::{Events, Hub};
 use crate::jobs::{Handed, Jobs};
 use crate::page::page;
-use crate::payloads::{self, Payloads};
 use crate::problem::Problem;
 use crate::programs::Programs;
+use crate::public_url::PublicUrl;
 use crate::query::{Query, decode};
 use crate::readers::Readers;
-use crate::requests::Requests;
 use crate::room::Room;
 use crate::tenants::Tenant;
+use crate::tickets::Tickets;
+use crate::{sending, submitting};
 
 /// The most that travels in one piece, as the node's own limits say unless its program changed them.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
-/// A longer multicast is sent as it comes.
-const WHOLE_BYTES_MAX: usize = 64 << 10;
-/// Without a time of its own, a message or a request may take so long.
-const TIMEOUT: Duration = Duration::from_secs(30);
-/// What was sent has a name within this time, or the answer has none.
-const NAMED_WITHIN: Duration = Duration::from_secs(1);
-/// The lease of a unique role, unless its reader names one.
-const LEASE: Duration = Duration::from_secs(2);
+/// One request waits for a job or a ticket for at most so long.
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
+/// So many bytes may wait for the readers of all roles together.
+const BACKLOG_BYTES_MAX: usize = 512 << 20;
 
 const NODE: HeaderName = HeaderName::from_static("rolecast-node");
+const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// A response, and the job that is in it, if there is one.
@@ -54,8 +54,10 @@ pub(crate) struct Api {
     pub(crate) node: Node,
     /// Whether other nodes were named, so that the mesh is more than this one.
     expects_others: bool,
+    pub(crate) public_url: Option<PublicUrl>,
     readers: Arc<Readers>,
-    requests: Arc<Requests>,
+    claims: Arc<Claims>,
+    arrivals: Arc<Arrivals>,
     pub(crate) room: Room,
     /// The room of jobs, requests and messages that are sent.
     pub(crate) new_work: Room,
@@ -63,8 +65,11 @@ pub(crate) struct Api {
     callers: Arc<Semaphore>,
     /// The instance to which these resources belong, unless they are the node's own.
     tenant: Option<Tenant>,
-    payloads: Arc<Payloads>,
     pub(crate) jobs: Arc<Jobs>,
+    pub(crate) tickets: Arc<Tickets>,
+    /// The node at which the jobs of `tickets` wait.
+    pub(crate) ticket_node: Node,
+    pub(crate) clients: Clients,
     pub(crate) programs: Programs,
     pub(crate) counts: Counts,
 }
@@ -73,6 +78,7 @@ impl Api {
     pub(crate) fn new(
         node: Node,
         expects_others: bool,
+        public_url: Option<PublicUrl>,
         programs: Programs,
         callers: usize,
     ) -> Self {
@@ -80,40 +86,55 @@ impl Api {
         Api {
             expects_others,
             programs,
-            ..Api::with_limits(node, Room::new(), callers, None)
+            ..Api::with_limits(node, Room::new(), callers, public_url, None)
         }
     }
 
     /// The resources of an instance with its own node.
+    ///
+    /// Instances without a restriction share the daemon's tickets: any of them can follow one, and a deploy cancels none.
     pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant) -> Self {
-        let callers = Arc::clone(&self.callers);
-        Api::with_limits(node, self.room.clone(), callers, Some(tenant))
+        let (callers, is_restricted) = (Arc::clone(&self.callers), tenant.is_restricted);
+        let mut api = Api::with_limits(node, self.room.clone(), callers, None, Some(tenant));
+        if !is_restricted {
+            (api.tickets, api.ticket_node) = (Arc::clone(&self.tickets), self.node.clone());
+        }
+        api
     }
 
     fn with_limits(
         node: Node,
         room: Room,
         callers: Arc<Semaphore>,
+        public_url: Option<PublicUrl>,
         tenant: Option<Tenant>,
     ) -> Self {
-        let requests = Arc::new(Requests::new());
-        let payloads = Arc::new(Payloads::new());
-        let kept = (Arc::clone(&requests), Arc::clone(&payloads));
-        let readers = Readers::new(node.clone(), kept, room.clone(), tenant.clone());
+        let base_path = public_url.as_ref().map_or("", PublicUrl::path).to_owned();
+        let arrivals = Arc::new(Arrivals::new(room.clone(), tenant.clone(), base_path));
         Api {
-            readers: Arc::new(readers),
+            readers: Arc::new(Readers::new(node.clone(), Arc::clone(&arrivals))),
+            claims: Arc::new(Claims::new(node.clone(), Arc::clone(&arrivals))),
             jobs: Arc::new(Jobs::new(node.clone(), room.clone())),
+            tickets: Arc::default(),
+            ticket_node: node.clone(),
             new_work: room.for_new_work(),
+            arrivals,
             callers,
+            public_url,
             tenant,
             room,
-            payloads,
-            requests,
             node,
             expects_others: false,
+            clients: Clients::default(),
             programs: Programs::default(),
             counts: Counts::default(),
         }
+    }
+
+    /// Takes no new work, because the node is about to leave; returns how many jobs its workers have.
+    pub(crate) fn begin_to_drain(&self) -> usize {
+        self.readers.begin_to_drain();
+        self.jobs.begin_to_drain()
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -137,7 +158,8 @@ impl Api {
     /// Its instance has ended, and answers nothing any more.
     pub(crate) fn abandon(&self) {
         self.jobs.abandon();
-        self.requests.refuse_all();
+        self.arrivals.requests.refuse_all();
+        self.readers.begin_to_drain();
     }
 
     /// Counts a request that waits for the mesh, until the result is dropped.
@@ -148,9 +170,19 @@ impl Api {
             .map_err(|_| Problem::busy(detail))
     }
 
-    /// Keeps what waits for readers within its limit.
+    /// Keeps what waits for readers, and the outcomes of tickets, within their limits.
     pub(crate) fn tidy(&self) {
-        self.readers.tidy();
+        let hubs = self.hubs();
+        for hub in &hubs {
+            hub.backlog().forget_absent(Instant::now());
+            hub.backlog().trim(BACKLOG_BYTES_MAX / hubs.len());
+            self.arrivals.refuse_lost(hub);
+        }
+        self.tickets.tidy();
+    }
+
+    fn hubs(&self) -> Vec<Arc<Hub>> {
+        [self.readers.all(), self.claims.all()].concat()
     }
 
     /// Requests to roles are the most frequent, so they skip the general path: its future is large, and it allocates for the address.
@@ -173,10 +205,7 @@ impl Api {
             let detail = format!("there is nothing at {}", parts.uri.path());
             return Err(Problem::not_found(detail));
         };
-        let method = match parts.method == Method::HEAD {
-            true => Method::GET,
-            false => parts.method.clone(),
-        };
+        let method = &parts.method;
         if !allowed
             .split(", ")
             .any(|allowed| allowed == method.as_str())
@@ -187,19 +216,37 @@ impl Api {
         let is_post = method == Method::POST;
         let response = match path[..] {
             ["v1", "roles", role, "messages"] if is_post => {
-                self.send(role_name(role)?, &query(&["to", "timeout"])?, body)
-                    .await?
+                let role = sending::role_name_or_pattern(role)?;
+                self.send(role, &query(&sending::PARAMETERS)?, body).await?
             }
             ["v1", "roles", role, "messages"] => {
-                let lease = lease(&query(&["unique", "lease"])?)?;
-                if let Some(tenant) = self.tenant.as_ref().filter(|_| self.is_stopping()) {
-                    tenant.set_unread(&role_name(role)?, false);
-                    return Err(Problem::busy("this program is being stopped"));
-                }
-                let last_id = parts.headers.get(LAST_EVENT_ID);
-                let last_id = last_id.and_then(|id| id.to_str().ok());
-                let read = self.readers.read(role_name(role)?, lease, last_id);
-                events(read.await?)
+                let terms = Terms::of(&query(&["unique", "lease", "renew"])?)?;
+                events(self.read(parts, role_name(role)?, terms).await?)
+            }
+            ["v1", "claims", claim, "renew"] => {
+                query(&[])?;
+                object(&self.claims.renew(number(claim)?)?)
+            }
+            ["v1", "claims", claim] => {
+                query(&[])?;
+                self.claims.release(number(claim)?)?;
+                nothing()
+            }
+            ["v1", "tickets", ticket] if method == Method::DELETE => {
+                query(&[])?;
+                self.tickets.delete(number(ticket)?)?;
+                nothing()
+            }
+            ["v1", "tickets", ticket] => {
+                self.follow_ticket(&parts.headers, number(ticket)?, &query(&["wait"])?)
+                    .await?
+            }
+            ["v1", "payloads", payload] => {
+                query(&[])?;
+                let payloads = &self.arrivals.payloads;
+                payloads
+                    .fetch(number(payload)?, parts.version, &self.room)
+                    .await?
             }
             ["v1", "roles", role, "requests"] => self.ask(parts, role, body).await?,
             ["v1", "requests", number, "reply"] => {
@@ -207,7 +254,7 @@ impl Api {
                 self.reply(self::number(number)?, body).await?
             }
             ["v1", "queues", queue, "jobs"] => {
-                let query = query(&["priority", "attempts", "back_off", "deadline", "timeout"])?;
+                let query = query(&submitting::PARAMETERS)?;
                 self.submit(&parts.headers, role_name(queue)?, &query, body)
                     .await?
             }
@@ -239,6 +286,28 @@ impl Api {
         Ok((response, None))
     }
 
+    /// Holds or claims a role for a reader. `HEAD` does neither.
+    async fn read(
+        &self,
+        parts: &Parts,
+        role: RoleName,
+        terms: Option<Terms>,
+    ) -> Result<Events, Problem> {
+        if parts.method == Method::HEAD {
+            return Ok(stream::empty().boxed());
+        }
+        if self.is_stopping() {
+            self.arrivals.set_unread(&role, false);
+            return Err(Problem::busy("this program is being stopped"));
+        }
+        let last_id = parts.headers.get(LAST_EVENT_ID);
+        let last_id = last_id.and_then(|id| id.to_str().ok());
+        match terms {
+            Some(terms) => self.claims.read(role, terms, last_id).await,
+            None => self.readers.read(role, last_id).await,
+        }
+    }
+
     /// What is only looked at.
     async fn look(&self, path: &[&str]) -> Result<Response<Body>, Problem> {
         Ok(match path {
@@ -246,12 +315,17 @@ impl Api {
             ["healthz"] => text("ok\n"),
             ["readyz"] => self.readiness().await?,
             ["metrics"] => {
-                let readers = self.readers.count();
-                let waiting = self.requests.count();
+                let load = Load {
+                    connections: self.clients.count(),
+                    readers: self.hubs().iter().map(|hub| hub.readers()).sum(),
+                    requests: self.arrivals.requests.count(),
+                    tickets: self.tickets.unfinished(),
+                };
                 let programs = self.programs.all().await.unwrap_or_default();
-                text(figures::text(&self.node, &self.counts, [readers, waiting], &programs).await)
+                text(figures::text(&self.node, &self.counts, load, &programs).await)
             }
-            ["v1", "openapi.json"] => typed("application/json", DESCRIPTION),
+            ["v1", "openapi.json"] => self.description(),
+            ["v1", "clients"] => object(&json!({ "clients": self.clients.describe() })),
             ["v1", "node"] => object(&json!({
                 "node": self.node.id().to_hex(), "addr": self.node.addr(),
                 "epoch": self.node.epoch().0, "version": env!("CARGO_PKG_VERSION"),
@@ -289,7 +363,6 @@ impl Api {
                 };
                 object(&describe::queue(queue.ok_or_else(missing)?))
             }
-            ["v1", "payloads", number] => self.fetch_payload(self::number(number)?)?,
             ["v1", "electors"] => {
                 let (electors, members) = (self.node.electors().await, self.node.members().await);
                 let electors = electors.iter().map(|elector| {
@@ -311,23 +384,14 @@ impl Api {
         })
     }
 
-    /// Streams a large payload, which can be fetched only once.
-    fn fetch_payload(&self, number: u64) -> Result<Response<Body>, Problem> {
-        let large = self.payloads.take(number);
-        let gone = || {
-            let detail = "somebody has fetched this payload, or it was given up after 30 s";
-            Problem::new(StatusCode::NOT_FOUND, "gone", detail)
+    /// The OpenAPI document, with the public URL as its server if there is one.
+    fn description(&self) -> Response<Body> {
+        let Some(url) = &self.public_url else {
+            return typed("application/json", DESCRIPTION);
         };
-        let large = large.ok_or_else(gone)?;
-        let length = large.length();
-        let mut response = Response::new(pieces(payloads::read(large)));
-        let headers = response.headers_mut();
-        let kind = HeaderValue::from_static("application/octet-stream");
-        headers.insert(CONTENT_TYPE, kind);
-        if let Some(length) = length {
-            headers.insert(CONTENT_LENGTH, length.into());
-        }
-        Ok(response)
+        let mut description: Value = serde_json::from_str(DESCRIPTION).expect("it is JSON");
+        description["servers"] = json!([{ "url": url.to_string() }]);
+        object(&description)
     }
 
     async fn readiness(&self) -> Result<Response<Body>, Problem> {
@@ -361,89 +425,9 @@ impl Api {
         Ok(text("ready\n"))
     }
 
-    async fn send(
-        &self,
-        role: RoleName,
-        query: &Query,
-        mut body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        let (channel, _caller) = (self.node.channel(role.as_str()), self.admit_caller()?);
-        let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT);
-        let to = query.text("to").filter(|to| *to != "all");
-        if let Some(to) = to {
-            let node = (to != "one").then(|| node_id(to)).transpose()?;
-            let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
-            let sending = match node {
-                Some(node) => channel.unicast(node, payload),
-                None => channel.anycast(payload),
-            };
-            let sending = sending.timeout(timeout);
-            let id = sending.id();
-            let taken = sending.await?;
-            return Ok(object(
-                &json!({ "id": id.to_string(), "node": taken.node.to_hex() }),
-            ));
-        }
-        let length = body.size_hint().exact();
-        // What is short goes in one piece, and the rest as it comes.
-        let mut start = Vec::new();
-        let mut is_whole = true;
-        while let Some(piece) = body::next_piece(&mut body).await {
-            start.extend_from_slice(&piece.map_err(|error| body::broken(&error))?);
-            if start.len() > WHOLE_BYTES_MAX {
-                is_whole = false;
-                break;
-            }
-        }
-        let receipt = match is_whole {
-            true => channel.multicast(start).timeout(timeout).await?,
-            false => {
-                let pieces = body::go_on(start.into(), body);
-                let mut sending = channel.multicast_stream(pieces).timeout(timeout);
-                if let Some(length) = length {
-                    sending = sending.length(length);
-                }
-                sending.await?
-            }
-        };
-        // Behind a slow holder, its number is not known yet.
-        let id = tokio::time::timeout(NAMED_WITHIN, receipt.id()).await;
-        let id = id.ok().flatten().map(|id| id.to_string());
-        Ok(object(&json!({ "id": id, "holders": receipt.holders() })))
-    }
-
-    async fn ask(
-        &self,
-        parts: &Parts,
-        role: &str,
-        body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        let query = Query::parse(parts.uri.query(), &["to", "timeout"])?;
-        let channel = self.node.channel(role);
-        if channel.role().is_none_or(RoleName::is_pattern) {
-            role_name(role)?;
-        }
-        let timeout = query.duration("timeout")?.unwrap_or(TIMEOUT);
-        let to = query.text("to").filter(|to| *to != "one");
-        let to = to.map(node_id).transpose()?;
-        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
-        let _caller = self.admit_caller()?;
-        let mut request = channel.request(payload).timeout(timeout);
-        if let Some(node) = to {
-            request = request.to(node);
-        }
-        let reply = request.await?;
-        Ok(payload_of(
-            &parts.headers,
-            reply.payload,
-            reply.node,
-            json!({}),
-        ))
-    }
-
     async fn reply(&self, number: u64, body: Incoming) -> Result<Response<Body>, Problem> {
         let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
-        let answered = self.requests.answer(number, payload).await;
+        let answered = self.arrivals.requests.answer(number, payload).await;
         let gone = || {
             let detail = "nobody waits for an answer to this request any more, or it has one";
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
@@ -462,13 +446,16 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         [
             "v1",
             "openapi.json" | "node" | "members" | "roles" | "queues" | "electors" | "events"
-            | "owners" | "programs",
+            | "owners" | "programs" | "clients",
         ]
         | ["v1", "roles" | "queues" | "programs", _] => "GET, HEAD",
         ["v1", "payloads", _] => "GET",
-        ["v1", "roles", _, "messages"] => "GET, POST",
+        ["v1", "roles", _, "messages"] => "GET, HEAD, POST",
+        ["v1", "tickets", _] => "GET, HEAD, DELETE",
+        ["v1", "claims", _] => "DELETE",
         ["v1", "roles", _, "requests"]
         | ["v1", "requests", _, "reply"]
+        | ["v1", "claims", _, "renew"]
         | ["v1", "electors", "recover"]
         | ["v1", "queues", _, "jobs" | "take"]
         | ["v1", "programs", _, "start" | "stop" | "restart" | "revert"]
@@ -482,24 +469,8 @@ fn methods(path: &[&str]) -> Option<&'static str> {
     })
 }
 
-/// The lease with which a reader wants to own a role; `None` if it only holds the role.
-fn lease(query: &Query) -> Result<Option<Duration>, Problem> {
-    match (query.flag("unique")?, query.duration("lease")?) {
-        (true, lease) => Ok(Some(lease.unwrap_or(LEASE))),
-        (false, None) => Ok(None),
-        (false, Some(_)) => Err(Problem::malformed(
-            "only a unique role has a lease: add unique=true",
-        )),
-    }
-}
-
 fn role_name(text: &str) -> Result<RoleName, Problem> {
     RoleName::new(text).map_err(|error| Problem::malformed(error.to_string()))
-}
-
-fn node_id(text: &str) -> Result<NodeId, Problem> {
-    text.parse()
-        .map_err(|error| Problem::malformed(format!("to={text}: {error}")))
 }
 
 fn number(text: &str) -> Result<u64, Problem> {
@@ -583,7 +554,10 @@ pub(crate) fn payload_of(
 fn events(stream: impl Stream<Item = Bytes> + Send + 'static) -> Response<Body> {
     let mut response = Response::new(pieces(stream.map(Ok)));
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
+    let kind = HeaderValue::from_static("text/event-stream; charset=utf-8");
+    headers.insert(CONTENT_TYPE, kind);
+    // Otherwise nginx holds events back until its buffer is full.
+    headers.insert(ACCEL_BUFFERING, HeaderValue::from_static("no"));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }

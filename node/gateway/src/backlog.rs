@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 /// A stream without news shows this often that it is alive.
-pub(crate) const ALIVE_EVERY: Duration = Duration::from_secs(15);
+pub(crate) const ALIVE_EVERY: Duration = Duration::from_secs(5);
 /// A comment, which readers pass over.
 pub(crate) const ALIVE: Bytes = Bytes::from_static(b":\n\n");
 /// A reader that was cut off may come back for so long.
@@ -59,8 +59,8 @@ pub(crate) struct Backlog {
     last_reader: u64,
     /// Whose turn it was last.
     turn: u64,
-    /// Since when no reader is connected, if so.
-    deserted_since: Option<Instant>,
+    /// The number of the first event that no reader has been given.
+    given: u64,
     is_over: bool,
 }
 
@@ -87,6 +87,7 @@ impl Backlog {
         Backlog {
             number,
             first: 1,
+            given: 1,
             ..Backlog::default()
         }
     }
@@ -102,7 +103,6 @@ impl Backlog {
             Some((reader, next)) => self.come_back(reader, next),
             None => self.add_reader(),
         };
-        self.deserted_since = None;
         let next = self.readers[&place.reader].next;
         let id = (self.number, place.reader, next - 1);
         if last_id.is_some() && known.is_none() {
@@ -137,14 +137,19 @@ impl Backlog {
         }
     }
 
+    /// A reader that finds no other one takes over what they have left unread.
     fn add_reader(&mut self) -> Place {
+        let next = match self.readers_here() {
+            0 => self.given,
+            _ => self.end(),
+        };
         self.last_reader += 1;
         let reader = self.last_reader;
         self.readers.insert(
             reader,
             Reader {
                 connection: 0,
-                next: self.end(),
+                next,
                 left_at: None,
             },
         );
@@ -201,16 +206,12 @@ impl Backlog {
         here.filter(|reader| reader.left_at.is_none()).count()
     }
 
-    /// Forgets readers that have not come back. Gives since when no reader is connected, if so.
-    pub(crate) fn deserted_since(&mut self, now: Instant) -> Option<Instant> {
+    /// Forgets readers that have not come back.
+    pub(crate) fn forget_absent(&mut self, now: Instant) {
         self.readers.retain(|_, reader| {
             let left_at = reader.left_at;
             left_at.is_none_or(|left_at| now < left_at + COMES_BACK_WITHIN)
         });
-        match self.readers_here() {
-            0 => Some(*self.deserted_since.get_or_insert(now)),
-            _ => None,
-        }
     }
 
     /// Adds an event.
@@ -328,12 +329,18 @@ impl Backlog {
             }
             reader.next += 1;
         }
+        self.given = self.given.max(reader.next);
         match chunk.is_empty() {
             false => Ok(Some(chunk.freeze())),
             true if self.is_over => Err(Over),
             true => Ok(None),
         }
     }
+}
+
+/// The number of the backlog to which an event's id belongs.
+pub(crate) fn number_in(id: &str) -> Option<u64> {
+    id.trim().split('-').next()?.parse().ok()
 }
 
 /// There will be no more events for this connection.
@@ -421,14 +428,25 @@ mod tests {
         );
 
         backlog.leave(now, back);
-        assert_eq!(backlog.deserted_since(now), Some(now));
-        assert_eq!(backlog.deserted_since(now + COMES_BACK_WITHIN), Some(now));
+        backlog.forget_absent(now + COMES_BACK_WITHIN);
         let (new, missed) = join(&mut backlog, Some(id));
         assert!(missed, "it was away for too long");
         assert!(read(&mut backlog, new).0.is_empty());
         for id in ["", "7", "7-1-99", "8-1-1", "7-1-1-1", "x-y-z"] {
             assert!(join(&mut backlog, Some(id)).1, "{id}");
         }
+    }
+
+    #[test]
+    fn the_next_reader_gets_what_the_only_one_has_left_unread() {
+        let mut backlog = Backlog::new(7);
+        let (old, _) = join(&mut backlog, None);
+        push(&mut backlog, 0..2, For::Everyone);
+        assert_eq!(read(&mut backlog, old).0, [0, 1]);
+        push(&mut backlog, 2..4, For::Everyone);
+        backlog.leave(Instant::now(), old);
+        let (new, _) = join(&mut backlog, None);
+        assert_eq!(read(&mut backlog, new).0, [2, 3]);
     }
 
     #[test]
@@ -453,7 +471,6 @@ mod tests {
         let (b, _) = join(&mut backlog, None);
         backlog.leave(now, a);
         assert_eq!(read(&mut backlog, b).0, [0, 1]);
-        assert_eq!(backlog.deserted_since(now), None);
         push(&mut backlog, 2..3, For::One(None));
         backlog.leave(now, b);
         push(&mut backlog, 3..4, For::One(None));

@@ -9,6 +9,7 @@ use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::StatusCode;
 use hyper::body::{Body as _, Frame, Incoming};
+use hyper::header::{CONTENT_ENCODING, HeaderMap, TRANSFER_ENCODING};
 use rolecast::PayloadError;
 use tokio::time::timeout;
 
@@ -35,6 +36,27 @@ pub(crate) fn pieces(
     StreamBody::new(frames).boxed_unsync()
 }
 
+/// Refuses a compressed body, which its receiver would take for the payload.
+pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Problem> {
+    let values = [CONTENT_ENCODING, TRANSFER_ENCODING].map(|name| headers.get_all(name));
+    let codings = values
+        .iter()
+        .flatten()
+        .flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+    let is_plain = |coding: &[u8]| {
+        [&b""[..], b"identity", b"chunked"]
+            .iter()
+            .any(|plain| coding.eq_ignore_ascii_case(plain))
+    };
+    match codings
+        .map(<[u8]>::trim_ascii)
+        .find(|coding| !is_plain(coding))
+    {
+        Some(coding) => Err(Problem::encoded(&String::from_utf8_lossy(coding))),
+        None => Ok(()),
+    }
+}
+
 /// All of a request's body, with the room that it takes up as long as it is used.
 pub(crate) async fn read(
     mut body: Incoming,
@@ -49,10 +71,11 @@ pub(crate) async fn read(
     let mut all = BytesMut::new();
     while let Some(piece) = next_piece(&mut body).await {
         let piece = piece.map_err(|error| broken(&error))?;
-        if first.len() + all.len() + piece.len() > bytes_max {
+        let bytes = first.len() + all.len() + piece.len();
+        if bytes > bytes_max {
             return Err(Problem::too_large(bytes_max));
         }
-        taken.merge(room.take(piece.len())?);
+        room.grow(&mut taken, bytes)?;
         // Most bodies come in one piece, which is not copied.
         if first.is_empty() && all.is_empty() {
             first = piece;

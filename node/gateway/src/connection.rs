@@ -6,13 +6,30 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::jobs::Handed;
 
 /// A client that takes nothing for so long is cut off.
 const TAKES_WITHIN: Duration = Duration::from_secs(60);
+
+/// A client whose machine acknowledges nothing for so long is cut off. With a stream's keep-alive comments, that is noticed within 30 s.
+#[cfg(target_os = "linux")]
+const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(20);
+/// A silent connection is probed after this long.
+const PROBED_AFTER: Duration = Duration::from_secs(10);
+
+/// Has the system end a connection whose client has vanished.
+pub(crate) fn watch_peer(stream: &TcpStream) -> io::Result<()> {
+    let socket = SockRef::from(stream);
+    #[cfg(target_os = "linux")]
+    socket.set_tcp_user_timeout(Some(ACKNOWLEDGED_WITHIN))?;
+    let probes = TcpKeepalive::new().with_time(PROBED_AFTER);
+    socket.set_tcp_keepalive(&probes.with_interval(PROBED_AFTER / 2))
+}
 
 /// Jobs that are in responses, until all of these are written.
 #[derive(Clone, Default)]

@@ -16,7 +16,6 @@ const QUEUES_MAX: usize = 10_000;
 /// What the gateway counts itself.
 #[derive(Debug, Default)]
 pub(crate) struct Counts {
-    pub(crate) connections: AtomicU64,
     /// Requests that were answered, by the first digit of their status.
     by_class: [AtomicU64; 6],
     /// How many seats of electors there were at the last scrape.
@@ -59,13 +58,19 @@ impl Counts {
     }
 }
 
+/// How much the gateway has at this moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Load {
+    pub(crate) connections: usize,
+    pub(crate) readers: usize,
+    /// Requests that wait for a reader's reply.
+    pub(crate) requests: usize,
+    /// Tickets of unfinished jobs.
+    pub(crate) tickets: usize,
+}
+
 /// All figures as text.
-pub(crate) async fn text(
-    node: &Node,
-    counts: &Counts,
-    [readers, waiting]: [usize; 2],
-    programs: &[Value],
-) -> String {
+pub(crate) async fn text(node: &Node, counts: &Counts, load: Load, programs: &[Value]) -> String {
     let mut text = render(&recorder::GLOBAL);
     let me = node.id();
     let queues = counts.with_earlier(node.queues().await);
@@ -84,19 +89,14 @@ pub(crate) async fn text(
         )
     });
     figures.add("rolecast_http_requests_total", Kind::Counter, requests);
-    let connections = counts.connections.load(Ordering::Relaxed) as f64;
-    figures.add(
-        "rolecast_http_connections",
-        Kind::Gauge,
-        [(vec![], connections)],
-    );
-    figures.add(
-        "rolecast_http_readers",
-        Kind::Gauge,
-        [(vec![], readers as f64)],
-    );
-    let waiting = [(vec![], waiting as f64)];
-    figures.add("rolecast_http_requests_waiting", Kind::Gauge, waiting);
+    for (name, value) in [
+        ("rolecast_http_connections", load.connections),
+        ("rolecast_http_readers", load.readers),
+        ("rolecast_http_requests_waiting", load.requests),
+        ("rolecast_http_tickets_waiting", load.tickets),
+    ] {
+        figures.add(name, Kind::Gauge, [(vec![], value as f64)]);
+    }
     text
 }
 
@@ -215,9 +215,37 @@ impl<Id: Display> Figures<'_, Id> {
         let family = Family {
             name: name.to_owned(),
             kind,
+            help: help(name).to_owned(),
             samples: samples.collect(),
         };
         write_family(self.text, &family);
+    }
+}
+
+/// What one of the gateway's own metrics means.
+fn help(name: &str) -> &'static str {
+    match name.trim_start_matches("rolecast_") {
+        "queue_waiting" => "Jobs that wait for a worker.",
+        "queue_retrying" => "Jobs that pause between two attempts.",
+        "queue_running" => "Jobs that workers have.",
+        "queue_workers" => "Workers of the queue.",
+        "queue_oldest_seconds" => "How long the oldest job has waited.",
+        "queue_partial" => "1 if no dispatcher has answered, so that the gauges may be stale.",
+        "queue_done_total" => "Jobs done, as far as this node has seen them.",
+        "queue_failed_total" => "Attempts that failed, as far as this node has seen them.",
+        "program_instances" => "Instances of the program.",
+        "program_ready" => "Instances that are ready.",
+        "program_version" => "The number of the program's current version.",
+        "program_restarts_total" => "Failures of instances.",
+        "program_state" => "1, with the program's state as a label.",
+        "elector_state" => "1 if the seat's elector votes, 0 if it does not or is gone.",
+        "electors_leader" => "1 if the electors have a leader.",
+        "http_requests_total" => "HTTP requests answered, by class of status.",
+        "http_connections" => "Open HTTP connections.",
+        "http_readers" => "Event streams of roles.",
+        "http_requests_waiting" => "Requests that wait for the reply of an HTTP reader.",
+        "http_tickets_waiting" => "Unfinished jobs that have a ticket at this node.",
+        _ => "",
     }
 }
 
@@ -241,6 +269,9 @@ fn write_family(text: &mut String, family: &Family) {
         Kind::Gauge => "gauge",
     };
     // Writing to a string cannot fail.
+    if !family.help.is_empty() {
+        let _ = writeln!(text, "# HELP {name} {}", family.help);
+    }
     let _ = writeln!(text, "# TYPE {name} {kind}");
     for (labels, value) in &family.samples {
         let labels: Vec<String> = labels
@@ -267,10 +298,12 @@ mod tests {
         metrics::with_local_recorder(&registry, || {
             metrics::counter!("sent_total", "node" => "b").increment(2);
             metrics::gauge!("links", "node" => "a").set(1.5);
+            metrics::describe_gauge!("links", "Open links.");
             metrics::counter!("sent_total", "node" => "a").increment(0);
             metrics::counter!("sent_total", "node" => "b").increment(5_000_000_000);
         });
         let expected = [
+            "# HELP links Open links.",
             "# TYPE links gauge",
             "links{node=\"a\"} 1.5",
             "# TYPE sent_total counter",

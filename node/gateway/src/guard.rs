@@ -5,6 +5,7 @@ use hyper::header::{AUTHORIZATION, HOST, HeaderMap, HeaderName, ORIGIN};
 use ring::digest::{SHA256, digest};
 
 use crate::problem::Problem;
+use crate::public_url::PublicUrl;
 
 /// Says what kind of page sends a request; browsers set it, and pages cannot.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
@@ -14,12 +15,14 @@ const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 pub(crate) struct Guard {
     /// The hash of the token, which takes equally long to compare whatever is sent.
     token: Option<[u8; 32]>,
+    public_url: Option<PublicUrl>,
 }
 
 impl Guard {
-    pub(crate) fn new(token: Option<&str>) -> Self {
+    pub(crate) fn new(token: Option<&str>, public_url: Option<PublicUrl>) -> Self {
         Guard {
             token: token.map(|token| hash(token.as_bytes())),
+            public_url,
         }
     }
 
@@ -27,7 +30,9 @@ impl Guard {
     pub(crate) fn check_origin(&self, headers: &HeaderMap) -> Result<(), Problem> {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let refused = |what: String| {
-            let detail = format!("{what}: only programs and this node's own page may use it");
+            let detail = format!(
+                "{what}: only programs and this node's own page may use it; behind a proxy, name the page's address with --http-public-url"
+            );
             Err(Problem::new(StatusCode::FORBIDDEN, "foreign-page", detail))
         };
         if let Some(site) = text(SEC_FETCH_SITE)
@@ -40,12 +45,16 @@ impl Guard {
             return Err(Problem::malformed("the request names no Host"));
         };
         // Where a token is wanted, a name that leads here by deceit is of no use.
-        if self.token.is_none() && !is_loopback(host) {
+        let public = self.public_url.as_ref();
+        if self.token.is_none()
+            && !is_loopback(host)
+            && !public.is_some_and(|url| url.is_host(host))
+        {
             return refused(format!("the request is for the host {host:?}"));
         }
         if let Some(origin) = text(ORIGIN) {
             let place = origin.split_once("://").map(|(_, place)| place);
-            if place != Some(host) {
+            if place != Some(host) && !public.is_some_and(|url| url.is_origin(origin)) {
                 return refused(format!("the request comes from a web page of {origin:?}"));
             }
         }
@@ -102,7 +111,7 @@ mod tests {
 
     #[test]
     fn programs_and_the_own_page_may_and_other_pages_may_not() {
-        let guard = Guard::new(None);
+        let guard = Guard::new(None, None);
         let may = |pairs: &[(&'static str, &str)]| guard.check_origin(&headers(pairs)).is_ok();
         for host in [
             "localhost:7480",
@@ -144,7 +153,7 @@ mod tests {
 
     #[test]
     fn the_token_opens_it_and_nothing_else() {
-        let guard = Guard::new(Some("open sesame"));
+        let guard = Guard::new(Some("open sesame"), None);
         let may = |value: &str| {
             let headers = headers(&[("authorization", value)]);
             guard.check_token(&headers).is_ok()
@@ -160,6 +169,10 @@ mod tests {
             assert!(!may(wrong), "{wrong}");
         }
         assert!(guard.check_token(&HeaderMap::new()).is_err());
-        assert!(Guard::new(None).check_token(&HeaderMap::new()).is_ok());
+        assert!(
+            Guard::new(None, None)
+                .check_token(&HeaderMap::new())
+                .is_ok()
+        );
     }
 }

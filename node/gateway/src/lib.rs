@@ -1,34 +1,43 @@
 //! The mesh over HTTP: an API for programs in any language, a live page and metrics.
 //!
 //! [`Gateway`] serves what `docs/http.md` describes, for one [`rolecast::Node`], with nothing but the library's public interface.
-//! A request passes these modules: `server` (connections and their limits), `visit` and `guard` (which requests are allowed), `tenants` (for which instance of a daemon's program), `api` (what each resource does).
-//! What outlives a request is kept in `readers` (roles held for event streams), `requests` (which wait for a reply) and `jobs` (in the hands of workers).
+//! A request passes these modules: `server` (connections and their limits), `visit` and `guard` (which requests are allowed), `tenants` (for which instance of a daemon's program), `api` (which resource, and those that only look), then `sending`, `submitting` or `queues`.
+//! What outlives a request is kept in `readers` (roles held for event streams), `claims` (unique roles), `requests` (which wait for a reply), `jobs` (in the hands of workers) and `tickets` (jobs that no request waits for).
 
 mod api;
+mod arrivals;
 mod backlog;
 mod body;
+mod claims;
+mod clients;
 mod connection;
 pub mod describe;
 mod figures;
 mod guard;
+mod hub;
 mod jobs;
 mod page;
 mod payloads;
 mod problem;
 mod programs;
+mod public_url;
 mod query;
 mod queues;
 mod readers;
 mod recorder;
 mod requests;
 mod room;
+mod sending;
 mod server;
+mod submitting;
 mod takers;
 mod tenants;
+mod tickets;
 pub mod units;
 mod visit;
 
 pub use programs::{AskDaemon, LogRefusal};
+pub use public_url::PublicUrl;
 pub use recorder::collect_metrics;
 pub use server::{Drain, Gateway, OpenError, Settings};
 pub use tenants::{Host, Tenant};

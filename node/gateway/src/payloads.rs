@@ -6,10 +6,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::stream::{self, Stream};
+use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderValue};
+use hyper::{Response, StatusCode, Version};
 use rolecast::{LargeMessage, PayloadError};
 use tokio::time::sleep;
 
+use crate::api::BODY_BYTES_MAX;
+use crate::body::{Body, full, pieces};
+use crate::problem::Problem;
 use crate::requests::next_number;
+use crate::room::Room;
 
 /// A payload that is not fetched within this time is refused to its sender.
 const READ_WITHIN: Duration = Duration::from_secs(30);
@@ -38,8 +44,33 @@ impl Payloads {
         number
     }
 
-    /// Takes a payload out to read it.
-    pub(crate) fn take(&self, number: u64) -> Option<LargeMessage> {
+    /// Answers with a payload as it comes. It can be fetched only once.
+    pub(crate) async fn fetch(
+        &self,
+        number: u64,
+        version: Version,
+        room: &Room,
+    ) -> Result<Response<Body>, Problem> {
+        let gone = || {
+            let detail = "somebody has fetched this payload, or it was given up after 30 s";
+            Problem::new(StatusCode::NOT_FOUND, "gone", detail)
+        };
+        let large = self.take(number).ok_or_else(gone)?;
+        let length = large.length();
+        let mut response = Response::new(match (length, version) {
+            (None, Version::HTTP_10) => full(gather(large, room).await?),
+            _ => pieces(read(large)),
+        });
+        let headers = response.headers_mut();
+        let kind = HeaderValue::from_static("application/octet-stream");
+        headers.insert(CONTENT_TYPE, kind);
+        if let Some(length) = length {
+            headers.insert(CONTENT_LENGTH, length.into());
+        }
+        Ok(response)
+    }
+
+    fn take(&self, number: u64) -> Option<LargeMessage> {
         self.open().remove(&number)
     }
 
@@ -50,9 +81,7 @@ impl Payloads {
 }
 
 /// A payload as it comes. An error breaks the response off, so that the reader does not take a part for the whole.
-pub(crate) fn read(
-    large: LargeMessage,
-) -> impl Stream<Item = Result<Bytes, PayloadError>> + Send + 'static {
+fn read(large: LargeMessage) -> impl Stream<Item = Result<Bytes, PayloadError>> + Send + 'static {
     stream::unfold(Some(large.into_reader()), |reader| async {
         let mut reader = reader?;
         match reader.chunk().await {
@@ -61,4 +90,26 @@ pub(crate) fn read(
             Err(error) => Some((Err(error), None)),
         }
     })
+}
+
+/// Reads a whole payload. HTTP/1.0 has no chunks, so without a length a reader could not tell a part from the whole.
+async fn gather(large: LargeMessage, room: &Room) -> Result<Vec<u8>, Problem> {
+    let _room = room.take(BODY_BYTES_MAX)?;
+    let (mut reader, mut whole) = (large.into_reader(), Vec::new());
+    let cut_short =
+        |error: PayloadError| Problem::new(StatusCode::BAD_GATEWAY, "cut-short", error.to_string());
+    while let Some(chunk) = reader.chunk().await.map_err(cut_short)? {
+        if whole.len() + chunk.len() > BODY_BYTES_MAX {
+            let detail = format!(
+                "a payload of unknown length and more than {BODY_BYTES_MAX} bytes needs HTTP/1.1: in nginx, set `proxy_http_version 1.1`"
+            );
+            return Err(Problem::new(
+                StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+                "too-large",
+                detail,
+            ));
+        }
+        whole.extend_from_slice(&chunk);
+    }
+    Ok(whole)
 }

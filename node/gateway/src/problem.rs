@@ -1,14 +1,15 @@
 //! Errors as `application/problem+json` (RFC 9457), which say whether anything may have arrived.
 
 use hyper::header::{
-    ALLOW, CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE,
+    ACCEPT_ENCODING, ALLOW, CONNECTION, CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER,
+    WWW_AUTHENTICATE,
 };
 use hyper::{Response, StatusCode};
 use rolecast::{
     JobError, NotSent, OwnersError, RecoverError, Refusal, RegisterError, ReplyError, SendError,
     Unknown,
 };
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::body::{Body, full};
 
@@ -20,7 +21,9 @@ pub(crate) struct Problem {
     name: &'static str,
     detail: String,
     may_have_arrived: bool,
-    header: Option<(HeaderName, HeaderValue)>,
+    header: Option<Box<(HeaderName, HeaderValue)>>,
+    /// Further members of its object.
+    extensions: Option<Box<Value>>,
 }
 
 impl Problem {
@@ -32,6 +35,7 @@ impl Problem {
             detail: detail.into(),
             may_have_arrived: false,
             header: None,
+            extensions: None,
         }
     }
 
@@ -52,7 +56,7 @@ impl Problem {
     /// A limit is reached. The connection is closed, since connections may be what is lacking.
     pub(crate) fn busy(detail: impl Into<String>) -> Self {
         Problem {
-            header: Some((CONNECTION, HeaderValue::from_static("close"))),
+            header: Some(Box::new((CONNECTION, HeaderValue::from_static("close")))),
             ..Problem::new(StatusCode::SERVICE_UNAVAILABLE, "busy", detail)
         }
     }
@@ -76,7 +80,7 @@ impl Problem {
         let detail = format!("this resource takes {allowed}");
         let header = (ALLOW, HeaderValue::from_static(allowed));
         Problem {
-            header: Some(header),
+            header: Some(Box::new(header)),
             ..Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method", detail)
         }
     }
@@ -87,7 +91,7 @@ impl Problem {
             "this node wants the token of its --http-token-file: Authorization: Bearer TOKEN";
         let header = (WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         Problem {
-            header: Some(header),
+            header: Some(Box::new(header)),
             ..Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail)
         }
     }
@@ -107,7 +111,21 @@ impl Problem {
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", detail)
     }
 
-    fn may_have_arrived(self, may_have_arrived: bool) -> Self {
+    /// The body has a `Content-Encoding`.
+    pub(crate) fn encoded(coding: &str) -> Self {
+        let detail = format!(
+            "the body is encoded with {coding:?}, which this node does not decode: send it uncompressed, or leave the header out if the receiver expects these bytes"
+        );
+        Problem {
+            header: Some(Box::new((
+                ACCEPT_ENCODING,
+                HeaderValue::from_static("identity"),
+            ))),
+            ..Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "encoding", detail)
+        }
+    }
+
+    pub(crate) fn may_have_arrived(self, may_have_arrived: bool) -> Self {
         Problem {
             may_have_arrived,
             ..self
@@ -116,13 +134,21 @@ impl Problem {
 
     /// As it is sent.
     pub(crate) fn response(&self) -> Response<Body> {
-        let object = json!({
+        let mut object = json!({
             "type": format!("urn:rolecast:{}", self.name),
             "title": title(self.name),
             "status": self.status.as_u16(),
             "detail": self.detail,
             "may_have_arrived": self.may_have_arrived,
         });
+        for (name, value) in self
+            .extensions
+            .iter()
+            .filter_map(|more| more.as_object())
+            .flatten()
+        {
+            object[name] = value.clone();
+        }
         let mut response = Response::new(full(object.to_string()));
         *response.status_mut() = self.status;
         let kind = HeaderValue::from_static("application/problem+json");
@@ -130,7 +156,7 @@ impl Problem {
         if self.name == "busy" {
             response.headers_mut().insert(RETRY_AFTER, 1.into());
         }
-        if let Some((name, value)) = &self.header {
+        if let Some((name, value)) = self.header.as_deref() {
             response.headers_mut().insert(name, value.clone());
         }
         response
@@ -182,14 +208,29 @@ impl From<SendError> for Problem {
 impl From<JobError> for Problem {
     fn from(error: JobError) -> Self {
         let may_have_run = error.may_have_run();
+        let mut extensions = None;
         let (status, name) = match error {
             JobError::NotSent(error) => return error.into(),
-            JobError::Failed { .. } => (StatusCode::BAD_GATEWAY, "failed"),
+            JobError::Failed {
+                worker,
+                attempts,
+                ref reason,
+            } => {
+                let failure =
+                    json!({ "node": worker.to_hex(), "attempts": attempts, "reason": reason });
+                extensions = Some(Box::new(failure));
+                (StatusCode::BAD_GATEWAY, "failed")
+            }
+            JobError::SendAgain { .. } => (StatusCode::CONFLICT, "send-again"),
+            JobError::Unreadable { .. } => (StatusCode::BAD_REQUEST, "cut-short"),
             JobError::NoWorker => (StatusCode::SERVICE_UNAVAILABLE, "no-worker"),
             JobError::TooLate { .. } => (StatusCode::GATEWAY_TIMEOUT, "too-late"),
             _ => (StatusCode::BAD_GATEWAY, "unknown"),
         };
-        Problem::new(status, name, error.to_string()).may_have_arrived(may_have_run)
+        Problem {
+            extensions,
+            ..Problem::new(status, name, error.to_string()).may_have_arrived(may_have_run)
+        }
     }
 }
 
@@ -198,7 +239,7 @@ impl From<RegisterError> for Problem {
         let (status, name) = match &error {
             RegisterError::Held { role } => {
                 let detail = format!(
-                    "this node's own command holds {role}: leave the role out there to read it here"
+                    "this node holds {role} in another way, by its own command or for a reader that differs in `unique`: leave the role out there to read it here"
                 );
                 return Problem::new(StatusCode::CONFLICT, "held", detail);
             }

@@ -1,4 +1,4 @@
-//! The resources of queues: submitting a job, taking one, and ending it.
+//! The resources with which a worker takes a job and ends it.
 
 use std::time::Duration;
 
@@ -9,64 +9,21 @@ use rolecast::RoleName;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use crate::api::{Answer, Api, BODY_BYTES_MAX, accepts, nothing, object, payload_of, typed};
+use crate::api::{Answer, Api, BODY_BYTES_MAX, WAIT_MAX, accepts, nothing, object, typed};
 use crate::body::{self, Body};
 use crate::describe;
 use crate::jobs::{End, Take};
 use crate::problem::Problem;
 use crate::query::Query;
-use crate::units::{parse_back_off, parse_duration, parse_rate};
+use crate::units::{parse_duration, parse_rate};
 
-/// One request waits for a job for at most so long.
-const WAIT_MAX: Duration = Duration::from_secs(60);
 /// A worker is taken to be alive for so long, unless it asks for another time.
 const ALIVE_FOR: Duration = Duration::from_secs(600);
 
 const JOB: HeaderName = HeaderName::from_static("rolecast-job");
 const ATTEMPT: HeaderName = HeaderName::from_static("rolecast-attempt");
-const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
 
 impl Api {
-    pub(crate) async fn submit(
-        &self,
-        headers: &HeaderMap,
-        queue: RoleName,
-        query: &Query,
-        body: Incoming,
-    ) -> Result<Response<Body>, Problem> {
-        let (priority, attempts) = (query.number("priority")?, query.number("attempts")?);
-        let (deadline, timeout) = (query.duration("deadline")?, query.duration("timeout")?);
-        let back_off = query.parsed("back_off", parse_back_off)?;
-        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
-        let _caller = self.admit_caller()?;
-        if self.jobs.is_draining() {
-            return Err(Problem::draining());
-        }
-        let mut job = self.node.queue(queue.as_str()).submit(payload);
-        if let Some(priority) = priority {
-            job = job.priority(priority);
-        }
-        if let Some(attempts) = attempts {
-            job = job.attempts(attempts);
-        }
-        if let Some(pauses) = back_off {
-            job = job.back_off(pauses);
-        }
-        if let Some(deadline) = deadline {
-            job = job.deadline(deadline);
-        }
-        if let Some(timeout) = timeout {
-            job = job.timeout(timeout);
-        }
-        let done = job.await?;
-        let details = json!({ "attempts": done.attempts });
-        let mut response = payload_of(headers, done.payload, done.worker, details);
-        response
-            .headers_mut()
-            .insert(ATTEMPTS, done.attempts.into());
-        Ok(response)
-    }
-
     pub(crate) async fn take(
         &self,
         headers: &HeaderMap,

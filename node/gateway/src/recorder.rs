@@ -30,6 +30,7 @@ pub(crate) enum Kind {
 pub(crate) struct Family {
     pub(crate) name: String,
     pub(crate) kind: Kind,
+    pub(crate) help: String,
     pub(crate) samples: Vec<(Labels, f64)>,
 }
 
@@ -37,13 +38,19 @@ pub(crate) struct Family {
 pub(crate) type Labels = Vec<(String, String)>;
 
 /// All registered metrics. Updates go to the atomics, and take no lock.
-pub(crate) struct Registry(Mutex<Cells>);
+pub(crate) struct Registry {
+    cells: Mutex<Cells>,
+    helps: Mutex<BTreeMap<String, String>>,
+}
 
 type Cells = BTreeMap<(String, Kind), BTreeMap<Labels, Arc<AtomicU64>>>;
 
 impl Registry {
     pub(crate) const fn new() -> Self {
-        Registry(Mutex::new(BTreeMap::new()))
+        Registry {
+            cells: Mutex::new(BTreeMap::new()),
+            helps: Mutex::new(BTreeMap::new()),
+        }
     }
 
     /// Reads all metrics, sorted by name.
@@ -61,6 +68,7 @@ impl Registry {
             Family {
                 name: name.clone(),
                 kind: *kind,
+                help: self.helps().get(name).cloned().unwrap_or_default(),
                 samples: samples.collect(),
             }
         });
@@ -84,14 +92,23 @@ impl Registry {
     }
 
     fn cells(&self) -> MutexGuard<'_, Cells> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cells.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn helps(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
+        self.helps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Recorder for Registry {
-    fn describe_counter(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_counter(&self, name: KeyName, _: Option<Unit>, help: SharedString) {
+        self.helps()
+            .insert(name.as_str().to_owned(), help.into_owned());
+    }
 
-    fn describe_gauge(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
+    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.describe_counter(name, unit, help);
+    }
 
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 

@@ -36,6 +36,14 @@ impl Room {
         }
     }
 
+    /// Grows what was taken to so many bytes in all, or refuses.
+    pub(crate) fn grow(&self, taken: &mut Taken, bytes: usize) -> Result<(), Problem> {
+        if let missing @ 1.. = bytes.saturating_sub(taken.num_permits() * PIECE_BYTES) {
+            taken.merge(self.take(missing)?);
+        }
+        Ok(())
+    }
+
     /// Takes room for so many bytes, or refuses.
     pub(crate) fn take(&self, bytes: usize) -> Result<Taken, Problem> {
         let pieces = u32::try_from(bytes.div_ceil(PIECE_BYTES)).unwrap_or(u32::MAX);
@@ -50,6 +58,16 @@ impl Room {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn small_pieces_are_charged_by_their_bytes() {
+        let room = Room::new();
+        let mut taken = room.take(0).unwrap();
+        for pieces in 1..=1_000 {
+            room.grow(&mut taken, 8 * pieces).unwrap();
+        }
+        assert_eq!(taken.num_permits(), 8_000_usize.div_ceil(PIECE_BYTES));
+    }
 
     #[test]
     fn new_work_leaves_room_for_workers() {

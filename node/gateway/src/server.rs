@@ -19,8 +19,10 @@ use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::api::Api;
+use crate::connection::watch_peer;
 use crate::guard::Guard;
 use crate::programs::{AskDaemon, LogRefusal, Programs};
+use crate::public_url::PublicUrl;
 use crate::tenants::{Host, Tenants};
 use crate::visit::{HEAD_WITHIN, Visit};
 
@@ -48,6 +50,8 @@ pub struct Settings {
     pub token: Option<String>,
     /// The files of a certificate and its key, for HTTPS.
     pub certificate: Option<(PathBuf, PathBuf)>,
+    /// The address under which a reverse proxy serves it.
+    pub public_url: Option<PublicUrl>,
     /// Whether the node is to find others before it is ready.
     pub expects_others: bool,
 }
@@ -89,6 +93,7 @@ pub struct Gateway {
     /// Where a daemon's instances connect, and who they are.
     private: Option<(Door, Arc<Tenants>)>,
     expects_others: bool,
+    public_url: Option<PublicUrl>,
     programs: Programs,
 }
 
@@ -111,6 +116,7 @@ impl Gateway {
             address,
             token,
             certificate,
+            public_url,
             expects_others,
         } = settings;
         let tls = certificate.as_ref().map(|(cert, key)| acceptor(cert, key));
@@ -127,7 +133,7 @@ impl Gateway {
         let door = Door {
             listener,
             address,
-            guard: Guard::new(token.as_deref()),
+            guard: Guard::new(token.as_deref(), public_url.clone()),
             tls,
             is_private: false,
         };
@@ -135,6 +141,7 @@ impl Gateway {
             public: Some(door),
             private: None,
             expects_others: *expects_others,
+            public_url: public_url.clone(),
             programs: Programs {
                 has_token: token.is_some(),
                 is_allowed: address.ip().is_loopback(),
@@ -165,7 +172,7 @@ impl Gateway {
         let door = Door {
             address: listener.local_addr()?,
             listener: TcpListener::from_std(listener)?,
-            guard: Guard::new(None),
+            guard: Guard::new(None, None),
             tls: None,
             is_private: true,
         };
@@ -190,7 +197,13 @@ impl Gateway {
         // A daemon keeps a share for its programs, and idle clients at one address leave the other one its own.
         let shares = doors.len() + usize::from(tenants.is_some());
         let (connections, callers) = limits(files / shares.max(1));
-        let api = Api::new(node.clone(), self.expects_others, self.programs, callers);
+        let api = Api::new(
+            node.clone(),
+            self.expects_others,
+            self.public_url,
+            self.programs,
+            callers,
+        );
         let all = Drain {
             api: Arc::new(api),
             tenants,
@@ -233,6 +246,8 @@ impl Door {
     fn take(&self, stream: TcpStream, client: SocketAddr, all: &Drain, room: OwnedSemaphorePermit) {
         // Small answers are not to wait for more.
         let _ = stream.set_nodelay(true);
+        // It fails only if the client has gone already.
+        let _ = watch_peer(&stream);
         let visit = Visit {
             client,
             server: stream.local_addr().unwrap_or(self.address),
@@ -275,17 +290,25 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Takes and hands out no more jobs; returns how many the workers have.
+    /// Takes and hands out no more jobs; returns how many the workers have, or have a ticket.
     #[must_use]
     pub fn begin(&self) -> usize {
-        self.apis().map(|api| api.jobs.begin_to_drain()).sum()
+        let taken: usize = self.apis().map(|api| api.begin_to_drain()).sum();
+        taken + self.api.tickets.unfinished()
     }
 
-    /// Resolves when the workers have no job, and the nodes of instances have left. Cancel safe.
+    /// Resolves when the workers have no job, the jobs of tickets have ended or stalled, and the nodes of instances have left. Cancel safe.
     pub async fn finished(&self) {
-        let mut had_jobs = false;
+        let mut had_jobs = self.api.tickets.unfinished() > 0;
+        self.api.tickets.drain().await;
         for api in self.apis() {
             had_jobs |= api.jobs.drained().await;
+        }
+        if let jobs @ 1.. = self.api.tickets.unfinished() {
+            tracing::warn!(
+                jobs,
+                "the node stops, and cancels the unfinished jobs of its tickets"
+            );
         }
         if had_jobs {
             sleep(WRITTEN_WITHIN).await;

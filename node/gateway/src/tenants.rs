@@ -44,6 +44,8 @@ pub trait Host: Send + Sync + 'static {
 pub struct Tenant {
     /// Unique on this machine.
     pub mark: String,
+    /// Whether it may use only some roles and queues.
+    pub is_restricted: bool,
     /// Whether it is to get no new work. The channel closes when the instance has ended.
     pub is_stopping: watch::Receiver<bool>,
     /// The roles whose messages it may still be working through.
@@ -78,7 +80,11 @@ impl Scope {
         let segments: Vec<_> = segments.map_while(|part| decode(part).ok()).collect();
         match segments.iter().map(AsRef::as_ref).collect::<Vec<&str>>()[..] {
             ["v1", "roles" | "queues", _, _, ..]
-            | ["v1", "requests" | "jobs" | "payloads" | "node", ..] => Scope::Instance,
+            | [
+                "v1",
+                "requests" | "jobs" | "payloads" | "claims" | "tickets" | "node",
+                ..,
+            ] => Scope::Instance,
             ["v1", "programs", _, _, ..] | ["v1", "electors", _, ..] => Scope::Operator,
             _ => Scope::Anyone,
         }

@@ -3,21 +3,21 @@
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hyper::body::Incoming;
-use hyper::header::{HeaderName, HeaderValue, X_CONTENT_TYPE_OPTIONS};
+use hyper::header::{HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
 use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
+use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OnceCell;
 
-use crate::api::{Answer, Api};
-use crate::body::Body;
+use crate::api::{Answer, Api, nothing};
+use crate::body::{Body, check_encoding};
+use crate::clients::Listed;
 use crate::connection::{Delivery, Patient};
 use crate::guard::{Guard, bearer};
 use crate::problem::Problem;
@@ -44,9 +44,8 @@ impl Visit {
     pub(crate) async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
         let delivery = Delivery::default();
         let stream = Patient::new(stream, delivery.clone());
-        let connections = &self.api.counts.connections;
-        connections.fetch_add(1, Ordering::Relaxed);
-        let service = service_fn(|request| self.answer(request, &delivery));
+        let listed = self.api.clients.add(self.client);
+        let service = service_fn(|request| self.answer(request, &delivery, &listed));
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
             .header_read_timeout(HEAD_WITHIN)
@@ -55,15 +54,22 @@ impl Visit {
             .await;
         // Clients come and go as they like.
         drop(served);
-        connections.fetch_sub(1, Ordering::Relaxed);
     }
 
     async fn answer(
         &self,
         request: Request<Incoming>,
         delivery: &Delivery,
+        listed: &Listed<'_>,
     ) -> Result<Response<Body>, Infallible> {
-        let (parts, body) = request.into_parts();
+        let (mut parts, body) = request.into_parts();
+        if let Some(url) = &self.api.public_url {
+            if parts.uri.path() == url.path() {
+                return Ok(redirect_below(url.path()));
+            }
+            parts.uri = url.strip(&parts.uri).unwrap_or(parts.uri);
+        }
+        listed.note(&parts);
         let (mut response, handed) = match self.route(&parts, body).await {
             Ok(answer) => answer,
             Err(problem) => {
@@ -82,6 +88,9 @@ impl Visit {
 
     async fn route(&self, parts: &Parts, body: Incoming) -> Result<Answer, Problem> {
         let by_token = self.check(parts)?;
+        if parts.method == Method::POST {
+            check_encoding(&parts.headers)?;
+        }
         let own = match &self.tenants {
             Some(tenants) => Box::pin(self.own_api(tenants, by_token, parts)).await?,
             None => None,
@@ -125,6 +134,10 @@ impl Visit {
             let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
             return Err(Problem::new(status, "too-large", detail));
         }
+        // Load balancers send any `Host`, or none.
+        if matches!(parts.uri.path(), "/healthz" | "/readyz") {
+            return Ok(None);
+        }
         self.guard.check_origin(&parts.headers)?;
         let tenant = self.tenants.as_ref().and_then(|tenants| {
             let token = str::from_utf8(bearer(&parts.headers)?).ok()?;
@@ -132,13 +145,21 @@ impl Visit {
         });
         match parts.uri.path() {
             _ if tenant.is_some() => Ok(tenant),
-            "/healthz" | "/readyz" => Ok(None),
             _ if self.is_private => Err(Problem::no_instance()),
             // The page asks for the token itself.
             "/" => Ok(None),
             _ => self.guard.check_token(&parts.headers).map(|()| None),
         }
     }
+}
+
+/// The page's relative URLs need the slash at the end of its own.
+fn redirect_below(path: &str) -> Response<Body> {
+    let mut response = nothing();
+    *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
+    let location = HeaderValue::try_from(format!("{path}/")).expect("it is the path of a URL");
+    response.headers_mut().insert(LOCATION, location);
+    response
 }
 
 const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =

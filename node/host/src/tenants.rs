@@ -52,6 +52,8 @@ struct Known {
 pub struct Tenant {
     /// Unique on this machine.
     pub mark: String,
+    /// Whether its program has a `may`.
+    pub is_restricted: bool,
     /// Whether it is to get no new work. The channel closes when the instance has ended.
     pub is_stopping: watch::Receiver<bool>,
     /// The roles whose messages it may still be working through. It is not signalled while there is one, up to `stop-within`.
@@ -139,6 +141,7 @@ impl Tenants {
     fn tenant(&self, mark: &str) -> Option<Tenant> {
         self.by_mark().get(mark).map(|known| Tenant {
             mark: mark.to_owned(),
+            is_restricted: known.run.launch.may.is_some(),
             is_stopping: known.is_stopping.subscribe(),
             unread: known.unread.clone(),
         })

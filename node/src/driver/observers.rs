@@ -4,7 +4,7 @@
 //!
 //! The witness sees every call between the driver and the engine. Without the feature `simulation` it is compiled out.
 
-use metrics::{Counter, Gauge, counter, gauge};
+use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
 use rolecast_membership::NodeId;
 use rolecast_protocol::Engine;
 
@@ -44,20 +44,52 @@ pub(crate) struct Counters {
 impl Counters {
     pub(crate) fn new(node: NodeId) -> Self {
         let node = node.to_string();
+        let counter = |name: &'static str, help: &'static str| {
+            describe_counter!(name, help);
+            counter!(name, "node" => node.clone())
+        };
+        let gauge = |name: &'static str, help: &'static str| {
+            describe_gauge!(name, help);
+            gauge!(name, "node" => node.clone())
+        };
         Counters {
-            messages_sent: counter!("rolecast_messages_sent_total", "node" => node.clone()),
-            bytes_sent: counter!("rolecast_bytes_sent_total", "node" => node.clone()),
-            messages_delivered: counter!("rolecast_messages_delivered_total", "node" => node.clone()),
-            bytes_delivered: counter!("rolecast_bytes_delivered_total", "node" => node.clone()),
-            messages_relayed: counter!("rolecast_messages_relayed_total", "node" => node.clone()),
-            calls: counter!("rolecast_calls_total", "node" => node.clone()),
-            full: counter!("rolecast_window_full_total", "node" => node.clone()),
-            gaps: counter!("rolecast_gaps_total", "node" => node.clone()),
-            links: gauge!("rolecast_links", "node" => node.clone()),
-            dials_failed: counter!("rolecast_dials_failed_total", "node" => node.clone()),
-            refused: counter!("rolecast_connections_refused_total", "node" => node.clone()),
-            violations: counter!("rolecast_violations_total", "node" => node.clone()),
-            members: gauge!("rolecast_members", "node" => node),
+            messages_sent: counter(
+                "rolecast_messages_sent_total",
+                "Multicasts sent, each counted once.",
+            ),
+            bytes_sent: counter("rolecast_bytes_sent_total", "Bytes of the multicasts sent."),
+            messages_delivered: counter(
+                "rolecast_messages_delivered_total",
+                "Messages put into inboxes.",
+            ),
+            bytes_delivered: counter(
+                "rolecast_bytes_delivered_total",
+                "Bytes of the messages put into inboxes.",
+            ),
+            messages_relayed: counter(
+                "rolecast_messages_relayed_total",
+                "Other nodes' multicasts forwarded, for each holder.",
+            ),
+            calls: counter(
+                "rolecast_calls_total",
+                "Requests and messages to one holder.",
+            ),
+            full: counter(
+                "rolecast_window_full_total",
+                "Batches that waited for the slowest holder.",
+            ),
+            gaps: counter("rolecast_gaps_total", "Gaps put into inboxes."),
+            links: gauge("rolecast_links", "Open links."),
+            dials_failed: counter("rolecast_dials_failed_total", "Dials that failed."),
+            refused: counter(
+                "rolecast_connections_refused_total",
+                "Connections that this node refused.",
+            ),
+            violations: counter(
+                "rolecast_violations_total",
+                "Peers that broke the protocol.",
+            ),
+            members: gauge("rolecast_members", "Live members, this node included."),
         }
     }
 }

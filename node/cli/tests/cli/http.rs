@@ -1,5 +1,9 @@
 //! A node that serves HTTP, with curl as any program might use it.
 
+mod holders;
+mod sending;
+mod tickets;
+
 use std::process::{Child, Command, Stdio};
 
 use serde_json::Value;
@@ -75,15 +79,35 @@ impl Served {
 
     /// Holds a role, behind the last event of a former reader if there is one.
     fn read(&self, role: &str, last_id: Option<&str>) -> Reader {
-        let path = format!("v1/roles/{role}/messages");
+        let reader = self.stream(&format!("v1/roles/{role}/messages"), last_id);
+        reader.next("holding");
+        reader
+    }
+
+    fn stream(&self, path: &str, last_id: Option<&str>) -> Reader {
         let header = format!("Last-Event-ID: {}", last_id.unwrap_or_default());
         let mut args = vec!["-H", "Accept: text/event-stream"];
         if last_id.is_some() {
             args.extend(["-H", &header]);
         }
-        let reader = Reader(Running::spawn(self.curl(&path, &args)));
-        reader.next("holding");
-        reader
+        Reader(Running::spawn(self.curl(path, &args)))
+    }
+
+    #[track_caller]
+    fn json(&self, path: &str) -> Value {
+        serde_json::from_str(&self.get(path, &[]).body).unwrap()
+    }
+
+    /// Where its node listens for other nodes.
+    fn addr(&self) -> String {
+        self.json("v1/node")["addr"].as_str().unwrap().to_owned()
+    }
+
+    #[track_caller]
+    fn await_readers(&self, readers: u8) {
+        eventually("the other readers are gone", || {
+            self.figure("rolecast_http_readers") == f64::from(readers)
+        });
     }
 }
 
@@ -168,9 +192,7 @@ fn programs_hold_roles_and_send_to_them() {
 
     // An anycast that arrives while there is no reader goes to the next reader, which may be a different one.
     drop((other, back, stranger));
-    eventually("all readers are gone", || {
-        served.figure("rolecast_http_readers") == 0.0
-    });
+    served.await_readers(0);
     served.post("v1/roles/chat/messages?to=one", "is anybody there?");
     let new = served.read("chat", None);
     assert_eq!(new.next("message").1["payload"], "is anybody there?");
@@ -195,35 +217,6 @@ fn programs_hold_roles_and_send_to_them() {
     assert_eq!(members["members"][0]["site"], "ams");
     assert_eq!(members["members"][0]["roles"], serde_json::json!(["chat"]));
     drop(served.node);
-}
-
-#[test]
-fn readers_own_a_unique_role() {
-    let place = Place::new();
-    let served = Served::start(&place, &["--elector", "1/1"]);
-    let own = || {
-        Reader(Running::spawn(
-            served.curl("v1/roles/db:master/messages?unique=true&lease=1s", &[]),
-        ))
-    };
-    let first = own();
-    let fence = first.next("owner").1["fence"].as_u64().unwrap();
-    drop(first);
-    // The node owns it still, as a new program has to know.
-    let second = own();
-    assert_eq!(second.next("owner").1["fence"], fence);
-    served.post("v1/roles/db:master/messages?to=one", "add 1");
-    assert_eq!(second.next("message").1["payload"], "add 1");
-
-    let owners: Value = serde_json::from_str(&served.get("v1/owners", &[]).body).unwrap();
-    assert_eq!(owners["owners"][0]["fence"], fence);
-    assert_eq!(owners["owners"][0]["lease_ms"], 1_000);
-    let lease = |query| served.get(&format!("v1/roles/other/messages?{query}"), &[]);
-    lease("unique=true&lease=10").is_problem(409, "lease-refused", false);
-    lease("unique=true&lease=500ms").is_problem(400, "malformed", false);
-    lease("lease=1").is_problem(400, "malformed", false);
-    let recover = served.get("v1/electors/recover", &["-X", "POST"]);
-    recover.is_problem(403, "no-token", false);
 }
 
 #[test]

@@ -1,0 +1,138 @@
+//! Jobs that outlive their request, and the parts of keyed jobs.
+
+use std::io::Write as _;
+use std::process::Stdio;
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+
+use super::{Served, output};
+use crate::process::{Place, eventually};
+
+/// Submits a job, and gives the path of its ticket.
+#[track_caller]
+fn ticket(served: &Served, target: &str, body: &str) -> String {
+    let got = served.get(&format!("v1/queues/{target}"), &["-d", body]);
+    assert_eq!(got.status, 202, "{got:?}");
+    let number = &serde_json::from_str::<Value>(&got.body).unwrap()["ticket"];
+    assert!(
+        got.headers
+            .contains(&format!("location: ../../tickets/{number}"))
+    );
+    format!("v1/tickets/{number}")
+}
+
+/// Takes a job, and gives its path.
+fn take(served: &Served) -> String {
+    let job = served.post("v1/queues/resize/take?wait=20", "");
+    format!(
+        "v1/jobs/{}",
+        serde_json::from_str::<Value>(&job).unwrap()["job"]
+    )
+}
+
+#[test]
+fn a_ticket_follows_its_job() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let photo = ticket(&served, "resize/jobs?wait=0", "a photo");
+    assert_eq!(served.json(&photo)["state"], "waiting");
+    let job = take(&served);
+    assert_eq!(served.json(&photo)["state"], "running");
+    let waiting = served
+        .curl(&format!("{photo}?wait=20"), &[])
+        .spawn()
+        .unwrap();
+    served.post(&format!("{job}/done"), "small");
+    assert_eq!(output(waiting), "small");
+    assert_eq!(served.get(&photo, &[]).body, "small");
+
+    let text = ticket(&served, "resize/jobs?wait=10ms", "a text");
+    served.post(&format!("{}/reject", take(&served)), "no photo");
+    let failed = served.get(&format!("{text}?wait=20"), &[]);
+    failed.is_problem(502, "failed", true);
+    assert!(
+        failed.body.contains("\"reason\":\"no photo\""),
+        "{failed:?}"
+    );
+
+    let film = ticket(&served, "resize/jobs?wait=0", "a film");
+    let job = take(&served);
+    assert_eq!(served.get(&film, &["-X", "DELETE"]).status, 204);
+    eventually("its worker is told", || {
+        served.get(&format!("{job}/alive"), &["-d", ""]).status == 404
+    });
+    served.get(&film, &[]).is_problem(404, "gone", true);
+
+    // A client that leaves before it has its ticket leaves no job behind.
+    let mut impatient = served
+        .curl("v1/queues/other/jobs?wait=20", &["-d", "a song"])
+        .spawn()
+        .unwrap();
+    let waiting = || served.figure("rolecast_http_tickets_waiting");
+    eventually("it waits", || waiting() > 0.0);
+    impatient.kill().unwrap();
+    impatient.wait().unwrap();
+    eventually("it is cancelled", || waiting() == 0.0);
+}
+
+#[test]
+fn a_node_that_stops_finishes_the_jobs_of_its_tickets() {
+    let place = Place::new();
+    let worker = Served::start(&place, &[]);
+    let mut served = Served::start(&place, &["--seed", &worker.addr()]);
+    ticket(&served, "resize/jobs?wait=0", "one");
+    ticket(&served, "resize/jobs?wait=0", "two");
+    let first = take(&worker);
+    served.node.signal(Signal::SIGTERM);
+    eventually("it drains", || served.get("readyz", &[]).status == 503);
+    worker.post(&format!("{first}/done"), "");
+    worker.post(&format!("{}/done", take(&worker)), "");
+    assert_eq!(served.node.wait(), Some(0));
+}
+
+#[test]
+fn clients_send_the_parts_of_a_keyed_job() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let seed = served.addr();
+    let _worker = place.start(&[
+        "work",
+        "count",
+        "--seed",
+        &seed,
+        "--listen",
+        "127.0.0.1:0",
+        "--with",
+        "wc -c",
+    ]);
+    // A name counts once.
+    let short =
+        [(); 2].map(|()| ticket(&served, "count/jobs?key=day&parts=2&part=a&wait=0", "12345"));
+    eventually("the job runs", || {
+        served.json("v1/queues/count")["running"] == 1
+    });
+
+    // This part is longer than a body that is read whole.
+    let mut long = served.curl(
+        "v1/queues/count/jobs?key=day&parts=2",
+        &["-X", "POST", "-T", "-"],
+    );
+    let mut long = long.stdin(Stdio::piped()).spawn().unwrap();
+    long.stdin
+        .take()
+        .unwrap()
+        .write_all(&vec![b'x'; 17_000_000])
+        .unwrap();
+    assert_eq!(output(long).trim(), "17000005");
+    for ticket in short {
+        assert_eq!(
+            served.get(&format!("{ticket}?wait=20"), &[]).body.trim(),
+            "17000005"
+        );
+    }
+    for wrong in ["parts=2", "key=", "key=a&parts=0", "key=a&deadline=1"] {
+        let refused = served.get(&format!("v1/queues/count/jobs?{wrong}"), &["-d", "1"]);
+        refused.is_problem(400, "malformed", false);
+    }
+}

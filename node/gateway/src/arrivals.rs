@@ -1,0 +1,142 @@
+//! Turns what an inbox yields into events for readers.
+
+use std::sync::Arc;
+
+use rolecast::{InboxItem, LargeMessage, Message, RoleName};
+use serde_json::{Value, json};
+
+use crate::backlog::{For, event};
+use crate::describe::{self, MessageLine, unix_ms};
+use crate::hub::Hub;
+use crate::payloads::Payloads;
+use crate::requests::{Requests, next_number};
+use crate::room::Room;
+use crate::tenants::Tenant;
+
+/// A payload of more bytes, or of a length that its sender did not know, is fetched.
+const LARGE_BYTES_MAX: u64 = 8 << 20;
+
+/// Keeps what readers answer or fetch after an event.
+pub(crate) struct Arrivals {
+    pub(crate) requests: Arc<Requests>,
+    pub(crate) payloads: Arc<Payloads>,
+    room: Room,
+    tenant: Option<Tenant>,
+    /// The path under which a proxy serves the gateway, or nothing.
+    base_path: String,
+}
+
+impl Arrivals {
+    pub(crate) fn new(room: Room, tenant: Option<Tenant>, base_path: String) -> Self {
+        Arrivals {
+            requests: Arc::new(Requests::new()),
+            payloads: Arc::new(Payloads::new()),
+            room,
+            tenant,
+            base_path,
+        }
+    }
+
+    pub(crate) fn deliver(&self, role: &RoleName, hub: &Arc<Hub>, item: InboxItem) {
+        let now = unix_ms();
+        let is_one_way = match &item {
+            InboxItem::Message(message) => !message.is_request(),
+            item => matches!(item, InboxItem::Large(_)),
+        };
+        if is_one_way {
+            self.set_unread(role, true);
+        }
+        let (name, data) = match item {
+            InboxItem::Message(message) => {
+                return self.deliver_message(hub, message, now);
+            }
+            InboxItem::Large(large) => return self.deliver_large(hub, large),
+            InboxItem::Gap(gap) => ("gap", describe::gap(role, &gap, now)),
+            InboxItem::Lagged(lagged) => ("lagged", describe::lagged(role, lagged, now)),
+            InboxItem::Started(started) => ("started", describe::started(role, started, now)),
+            InboxItem::Missed(positions) => {
+                let (first, last) = (positions.start, positions.end.saturating_sub(1));
+                about("missed", role, now, json!({ "first": first, "last": last }))
+            }
+            InboxItem::Closed(reason) => {
+                about("closed", role, now, json!({ "reason": reason.to_string() }))
+            }
+            _ => return,
+        };
+        hub.push(event(name, &data), For::Everyone);
+    }
+
+    fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
+        let is_to_all = message.seq().is_some() || message.position().is_some();
+        let whom = match is_to_all {
+            true => For::Everyone,
+            false => For::One(None),
+        };
+        let origin = message.origin().to_hex();
+        if !message.is_request() {
+            let line = MessageLine::new(&message, &origin, now);
+            return hub.push(event("message", &line), whom);
+        }
+        let number = next_number();
+        let line = MessageLine::new(&message, &origin, now).request(Some(number));
+        let event = event("message", &line);
+        let (_, responder) = message.into_parts();
+        // One too many is refused as its responder is dropped.
+        if responder.is_some_and(|responder| self.requests.keep(number, responder)) {
+            hub.push(event, For::One(Some(number)));
+            self.refuse_lost(hub);
+        }
+    }
+
+    /// A large payload is read beside the others, and comes when all of it is there; one that is too long for that is fetched by the first reader that asks for it.
+    fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage) {
+        let (origin, bytes, seq) = (large.origin(), large.length(), large.seq());
+        let mut data = json!({
+            "event": "large", "role": large.role().as_str(), "origin": origin.to_hex(),
+            "epoch": large.epoch().0, "seq": seq.map(|seq| seq.0), "bytes": bytes, "unix_ms": unix_ms(),
+        });
+        let room = self.room.take(LARGE_BYTES_MAX as usize);
+        let (true, Ok(room)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), room) else {
+            let number = self.payloads.keep(large);
+            data["payload_at"] = format!("{}/v1/payloads/{number}", self.base_path).into();
+            return hub.push(event("large", &data), For::Everyone);
+        };
+        let hub = Arc::clone(hub);
+        tokio::spawn(async move {
+            match large.into_bytes().await {
+                Ok(payload) => describe::add_payload(&mut data, &payload),
+                Err(problem) => data["problem"] = problem.to_string().into(),
+            }
+            hub.push(event("large", &data), For::Everyone);
+            drop(room);
+        });
+    }
+
+    /// Refuses the requests that no reader will get.
+    pub(crate) fn refuse_lost(&self, hub: &Hub) {
+        let refused = hub.backlog().take_refused();
+        for number in refused {
+            self.requests.refuse(number);
+        }
+    }
+
+    /// Tells the daemon whether its instance may still be working through messages of a role.
+    pub(crate) fn set_unread(&self, role: &RoleName, is_unread: bool) {
+        if let Some(tenant) = &self.tenant {
+            tenant.set_unread(role, is_unread);
+        }
+    }
+}
+
+/// Something about a role that is no message.
+pub(crate) fn about(
+    name: &'static str,
+    role: &RoleName,
+    unix_ms: u64,
+    mut details: Value,
+) -> (&'static str, Value) {
+    details["event"] = name.into();
+    details["role"] = role.as_str().into();
+    details["unix_ms"] = unix_ms.into();
+    (name, details)
+}

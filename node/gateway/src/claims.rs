@@ -1,0 +1,408 @@
+//! Unique roles for programs over HTTP: each reader is a claimant of its own.
+//!
+//! A node has one claim for each role at the electors, so the claimants at this node queue, and the first one uses it.
+//! When that claimant ends, the role is released, and its successor claims it behind those at other nodes: every owner gets its own fence.
+//!
+//! A *plain* claim lasts as long as its connection. A *renewed* claim has a lease, which lies within the node's own:
+//! a renewal says how long the node's lease still runs, and the node releases the role only after that, even when it shuts down.
+//! So a program that counts from the moment it sent the renewal knows of its loss before the role has another owner.
+
+use std::collections::BTreeMap;
+use std::future::pending;
+use std::ops::RangeInclusive;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use hyper::StatusCode;
+use rolecast::{InboxItem, Node, NodeId, Owner, Ownership, RegisterError, RoleName, UniqueRole};
+use serde_json::{Value, json};
+use tokio::sync::{Notify, OwnedMutexGuard, watch};
+use tokio::time::{Instant, sleep_until};
+
+use crate::arrivals::{Arrivals, about};
+use crate::backlog::{For, event, number_in};
+use crate::describe::{self, unix_ms};
+use crate::hub::{Events, Hub, Next};
+use crate::problem::Problem;
+use crate::query::Query;
+use crate::readers::when_free;
+use crate::requests::next_number;
+
+/// So many claims may exist at once.
+const CLAIMS_MAX: usize = 4_096;
+/// The lease of a unique role, unless its reader names one.
+const LEASE: Duration = Duration::from_secs(2);
+const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
+/// A plain claim ends this long after its connection, unless its reader resumes it.
+const RESUMED_WITHIN: Duration = Duration::from_secs(3);
+
+/// How a reader wants to own a role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Terms {
+    lease: Duration,
+    is_renewed: bool,
+}
+
+impl Terms {
+    /// Reads the parameters of a stream; `None` if its role is an ordinary one.
+    pub(crate) fn of(query: &Query) -> Result<Option<Self>, Problem> {
+        let (lease, is_renewed) = (query.duration("lease")?, query.flag("renew")?);
+        if !query.flag("unique")? {
+            let detail = "only a unique role has a lease: add unique=true";
+            return match lease.is_some() || is_renewed {
+                true => Err(Problem::malformed(detail)),
+                false => Ok(None),
+            };
+        }
+        let lease = lease.unwrap_or(LEASE);
+        match LEASES.contains(&lease) {
+            true => Ok(Some(Terms { lease, is_renewed })),
+            false => Err(RegisterError::LeaseOutOfRange.into()),
+        }
+    }
+
+    /// When a renewed claim expires without another renewal. As at the electors, the margin allows for clocks that run a fifth apart.
+    fn expiry(self) -> Instant {
+        Instant::now() + self.lease + self.lease / 4
+    }
+}
+
+/// All claims of one node's HTTP clients.
+pub(crate) struct Claims {
+    node: Node,
+    arrivals: Arc<Arrivals>,
+    by_number: Mutex<BTreeMap<u64, Arc<Claim>>>,
+    lines: Mutex<BTreeMap<RoleName, Weak<Line>>>,
+}
+
+/// The claimants of one role at this node.
+struct Line {
+    /// The first claimant holds it. The lock is fair.
+    turn: Arc<tokio::sync::Mutex<()>>,
+    /// What the others are told, if anything is known.
+    standing: watch::Sender<Option<Standing>>,
+}
+
+/// Why a claimant does not own its role.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    Taken { by: NodeId, fence: u64 },
+    NoQuorum,
+}
+
+/// The node's claim at the electors, in the hands of the first claimant.
+struct Turn {
+    role: UniqueRole,
+    _first: OwnedMutexGuard<()>,
+}
+
+struct Claim {
+    number: u64,
+    role: RoleName,
+    terms: Terms,
+    hub: Arc<Hub>,
+    line: Arc<Line>,
+    state: Mutex<State>,
+    released: Notify,
+}
+
+struct State {
+    owner: Option<Owner>,
+    /// Once this has passed, it is never extended. A plain claim ignores it.
+    expires_at: Instant,
+    is_over: bool,
+}
+
+/// Why a claim has ended.
+enum End {
+    Released,
+    Expired,
+    Closed,
+    Refused(RegisterError),
+}
+
+impl Claims {
+    pub(crate) fn new(node: Node, arrivals: Arc<Arrivals>) -> Self {
+        Claims {
+            node,
+            arrivals,
+            by_number: Mutex::default(),
+            lines: Mutex::default(),
+        }
+    }
+
+    /// Claims a role for a reader, or resumes the claim to which `last_id` belongs; gives what it reads.
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        role: RoleName,
+        terms: Terms,
+        last_id: Option<&str>,
+    ) -> Result<Events, Problem> {
+        let resumed = last_id.and_then(|id| self.find(number_in(id)?).ok());
+        if let Some(claim) = resumed.filter(|claim| claim.role == role && claim.terms == terms) {
+            return Ok(claim.hub.join(last_id));
+        }
+        if lock(&self.by_number).len() >= CLAIMS_MAX {
+            let detail = format!("at most {CLAIMS_MAX} claims of unique roles exist at once");
+            return Err(Problem::busy(detail));
+        }
+        let line = self.line(&role);
+        // The first claimant learns from the response why the role cannot be claimed.
+        let turn = match Arc::clone(&line.turn).try_lock_owned() {
+            Ok(first) => Some(self.begin_turn(&role, terms, first).await?),
+            Err(_) => None,
+        };
+        let number = next_number();
+        let holding = json!({
+            "event": "holding", "role": role.as_str(), "node": self.node.id().to_hex(),
+            "claim": number, "lease_ms": terms.lease.as_millis() as u64,
+        });
+        let claim = Arc::new(Claim {
+            number,
+            role,
+            terms,
+            hub: Hub::new(number, event("holding", &holding)),
+            line,
+            state: Mutex::new(State {
+                owner: None,
+                expires_at: terms.expiry(),
+                is_over: false,
+            }),
+            released: Notify::new(),
+        });
+        let events = claim.hub.join(last_id);
+        lock(&self.by_number).insert(number, Arc::clone(&claim));
+        tokio::spawn(Arc::clone(self).run(claim, turn));
+        Ok(events)
+    }
+
+    /// Extends a renewed claim, and says for how long its program owns the role.
+    pub(crate) fn renew(&self, number: u64) -> Result<Value, Problem> {
+        let claim = self.find(number)?;
+        if !claim.terms.is_renewed {
+            let detail = "this claim lasts as long as its connection: to renew one, open its stream with renew=true";
+            return Err(Problem::malformed(detail));
+        }
+        let mut state = lock(&claim.state);
+        if state.is_over || state.expires_at <= Instant::now() {
+            return Err(gone());
+        }
+        state.expires_at = claim.terms.expiry();
+        let remaining = state.owner.as_ref().map(Owner::remaining);
+        let valid = remaining.unwrap_or_default().min(claim.terms.lease);
+        let fence = state.owner.as_ref().map(Owner::fence);
+        let fence = fence.filter(|_| !valid.is_zero());
+        Ok(json!({ "claim": number, "fence": fence, "valid_ms": valid.as_millis() as u64 }))
+    }
+
+    /// Releases a claim's role, or withdraws the claim.
+    pub(crate) fn release(&self, number: u64) -> Result<(), Problem> {
+        let claim = self.find(number)?;
+        lock(&claim.state).is_over = true;
+        claim.released.notify_one();
+        Ok(())
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Hub>> {
+        let claims = lock(&self.by_number);
+        let hubs = claims.values().map(|claim| Arc::clone(&claim.hub));
+        hubs.collect()
+    }
+
+    fn find(&self, number: u64) -> Result<Arc<Claim>, Problem> {
+        let claim = lock(&self.by_number).get(&number).cloned();
+        let claim = claim.filter(|claim| !lock(&claim.state).is_over);
+        claim.ok_or_else(gone)
+    }
+
+    fn line(&self, role: &RoleName) -> Arc<Line> {
+        let mut lines = lock(&self.lines);
+        lines.retain(|_, line| line.strong_count() > 0);
+        lines.get(role).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let line = Arc::new(Line {
+                turn: Arc::default(),
+                standing: watch::Sender::new(None),
+            });
+            lines.insert(role.clone(), Arc::downgrade(&line));
+            line
+        })
+    }
+
+    async fn begin_turn(
+        &self,
+        role: &RoleName,
+        terms: Terms,
+        first: OwnedMutexGuard<()>,
+    ) -> Result<Turn, RegisterError> {
+        let claim = || self.node.register_unique(role.as_str());
+        Ok(Turn {
+            role: when_free(|| claim().lease(terms.lease).outlast_node()).await?,
+            _first: first,
+        })
+    }
+
+    /// Serves a claim until it ends. Its reader is told before the next claimant gets its turn.
+    async fn run(self: Arc<Self>, claim: Arc<Claim>, mut turn: Option<Turn>) {
+        let end = tokio::select! {
+            biased;
+            () = claim.released.notified() => End::Released,
+            () = claim.expired() => End::Expired,
+            end = self.serve(&claim, &mut turn) => end,
+        };
+        lock(&claim.state).is_over = true;
+        lock(&self.by_number).remove(&claim.number);
+        let (reason, sentence) = match end {
+            End::Released => ("released", "the claim was released".to_owned()),
+            End::Expired => ("expired", "the claim has expired".to_owned()),
+            End::Closed => (
+                "closed",
+                "the node is closed, or holds the role in another way".to_owned(),
+            ),
+            End::Refused(error) => ("closed", error.to_string()),
+        };
+        claim.lose(reason);
+        let (name, data) = about(
+            "closed",
+            &claim.role,
+            unix_ms(),
+            json!({ "reason": sentence }),
+        );
+        claim.hub.push(event(name, &data), For::Everyone);
+        claim.hub.end();
+        self.arrivals.refuse_lost(&claim.hub);
+        if let Some(turn) = turn {
+            self.arrivals.set_unread(&claim.role, false);
+            claim.line.standing.send_replace(None);
+            turn.role.release().await;
+        }
+    }
+
+    /// Waits for the claim's turn, and then follows the role's ownership.
+    async fn serve(&self, claim: &Claim, turn: &mut Option<Turn>) -> End {
+        let turn = match turn {
+            Some(turn) => turn,
+            None => {
+                let first = claim.wait_in_line().await;
+                match self.begin_turn(&claim.role, claim.terms, first).await {
+                    Ok(begun) => turn.insert(begun),
+                    Err(error) => return End::Refused(error),
+                }
+            }
+        };
+        while let Some(ownership) = turn.role.next().await {
+            let standing = match ownership {
+                Ownership::Owner(owner) => {
+                    self.own(claim, owner).await;
+                    continue;
+                }
+                Ownership::Taken { by, fence } => Standing::Taken { by, fence },
+                Ownership::NoQuorum => Standing::NoQuorum,
+            };
+            claim.tell(standing);
+            claim.line.standing.send_replace(Some(standing));
+        }
+        End::Closed
+    }
+
+    /// Brings the role's messages to the claim's reader, until the node loses the role.
+    async fn own(&self, claim: &Claim, owner: Owner) {
+        // Dropping the inbox would release the role, so it stays even after its end.
+        let (fence, mut inbox, lost) = (owner.fence(), owner.inbox(), owner.lost());
+        lock(&claim.state).owner = Some(owner);
+        claim.announce("owner", json!({ "fence": fence }));
+        let by = self.node.id();
+        let standing = Standing::Taken { by, fence };
+        claim.line.standing.send_replace(Some(standing));
+        let feeding = async {
+            loop {
+                let item = match claim.hub.next_item(&mut inbox).await {
+                    Next::Item(item) => Some(item),
+                    // The claim outlasts its connection, and must not hold the senders back.
+                    Next::Crowded => inbox.next().await,
+                    Next::End => None,
+                };
+                match item {
+                    Some(InboxItem::Closed(_)) | None => pending().await,
+                    Some(item) => self.arrivals.deliver(&claim.role, &claim.hub, item),
+                }
+            }
+        };
+        let reason = tokio::select! {
+            biased;
+            reason = lost => reason,
+            never = feeding => never,
+        };
+        claim.line.standing.send_replace(None);
+        claim.lose(&describe::lost_reason(reason));
+    }
+}
+
+impl Claim {
+    /// Resolves when its program has stopped renewing it or, if it is plain, reading it.
+    async fn expired(&self) {
+        if !self.terms.is_renewed {
+            return self.hub.deserted_for(RESUMED_WITHIN).await;
+        }
+        loop {
+            let expires_at = {
+                let mut state = lock(&self.state);
+                if state.expires_at <= Instant::now() {
+                    state.is_over = true;
+                    return;
+                }
+                state.expires_at
+            };
+            sleep_until(expires_at).await;
+        }
+    }
+
+    /// Passes on what the first claimant learns, until this one is the first.
+    async fn wait_in_line(&self) -> OwnedMutexGuard<()> {
+        let mut first = pin!(Arc::clone(&self.line.turn).lock_owned());
+        let mut standing = self.line.standing.subscribe();
+        standing.mark_changed();
+        loop {
+            tokio::select! {
+                biased;
+                first = &mut first => return first,
+                _ = standing.changed() => {
+                    let standing = *standing.borrow_and_update();
+                    standing.into_iter().for_each(|standing| self.tell(standing));
+                }
+            }
+        }
+    }
+
+    fn tell(&self, standing: Standing) {
+        match standing {
+            Standing::Taken { by, fence } => {
+                self.announce("taken", json!({ "by": by.to_hex(), "fence": fence }));
+            }
+            Standing::NoQuorum => self.announce("no-quorum", json!({})),
+        }
+    }
+
+    /// Ends its ownership, if it has one.
+    fn lose(&self, reason: &str) {
+        let owner = lock(&self.state).owner.take();
+        if let Some(owner) = owner {
+            self.announce("lost", json!({ "fence": owner.fence(), "reason": reason }));
+        }
+    }
+
+    fn announce(&self, name: &'static str, details: Value) {
+        let (name, data) = about(name, &self.role, unix_ms(), details);
+        self.hub.announce(event(name, &data));
+    }
+}
+
+fn gone() -> Problem {
+    let detail = "this claim was released or has expired, or the node has restarted: open the role's stream for another one";
+    Problem::new(StatusCode::NOT_FOUND, "gone", detail)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    // All of them are well-formed at every point.
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

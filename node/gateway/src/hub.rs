@@ -1,0 +1,165 @@
+//! One held role, or one claim, and the connections that read it.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream, StreamExt as _};
+use rolecast::{Inbox, InboxItem};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use crate::backlog::{ALIVE, ALIVE_EVERY, Backlog, For, Over, Place};
+
+/// So many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
+const UNREAD_BYTES_MAX: usize = 2 << 20;
+/// How often such an inbox is checked.
+const CHECK_EVERY: Duration = Duration::from_millis(50);
+
+/// The events of one connection, as they are sent.
+pub(crate) type Events = BoxStream<'static, Bytes>;
+
+/// A [`Backlog`] that tasks share.
+pub(crate) struct Hub {
+    backlog: Mutex<Backlog>,
+    /// Rises whenever a reader may find something.
+    news: watch::Sender<u64>,
+    /// How many readers are connected. It changes under the backlog's lock.
+    readers: watch::Sender<usize>,
+    greeting: Bytes,
+}
+
+/// What [`Hub::next_item`] has found.
+pub(crate) enum Next {
+    Item(InboxItem),
+    /// The inbox has ended.
+    End,
+    /// No reader is connected, and the inbox is about to hold its senders back.
+    Crowded,
+}
+
+impl Hub {
+    /// The ids of its events begin with `number`, and each connection with `greeting`.
+    pub(crate) fn new(number: u64, greeting: Bytes) -> Arc<Self> {
+        Arc::new(Hub {
+            backlog: Mutex::new(Backlog::new(number)),
+            news: watch::Sender::new(0),
+            readers: watch::Sender::new(0),
+            greeting,
+        })
+    }
+
+    /// Connects a reader, which may resume after the event with `last_id`.
+    pub(crate) fn join(self: &Arc<Self>, last_id: Option<&str>) -> Events {
+        let mut backlog = self.backlog();
+        let (place, first) = backlog.join(last_id, &self.greeting);
+        self.readers.send_replace(backlog.readers_here());
+        drop(backlog);
+        // The reader's former connection ends.
+        self.tell();
+        let reading = Reading {
+            hub: Arc::clone(self),
+            place,
+            news: self.news.subscribe(),
+        };
+        let rest = stream::unfold(reading, |mut reading| async {
+            let chunk = reading.next().await?;
+            Some((chunk, reading))
+        });
+        stream::iter([first]).chain(rest).boxed()
+    }
+
+    pub(crate) fn readers(&self) -> usize {
+        *self.readers.borrow()
+    }
+
+    pub(crate) fn push(&self, event: Bytes, whom: For) {
+        self.backlog().push(event, whom);
+        self.tell();
+    }
+
+    /// Tells the readers, and later ones too, who owns the role.
+    pub(crate) fn announce(&self, event: Bytes) {
+        self.backlog().announce(event);
+        self.tell();
+    }
+
+    /// Ends each stream after its last event.
+    pub(crate) fn end(&self) {
+        self.backlog().end_here();
+        self.tell();
+    }
+
+    /// Takes the next item, but only while a reader is connected: taking a message acknowledges it to its sender. Cancel safe.
+    pub(crate) async fn next_item(&self, inbox: &mut Inbox) -> Next {
+        let mut readers = self.readers.subscribe();
+        loop {
+            let has_reader = *readers.borrow_and_update() > 0;
+            if !has_reader && inbox.unread_bytes() > UNREAD_BYTES_MAX {
+                return Next::Crowded;
+            }
+            tokio::select! {
+                biased;
+                _ = readers.changed() => {}
+                item = inbox.next(), if has_reader => return item.map_or(Next::End, Next::Item),
+                () = async { sleep(CHECK_EVERY).await }, if !has_reader => {}
+            }
+        }
+    }
+
+    /// Resolves when no reader has been connected for this long.
+    pub(crate) async fn deserted_for(&self, grace: Duration) {
+        let mut readers = self.readers.subscribe();
+        loop {
+            drop(readers.wait_for(|readers| *readers == 0).await);
+            if timeout(grace, readers.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn backlog(&self) -> MutexGuard<'_, Backlog> {
+        // A panic while the lock is held leaves lists that are still well-formed.
+        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn tell(&self) {
+        self.news.send_modify(|news| *news += 1);
+    }
+}
+
+/// One connection of a reader.
+struct Reading {
+    hub: Arc<Hub>,
+    place: Place,
+    news: watch::Receiver<u64>,
+}
+
+impl Reading {
+    async fn next(&mut self) -> Option<Bytes> {
+        let alive_at = Instant::now() + ALIVE_EVERY;
+        loop {
+            self.news.mark_unchanged();
+            let read = self.hub.backlog().read(self.place);
+            match read {
+                Ok(Some(chunk)) => return Some(chunk),
+                Ok(None) => {}
+                Err(Over) => return None,
+            }
+            tokio::select! {
+                _ = self.news.changed() => {}
+                () = sleep_until(alive_at) => return Some(ALIVE),
+            }
+        }
+    }
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        let mut backlog = self.hub.backlog();
+        backlog.leave(Instant::now(), self.place);
+        self.hub.readers.send_replace(backlog.readers_here());
+        drop(backlog);
+        self.hub.tell();
+    }
+}

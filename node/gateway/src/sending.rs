@@ -1,0 +1,213 @@
+//! The resources with which a client sends messages and requests to a role.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::Response;
+use hyper::body::{Body as _, Incoming};
+use hyper::http::request::Parts;
+use rolecast::{Answer, Channel, NoAnswer, NodeId, Receipt, Refusal, RoleName, SendError, Unknown};
+use serde_json::{Value, json};
+use tokio::time::{Instant, timeout};
+
+use crate::api::{Api, BODY_BYTES_MAX, object, payload_of};
+use crate::body::{self, Body};
+use crate::describe;
+use crate::problem::Problem;
+use crate::query::Query;
+
+/// A longer multicast is sent as it comes.
+const WHOLE_BYTES_MAX: usize = 64 << 10;
+/// Without a time of its own, a message or a request may take so long.
+const TIMEOUT: Duration = Duration::from_secs(30);
+/// What was sent has a name within this time, or the answer has none.
+const NAMED_WITHIN: Duration = Duration::from_secs(1);
+
+/// The parameters of a message.
+pub(crate) const PARAMETERS: [&str; 4] = ["to", "timeout", "order", "ack"];
+
+impl Api {
+    pub(crate) async fn send(
+        &self,
+        role: RoleName,
+        query: &Query,
+        body: Incoming,
+    ) -> Result<Response<Body>, Problem> {
+        let (channel, _caller) = (self.node.channel(role.as_str()), self.admit_caller()?);
+        let limit = query.duration("timeout")?.unwrap_or(TIMEOUT);
+        let (to, wants_ack) = (
+            query.text("to").filter(|to| *to != "all"),
+            query.flag("ack")?,
+        );
+        let refusal = match (query.text("order"), to) {
+            (None, None) => {
+                let began = Instant::now();
+                let receipt = multicast(&channel, limit, body).await?;
+                let mut sent = sent(&receipt, role.is_pattern()).await;
+                if wants_ack {
+                    add_acks(&mut sent, &receipt, limit.saturating_sub(began.elapsed())).await?;
+                }
+                return Ok(object(&sent));
+            }
+            _ if wants_ack => {
+                "ack=true is for multicasts without an order: leave out `to` and `order`"
+            }
+            (None, Some(to)) => return self.send_to_one(&channel, to, limit, body).await,
+            (Some("total"), None) => {
+                let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+                let ordered = channel.total_order();
+                let receipt = ordered.multicast(payload).timeout(limit).await?;
+                return Ok(object(&json!({ "position": receipt.position() })));
+            }
+            (Some("total"), Some(_)) => {
+                "a message in total order goes to every holder: leave out `to`"
+            }
+            (Some(_), _) => "the only order is order=total",
+        };
+        Err(Problem::malformed(refusal))
+    }
+
+    async fn send_to_one(
+        &self,
+        channel: &Channel,
+        to: &str,
+        limit: Duration,
+        body: Incoming,
+    ) -> Result<Response<Body>, Problem> {
+        let node = (to != "one").then(|| node_id(to)).transpose()?;
+        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+        let sending = match node {
+            Some(node) => channel.unicast(node, payload),
+            None => channel.anycast(payload),
+        };
+        let sending = sending.timeout(limit);
+        let id = sending.id();
+        let taken = sending.await?;
+        let sent = json!({ "id": id.to_string(), "node": taken.node.to_hex() });
+        Ok(object(&sent))
+    }
+
+    pub(crate) async fn ask(
+        &self,
+        parts: &Parts,
+        role: &str,
+        body: Incoming,
+    ) -> Result<Response<Body>, Problem> {
+        let query = Query::parse(parts.uri.query(), &["to", "timeout"])?;
+        let (channel, to) = (self.node.channel(role), query.text("to"));
+        let is_to_all = to == Some("all");
+        if channel.role().is_none() {
+            role_name_or_pattern(role)?;
+        }
+        let limit = query.duration("timeout")?.unwrap_or(TIMEOUT);
+        let to = to.filter(|to| *to != "one" && !is_to_all);
+        let to = to.map(node_id).transpose()?;
+        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+        let _caller = self.admit_caller()?;
+        if is_to_all {
+            return Box::pin(self.ask_all(&channel, payload, limit)).await;
+        }
+        let mut request = channel.request(payload).timeout(limit);
+        if let Some(node) = to {
+            request = request.to(node);
+        }
+        let reply = request.await?;
+        let details = json!({});
+        Ok(payload_of(
+            &parts.headers,
+            reply.payload,
+            reply.node,
+            details,
+        ))
+    }
+
+    async fn ask_all(
+        &self,
+        channel: &Channel,
+        payload: Bytes,
+        limit: Duration,
+    ) -> Result<Response<Body>, Problem> {
+        let mut answers = channel.request_all(payload).timeout(limit).await?;
+        let (mut all, mut room) = (Vec::new(), self.room.take(0)?);
+        while let Some(answer) = answers.next().await {
+            let taken = self.room.take(answer.result.as_ref().map_or(0, Bytes::len));
+            room.merge(taken.map_err(|problem| problem.may_have_arrived(true))?);
+            all.push(describe_answer(answer));
+        }
+        Ok(object(&json!({ "answers": all })))
+    }
+}
+
+/// Sends a short body in one piece, and a longer one as it comes.
+async fn multicast(
+    channel: &Channel,
+    limit: Duration,
+    mut body: Incoming,
+) -> Result<Receipt, Problem> {
+    let length = body.size_hint().exact();
+    let mut start = Vec::new();
+    while start.len() <= WHOLE_BYTES_MAX {
+        match body::next_piece(&mut body).await {
+            Some(piece) => start.extend_from_slice(&piece.map_err(|error| body::broken(&error))?),
+            None => return Ok(channel.multicast(start).timeout(limit).await?),
+        }
+    }
+    if channel.role().is_some_and(RoleName::is_pattern) {
+        return Err(Problem::too_large(WHOLE_BYTES_MAX));
+    }
+    let pieces = body::go_on(start.into(), body);
+    let mut sending = channel.multicast_stream(pieces).timeout(limit);
+    if let Some(length) = length {
+        sending = sending.length(length);
+    }
+    Ok(sending.await?)
+}
+
+async fn sent(receipt: &Receipt, is_pattern: bool) -> Value {
+    // Behind a slow holder, its number is not known yet.
+    let id = timeout(NAMED_WITHIN, receipt.id()).await;
+    let id = id.ok().flatten().map(|id| id.to_string());
+    let holders: usize = receipt.each().map(Receipt::holders).sum();
+    let mut sent = json!({ "id": id, "holders": holders });
+    if is_pattern {
+        let role =
+            |each: &Receipt| json!({ "role": each.role().as_str(), "holders": each.holders() });
+        sent["roles"] = receipt.each().map(role).collect();
+    }
+    sent
+}
+
+/// Waits until every holder has taken a message or is lost.
+async fn add_acks(sent: &mut Value, receipt: &Receipt, limit: Duration) -> Result<(), SendError> {
+    let acked = timeout(limit, receipt.acked()).await;
+    let outcome = acked.unwrap_or(Err(Unknown::TimedOut))?;
+    sent["acknowledged"] = outcome.acknowledged.into();
+    sent["lost"] = outcome.lost.iter().map(|node| node.to_hex()).collect();
+    Ok(())
+}
+
+fn describe_answer(answer: Answer) -> Value {
+    let mut object = json!({ "node": answer.node.to_hex() });
+    match answer.result {
+        Ok(payload) => describe::add_payload(&mut object, &payload),
+        Err(why) => {
+            let did_nothing = matches!(
+                why,
+                NoAnswer::NotSent | NoAnswer::Refused(Refusal::Busy | Refusal::NotHolder)
+            );
+            object["problem"] = why.to_string().into();
+            object["may_have_arrived"] = (!did_nothing).into();
+        }
+    }
+    object
+}
+
+/// The destination of a message: a role, or a pattern such as `orders:*`.
+pub(crate) fn role_name_or_pattern(text: &str) -> Result<RoleName, Problem> {
+    RoleName::address(text).map_err(|error| Problem::malformed(error.to_string()))
+}
+
+fn node_id(text: &str) -> Result<NodeId, Problem> {
+    text.parse()
+        .map_err(|error| Problem::malformed(format!("to={text}: {error}")))
+}

@@ -1,0 +1,282 @@
+//! The resources with which a client submits a job, or a part of a keyed one, and follows its ticket.
+
+use std::io;
+use std::ops::Range;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::stream::{BoxStream, StreamExt as _};
+use hyper::body::{Body as _, Incoming};
+use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
+use hyper::{Response, StatusCode};
+use rolecast::{JobError, KeyedJob, Queue, RoleName, Submit, TicketState};
+use serde_json::json;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::time::{Instant, timeout};
+
+use crate::api::{Api, BODY_BYTES_MAX, WAIT_MAX, object, payload_of};
+use crate::body::{self, Body};
+use crate::problem::Problem;
+use crate::query::Query;
+use crate::tickets::{Found, Outcome, Pending, Tickets, own_copy};
+use crate::units::parse_back_off;
+
+/// A part of at most so many bytes is kept, and sent again if its job starts over.
+const KEPT_PART_BYTES_MAX: usize = 1 << 20;
+/// The library has room for another waiting job within this time, or the job is refused.
+const ROOM_WITHIN: Duration = Duration::from_secs(1);
+
+const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
+
+/// The parameters of a submission.
+pub(crate) const PARAMETERS: [&str; 9] = [
+    "priority", "attempts", "back_off", "deadline", "timeout", "wait", "key", "parts", "part",
+];
+
+/// The parameters that all jobs have.
+struct Options {
+    priority: Option<u8>,
+    attempts: Option<u32>,
+    back_off: Option<Range<Duration>>,
+    timeout: Option<Duration>,
+    /// After this long the client gets a ticket instead of the result.
+    wait: Option<Duration>,
+}
+
+impl Api {
+    pub(crate) async fn submit(
+        &self,
+        headers: &HeaderMap,
+        queue: RoleName,
+        query: &Query,
+        body: Incoming,
+    ) -> Result<Response<Body>, Problem> {
+        let options = Options::of(query)?;
+        // A job with a ticket outlives an instance, so it waits at the node that keeps the ticket.
+        let node = options.wait.map_or(&self.node, |_| &self.ticket_node);
+        let queue = node.queue(queue.as_str());
+        let (job, _caller) = match keyed_job(&queue, query, &options)? {
+            Some(keyed) => {
+                let caller = self.admit_job(&options)?;
+                (self.send_part(keyed, &options, body).await?, caller)
+            }
+            None => {
+                let deadline = query.duration("deadline")?;
+                let (payload, room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+                let caller = self.admit_job(&options)?;
+                let submit = |payload| options.apply(queue.submit(payload), deadline);
+                if options.wait.is_none() {
+                    return result(headers, submit(payload).await);
+                }
+                let later = timeout(ROOM_WITHIN, submit(own_copy(&payload)).later()).await;
+                let ticket =
+                    later.map_err(|_| Problem::busy("too many jobs wait at this node"))??;
+                let ticket_for_task = ticket.clone();
+                let outcome = async move {
+                    let _room = room;
+                    ticket_for_task.result().await
+                };
+                let (outcome, ticket) = (outcome.boxed(), Some(ticket));
+                (Pending { outcome, ticket }, caller)
+            }
+        };
+        match options.wait {
+            Some(wait) => self.issue_ticket(headers, job, wait).await,
+            None => result(headers, job.outcome.await),
+        }
+    }
+
+    /// Gives a ticket's result, or its state if the job does not end within the query's `wait`.
+    pub(crate) async fn follow_ticket(
+        &self,
+        headers: &HeaderMap,
+        number: u64,
+        query: &Query,
+    ) -> Result<Response<Body>, Problem> {
+        let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
+        let _caller = (!wait.is_zero()).then(|| self.admit_caller()).transpose()?;
+        match self.tickets.find(number, wait).await? {
+            Found::Ended(outcome) => result(headers, outcome),
+            Found::Unfinished(state) => Ok(accepted(number, state)),
+        }
+    }
+
+    /// Refuses a job at a limit; the result counts its request as a caller.
+    fn admit_job(&self, options: &Options) -> Result<impl Drop, Problem> {
+        let caller = self.admit_caller()?;
+        if self.jobs.is_draining() {
+            return Err(Problem::draining());
+        }
+        if options.wait.is_some() {
+            self.tickets.admit()?;
+        }
+        Ok(caller)
+    }
+
+    /// Reads a request's body as one part of a keyed job.
+    async fn send_part(
+        &self,
+        job: KeyedJob,
+        options: &Options,
+        body: Incoming,
+    ) -> Result<Pending, Problem> {
+        let length = body.size_hint().exact();
+        let outcome = if length.is_some_and(|length| length <= KEPT_PART_BYTES_MAX as u64) {
+            let (part, room) = body::read(body, KEPT_PART_BYTES_MAX, &self.new_work).await?;
+            let part = own_copy(&part);
+            let outcome = async move {
+                let _room = room;
+                job.submit_all(|| [part.clone()]).await
+            };
+            outcome.boxed()
+        } else {
+            let (began, limit) = (Instant::now(), options.timeout.unwrap_or(Duration::MAX));
+            let late = JobError::TooLate { may_have_run: true };
+            let reader = BodyReader {
+                pieces: body::go_on(Bytes::new(), body).fuse().boxed(),
+                piece: Bytes::new(),
+            };
+            let sent = timeout(limit, job.send_reader(reader)).await;
+            sent.map_err(|_| late.clone())??;
+            let left = limit.saturating_sub(began.elapsed());
+            async move { timeout(left, job.result()).await.unwrap_or(Err(late)) }.boxed()
+        };
+        let ticket = None;
+        Ok(Pending { outcome, ticket })
+    }
+
+    /// Answers with a job's result if that comes within `wait`, and with its ticket otherwise.
+    async fn issue_ticket(
+        &self,
+        headers: &HeaderMap,
+        job: Pending,
+        wait: Duration,
+    ) -> Result<Response<Body>, Problem> {
+        let number = self.tickets.keep(job);
+        let mut unissued = Unissued(&self.tickets, Some(number));
+        let state = match wait.is_zero() {
+            true => TicketState::Waits,
+            false => match self.tickets.find(number, wait).await? {
+                Found::Ended(outcome) => return result(headers, outcome),
+                Found::Unfinished(state) => state,
+            },
+        };
+        unissued.1 = None;
+        let mut response = accepted(number, state);
+        // It is relative, so that it also holds under a proxy's path.
+        let location = HeaderValue::try_from(format!("../../tickets/{number}"));
+        let location = location.expect("it is plain text");
+        response.headers_mut().insert(LOCATION, location);
+        Ok(response)
+    }
+}
+
+/// Deletes a ticket whose number no client has, because the client has gone or has got the result.
+struct Unissued<'a>(&'a Tickets, Option<u64>);
+
+impl Drop for Unissued<'_> {
+    fn drop(&mut self) {
+        if let Some(number) = self.1 {
+            drop(self.0.delete(number));
+        }
+    }
+}
+
+impl Options {
+    fn of(query: &Query) -> Result<Self, Problem> {
+        Ok(Options {
+            priority: query.number("priority")?,
+            attempts: query.number("attempts")?,
+            back_off: query.parsed("back_off", parse_back_off)?,
+            timeout: query.duration("timeout")?,
+            wait: query.duration("wait")?.map(|wait| wait.min(WAIT_MAX)),
+        })
+    }
+
+    fn apply(&self, job: Submit, deadline: Option<Duration>) -> Submit {
+        let job = set(job, self.priority, Submit::priority);
+        let job = set(job, self.attempts, Submit::attempts);
+        let job = set(job, self.back_off.clone(), Submit::back_off);
+        let job = set(job, self.timeout, Submit::timeout);
+        set(job, deadline, Submit::deadline)
+    }
+}
+
+/// The keyed job that a query names, if it names one.
+fn keyed_job(queue: &Queue, query: &Query, options: &Options) -> Result<Option<KeyedJob>, Problem> {
+    let (parts, part) = (query.number("parts")?, query.text("part"));
+    let refusal = match query.text("key") {
+        None if parts.is_none() && part.is_none() => return Ok(None),
+        None => "only a keyed job has parts: add key=KEY",
+        Some("") => "key= is empty: all clients of a keyed job name the same key",
+        Some(_) if parts == Some(0) => "parts=0: a keyed job has at least one part",
+        Some(_) if query.text("deadline").is_some() => "a keyed job has no deadline: use timeout",
+        Some(key) => {
+            let job = set(queue.job(key), parts, KeyedJob::parts);
+            let job = set(job, part, |job, name| job.part(name));
+            let job = set(job, options.priority, KeyedJob::priority);
+            let job = set(job, options.attempts, KeyedJob::attempts);
+            let job = set(job, options.back_off.clone(), KeyedJob::back_off);
+            return Ok(Some(set(job, options.timeout, KeyedJob::timeout)));
+        }
+    };
+    Err(Problem::malformed(refusal))
+}
+
+/// Calls a builder's setter if there is a value.
+fn set<Builder, T>(builder: Builder, value: Option<T>, set: fn(Builder, T) -> Builder) -> Builder {
+    match value {
+        Some(value) => set(builder, value),
+        None => builder,
+    }
+}
+
+fn result(headers: &HeaderMap, outcome: Outcome) -> Result<Response<Body>, Problem> {
+    let done = outcome?;
+    let details = json!({ "attempts": done.attempts });
+    let mut response = payload_of(headers, done.payload, done.worker, details);
+    let attempts = done.attempts.into();
+    response.headers_mut().insert(ATTEMPTS, attempts);
+    Ok(response)
+}
+
+fn accepted(number: u64, state: TicketState) -> Response<Body> {
+    let mut response = object(&match state {
+        TicketState::Waits => json!({ "ticket": number, "state": "waiting" }),
+        TicketState::Runs { worker, attempt } => json!({
+            "ticket": number, "state": "running", "node": worker.to_hex(), "attempt": attempt,
+        }),
+        // Its outcome is about to be stored.
+        _ => json!({ "ticket": number, "state": "running" }),
+    });
+    *response.status_mut() = StatusCode::ACCEPTED;
+    response
+}
+
+/// A request's body as a reader.
+struct BodyReader {
+    pieces: BoxStream<'static, io::Result<Bytes>>,
+    /// What is left of the last piece.
+    piece: Bytes,
+}
+
+impl AsyncRead for BodyReader {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        while self.piece.is_empty() {
+            match ready!(self.pieces.poll_next_unpin(cx)) {
+                Some(piece) => self.piece = piece?,
+                None => return Poll::Ready(Ok(())),
+            }
+        }
+        let bytes = self.piece.len().min(buffer.remaining());
+        buffer.put_slice(&self.piece.split_to(bytes));
+        Poll::Ready(Ok(()))
+    }
+}
