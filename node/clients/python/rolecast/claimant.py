@@ -66,6 +66,7 @@ class Claimant:
         self.wakers: set[Callable[[], object]] = set()
         """Functions that are called, in any thread, whenever something has changed."""
         self.is_closed = False
+        self._is_forked = False
         self._caller = caller
         self._lease_s = lease_s
         self._changed = threading.Condition()
@@ -155,15 +156,23 @@ class Claimant:
         return NotSent(detail, type="timeout")
 
     def abandon(self) -> None:
-        """End the lease and both threads, without waiting for anything."""
+        """End the lease without waiting for anything; `close` has to follow."""
         with self._changed:
-            if not self.is_closed:
-                self.is_closed = True
+            self.is_closed = True
+            if self._claim is not None and not self._is_forked:
                 self._end_claim("released")
 
     def close(self) -> None:
         """End the lease, and then release the role."""
-        self.abandon()
+        if self._is_forked:
+            return
+        with self._changed:
+            self.is_closed = True
+            # A claim whose number is still on its way would block the role until it expires.
+            self._changed.wait_for(
+                lambda: self._claim is not None or not self._source.is_connected, _RELEASE_WITHIN_S
+            )
+            self._end_claim("released")
         self._release(self._claim)
 
     def _count_reader(self, change: int) -> None:
@@ -218,6 +227,8 @@ class Claimant:
 
     def _fail(self, error: Exception) -> None:
         with self._changed:
+            if not self._readers:
+                logger.warning("role %s is lost: %s", self.role, error)
             self._error = error
             self._end_claim("closed")
 
@@ -389,11 +400,9 @@ class Claimant:
     def _disown(self) -> None:
         """Leave the claim to the parent of this forked process, whose threads are not here."""
         self._changed = threading.Condition()
-        self.is_closed = True
-        if self._claim is not None:
-            self._claim.is_released = True
-            if self._claim.lease is not None:
-                self._claim.lease.end("released")
+        self.is_closed = self._is_forked = True
+        if self._claim is not None and self._claim.lease is not None:
+            self._claim.lease.end("released")
 
 
 class BaseOwnership:

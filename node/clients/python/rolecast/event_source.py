@@ -175,6 +175,11 @@ class EventSource(Iterator[Arrival]):
         """Whether `close` was called."""
         return self._is_closed.is_set()
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether it has a connection, on which the node may yet answer."""
+        return self._sock is not None and not self.is_closed
+
     def __next__(self) -> Arrival:
         while not self.is_closed:
             if not self._ready:
