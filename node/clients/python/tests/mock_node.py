@@ -164,7 +164,7 @@ class _Handler(BaseHTTPRequestHandler):
             request.body = self._body()
         answer.send(self)
 
-    do_GET = do_POST = _handle  # noqa: N815
+    do_GET = do_POST = do_DELETE = _handle  # noqa: N815
 
     def _body(self):
         if self.headers.get("Transfer-Encoding") != "chunked":

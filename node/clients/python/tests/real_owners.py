@@ -1,0 +1,82 @@
+"""Unique roles against real nodes."""
+
+import signal
+import time
+
+from rolecast import Holding, Lost, Mesh, NotSent, Owner, Taken
+
+from .clients import RealCase, in_thread, next_of
+
+BLOCKING = """
+import gc, os, sys, rolecast
+mesh = rolecast.Mesh(sys.argv[1])
+owner = mesh.own(sys.argv[2], lease=30)
+"""
+AIO = """
+import asyncio, gc, os, sys, rolecast.aio
+mesh = rolecast.aio.Mesh(sys.argv[1])
+async def own():
+    return await mesh.own(sys.argv[2], lease=30)
+owner = asyncio.run(own())
+"""
+
+
+class Owners(RealCase):
+    def program(self, rest):
+        source = (AIO if self.is_aio else BLOCKING) + rest
+        return self.lab.python(source, self.node.url, self.name)
+
+    def test_one_program_owns_answers_and_hands_over(self):
+        with self.mesh.own(self.name, lease=30) as first:
+            with self.assertRaises(NotSent):
+                self.mesh.own(self.name, timeout=0.1)
+            events = self.mesh.events(self.name, unique=True)
+            self.assertIsInstance(next(events), Holding)
+            next_of(Taken, events)
+            reply = in_thread(self.mesh.request, self.name, json=[1])
+            request = next(first.messages())
+            self.assertEqual((request.json(), request.fence), ([1], first.fence))
+            self.assertTrue(request.reply(json=None))
+            self.assertIsNone(reply().json())
+            self.assertFalse(first.wait(0.01))
+        self.assertTrue(first.lost)
+        self.assertGreater(next_of(Owner, events).fence, first.fence)
+        events.close()
+        self.assertEqual(list(events), [])
+
+    def test_an_owner_whose_node_stalls_is_told_first(self):
+        node = self.lab.node("--seed", self.node.address).start()
+        self.addCleanup(node.process.kill)
+        with self.connect(node.url).events(self.name, unique=True, lease=1) as events:
+            first = next_of(Owner, events)
+            told = in_thread(lambda: (next_of(Lost, events), time.monotonic()))
+            node.process.signal(signal.SIGSTOP)
+            with Mesh(self.node.url).own(self.name, timeout=20) as second:
+                owned_at = time.monotonic()
+                self.assertLess(told()[1], owned_at)
+                node.process.signal(signal.SIGCONT)
+            self.assertGreater(next_of(Owner, events).fence, second.fence)
+            self.assertGreater(second.fence, first.fence)
+
+    def test_exit_and_garbage_collection_release(self):
+        for rest in ["print('ready')", "del owner; gc.collect(); print('ready'); input()"]:
+            with self.subTest(rest):
+                self.program(rest).expect("ready")
+                self.mesh.own(self.name, timeout=10).close()
+
+    def test_a_forked_child_neither_owns_nor_releases(self):
+        program = self.program("""
+if os.fork() == 0:
+    print("child", owner.lost)
+    sys.exit(owner.close() and 0)
+os.wait()
+print("parent", owner.lost)
+input()""")
+        self.assertEqual(program.expect("child"), "child True")
+        self.assertEqual(program.expect("parent"), "parent False")
+        with self.assertRaises(NotSent):
+            self.mesh.own(self.name, timeout=0.2)
+
+
+class AioOwners(Owners):
+    is_aio = True

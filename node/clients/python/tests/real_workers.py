@@ -1,0 +1,105 @@
+"""Workers in processes of their own, under signals and restarts of their node."""
+
+import signal
+
+from rolecast import Mesh
+
+from .clients import RealCase
+from .processes import eventually
+
+HEAD = """
+import asyncio, os, signal, sys, threading, rolecast, rolecast.aio
+url, queue = sys.argv[1:]
+def shout(job):
+    print("begun")
+    if job.text == "slow":
+        os.read(0, 1)
+    return job.text.upper()
+"""
+BLOCKING = "def work(): rolecast.Mesh(url).work(queue, shout, alive=600)\n"
+AIO = "def work(): asyncio.run(rolecast.aio.Mesh(url).work(queue, shout, alive=600))\n"
+IN_THREADS = """
+threads = [threading.Thread(target=work) for _ in range(2)]
+[thread.start() for thread in threads]
+[thread.join() for thread in threads]
+"""
+RESTORED = "\nprint('default', signal.getsignal(signal.SIGTERM) == signal.SIG_DFL)"
+
+
+class Workers(RealCase):
+    def worker(self, main="work()", url=None):
+        source = HEAD + (AIO if self.is_aio else BLOCKING) + main
+        worker = self.lab.python(source, url or self.node.url, self.name)
+        self.addCleanup(worker.kill)
+        return worker
+
+    def slow_job(self, worker):
+        ticket = self.mesh.submit(self.name, "slow", wait=False)
+        worker.expect("begun")
+        return ticket
+
+    def test_sigterm_finishes_the_job_in_hand_and_takes_no_other(self):
+        mine = "signal.signal(signal.SIGTERM, handler := lambda *_: os.write(1, b'mine\\n'))\n"
+        worker = self.worker(f"{mine}work()\nprint(signal.getsignal(signal.SIGTERM) is handler)")
+        ticket = self.slow_job(worker)
+        waiting = self.mesh.submit(self.name, "next", wait=False)
+        worker.signal(signal.SIGTERM)
+        worker.expect("mine")
+        worker.tell()
+        self.assertEqual(ticket.result(10).text, "SLOW")
+        worker.expect("True")
+        self.assertEqual((worker.wait(), waiting.state()), (0, "waiting"))
+
+    def test_an_idle_worker_stops_at_once(self):
+        worker = self.worker("work()" + RESTORED)
+        self.mesh.submit(self.name, "a")
+        worker.signal(signal.SIGTERM)
+        self.assertEqual(worker.wait(5), 0)
+        worker.expect("default True")
+
+    def test_workers_in_threads_drain(self):
+        worker = self.worker(IN_THREADS)
+        ticket = self.slow_job(worker)
+        worker.signal(signal.SIGTERM)
+        worker.tell()
+        self.assertEqual(ticket.result(10).text, "SLOW")
+        self.assertEqual(worker.wait(), 0)
+
+    def test_a_second_signal_gives_the_job_back(self):
+        worker = self.worker()
+        ticket = self.slow_job(worker)
+        # Signals that are pending at the same time count as one.
+        eventually(lambda: worker.signal(signal.SIGTERM) or worker.popen.poll())
+        self.assertEqual(worker.wait(), 143)
+        jobs = Mesh(self.node.url).work(self.name)
+        self.addCleanup(jobs.close)
+        eventually(lambda: ticket.state() == "waiting", 5)
+        next(jobs).done()
+        self.assertEqual(ticket.result(10).attempts, 1)
+
+    def test_a_worker_and_a_listener_wait_for_their_node_from_the_start(self):
+        node = self.lab.node()
+        listen = "threading.Thread(target=lambda: [m.reply('here') for m in "
+        listen += "rolecast.Mesh(url, patience=0).listen('ask')], daemon=True).start()\n"
+        worker = self.worker(listen + "work()", node.url)
+        worker.expect(f"rolecast node --http 127.0.0.1:{node.port}")
+        mesh = self.connect(node.url, patience=10)
+        node.start()
+        eventually(mesh.queues)
+        node.stop()
+        self.addCleanup(node.start().process.kill)
+        self.assertEqual(mesh.submit(self.name, "b", timeout=15).text, "B")
+        self.assertEqual(mesh.request("ask", "?").text, "here")
+
+
+class AioWorkers(Workers):
+    is_aio = True
+
+
+class Threads(RealCase):
+    def test_a_main_thread_that_does_something_else_ends_after_the_drain(self):
+        main = "threading.Thread(target=work).start(); signal.pause(); threading.Event().wait()"
+        worker = self.lab.python(HEAD + BLOCKING + main, self.node.url, self.name)
+        self.mesh.submit(self.name, "a")
+        worker.signal(signal.SIGTERM)
+        self.assertEqual(worker.wait(), -signal.SIGTERM)

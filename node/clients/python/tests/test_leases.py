@@ -1,0 +1,134 @@
+"""Unique roles against a node whose answers come late, or not at all."""
+
+import threading
+import time
+from dataclasses import dataclass, field
+
+from rolecast import Holding, Lost, Message, NotSent, Owner, Skipped
+
+from .clients import ClientCase, in_thread, next_of
+from .mock_node import BreakOff, MockNode, Respond, Stream, document, event, problem
+from .processes import eventually
+
+READ = "GET /v1/roles/cron/messages"
+RENEW = "POST /v1/claims/1/renew"
+RELEASE = "DELETE /v1/claims/1"
+
+
+def holding(claim=1):
+    return event("holding", f"{claim}-1-0", role="cron", claim=claim, lease_ms=2000)
+
+
+def valid(ms, fence=7):
+    return document({"fence": fence, "valid_ms": ms})
+
+
+def message(number):
+    return event("message", f"1-1-{number}", payload=str(number))
+
+
+@dataclass
+class Late:
+    """An answer that is on its way for a while."""
+
+    answer: Respond
+    seconds: float
+    is_sent: threading.Event = field(default_factory=threading.Event)
+
+    def send(self, handler):
+        time.sleep(self.seconds)
+        self.answer.send(handler)
+        self.is_sent.set()
+
+
+class Leases(ClientCase):
+    def setUp(self):
+        self.node = MockNode()
+        self.addCleanup(self.node.close)
+        self.node.on(RELEASE, Respond(204))
+        self.mesh = self.connect(self.node.url)
+
+    def test_validity_counts_from_when_the_renewal_was_sent(self):
+        self.node.on(READ, Stream([holding(), event("owner", "1-1-1", fence=7), message(2)]))
+        self.node.on(RENEW, Late(valid(100), 0.12))
+        with self.assertRaises(NotSent) as caught:
+            self.mesh.own("cron", timeout=0.3)
+        self.assertEqual(caught.exception.type, "timeout")
+        self.assertEqual(self.node.of(READ)[0].query, {"unique": "true", "renew": "true"})
+        self.node.wait_for(RELEASE)
+
+    def test_a_lease_that_ran_out_is_not_revived(self):
+        late = Late(valid(60_000), 0.2)
+        self.node.on(READ, Stream([holding()]))
+        self.node.on(RENEW, valid(150), late)
+        with self.mesh.own("cron") as owner:
+            self.assertTrue(late.is_sent.wait(5))
+            eventually(lambda: not self.node.of(RELEASE) and owner._claimant._claim.is_over, 2)
+            self.assertTrue(owner.lost)
+
+    def test_lost_needs_no_thread_to_become_true(self):
+        self.node.on(READ, Stream([holding()]))
+        self.node.on(RENEW, valid(150), Late(BreakOff(), 1))
+        with self.mesh.own("cron") as owner, owner._claimant._changed:
+            eventually(lambda: owner.lost, 2)
+
+    def test_lost_comes_before_buffered_messages_and_another_claim_follows(self):
+        first = holding() + event("owner", "1-1-1", fence=7) + message(2) + message(3)
+        self.node.on(READ, Stream([first]), Stream([holding(2), message(4)]))
+        self.node.on(RENEW, valid(200), BreakOff())
+        self.node.on("POST /v1/claims/2/renew", valid(2000, fence=9))
+        with self.mesh.events("cron", unique=True) as events:
+            self.assertIsInstance(next(events), Holding)
+            self.assertEqual(next(events).fence, 7)
+            self.assertEqual(next(events).text, "2")
+            # The program is busy with that message for longer than its lease.
+            time.sleep(0.2)
+            lost = next(events)
+            self.assertEqual((type(lost), lost.fence, lost.reason), (Lost, 7, "expired"))
+            self.assertEqual(self.node.of(RELEASE), [], "the program is told first")
+            self.assertEqual(next_of(Skipped, events).events, 1)
+            self.assertEqual(next_of(Owner, events).fence, 9)
+            last = next_of(Message, events)
+            self.assertEqual((last.text, last.fence), ("4", 9))
+        self.assertEqual(len(self.node.of(RELEASE)), 1)
+        self.assertNotIn("Last-Event-ID", self.node.of(READ)[1].headers)
+
+    def test_a_claim_that_is_closed_before_its_number_came_is_released(self):
+        self.node.on(READ, Late(Stream([holding()]), 0.2))
+        with self.assertRaises(NotSent):
+            self.mesh.own("cron", timeout=0.1)
+        self.node.wait_for(RELEASE)
+
+    def test_a_broken_stream_does_not_end_the_claim(self):
+        self.node.on(READ, Stream([holding()], stays=False), Stream([holding(), message(1)]))
+        self.node.on(RENEW, valid(2000))
+        with self.assertLogs("rolecast", "WARNING"), self.mesh.own("cron") as owner:
+            self.assertEqual(next_of(Message, owner.messages()).fence, 7)
+            self.assertFalse(owner.lost)
+        self.assertEqual(self.node.of(READ)[1].headers["Last-Event-ID"], "1-1-0")
+
+    def test_a_claim_that_the_node_forgot_is_lost(self):
+        self.node.on(READ, Stream([holding()]))
+        self.node.on(RENEW, valid(400), problem(404, "gone"))
+        with self.mesh.events("cron", unique=True) as events:
+            self.assertEqual(next_of(Lost, events).reason, "gone")
+
+    def test_what_an_owner_does_not_read_is_bounded(self):
+        gate = threading.Event()
+
+        def pieces():
+            yield holding()
+            gate.wait(5)
+            yield b"".join(message(number) for number in range(3000))
+
+        self.node.on(READ, Stream(pieces()))
+        self.node.on(RENEW, valid(2000))
+        with self.mesh.own("cron") as owner, self.assertLogs("rolecast", "WARNING") as logs:
+            gate.set()
+            eventually(lambda: any("owner.messages()" in line for line in logs.output))
+            self.assertEqual(in_thread(next, owner.messages())().text, str(3000 - 1024))
+        self.assertIn("skipped", logs.output[-1])
+
+
+class AioLeases(Leases):
+    is_aio = True
