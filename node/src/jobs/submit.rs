@@ -287,7 +287,11 @@ impl Submit {
     /// Waits for room in this process, and then for a worker.
     async fn run(self) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
-        let _room = self.reserve(submitted).await?;
+        // Awaiting the semaphore uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
+        let _room = match self.queue.shared.backlogs.try_reserve(self.payload.len()) {
+            Some(room) => room,
+            None => self.reserve(submitted).await?,
+        };
         self.run_attempts(submitted, |_| ()).await
     }
 

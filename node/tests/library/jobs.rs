@@ -144,3 +144,26 @@ async fn workers_together_keep_to_the_rate() {
     })
     .await;
 }
+
+#[tokio::test]
+async fn one_task_queues_many_jobs_at_their_first_poll() {
+    const JOBS: u64 = 1_000;
+    let mesh = within(mesh(1)).await;
+    let queue = mesh[0].queue("resize");
+    let mut jobs: Vec<_> = (0..JOBS)
+        .map(|_| queue.submit("a photo").into_future())
+        .collect();
+    // A job that yielded here would have `join_all` poll all later ones again.
+    for job in &mut jobs {
+        assert!(futures_util::FutureExt::now_or_never(job).is_none());
+    }
+    let waiting = async || mesh[0].queues().await.first().map(|queue| queue.waiting);
+    let waiting = within(async {
+        loop {
+            if let Some(waiting @ 1..) = waiting().await {
+                return waiting;
+            }
+        }
+    });
+    assert_eq!(waiting.await, JOBS);
+}
