@@ -22,8 +22,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
-from contextlib import ExitStack
+import urllib.parse
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -34,6 +35,7 @@ POLL_S = 0.1
 # Without a space, so that it can be the name of a role as well.
 MARKUP = """<img/src="x"onerror="document.title='broken'">"""
 REPLY = f"not today {MARKUP}"
+INTERNAL = "rolecast:"
 
 
 class Failure(Exception):
@@ -148,6 +150,42 @@ class Mesh:
         return [one for one in told if one["event"] == "member"]
 
 
+def request(
+    stack: ExitStack,
+    root: str,
+    line: str,
+    body: bytes | None = None,
+    agent: str = "test",
+) -> http.client.HTTPConnection:
+    """Sends a request such as `GET v1/node` below a URL, on a connection that stays open."""
+    method, path = line.split()
+    url = urllib.parse.urlsplit(root)
+    connection = http.client.HTTPConnection(url.netloc, timeout=PATIENCE_S)
+    stack.enter_context(closing(connection))
+    connection.request(method, url.path + path, body, {"User-Agent": agent})
+    return connection
+
+
+def body_of(connection: http.client.HTTPConnection, status: int = 200) -> bytes:
+    """The body of an answer with this status."""
+    response = connection.getresponse()
+    body = response.read()
+    if response.status != status:
+        raise Failure(f"the status is {response.status}, not {status}: {body[:300]!r}")
+    return body
+
+
+def next_event(stream: http.client.HTTPResponse, name: str) -> dict[str, Any]:
+    """Reads server-sent events up to one of this name."""
+    deadline = time.monotonic() + PATIENCE_S
+    for line in stream:
+        if line.startswith(b"data:") and json.loads(line[5:])["event"] == name:
+            return dict(json.loads(line[5:]))
+        if time.monotonic() > deadline:
+            break
+    raise Failure(f"the stream has no event {name}")
+
+
 class Browser:
     """Chromium, driven with the WebDriver protocol."""
 
@@ -198,6 +236,17 @@ class Browser:
     def open(self, url: str) -> None:
         self.call("POST", "/url", {"url": url})
 
+    def add_window(self) -> str:
+        """Unlike a tab in the background, a window's page keeps running."""
+        return str(self.call("POST", "/window/new", {"type": "window"})["handle"])
+
+    @contextmanager
+    def window(self, handle: str) -> Iterator[None]:
+        before = self.call("GET", "/window")
+        self.call("POST", "/window", {"handle": handle})
+        yield
+        self.call("POST", "/window", {"handle": before})
+
     def run(self, script: str, *arguments: Any) -> Any:
         return self.call("POST", "/execute/sync", {"script": script, "args": arguments})
 
@@ -216,6 +265,19 @@ class Browser:
     def text(self, selector: str) -> str:
         script = "return document.querySelector(arguments[0])?.textContent ?? ''"
         return str(self.run(script, selector))
+
+    def shows(self, selector: str, text: str) -> None:
+        """Waits until an element contains a text."""
+        read = functools.partial(self.text, selector)
+        soon(f"{selector} has the text {text!r}", read, lambda all: text in all)
+
+    def rows(self, table: str) -> list[list[str]]:
+        """The texts in the cells of a table's body."""
+        script = """
+            const rows = [...document.querySelectorAll(`${arguments[0]} tbody tr`)];
+            return rows.map((row) => [...row.cells].map((cell) => cell.innerText));
+        """
+        return list(self.run(script, table))
 
     def complaints(self) -> list[str]:
         """What the console has shown, such as errors and violations of the page's policy."""
@@ -236,8 +298,9 @@ def chosen_member(browser: Browser) -> dict[str, Any]:
         const cells = [...chosen.querySelectorAll(".member td")].map((cell) => cell.textContent);
         const facts = [...chosen.querySelectorAll("dl > div")].map((fact) => [...fact.children]);
         const address = facts.find(([name]) => name.textContent === "Address")?.[1];
-        return { node: chosen.querySelector(".name").title, site: cells[2],
-          roles: cells[3].split(" ").filter(Boolean), addr: address?.textContent };
+        const roles = chosen.querySelector(".held").textContent.split(" ").filter(Boolean);
+        return { node: chosen.querySelector(".name").title, host: cells[2], site: cells[3],
+          roles, addr: address?.textContent };
     """
     return dict(browser.run(script))
 
@@ -248,7 +311,9 @@ def check_members(browser: Browser, mesh: Mesh) -> None:
     # The command that asked was a member as well, for a moment.
     soon(f"the page's members are {nodes}", lambda: shown_nodes(browser), nodes.__eq__)
     for member in members:
-        told = {key: member[key] for key in ("node", "site", "roles", "addr")}
+        told = {key: member[key] for key in ("node", "site", "addr")}
+        told["host"] = member["host"] or "127.0.0.1"
+        told["roles"] = [role for role in member["roles"] if INTERNAL not in role]
         browser.click(f"#member-table .name[title='{member['node']}']")
         soon(f"the page shows {told}", lambda: chosen_member(browser), told.__eq__)
         browser.click("tbody.chosen .name")
@@ -292,6 +357,7 @@ def check_markup(browser: Browser, mesh: Mesh, node: str, title: str) -> None:
     """What other nodes call themselves, reply and fail with is text wherever it is shown."""
     # Rows are clicked before the command below comes and goes, which moves them.
     browser.click(f"#member-table .name[title='{node}']")
+    # Markup sorts before letters.
     queue = "#queue-table tbody button"
     soon("the page shows the queue", lambda: browser.text(queue), MARKUP.__eq__)
     browser.click(queue)
@@ -303,10 +369,11 @@ def check_markup(browser: Browser, mesh: Mesh, node: str, title: str) -> None:
         "#map-sites",
         "#event-list",
         "#queue-table .details",
+        "#owner-table",
+        "#client-table",
         "#answer pre",
     ):
-        read = functools.partial(browser.text, place)
-        soon(f"{place} has the text {MARKUP}", read, lambda text: MARKUP in text)
+        browser.shows(place, MARKUP)
     made = browser.run("return document.querySelectorAll('img, [onerror]').length")
     if made != 0:
         raise Failure(f"the page has made {made} elements of what other nodes say")
@@ -315,8 +382,87 @@ def check_markup(browser: Browser, mesh: Mesh, node: str, title: str) -> None:
     passed("markup from other nodes stays text")
 
 
+def start_clients(stack: ExitStack, url: str) -> int:
+    """Connects HTTP clients that read, claim and work; returns the fence of `cron`."""
+    markup = urllib.parse.quote(MARKUP, safe="")
+    streams = []
+    for path, agent in (
+        ("cron/messages?unique=true", "scheduler"),
+        ("news/messages", "scheduler"),
+        (f"{markup}:own/messages?unique=true", MARKUP),
+    ):
+        connection = request(stack, url, f"GET v1/roles/{path}", agent=agent)
+        streams.append(stack.enter_context(connection.getresponse()))
+    for _ in range(2):
+        request(stack, url, "POST v1/queues/idle/take?wait=60", agent="worker")
+    next_event(streams[2], "owner")
+    return int(next_event(streams[0], "owner")["fence"])
+
+
+def check_owners(browser: Browser, node: str, fence: int) -> None:
+    owner = ["cron", f"{node[:10]} on rack-1", str(fence)]
+    soon(
+        f"the unique roles include {owner}",
+        lambda: [row[:3] for row in browser.rows("#owner-table")],
+        lambda rows: owner in rows,
+    )
+    passed("the page names the owner of a unique role, its host and its fence")
+
+
+def check_clients(browser: Browser) -> None:
+    def read() -> dict[str, tuple[str, str]]:
+        rows = browser.rows("#client-table")
+        return {row[0].split()[0]: (row[1], row[2].split()[0]) for row in rows}
+
+    clients = {
+        "scheduler": ("claims cron, reads news", "2"),
+        "worker": ("works on idle", "2"),
+    }
+    soon(
+        f"the clients include {clients}",
+        read,
+        lambda shown: clients.items() <= shown.items(),
+    )
+    passed("the page groups connections by client, and says what each client does")
+
+
+def check_chart(browser: Browser, stack: ExitStack, url: str) -> None:
+    """Three jobs have waited since the page opened; the chart remembers that when they are done."""
+    browser.shows("#queue-table", "up to 3 waiting")
+    for _ in range(3):
+        take = request(stack, url, "POST v1/queues/resize/take?wait=5")
+        job = json.loads(body_of(take))["job"]
+        body_of(request(stack, url, f"POST v1/jobs/{job}/done"), 204)
+    browser.shows("#queue-table", "up to 3 waiting3 done, up to")
+    script = """
+        const row = [...document.querySelectorAll("#queue-table .queue")].find((row) => row.cells[0].innerText === "resize");
+        return [...row.querySelectorAll("path")].map((path) => path.getBBox().height);
+    """
+    soon("the chart has two curves", lambda: browser.run(script), all)
+    widths = (
+        "return ['queues', 'send'].map((id) => document.getElementById(id).offsetWidth)"
+    )
+    soon("the queues are wide", lambda: browser.run(widths), lambda w: w[0] > w[1])
+    soon("the trouble is over", lambda: browser.text("#troubles"), "".__eq__)
+    passed("a queue's chart shows the jobs that waited and those that were done")
+
+
+def check_internal(browser: Browser) -> None:
+    """Internal roles are nowhere, not even in a tooltip, until they are asked for."""
+    markup = "return document.querySelector('main').innerHTML"
+    browser.click("#lists [value=roles]")
+    if found := re.search(f".{{0,80}}{INTERNAL}.{{0,40}}", browser.run(markup)):
+        raise Failure(f"the page shows an internal role: {found[0]}")
+    browser.click("#with-internal")
+    for place in ("#member-table", "#role-table", "#map", "#event-list"):
+        browser.shows(place, f"{INTERNAL}worker:")
+    browser.shows("#owner-table", INTERNAL)
+    browser.click("#lists [value=members]")
+    passed("internal roles are hidden until they are asked for")
+
+
 def check_address(browser: Browser, node: str) -> None:
-    """A user who opens the page's address sees the member that was chosen."""
+    """A user who opens the page's address sees the member that was chosen, and internal roles."""
     browser.click(f"#member-table .name[title='{node}']")
     read = functools.partial(browser.run, "return location.href")
     address = soon("the address names the node", read, lambda url: node in url)
@@ -324,8 +470,9 @@ def check_address(browser: Browser, node: str) -> None:
     browser.open(address)
     script = "return document.querySelector('tbody.chosen .name')?.title"
     soon("the address leads there", lambda: browser.run(script), node.__eq__)
+    browser.shows("#member-table", INTERNAL)
     soon("the page follows events", lambda: browser.text("#event-list"), len)
-    passed("the page's address leads to the member that was chosen")
+    passed("the page's address restores the chosen member and the internal roles")
 
 
 def check_killed(browser: Browser, process: Process, node: str) -> None:
@@ -348,6 +495,46 @@ def check_killed(browser: Browser, process: Process, node: str) -> None:
     passed("the page names the roles that a killed node has left without a holder")
 
 
+def enter_token(browser: Browser, token: str) -> None:
+    is_asked = "return !document.getElementById('access').hidden"
+    soon("the page asks for a token", lambda: browser.run(is_asked), bool)
+    browser.write("#token", token)
+    browser.click("#access button")
+
+
+def await_live(browser: Browser) -> None:
+    soon("the page is live", lambda: browser.text("#status"), "Live".__eq__)
+
+
+@contextmanager
+def stopped_node(browser: Browser, mesh: Mesh) -> Iterator[None]:
+    """Stops a node whose page is open in another window. The page notices while other checks run."""
+    node, served = mesh.start("stopped", "node", "--http", "127.0.0.1:0")
+    window = browser.add_window()
+    with browser.window(window):
+        browser.open(served["http"])
+        await_live(browser)
+        browser.shows("#owner-note", "No node is an elector")
+        # The status changes again when a request times out, which may be before the test looks.
+        browser.run("""
+            const line = document.getElementById("status");
+            const note = () => { line.dataset.first ??= line.textContent; };
+            new MutationObserver(note).observe(line, { childList: true });
+        """)
+    passed("a mesh without electors has no unique roles, which is no error")
+    node.child.send_signal(signal.SIGSTOP)
+    yield
+    with browser.window(window):
+        browser.shows("#status", "What you see is from before")
+        first = browser.run("return document.getElementById('status').dataset.first")
+        if not first.startswith("Nothing has come from this node"):
+            raise Failure(f"the page has not noticed the silence of events: {first}")
+        node.child.send_signal(signal.SIGCONT)
+        await_live(browser)
+        browser.open("about:blank")
+    passed("the page is not live while its node is stopped, and is live again after it")
+
+
 def check_programs(browser: Browser, mesh: Mesh) -> None:
     token = "sixteen-letters-or-more"
     (mesh.directory / "token").write_text(token)
@@ -361,8 +548,7 @@ def check_programs(browser: Browser, mesh: Mesh) -> None:
     http = ("--http", "127.0.0.1:0")
     _, served = mesh.start("daemon", "node", "--config", str(config), *http)
     browser.open(served["http"])
-    browser.run("sessionStorage.setItem('rolecast-token', arguments[0])", token)
-    browser.open(served["http"])
+    enter_token(browser, token)
 
     def shows(what: str, text: str) -> None:
         soon(what, lambda: browser.text("#program-table"), lambda all: text in all)
@@ -387,7 +573,8 @@ def check_page(
 ) -> None:
     browser = Browser(browser_name, directory, stack)
     mesh = Mesh(rolecast, directory, stack)
-    _, served = mesh.start("node-1", "node", "--http", "127.0.0.1:0", "--site", "ams")
+    first = ["--site", "ams", "--host", "rack-1", "--elector", "1/1"]
+    _, served = mesh.start("node-1", "node", "--http", "127.0.0.1:0", *first)
     database, started = mesh.start(
         "node-2", "node", "--site", "fra", "--role", "db:master", "--role", "db:backup"
     )
@@ -395,30 +582,44 @@ def check_page(
         mesh.start(f"listener-{number}", "listen", "chat", "--reply", REPLY)
         for number in (1, 2)
     ]
+    fence = start_clients(stack, served["http"])
+    for _ in range(3):
+        request(stack, served["http"], "POST v1/queues/resize/jobs")
     browser.open(served["http"])
-    soon("the page is live", lambda: browser.text("#status"), "Live".__eq__)
+    await_live(browser)
     soon("the page follows events", lambda: browser.text("#event-list"), len)
     title = browser.run("return document.title")
 
     # These come while the page is open, so that it tells of them as events as well.
     odd = [*("--role", MARKUP), *("--site", MARKUP), *("--label", f"note={MARKUP}")]
-    _, odd_started = mesh.start("node-3", "node", *odd)
+    _, odd_started = mesh.start("node-3", "node", *odd, "--host", MARKUP)
     failing = f"echo {shlex.quote(MARKUP)} >&2; exit 1"
     mesh.start("worker", "work", MARKUP, "--with", failing)
+    # What appears above the members moves their rows, so it comes before any is clicked.
+    soon("three queues", lambda: browser.rows("#queue-table"), lambda q: len(q) == 3)
+    browser.shows("#troubles", "3 jobs of resize cannot begin")
 
     check_members(browser, mesh)
     check_roles(browser, "chat", [told["node"] for _, told in chat])
     check_send(browser, [listener for listener, _ in chat])
     check_ask(browser)
     check_markup(browser, mesh, odd_started["node"], title)
-    check_address(browser, started["node"])
-    check_killed(browser, database, started["node"])
+    check_owners(browser, served["node"], fence)
+    check_clients(browser)
+    apart = directory / "apart"
+    apart.mkdir()
+    with stopped_node(browser, Mesh(rolecast, apart, stack)):
+        check_chart(browser, stack, served["http"])
+        check_internal(browser)
+        check_address(browser, started["node"])
+        check_killed(browser, database, started["node"])
     check_console(browser)
     check_programs(browser, mesh)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+def main(check: Callable[[str, str, Path, ExitStack], None], summary: str) -> int:
+    """Runs a check with the command line's arguments, and returns the exit code."""
+    parser = argparse.ArgumentParser(description=summary.splitlines()[0])
     parser.add_argument("rolecast", nargs="?", default="target/debug/rolecast")
     parser.add_argument("--browser", default="chromium", help="its name or path")
     arguments = parser.parse_args()
@@ -432,7 +633,7 @@ def main() -> int:
             tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
             ExitStack() as stack,
         ):
-            check_page(arguments.rolecast, arguments.browser, Path(directory), stack)
+            check(arguments.rolecast, arguments.browser, Path(directory), stack)
     except Missing as error:
         print(error, file=sys.stderr)
         return 2
@@ -448,4 +649,4 @@ def main() -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(check_page, __doc__))
