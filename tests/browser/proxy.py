@@ -1,0 +1,212 @@
+#!/usr/bin/env python3
+"""Tests events, the live page and its form behind real nginx.
+
+    cargo build && tests/browser/proxy.py
+
+nginx has its default settings at the root and under a sub-path, and those of contrib/nginx.conf.
+The arguments are those of page.py.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import shutil
+import signal
+import socket
+import sys
+import time
+import urllib.parse
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from page import (
+    PATIENCE_S,
+    Browser,
+    Failure,
+    Mesh,
+    Missing,
+    Process,
+    await_live,
+    body_of,
+    enter_token,
+    main,
+    next_event,
+    passed,
+    request,
+    soon,
+)
+
+RECOMMENDED = Path(__file__).parents[2] / "contrib" / "nginx.conf"
+# Less than the 5 s after which a keep-alive comment could push an event out.
+AT_ONCE_S = 4.0
+TOKEN = "sixteen-letters-or-more"
+
+
+def reserve_port(stack: ExitStack) -> int:
+    """A port that is given to no other socket, but on which nginx can listen."""
+    holder = stack.enter_context(socket.socket())
+    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    holder.bind(("127.0.0.1", 0))
+    return int(holder.getsockname()[1])
+
+
+def start_nginx(servers: dict[int, str], directory: Path, stack: ExitStack) -> None:
+    """Starts nginx with the locations of each port."""
+    kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
+    lines = [f"{kind}_temp_path {directory / kind};" for kind in kinds]
+    for port, locations in servers.items():
+        lines.append(f"server {{ listen 127.0.0.1:{port};\n{locations}\n}}")
+    config = directory / "nginx.conf"
+    config.write_text(
+        f"daemon off; master_process off; pid {directory / 'nginx.pid'};\n"
+        "error_log stderr notice; events {}\n"
+        "http { access_log off;\n" + "\n".join(lines) + "\n}\n"
+    )
+    nginx = Process("nginx", ["nginx", "-e", "stderr", "-c", str(config)], directory)
+    stack.callback(nginx.end)
+    # It logs this when its sockets listen.
+    nginx.find("(getrlimit)")
+
+
+def check_events(stack: ExitStack, url: str, where: str) -> None:
+    start = time.monotonic()
+    try:
+        with request(stack, url, "GET v1/events").getresponse() as events:
+            next_event(events, "watching")
+        with request(stack, url, "GET v1/roles/news/messages").getresponse() as events:
+            next_event(events, "holding")
+            body_of(request(stack, url, "POST v1/roles/news/messages", b"hello"))
+            next_event(events, "message")
+    except TimeoutError:
+        raise Failure(f"no event arrives {where}") from None
+    if (took := time.monotonic() - start) > AT_ONCE_S:
+        raise Failure(f"events take {took:.1f} s {where}")
+    passed(f"events arrive at once {where}")
+
+
+def send_from_page(browser: Browser, url: str, text: str) -> None:
+    browser.open(url)
+    await_live(browser)
+    browser.write("#role", "chat")
+    browser.shows("#holders", "1 holder")
+    browser.write("#payload", text)
+    browser.click("#submit")
+
+
+def check_form(browser: Browser, listener: Process, url: str, where: str) -> None:
+    send_from_page(browser, url, url)
+    browser.shows("#answer", "Sent to 1 holder.")
+    soon("the message arrives", listener.text, lambda text: f'"{url}"' in text)
+    passed(f"the page is live, and its form sends, {where}")
+
+
+def check_streamed_body(stack: ExitStack, url: str) -> None:
+    """A reader hears of a long multicast before its sender has sent the end."""
+    # More than nginx takes by default, and than the node puts into an event.
+    part = b"x" * (9 << 20)
+    with request(stack, url, "GET v1/roles/files/messages").getresponse() as events:
+        next_event(events, "holding")
+        parts = urllib.parse.urlsplit(url)
+        sender = http.client.HTTPConnection(parts.netloc, timeout=PATIENCE_S)
+        stack.enter_context(closing(sender))
+        sender.putrequest("POST", f"{parts.path}v1/roles/files/messages")
+        sender.putheader("Transfer-Encoding", "chunked")
+        sender.endheaders(b"%x\r\n%b\r\n" % (len(part), part))
+        payload_at = next_event(events, "large")["payload_at"]
+        if not payload_at.startswith(parts.path):
+            raise Failure(f"the payload is at {payload_at}, outside {parts.path}")
+        fetch = request(stack, url, f"GET {payload_at.removeprefix(parts.path)}")
+        sender.send(b"3\r\nend\r\n0\r\n\r\n")
+        if body_of(fetch) != part + b"end":
+            raise Failure("the payload has changed")
+        body_of(sender)
+    clients = json.loads(body_of(request(stack, url, "GET v1/clients")))["clients"]
+    if not any(client["forwarded_for"] == "127.0.0.1" for client in clients):
+        raise Failure(f"the node does not learn its clients' addresses: {clients}")
+    passed("contrib/nginx.conf streams a long body, and names the client")
+
+
+def check_tokens(browser: Browser, origin: str) -> None:
+    """A token that was entered under one path is not sent to another."""
+    for path in ("/one/", "/other/"):
+        browser.open(origin + path)
+        enter_token(browser, TOKEN)
+        await_live(browser)
+    browser.call("POST", "/back", {})
+    await_live(browser)
+    browser.call("POST", "/refresh", {})
+    await_live(browser)
+    passed("the page keeps a token for each path, and is live again after Back")
+
+
+def check_proxy(
+    rolecast: str, browser_name: str, directory: Path, stack: ExitStack
+) -> None:
+    if shutil.which("nginx") is None:
+        raise Missing("nginx not found: install it with `apt-get install nginx-light`.")
+    browser = Browser(browser_name, directory, stack)
+    mesh = Mesh(rolecast, directory, stack)
+    ports = [reserve_port(stack) for _ in range(3)]
+    root, below, recommended = (f"http://127.0.0.1:{port}" for port in ports)
+
+    nodes: dict[str, Process] = {}
+
+    def node(name: str, *arguments: str) -> str:
+        nodes[name], started = mesh.start(
+            name, "node", "--http", "127.0.0.1:0", *arguments
+        )
+        return str(started["http"])
+
+    listener, _ = mesh.start("listener", "node", "--role", "chat")
+    (directory / "token").write_text(TOKEN)
+    at_root = node("root", "--http-public-url", root)
+    at_path = node("path", "--http-public-url", f"{below}/mesh/")
+    tuned = node("tuned", "--http-public-url", f"{recommended}/mesh/")
+    plain = node("plain")
+    locked = node("locked", "--http-token-file", str(directory / "token"))
+    servers = [
+        f"location / {{ proxy_pass {at_root.rstrip('/')}; }}",
+        f"""
+        location /mesh/ {{ proxy_pass {at_path}; }}
+        location /no-slash {{ proxy_pass {at_path}; }}
+        location /plain/ {{ proxy_pass {plain}; }}
+        location /one/ {{ proxy_pass {locked}; }}
+        location /other/ {{ proxy_pass {locked}; }}
+        location /buffered/ {{ proxy_pass {plain}; proxy_ignore_headers X-Accel-Buffering; }}
+        """,
+        RECOMMENDED.read_text().replace("http://127.0.0.1:7480/", tuned),
+    ]
+    start_nginx(dict(zip(ports, servers, strict=True)), directory, stack)
+
+    # This page takes a few seconds to notice, while the other checks run.
+    window = browser.add_window()
+    with browser.window(window):
+        browser.open(f"{below}/buffered/")
+
+    for url, where in (
+        (f"{root}/", "at the root"),
+        (f"{below}/mesh/", "under a sub-path"),
+        (f"{recommended}/mesh/", "with contrib/nginx.conf"),
+    ):
+        check_events(stack, url, where)
+        check_form(browser, listener, url, where)
+    check_form(browser, listener, f"{below}/no-slash", "at a path without its slash")
+    check_streamed_body(stack, f"{recommended}/mesh/")
+    check_tokens(browser, below)
+
+    send_from_page(browser, f"{below}/plain/", "refused")
+    browser.shows("#answer", "--http-public-url")
+    passed("without --http-public-url the form's error names that flag")
+
+    with browser.window(window):
+        browser.shows("#status", "no events arrive. A proxy may be buffering them")
+    passed("behind a proxy that buffers, the page says so and is not live")
+
+    nodes["plain"].end(signal.SIGKILL)
+    browser.shows("#status", "A proxy answers with status 502")
+    passed("the page says when the proxy answers in place of the node")
+
+
+if __name__ == "__main__":
+    sys.exit(main(check_proxy, __doc__))
