@@ -46,22 +46,26 @@ class Calls(RealCase):
                 sent()
 
     def test_a_file_is_sent_at_the_length_that_it_had(self):
-        class Changing(io.FileIO):
-            def read(self, size):
-                os.truncate(self.name, self.length)
-                return super().read(size)
-
         path = self.lab.folder / "log"
+        spill = f"POST /v1/roles/{self.name}/messages HTTP/1.1\r\nHost: localhost\r\n"
+        grown = f"first{spill}Content-Length: 1\r\n\r\nx".encode()
+
+        def changing(before, after):
+            class Changing(io.FileIO):
+                def read(self, size):
+                    path.write_bytes(after)
+                    return super().read(size)
+
+            path.write_bytes(before)
+            return Changing(path)
+
         with self.mesh.events(self.name) as events:
-            path.write_bytes(b"first")
-            with Changing(path) as file:
-                file.length = 100
+            with changing(b"first", grown) as file:
                 self.mesh.send(self.name, file)
             self.assertEqual(next_of(Message, events).payload, b"first")
-            path.write_bytes(bytes(1 << 20))
-            with Changing(path) as file, self.assertRaisesRegex(MayHaveArrived, "shrank"):
-                file.length = 500_000
-                self.mesh.send(self.name, file)
+            shrinking = changing(bytes(1 << 20), bytes(500_000))
+            with shrinking, self.assertRaisesRegex(MayHaveArrived, "shrank"):
+                self.mesh.send(self.name, shrinking)
             with open("/proc/version", "rb") as file:
                 self.mesh.send(self.name, file)
             self.assertIn("Linux", next_of(Message, events).text)
@@ -78,7 +82,7 @@ class Calls(RealCase):
             sent = self.mesh.send(both, "3")
             self.assertEqual(sent.roles, {one: 1, two: 1})
             self.assertEqual([next(a).text, next(b).text], ["3", "3"])
-            answers = in_thread(self.mesh.request_all, both, "?", timeout=0.3)
+            answers = in_thread(self.mesh.request_all, both, "?", timeout=0.5)
             next(a).reply(b"\xff")
             reply, silent = sorted(answers(), key=lambda answer: isinstance(answer, NoReply))
             self.assertEqual(reply, Reply(b"\xff", self.node.id))

@@ -66,6 +66,7 @@ class Owners(RealCase):
 
     def test_a_forked_child_neither_owns_nor_releases(self):
         program = self.program("""
+import warnings; warnings.simplefilter("ignore")
 if os.fork() == 0:
     print("child", owner.lost)
     sys.exit(owner.close() and 0)

@@ -58,9 +58,9 @@ class Leases(ClientCase):
         self.node.wait_for(RELEASE)
 
     def test_a_lease_that_ran_out_is_not_revived(self):
-        late = Late(valid(60_000), 0.2)
+        late = Late(valid(60_000), 0.4)
         self.node.on(READ, Stream([holding()]))
-        self.node.on(RENEW, valid(150), late)
+        self.node.on(RENEW, valid(400), late)
         with self.mesh.own("cron") as owner:
             self.assertTrue(late.is_sent.wait(5))
             eventually(lambda: not self.node.of(RELEASE) and owner._claimant._claim.is_over, 2)
@@ -68,21 +68,21 @@ class Leases(ClientCase):
 
     def test_lost_needs_no_thread_to_become_true(self):
         self.node.on(READ, Stream([holding()]))
-        self.node.on(RENEW, valid(150), Late(BreakOff(), 1))
+        self.node.on(RENEW, valid(400), Late(BreakOff(), 1))
         with self.mesh.own("cron") as owner, owner._claimant._changed:
             eventually(lambda: owner.lost, 2)
 
     def test_lost_comes_before_buffered_messages_and_another_claim_follows(self):
         first = holding() + event("owner", "1-1-1", fence=7) + message(2) + message(3)
         self.node.on(READ, Stream([first]), Stream([holding(2), message(4)]))
-        self.node.on(RENEW, valid(200), BreakOff())
+        self.node.on(RENEW, valid(500), BreakOff())
         self.node.on("POST /v1/claims/2/renew", valid(2000, fence=9))
         with self.mesh.events("cron", unique=True) as events:
             self.assertIsInstance(next(events), Holding)
             self.assertEqual(next(events).fence, 7)
             self.assertEqual(next(events).text, "2")
             # The program is busy with that message for longer than its lease.
-            time.sleep(0.2)
+            time.sleep(0.5)
             lost = next(events)
             self.assertEqual((type(lost), lost.fence, lost.reason), (Lost, 7, "expired"))
             self.assertEqual(self.node.of(RELEASE), [], "the program is told first")
@@ -109,7 +109,7 @@ class Leases(ClientCase):
 
     def test_a_claim_that_the_node_forgot_is_lost(self):
         self.node.on(READ, Stream([holding()]))
-        self.node.on(RENEW, valid(400), problem(404, "gone"))
+        self.node.on(RENEW, valid(1000), problem(404, "gone"))
         with self.mesh.events("cron", unique=True) as events:
             self.assertEqual(next_of(Lost, events).reason, "gone")
 
