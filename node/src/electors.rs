@@ -39,10 +39,8 @@ mod voting;
 use rolecast_membership::{Profile, RoleName};
 use rolecast_quorum::Pace;
 
-pub(crate) use agent::{
-    Agent, AgentCommand, NO_ELECTORS, ask as look_at, feed, find_electors, wait_for_owner,
-};
-pub(crate) use claims::{Claim, Claims, LEASE_REFUSED, Lease};
+pub(crate) use agent::{Agent, AgentCommand, ask as look_at, feed, find_electors, wait_for_owner};
+pub(crate) use claims::{Claim, Claims, Lease};
 pub(crate) use feeds::WaitingBytes;
 pub(crate) use local::LocalElector;
 pub(crate) use orders::{Order, Ordering, Stage};

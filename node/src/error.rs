@@ -1,8 +1,9 @@
 //! The errors of the API, one enum per operation.
 //!
 //! Every error of an operation that sends says whether anything was sent, so that the caller knows whether it may try again.
-//! This file has the errors of starting, registering, waiting and replying; `sending.rs` has those of sending.
+//! This file has the errors of starting, registering, waiting and replying; `sending.rs` has those of sending, and `joining.rs` says why a node is alone.
 
+mod joining;
 mod sending;
 
 use std::io;
@@ -12,10 +13,14 @@ use rolecast_membership::{Epoch, RecordError, RoleNameError};
 use rolecast_protocol::Refusal;
 use rolecast_transport::{BindError, ParseSecretError, TrustError};
 
-use crate::electors::{LEASE_REFUSED, NO_ELECTORS};
-use crate::node::joining::JoinError;
-
+pub use joining::JoinError;
+pub(crate) use joining::lasts;
 pub use sending::{CutShort, NotSent, NotStable, SendError, Unknown};
+
+/// The error text for a mesh without electors.
+pub(crate) const NO_ELECTORS: &str = "no node of this mesh is an elector: start one with `rolecast node --elector 1/1`, or three on three machines with `--elector 1/3`, `2/3` and `3/3`";
+/// The error text for a long lease that the electors do not grant.
+pub(crate) const LEASE_REFUSED: &str = "a lease of more than 2 s needs electors that can remember it: upgrade all of them and give each a state directory, or choose a shorter lease";
 
 /// Why a node did not start; nothing was sent, and no task is left behind.
 ///

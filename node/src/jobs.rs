@@ -49,12 +49,12 @@ use rolecast_membership::{DISPATCHER_PREFIX, RoleName, RoleNameError, WORKER_PRE
 use rolecast_protocol::Pick;
 use rolecast_queue::{Answer, Query, WAIT_FOR};
 
-use crate::calls::request::Reply;
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
 use crate::error::SendError;
-use crate::mesh::on_demand::request_start;
-use crate::runtime::clock::{deadline_in, pause};
+use crate::messaging::calls::request::Reply;
+use crate::messaging::channel::Channel;
+use crate::messaging::on_demand::request_start;
+use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, encode};
 
 use backlog::Backlog;
@@ -114,7 +114,7 @@ async fn answer_in(dispatcher: &Channel, reply: Result<Reply, SendError>) -> Opt
                 // The queue has no worker yet, or is between two dispatchers.
                 let _ = dispatcher.wait_for_holders(1).timeout(WAIT_FOR).await;
             }
-            pause(&dispatcher.shared, PAUSE).await;
+            dispatcher.shared.pause(PAUSE).await;
             None
         }
     }

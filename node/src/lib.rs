@@ -62,30 +62,16 @@
 //! It counts through the [`metrics`] facade, with a label `node`: `rolecast_messages_sent_total`, `rolecast_bytes_sent_total`, `rolecast_messages_relayed_total`, `rolecast_messages_delivered_total`, `rolecast_bytes_delivered_total`, `rolecast_calls_total`, `rolecast_window_full_total`, `rolecast_gaps_total`, `rolecast_dials_failed_total`, `rolecast_connections_refused_total`, `rolecast_violations_total`, and the gauges `rolecast_links` and `rolecast_members`.
 //! A recorder has to be installed before the node starts.
 
-mod calls;
-mod channel;
-mod driver;
 mod electors;
 mod error;
-mod inbox;
 mod jobs;
-mod large;
-mod mesh;
-mod multicast;
+mod messaging;
 mod node;
 mod runtime;
-#[cfg(feature = "simulation")]
-pub mod simulation;
-#[cfg(not(feature = "simulation"))]
-#[expect(dead_code, unreachable_pub, reason = "only a simulation has a witness")]
-mod simulation;
+mod start;
 mod typed;
 
 pub use bytes::Bytes;
-pub use calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
-pub use calls::request_all::{Answer, Answers, RequestAll};
-pub use calls::responder::Responder;
-pub use channel::Channel;
 pub use electors::info::{ElectorInfo, ElectorState, OwnElector};
 pub use electors::owners::{OwnerInfo, OwnersError};
 pub use electors::recovery::RecoverError;
@@ -94,27 +80,32 @@ pub use electors::total_order::{
 };
 pub use electors::unique::{Lost, LostReason, Owner, Ownership, RegisterUnique, UniqueRole};
 pub use error::{
-    ClosedReason, CutShort, Forbidden, NoAnswer, NotSent, NotStable, RegisterError, ReplyError,
-    SendError, StartError, Unknown, WaitError,
+    ClosedReason, CutShort, Forbidden, JoinError, NoAnswer, NotSent, NotStable, RegisterError,
+    ReplyError, SendError, StartError, Unknown, WaitError,
 };
-pub use inbox::message::{Message, MessageId};
-pub use inbox::register::Register;
-pub use inbox::{Inbox, InboxItem};
 pub use jobs::{
     Job, JobError, JobResult, KeyedJob, Part, Parts, Queue, QueueInfo, StartWorker, Submit, Ticket,
     TicketState, Worker, WorkerInfo,
 };
-pub use large::stream::MulticastStream;
-pub use large::{LargeMessage, PayloadError, PayloadReader};
-pub use mesh::holders::{HolderChange, HolderChanges, WaitForHolders};
-pub use mesh::members::{LinkState, MemberInfo, MeshEvent, MeshEvents};
-pub use multicast::permit::Permit;
-pub use multicast::receipt::{HolderOutcome, Outcome, Outcomes, Receipt};
-pub use multicast::slow::{SlowReceivers, TrySendError};
-pub use multicast::{Multicast, Multicasting};
+pub use messaging::calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
+pub use messaging::calls::request_all::{Answer, Answers, RequestAll};
+pub use messaging::calls::responder::Responder;
+pub use messaging::channel::Channel;
+pub use messaging::holders::{HolderChange, HolderChanges, WaitForHolders};
+pub use messaging::inbox::message::{Message, MessageId};
+pub use messaging::inbox::register::Register;
+pub use messaging::inbox::{Inbox, InboxItem};
+pub use messaging::large::stream::MulticastStream;
+pub use messaging::large::{LargeMessage, PayloadError, PayloadReader};
+pub use messaging::multicast::permit::Permit;
+pub use messaging::multicast::receipt::{HolderOutcome, Outcome, Outcomes, Receipt};
+pub use messaging::multicast::slow::{SlowReceivers, TrySendError};
+pub use messaging::multicast::{Multicast, Multicasting};
 pub use node::builder::{DEFAULT_LISTEN, IntoSeeds, ManySeeds, NodeBuilder, OneSeed, SecretText};
 pub use node::describe::{Describe, DescribeError};
-pub use node::joining::JoinError;
+pub use node::members::{LinkState, MemberInfo, MeshEvent, MeshEvents};
+#[cfg(feature = "simulation")]
+pub use node::simulation;
 pub use node::{Node, SHUTDOWN_PATIENCE};
 pub use rolecast_membership::{
     Epoch, Liveness, NodeId, ParseNodeIdError, Profile, RecordError, RoleName, RoleNameError,

@@ -1,50 +1,61 @@
-//! [`Node`], a process's membership of the mesh, and how it is configured and started.
+//! [`Node`], a process's membership of the mesh, and the driver that runs it.
 //!
-//! Begin with `Node` in this file, and then with `start.rs`.
+//! Begin with `Node` in this file, and then with `driver.rs`.
 //!
 //! | file | contents |
 //! | --- | --- |
+//! | `driver.rs` | the one task that owns the engine |
+//! | `shared.rs` | what the driver and the handles share |
 //! | `builder.rs` | the settings of a node |
-//! | `start.rs` | from a builder to a running node, optionally on its own thread |
-//! | `attach.rs` | joining through the daemon of this machine |
-//! | `behind.rs` | a node with one link, and when it has others |
-//! | `state_dir.rs` | the key and the epoch on disk |
-//! | `own_address.rs` | the addresses to listen at and to advertise |
-//! | `seeds.rs`, `resolve.rs` | the seeds, and resolving their names |
-//! | `joining.rs` | why a node has not joined its mesh |
+//! | `members.rs` | the API for members, mesh events and the end of an incarnation |
 //! | `describe.rs` | changing the site, host, service and labels of a running node |
+//! | `joining.rs` | why a node has not joined its mesh |
+//! | `attach.rs`, `behind.rs`, `may.rs` | joining through a daemon: the connection, the one link, and restrictions |
+//! | `own_address.rs`, `seeds.rs`, `resolve.rs` | the addresses to listen at, to advertise and to dial |
+//! | `state_dir.rs` | the key and the epoch on disk |
+//! | `surroundings.rs`, `simulation.rs` | what a node takes from the operating system, or from a simulation |
 
 #[cfg(unix)]
-mod attach;
+pub(crate) mod attach;
 pub(crate) mod behind;
 pub(crate) mod builder;
 pub(crate) mod describe;
+pub(crate) mod driver;
 pub(crate) mod joining;
-mod own_address;
+pub(crate) mod may;
+pub(crate) mod members;
+pub(crate) mod own_address;
 pub(crate) mod resolve;
-mod seeds;
-mod start;
+pub(crate) mod seeds;
+pub(crate) mod shared;
+#[cfg(feature = "simulation")]
+pub mod simulation;
+#[cfg(not(feature = "simulation"))]
+#[expect(dead_code, unreachable_pub, reason = "only a simulation has a witness")]
+pub(crate) mod simulation;
 pub(crate) mod state_dir;
+pub(crate) mod surroundings;
 
 use std::fmt;
 use std::net::SocketAddr;
+use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName};
 use tokio::sync::oneshot;
 
-use crate::channel::Channel;
-use crate::driver::command::Command;
-use crate::driver::shared::Shared;
 use crate::error::{ClosedReason, SendError, WaitError};
-use crate::inbox::Inbox;
-use crate::inbox::register::Register;
-use crate::mesh::members::{MemberInfo, MeshEvents};
-use crate::multicast::receipt::Receipt;
+use crate::messaging::channel::Channel;
+use crate::messaging::inbox::Inbox;
+use crate::messaging::inbox::register::Register;
+use crate::messaging::multicast::receipt::Receipt;
 use crate::node::builder::NodeBuilder;
-use crate::node::start::OwnThread;
+use crate::node::driver::command::Command;
+use crate::node::members::{MemberInfo, MeshEvents};
+use crate::node::shared::Shared;
 use crate::runtime::queue::Queue;
 
 /// A process's membership of the mesh; cheap to clone.
@@ -95,6 +106,25 @@ impl Drop for Handle {
         });
         if let Some(thread) = self.thread.take() {
             thread.end();
+        }
+    }
+}
+
+/// The thread on which a node runs.
+pub(crate) struct OwnThread(pub(crate) JoinHandle<()>);
+
+// The handle is only joined, so a node may be used where a panic is caught.
+impl UnwindSafe for OwnThread {}
+impl RefUnwindSafe for OwnThread {}
+
+impl OwnThread {
+    /// Waits until the node has left, unless that would hold up a runtime.
+    fn end(self) {
+        let may_block =
+            tokio::runtime::Handle::try_current().is_err_and(|error| error.is_missing_context());
+        if may_block {
+            // A panic of that thread has already been reported.
+            let _ = self.0.join();
         }
     }
 }

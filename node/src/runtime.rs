@@ -4,7 +4,6 @@
 //!
 //! | file | contents |
 //! | --- | --- |
-//! | `surroundings.rs` | what a node takes from the operating system, or from a simulation |
 //! | `clock.rs` | the only clock reads of this crate, and timeouts |
 //! | `entropy.rs` | the only source of entropy of this crate |
 //! | `queue.rs` | a queue from the driver to one consumer |
@@ -14,7 +13,6 @@
 pub(crate) mod clock;
 pub(crate) mod entropy;
 pub(crate) mod queue;
-pub(crate) mod surroundings;
 pub(crate) mod together;
 pub(crate) mod watch;
 

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use super::feeds::{Feed, Feeds, WaitingBytes};
 use super::unique::Ownerships;
 use super::{Claim, Claims, Lease, Order, Ordering, elector_role};
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
-use crate::runtime::clock::{deadline_in, pause};
+use crate::messaging::channel::Channel;
+use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 use crate::runtime::together::Together;
 use crate::runtime::{decode, encode};
 
@@ -286,15 +286,17 @@ fn answer_bytes(shared: &Shared) -> u32 {
 }
 
 /// What an inbox needs to get messages with a position.
-pub(crate) fn feed(shared: &Shared, role: RoleName, queue: &Arc<crate::inbox::InboxQueue>) -> Feed {
+pub(crate) fn feed(
+    shared: &Shared,
+    role: RoleName,
+    queue: &Arc<crate::messaging::inbox::InboxQueue>,
+) -> Feed {
     Feed {
         queue: Arc::downgrade(queue),
         waiting_bytes: WaitingBytes::new(role, shared.agent()),
     }
 }
 
-/// The error text for a mesh without electors.
-pub(crate) const NO_ELECTORS: &str = "no node of this mesh is an elector: start one with `rolecast node --elector 1/1`, or three on three machines with `--elector 1/3`, `2/3` and `3/3`";
 /// How long a node that has just started looks for electors.
 const FOUND_WITHIN: Duration = Duration::from_secs(3);
 /// The timeout of a query to one elector.
@@ -318,7 +320,7 @@ pub(crate) async fn find_electors(shared: &Shared) -> bool {
             found = electors.wait_for(|seats| *seats != 0) => found.is_ok(),
         }
     };
-    let found = crate::runtime::clock::timeout_at(shared, deadline_in(FOUND_WITHIN), found).await;
+    let found = shared.timeout_at(deadline_in(FOUND_WITHIN), found).await;
     found.unwrap_or_else(|| !shared.has_peers() && !shared.is_seedless())
 }
 
@@ -342,10 +344,12 @@ pub(super) async fn ask_until(
             }
         }
         if Instant::now() + PAUSE >= deadline {
-            pause(shared, deadline.saturating_duration_since(Instant::now())).await;
+            shared
+                .pause(deadline.saturating_duration_since(Instant::now()))
+                .await;
             return None;
         }
-        pause(shared, PAUSE).await;
+        shared.pause(PAUSE).await;
     }
 }
 

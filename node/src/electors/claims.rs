@@ -11,11 +11,11 @@ use rolecast_quorum::{Ask, Change, Claimant, Grant, Lease as LeaseLength, Outcom
 use tokio::sync::oneshot;
 
 use super::unique::{LostReason, Owned, Ownership, Ownerships};
-use crate::driver::command::Command;
-use crate::driver::shared::Shared;
-use crate::error::RegisterError;
-use crate::inbox::Inbox;
-use crate::inbox::register::take_up;
+use crate::error::{LEASE_REFUSED, RegisterError};
+use crate::messaging::inbox::Inbox;
+use crate::messaging::inbox::register::take_up;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
 use crate::runtime::clock::Clock;
 use crate::runtime::together::Together;
 use crate::runtime::watch;
@@ -25,9 +25,6 @@ const BEGUN_WITHIN: Duration = Duration::from_millis(300);
 
 /// A role that was granted, and its inbox.
 pub(super) type Registered = (RoleName, Arc<Lease>, Result<Inbox, RegisterError>);
-
-/// The error text for a long lease that the electors do not grant.
-pub(crate) const LEASE_REFUSED: &str = "a lease of more than 2 s needs electors that can remember it: upgrade all of them and give each a state directory, or choose a shorter lease";
 
 /// One role that the program wants to own.
 pub(crate) struct Claim {

@@ -9,7 +9,7 @@ use rolecast_quorum::{Receipt, Receiver};
 use tokio::sync::{mpsc, oneshot};
 
 use super::AgentCommand;
-use crate::inbox::{Arrival, InboxQueue};
+use crate::messaging::inbox::{Arrival, InboxQueue};
 
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;

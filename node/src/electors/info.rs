@@ -7,9 +7,9 @@ use rolecast_membership::{NodeId, RoleName};
 use rolecast_quorum::{Answer, Query, Seats, Status};
 
 use super::{elector_role, look_at};
-use crate::driver::shared::Shared;
+use crate::error::JoinError;
 use crate::node::Node;
-use crate::node::joining::JoinError;
+use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::together::Together;
 

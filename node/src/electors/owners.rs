@@ -6,8 +6,9 @@ use rolecast_membership::{NodeId, RoleName};
 use rolecast_quorum::{Answer, Owned, Query};
 
 use super::agent::ask_until;
+use super::find_electors;
 use super::info::statuses;
-use super::{NO_ELECTORS, find_electors};
+use crate::error::NO_ELECTORS;
 use crate::node::Node;
 use crate::runtime::clock::deadline_in;
 

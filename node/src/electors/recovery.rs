@@ -6,11 +6,12 @@ use std::time::Duration;
 use rolecast_quorum::{Answer, Query, Status};
 use tokio::time::Instant;
 
+use super::find_electors;
 use super::info::{ElectorState, ask_all, state_of, statuses};
-use super::{NO_ELECTORS, find_electors};
-use crate::driver::shared::Shared;
+use crate::error::NO_ELECTORS;
 use crate::node::Node;
-use crate::runtime::clock::{deadline_in, pause};
+use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 
 /// How long to wait for the mesh to declare dead electors failed, and then for the new group.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -81,7 +82,7 @@ impl Node {
             if statuses.any(|status| state_of(&status) == ElectorState::Leads) {
                 return Ok(seats);
             }
-            pause(shared, PAUSE).await;
+            shared.pause(PAUSE).await;
         }
         Err(RecoverError::TimedOut)
     }
@@ -108,7 +109,7 @@ async fn survivors(shared: &Arc<Shared>) -> Result<Vec<u8>, RecoverError> {
         match seat_with(|status| status.is_none()) {
             None => return Ok(statuses.into_iter().map(|(seat, _)| seat).collect()),
             Some(seat) if Instant::now() >= deadline => return Err(RecoverError::Silent(seat)),
-            Some(_) => pause(shared, PAUSE).await,
+            Some(_) => shared.pause(PAUSE).await,
         }
     }
 }

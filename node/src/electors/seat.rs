@@ -13,11 +13,11 @@ use tokio::time::{sleep, timeout};
 
 use super::voting::{End, Voting};
 use super::{Store, elector_role, look_at};
-use crate::channel::Channel;
-use crate::driver::command::Command;
-use crate::driver::shared::Shared;
 use crate::error::StartError;
-use crate::inbox::Inbox;
+use crate::messaging::channel::Channel;
+use crate::messaging::inbox::Inbox;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
 
 /// How long a starting node looks for the mesh before it takes its seat, which may be taken there.

@@ -37,7 +37,7 @@ pub(crate) struct Store {
 enum Medium {
     Real(StateDir),
     #[cfg(feature = "simulation")]
-    Simulated(crate::simulation::Disk, PathBuf),
+    Simulated(crate::node::simulation::Disk, PathBuf),
 }
 
 impl Store {
@@ -51,7 +51,7 @@ impl Store {
 
     #[cfg(feature = "simulation")]
     pub(crate) fn simulated(
-        disk: crate::simulation::Disk,
+        disk: crate::node::simulation::Disk,
         path: PathBuf,
         random: u64,
     ) -> Result<Self, StartError> {

@@ -13,11 +13,11 @@ use rolecast_quorum::MESSAGE_BYTES_MAX;
 use tokio::sync::oneshot;
 
 use super::{AgentCommand, Order, Stage, find_electors};
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
 use crate::error::{NotSent, SendError, Unknown};
-use crate::mesh::on_demand::ensure_holder;
-use crate::runtime::clock::{deadline_in, timeout_at};
+use crate::messaging::channel::Channel;
+use crate::messaging::on_demand::ensure_holder;
+use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 
 impl Channel {
     /// The same channel with one order for the messages of all senders.
@@ -162,7 +162,7 @@ impl<'a> OrderedMulticast<'a> {
         let position = match self.timeout {
             None => send.await,
             Some(timeout) => {
-                let sent = timeout_at(shared, deadline_in(timeout), send).await;
+                let sent = shared.timeout_at(deadline_in(timeout), send).await;
                 sent.unwrap_or_else(|| match stage.call_back() {
                     true => Err(NotSent::TimedOut.into()),
                     false => Err(Unknown::TimedOut.into()),

@@ -13,11 +13,11 @@ use rolecast_quorum::Lease as LeaseLength;
 use tokio::sync::oneshot;
 
 use super::{AgentCommand, Claim, Lease, find_electors};
-use crate::driver::shared::Shared;
 use crate::error::RegisterError;
-use crate::inbox::Inbox;
+use crate::messaging::inbox::Inbox;
 use crate::node::Node;
-use crate::runtime::clock::{deadline_in, timeout_at};
+use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 
 impl Node {
     /// Claims a role that has only one owner in the mesh.
@@ -204,7 +204,7 @@ async fn claim_with(
     }
     // Without a majority the claim waits like any other, and a later refusal is logged.
     let deadline = deadline_in(GRANTED_WITHIN + shared.pace.slack);
-    match timeout_at(shared, deadline, is_granted).await {
+    match shared.timeout_at(deadline, is_granted).await {
         Some(Ok(false)) => Err(RegisterError::LeaseRefused),
         _ => Ok(unique),
     }
@@ -295,7 +295,7 @@ impl UniqueRole {
         // A closed node has given everything up.
         if shared.agent().send(command).is_ok() {
             let deadline = deadline_in(RELEASED_WITHIN + shared.pace.slack);
-            let _ = timeout_at(&shared, deadline, released).await;
+            let _ = shared.timeout_at(deadline, released).await;
         }
     }
 }

@@ -17,11 +17,11 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::local::{CANNOT_WRITE, Deferred, Reporter, report_failed_write, report_rival};
 use super::{Store, elector_role, look_at};
-use crate::calls::responder::Responder;
-use crate::channel::Channel;
-use crate::driver::command::Command;
-use crate::driver::shared::Shared;
-use crate::inbox::{Inbox, InboxItem};
+use crate::messaging::calls::responder::Responder;
+use crate::messaging::channel::Channel;
+use crate::messaging::inbox::{Inbox, InboxItem};
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::together::Together;
 use crate::runtime::{decode, encode, watch};

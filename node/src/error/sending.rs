@@ -6,8 +6,7 @@ use rolecast_membership::{NodeId, RoleNameError};
 use rolecast_protocol::{CallError, MulticastError, Refusal};
 
 use super::{ClosedReason, Forbidden, refusal_text};
-use crate::electors::NO_ELECTORS;
-use crate::node::joining::JoinError;
+use super::{JoinError, NO_ELECTORS};
 
 /// Why something was not sent, or not known to have arrived.
 ///

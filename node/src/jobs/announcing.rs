@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::backlog::Backlog;
-use crate::driver::shared::Shared;
-use crate::inbox::InboxItem;
-use crate::inbox::register::hold;
+use crate::messaging::inbox::InboxItem;
+use crate::messaging::inbox::register::hold;
+use crate::node::shared::Shared;
 use crate::runtime::encode;
 
 /// While jobs wait, a query fails at least this often if there is no dispatcher.

@@ -25,8 +25,8 @@ use super::ask;
 use super::packet::{
     Attend, ChunkEnd, ChunkHead, HEAD_BYTES_MAX, JobEnd, PartName, UNCOUNTED, pack,
 };
-use crate::calls::responder::Responder;
-use crate::channel::Channel;
+use crate::messaging::calls::responder::Responder;
+use crate::messaging::channel::Channel;
 use crate::runtime::{encode, watch};
 
 /// How long a client that becomes unreachable has to come back.

@@ -13,11 +13,11 @@ use super::outcome::JobError;
 use super::packet::{
     JobEnd, JobHead, REASON_BYTES_MAX, REJECTED, Retries, ToWorker, pack, shorten, unpack,
 };
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
 use crate::error::{NotSent, SendError};
-use crate::mesh::holders::HolderChange;
-use crate::runtime::clock::{deadline_in, pause, timeout_at};
+use crate::messaging::channel::Channel;
+use crate::messaging::holders::HolderChange;
+use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 
 /// How often a job is tried unless it says otherwise.
 pub(super) const ATTEMPTS: u32 = 3;
@@ -92,7 +92,7 @@ impl Attempt<'_> {
             if !reply.as_ref().is_err_and(is_dropped) {
                 let handed = self.interpret(reply);
                 if matches!(handed, Handed::Refused) {
-                    pause(&self.workers.shared, REFUSED_PAUSE).await;
+                    self.workers.shared.pause(REFUSED_PAUSE).await;
                 }
                 return handed;
             }
@@ -168,6 +168,9 @@ pub(super) async fn is_seen(workers: &Channel, worker: NodeId) -> bool {
         while changes.next().await? != HolderChange::Came(worker) {}
         Some(())
     };
-    let seen = timeout_at(&workers.shared, deadline_in(SEEN_WITHIN), is_seen).await;
+    let seen = workers
+        .shared
+        .timeout_at(deadline_in(SEEN_WITHIN), is_seen)
+        .await;
     seen.flatten().is_some()
 }

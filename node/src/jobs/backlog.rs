@@ -15,9 +15,8 @@ use tokio::time::Instant;
 use super::announcing::{Announcing, Waiting};
 use super::attempt::Avoids;
 use super::info::SeenTotals;
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
-use crate::runtime::clock::timeout_at;
+use crate::messaging::channel::Channel;
+use crate::node::shared::Shared;
 use crate::runtime::together::Together;
 
 /// How long the task of an empty queue waits for the next job.
@@ -252,7 +251,9 @@ impl Backlog {
             }
         };
         let mut closed = shared.watch_closed();
-        timeout_at(shared, due, closed.wait_for(|closed| *closed)).await;
+        shared
+            .timeout_at(due, closed.wait_for(|closed| *closed))
+            .await;
     }
 
     /// Counts a keyed job as waiting, until the guard is dropped.

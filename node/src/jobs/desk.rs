@@ -18,12 +18,12 @@ use super::packet::{
     Attend, ChunkEnd, ChunkHead, JobEnd, JobHead, PartName, REASON_BYTES_MAX, REJECTED, ToWorker,
     shorten, unpack,
 };
-use crate::calls::responder::Responder;
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
 use crate::error::RegisterError;
-use crate::inbox::message::Message;
-use crate::inbox::register::hold;
+use crate::messaging::calls::responder::Responder;
+use crate::messaging::channel::Channel;
+use crate::messaging::inbox::message::Message;
+use crate::messaging::inbox::register::hold;
+use crate::node::shared::Shared;
 use crate::runtime::{encode, watch};
 
 /// A program that has taken a job is expected to ask for the next one within this time.

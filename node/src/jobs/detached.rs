@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until};
 use super::attempt::{Attempt, Avoids, Handed, back_off, is_dropped};
 use super::desk::Desk;
 use super::packet::{JobEnd, JobHead, Retries, ToWorker, pack, unpack};
-use crate::driver::shared::Shared;
+use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
 
 /// How long another worker may take to adopt a job.

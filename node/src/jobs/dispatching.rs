@@ -14,13 +14,13 @@ use rolecast_queue::{Dispatcher, Predecessors, Query, QueryId};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::calls::responder::Responder;
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
 use crate::electors::unique::{Ownership, claim};
-use crate::inbox::register::hold;
-use crate::inbox::{Inbox, InboxItem};
-use crate::mesh::holders::HolderChange;
+use crate::messaging::calls::responder::Responder;
+use crate::messaging::channel::Channel;
+use crate::messaging::holders::HolderChange;
+use crate::messaging::inbox::register::hold;
+use crate::messaging::inbox::{Inbox, InboxItem};
+use crate::node::shared::Shared;
 use crate::runtime::{decode, encode};
 
 /// The worker that ranks first takes the role up within this time; after that any worker may.

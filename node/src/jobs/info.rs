@@ -10,9 +10,9 @@ use rolecast_queue::{Answer, Query, Report, Status, Totals, WorkerStatus};
 use tokio::time::Instant;
 
 use super::announcing::Waiting;
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
+use crate::messaging::channel::Channel;
 use crate::node::Node;
+use crate::node::shared::Shared;
 use crate::runtime::together::Together;
 use crate::runtime::{decode, encode};
 

@@ -15,9 +15,9 @@ use super::attempt::DROPPED;
 use super::desk::{Awaited, Desk, Ended};
 use super::packet::{HEAD_BYTES_MAX, JobHead, REASON_BYTES_MAX, pack, shorten};
 use super::parts::Parts;
-use crate::driver::shared::ShutdownGuard;
 use crate::error::ReplyError;
-use crate::runtime::clock::{self, deadline_in};
+use crate::node::shared::ShutdownGuard;
+use crate::runtime::clock::deadline_in;
 
 /// How long after its time limit a job fails without the program. A program that stops at once does not run beside the retry.
 const STOPS_WITHIN: Duration = Duration::from_secs(1);
@@ -315,7 +315,7 @@ impl Job {
     pub async fn cancelled(&self) {
         match &self.limit {
             Some(limit) => {
-                clock::timeout_at(&self.desk.shared, limit.at, self.unwanted()).await;
+                self.desk.shared.timeout_at(limit.at, self.unwanted()).await;
             }
             None => self.unwanted().await,
         }

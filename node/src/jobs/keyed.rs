@@ -25,7 +25,7 @@ use super::source::{Source, unreadable};
 use super::submit::{Queue, closed};
 use super::{dispatcher, workers};
 use crate::error::NotSent;
-use crate::runtime::clock::{deadline_in, pause, timeout_at};
+use crate::runtime::clock::deadline_in;
 
 impl Queue {
     /// A handle on the job with this key, to which many clients send parts. All parts go to one worker.
@@ -398,7 +398,7 @@ impl KeyedJob {
                 sending.await?;
                 self.result().await
             };
-            let error = match timeout_at(shared, end_by, ending).await {
+            let error = match shared.timeout_at(end_by, ending).await {
                 Some(Ok(result)) => {
                     return Ok(JobResult {
                         attempts: attempt,
@@ -627,7 +627,7 @@ impl KeyedJob {
             (Placed::At { worker, run }, _) => Ok(Some((worker, run))),
             (Placed::Ended, Some(Without { worker, .. })) => Err(JobError::Missed { worker }),
             _ => {
-                pause(shared, ASKS_AFTER).await;
+                shared.pause(ASKS_AFTER).await;
                 Ok(None)
             }
         }

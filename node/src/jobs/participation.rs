@@ -16,11 +16,11 @@ use super::attempt::{is_dropped, is_seen};
 use super::packet::{
     Attend, ChunkEnd, ChunkHead, JobEnd, PartName, REJECTED, ToWorker, UNCOUNTED, pack, unpack,
 };
-use crate::calls::request::Reply;
-use crate::channel::Channel;
-use crate::driver::shared::Shared;
 use crate::error::{NotSent, SendError};
-use crate::runtime::clock::{deadline_in, timeout_at};
+use crate::messaging::calls::request::Reply;
+use crate::messaging::channel::Channel;
+use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, watch};
 
 /// How long a withdrawal delays the shutdown of the node.
@@ -211,11 +211,9 @@ impl Participation {
                 return true;
             }
             // The end of the job shows whether the worker is still there and knows this client.
-            let paused = timeout_at(
-                &self.shared,
-                deadline_in(pause),
-                end.wait_for(Option::is_some),
-            );
+            let paused = self
+                .shared
+                .timeout_at(deadline_in(pause), end.wait_for(Option::is_some));
             if paused.await.is_some() {
                 return false;
             }

@@ -8,8 +8,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use super::desk::Desk;
-use crate::channel::Channel;
-use crate::inbox::{Inbox, InboxItem};
+use crate::messaging::channel::Channel;
+use crate::messaging::inbox::{Inbox, InboxItem};
 use crate::runtime::together::Together;
 
 /// While no client waits, free slots are reported at this interval.

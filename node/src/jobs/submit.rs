@@ -20,10 +20,9 @@ use super::backlog::{Backlog, Slot};
 use super::outcome::{JobError, JobResult};
 use super::packet::{HEAD_BYTES_MAX, JobHead, LONG_HEAD_BYTES_MAX, Retries};
 use super::ticket::{Ending, Ticket, TicketState};
-use crate::driver::shared::Shared;
 use crate::error::NotSent;
 use crate::node::Node;
-use crate::runtime::clock::timeout_at;
+use crate::node::shared::Shared;
 
 /// Ten years, which the runtime's clock can still add up.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
@@ -280,7 +279,7 @@ impl Submit {
         let shared = &self.queue.shared;
         let room = shared.backlogs.reserve(self.payload.len());
         let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOR_EVER);
-        let room = Box::pin(timeout_at(shared, begin_by, room)).await;
+        let room = Box::pin(shared.timeout_at(begin_by, room)).await;
         room.flatten().ok_or_else(|| NotSent::Full.into())
     }
 
@@ -314,7 +313,7 @@ impl Submit {
             });
             let mut turn = backlog.enter(self.priority, submitted, avoids);
             let waited = match self.begin_by(submitted, attempt) {
-                Some(begin_by) => Box::pin(timeout_at(shared, begin_by, turn.wait())).await,
+                Some(begin_by) => Box::pin(shared.timeout_at(begin_by, turn.wait())).await,
                 None => Some(turn.wait().await),
             };
             drop(turn);

@@ -8,7 +8,7 @@ use rolecast_membership::NodeId;
 
 use super::outcome::{JobError, JobResult};
 use super::submit::closed;
-use crate::driver::shared::Shared;
+use crate::node::shared::Shared;
 use crate::runtime::watch;
 
 /// The progress of a job.

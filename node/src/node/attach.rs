@@ -20,9 +20,9 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::Node;
 use super::builder::{DEFAULT_PORT, Listen, NodeBuilder};
-use crate::driver::command::Command;
-use crate::driver::shared::Shared;
 use crate::error::{ClosedReason, StartError};
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
 
 impl Node {
     /// Joins the mesh through the `rolecast node` of this machine, which hands out all that a node needs.
@@ -67,7 +67,7 @@ impl NodeBuilder {
 }
 
 /// A node's place at its daemon.
-pub(super) struct Attachment {
+pub(crate) struct Attachment {
     socket: PathBuf,
     /// What the node says to be admitted.
     request: ToDaemon,
@@ -80,7 +80,7 @@ pub(super) struct Attachment {
 }
 
 /// How an attached node proves that it belongs to the mesh.
-pub(super) enum Credentials {
+pub(crate) enum Credentials {
     /// With a certificate from the daemon for this key.
     Key(NodeKey),
     /// With its own secret or certificate.
@@ -94,7 +94,7 @@ struct Connection {
 
 impl Attachment {
     /// Asks to be admitted, and completes the builder with what the daemon says.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         socket: PathBuf,
         credentials: Credentials,
         builder: &mut NodeBuilder,
@@ -127,12 +127,12 @@ impl Attachment {
         })
     }
 
-    pub(super) fn trust(&self) -> Trust {
+    pub(crate) fn trust(&self) -> Trust {
         self.trust.clone()
     }
 
     /// Stays attached until the node is closed. The end of the connection tells the daemon that the node has left.
-    pub(super) async fn keep(mut self, shared: Arc<Shared>) {
+    pub(crate) async fn keep(mut self, shared: Arc<Shared>) {
         let mut closed = shared.watch_closed();
         let attached = async {
             loop {

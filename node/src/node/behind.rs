@@ -5,8 +5,8 @@ use std::sync::Arc;
 use rolecast_membership::{NodeId, RoleName};
 
 use super::builder::NodeBuilder;
-use crate::driver::command::Command;
-use crate::driver::shared::Shared;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
 
 impl NodeBuilder {
     /// Keeps one link, to this member, and sends over it as an [attached](crate::Node::attach) process does over its daemon.

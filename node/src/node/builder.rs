@@ -10,14 +10,11 @@ use rolecast_membership::{May, NodeId, Profile, Service};
 use rolecast_protocol::Limits;
 use rolecast_transport::{MeshSecret, ParseSecretError};
 
-use super::Node;
-use super::start::start;
-use crate::error::StartError;
-use crate::runtime::surroundings::Surroundings;
 #[cfg(feature = "simulation")]
-use crate::simulation::Environment;
+use crate::node::simulation::Environment;
+use crate::node::surroundings::Surroundings;
 
-/// Configures and starts a node; see [`Node::builder`].
+/// Configures and starts a node; see [`Node::builder`](crate::Node::builder).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -231,8 +228,8 @@ impl NodeBuilder {
     /// Such a node needs no tokio runtime around it: the node and its handles work under any executor.
     ///
     /// The thread ends with the node.
-    /// Outside of a tokio runtime, dropping the last [`Node`] handle blocks until the node has left the mesh.
-    /// Inside a runtime it does not block: await [`Node::shutdown`] before the program ends.
+    /// Outside of a tokio runtime, dropping the last [`Node`](crate::Node) handle blocks until the node has left the mesh.
+    /// Inside a runtime it does not block: await [`Node::shutdown`](crate::Node::shutdown) before the program ends.
     /// In a simulation, the node runs where the simulator says.
     ///
     /// ```
@@ -259,7 +256,7 @@ impl NodeBuilder {
 
     /// Makes the node an elector, in seat `seat` of `seats`, counted from 1.
     ///
-    /// Electors agree on who owns a role ([`Node::register_unique`]) and on one order for messages ([`Channel::total_order`](crate::Channel::total_order)); no other node needs any setting for that.
+    /// Electors agree on who owns a role ([`Node::register_unique`](crate::Node::register_unique)) and on one order for messages ([`Channel::total_order`](crate::Channel::total_order)); no other node needs any setting for that.
     /// One elector is enough to try it. Three on three machines tolerate the loss of one, five of two, seven of three.
     /// Electors vote in memory, and a restarted one gets its state from the others.
     /// Give each one a [`state_dir`](Self::state_dir) in production: then a majority of them works again after a power cut, fences rise whatever the clock says, and a replaced seat founds no second group.
@@ -281,20 +278,9 @@ impl NodeBuilder {
 
     /// Has an elector keep its state directory on this disk: for simulators.
     #[cfg(feature = "simulation")]
-    pub fn disk(mut self, disk: crate::simulation::Disk) -> Self {
+    pub fn disk(mut self, disk: crate::node::simulation::Disk) -> Self {
         self.surroundings.disk = Some(disk);
         self
-    }
-
-    /// Starts the node in the current tokio runtime, or on [a thread of its own](NodeBuilder::own_thread).
-    ///
-    /// Resolves when the node listens; it finds the others by itself.
-    /// Cancel safe: a start that was dropped leaves no task behind.
-    ///
-    /// # Errors
-    /// [`StartError`] says what is wrong and what to do; nothing was sent.
-    pub async fn start(self) -> Result<Node, StartError> {
-        start(self).await
     }
 }
 

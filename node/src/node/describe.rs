@@ -8,8 +8,8 @@ use rolecast_membership::{Description, RecordError, Service};
 use tokio::sync::oneshot;
 
 use super::Node;
-use crate::driver::command::Command;
 use crate::error::ClosedReason;
+use crate::node::driver::command::Command;
 
 impl Node {
     /// Changes what this node tells the others about itself: its site, host, service and labels.

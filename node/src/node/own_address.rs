@@ -16,7 +16,7 @@ use super::seeds::Seeds;
 use crate::error::StartError;
 
 /// What a node was told of its own addresses.
-pub(super) struct OwnAddress {
+pub(crate) struct OwnAddress {
     listen: At,
     advertise: Option<Named>,
     /// How long to wait for a network that leads to the seeds.
@@ -37,7 +37,7 @@ struct Named {
 
 impl OwnAddress {
     /// Resolves the configured addresses; fails if they are unusable.
-    pub(super) fn look_up(
+    pub(crate) fn look_up(
         resolver: &Resolver,
         builder: &NodeBuilder,
     ) -> impl Future<Output = Result<Self, StartError>> {
@@ -77,7 +77,7 @@ impl OwnAddress {
     }
 
     /// The address to listen at.
-    pub(super) fn listen(&self, seeds: &Seeds) -> SocketAddr {
+    pub(crate) fn listen(&self, seeds: &Seeds) -> SocketAddr {
         match &self.listen {
             At::Everywhere(port) => everywhere(*port, seeds),
             At::Named(named) => named.towards(seeds),
@@ -85,7 +85,7 @@ impl OwnAddress {
     }
 
     /// The address that others are told, of a node that listens at `local`; warns if they cannot dial it.
-    pub(super) async fn advertised(&self, local: SocketAddr, seeds: &mut Seeds) -> SocketAddr {
+    pub(crate) async fn advertised(&self, local: SocketAddr, seeds: &mut Seeds) -> SocketAddr {
         if let At::Named(listen) = &self.listen
             && local.ip().is_loopback()
             && listen.is_for_others(seeds)

@@ -15,9 +15,9 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Node;
 use super::resolve::{Resolver, is_host_and_port};
-use crate::driver::command::Command;
-use crate::driver::shared::Shared;
 use crate::error::StartError;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
 
 /// The seeds of one node.
 pub(crate) struct Seeds {
@@ -289,7 +289,7 @@ mod tests {
     use rolecast_protocol::Limits;
 
     use super::*;
-    use crate::driver::shared::Work;
+    use crate::node::shared::Work;
     use crate::runtime::clock::Clock;
     use crate::{MeshSecret, Node, NodeBuilder, Profile};
 

@@ -3,17 +3,25 @@
 //! It is tokio's, so that a paused runtime moves it.
 
 use std::fmt;
-use std::future::Future;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use rolecast_membership::Time;
-use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
-use crate::driver::shared::Shared;
-use crate::simulation::OwnClock;
+/// A clock that may run faster or slower than the runtime's, and jump ahead; it never goes back.
+#[cfg_attr(not(feature = "simulation"), expect(unreachable_pub))]
+pub trait OwnClock: Send + Sync {
+    /// What it shows when the runtime's clock shows this.
+    fn shown(&self, at: Instant) -> Instant;
+    /// The first moment of the runtime's clock at which it shows at least this.
+    fn when(&self, shown: Instant) -> Instant;
+    /// Whether the clock was set since the last call, which moves pending deadlines.
+    ///
+    /// The code that sets the clock has to wake the node's tasks.
+    fn was_set(&self) -> bool;
+}
 
 /// Turns the runtime's clock into the engine's.
 #[derive(Clone)]
@@ -114,37 +122,6 @@ fn slept() -> Duration {
 /// When a timeout that starts at this moment ends.
 pub(crate) fn deadline_in(timeout: Duration) -> Instant {
     Instant::now() + timeout.min(TIMEOUT_MAX)
-}
-
-/// Bounds a wait; `None` on timeout.
-///
-/// The timer runs in the caller's runtime or, if there is none, in the node's own.
-pub(crate) async fn timeout_at<T>(
-    shared: &Shared,
-    deadline: Instant,
-    wait: impl Future<Output = T>,
-) -> Option<T> {
-    let own = shared.runtime.get();
-    let Some(own) = own.filter(|_| Handle::try_current().is_err()) else {
-        return tokio::time::timeout_at(deadline, wait).await.ok();
-    };
-    let over = {
-        let _context = own.enter();
-        sleep_until(deadline)
-    };
-    let mut closed = shared.watch_closed();
-    tokio::select! {
-        biased;
-        waited = wait => Some(waited),
-        // The node's runtime ends with the node, and its timers must not be polled afterwards.
-        _ = closed.wait_for(|closed| *closed) => None,
-        () = over => None,
-    }
-}
-
-/// Waits for so long, by the same clock.
-pub(crate) async fn pause(shared: &Shared, time: Duration) {
-    timeout_at(shared, deadline_in(time), std::future::pending::<()>()).await;
 }
 
 /// Milliseconds since 1970 by the wall clock; 0 if that lies ahead.

@@ -9,11 +9,11 @@ use serde::de::DeserializeOwned;
 
 use super::encode;
 use super::request::{TypedRequest, TypedRequestAll};
-use crate::calls::request::{Anycast, Request};
-use crate::calls::request_all::RequestAll;
-use crate::channel::Channel;
-use crate::mesh::holders::WaitForHolders;
-use crate::multicast::Multicast;
+use crate::messaging::calls::request::{Anycast, Request};
+use crate::messaging::calls::request_all::RequestAll;
+use crate::messaging::channel::Channel;
+use crate::messaging::holders::WaitForHolders;
+use crate::messaging::multicast::Multicast;
 
 /// A [`Channel`] for values of type `T`.
 pub struct TypedChannel<T> {

@@ -15,9 +15,9 @@ use serde::de::DeserializeOwned;
 
 use super::{DecodeError, decode};
 use crate::error::{ClosedReason, ReplyError};
-use crate::inbox::message::{Message, MessageId, Source};
-use crate::inbox::{Inbox, InboxItem};
-use crate::large::{Gathering, LargeMessage, PayloadError};
+use crate::messaging::inbox::message::{Message, MessageId, Source};
+use crate::messaging::inbox::{Inbox, InboxItem};
+use crate::messaging::large::{Gathering, LargeMessage, PayloadError};
 
 /// What comes out of a [`TypedInbox`].
 #[derive(Debug)]

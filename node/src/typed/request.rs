@@ -13,11 +13,11 @@ use rolecast_protocol::Pick;
 use serde::de::DeserializeOwned;
 
 use super::{DecodeError, decode};
-use crate::calls::request::Request;
-use crate::calls::request_all::Answers;
-use crate::calls::request_all::RequestAll;
 use crate::error::{NoAnswer, SendError};
-use crate::inbox::message::MessageId;
+use crate::messaging::calls::request::Request;
+use crate::messaging::calls::request_all::Answers;
+use crate::messaging::calls::request_all::RequestAll;
+use crate::messaging::inbox::message::MessageId;
 
 /// A request with a typed reply, to be awaited; see [`TypedChannel::request`](crate::TypedChannel::request).
 /// Dropped before it resolved, it is given up, as a [`Request`] is.

@@ -1,0 +1,136 @@
+//! Calls: anycasts, unicasts and requests, which end with an answer from a holder.
+//!
+//! This file has the state of a pending call, which the caller and the driver share.
+//! Begin with `request.rs`.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `request.rs` | calls to one holder: requests, anycasts and unicasts |
+//! | `request_all.rs` | requests to every holder, and the stream of their answers |
+//! | `responder.rs` | the holder's side: replying to a request |
+
+pub(crate) mod request;
+pub(crate) mod request_all;
+pub(crate) mod responder;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use rolecast_protocol::{Answer as EngineAnswer, CallId, Origin};
+use tokio::sync::oneshot;
+
+use crate::error::NotSent;
+use crate::messaging::calls::request_all::Answer;
+use crate::node::driver::command::Command;
+use crate::node::shared::{CallPermit, Shared};
+use crate::runtime::queue::Queue;
+
+/// What the driver keeps of an outstanding call.
+pub(crate) struct CallSlot {
+    pub(crate) state: Arc<CallState>,
+    pub(crate) end: CallEnd,
+    /// Counts the call as outstanding.
+    pub(crate) _permit: CallPermit,
+}
+
+/// How a call to one holder ended.
+pub(crate) struct Ended {
+    /// The holder in its incarnation, if one had the call.
+    pub(crate) at: Option<Origin>,
+    pub(crate) answer: EngineAnswer,
+}
+
+/// Where the result of a call goes.
+pub(crate) enum CallEnd {
+    /// To the caller of one holder.
+    One(oneshot::Sender<Result<Ended, NotSent>>),
+    /// To the caller of a request to all holders.
+    Many {
+        /// The answers, as they come.
+        queue: Arc<Queue<Answer>>,
+        /// Whether the request was sent.
+        sent: Option<oneshot::Sender<Result<usize, NotSent>>>,
+    },
+}
+
+impl CallSlot {
+    /// Reports how many holders the request was sent to.
+    pub(crate) fn sent(&mut self, holders: usize) {
+        if let CallEnd::Many { sent, .. } = &mut self.end
+            && let Some(sent) = sent.take()
+        {
+            // The caller may have gone.
+            let _ = sent.send(Ok(holders));
+        }
+    }
+
+    /// Reports that nothing was sent.
+    pub(crate) fn fail(self, why: NotSent) {
+        match self.end {
+            // The caller may have gone.
+            CallEnd::One(end) => drop(end.send(Err(why))),
+            CallEnd::Many { queue, sent } => {
+                queue.close();
+                if let Some(sent) = sent {
+                    drop(sent.send(Err(why)));
+                }
+            }
+        }
+    }
+}
+
+/// Identifies a call for the caller and the driver, before and after the engine has numbered it.
+pub(crate) struct CallState {
+    id: AtomicU64,
+    cancelled: AtomicBool,
+}
+
+impl CallState {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(CallState {
+            id: AtomicU64::new(UNNUMBERED),
+            cancelled: AtomicBool::new(false),
+        })
+    }
+
+    /// Records that the engine has taken the call under this number.
+    /// The library numbers a call to one holder (`Shared::number_call`), and the engine a request to all.
+    pub(crate) fn numbered(&self, id: CallId) {
+        self.id.store(id.0, Ordering::Release);
+    }
+
+    /// The call's number, once the engine has taken the call.
+    pub(crate) fn id(&self) -> Option<CallId> {
+        match self.id.load(Ordering::Acquire) {
+            UNNUMBERED => None,
+            id => Some(CallId(id)),
+        }
+    }
+
+    /// Whether the caller has stopped waiting.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.cancelled.load(Ordering::Acquire)
+    }
+}
+
+/// Cancels a call when it is dropped before its end.
+pub(crate) struct CancelOnDrop {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) state: Arc<CallState>,
+    pub(crate) armed: bool,
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        if self.armed {
+            self.state.cancelled.store(true, Ordering::Release);
+            // A closed node has cancelled everything already.
+            let _ = self.shared.submit(Command::Cancel {
+                call: Arc::clone(&self.state),
+            });
+        }
+    }
+}
+
+/// The engine's call numbers never reach this value.
+const UNNUMBERED: u64 = u64::MAX;

@@ -1,0 +1,509 @@
+//! Calls to one holder: requests, anycasts and unicasts.
+//!
+//! [`Request`] and [`Anycast`] are the public builders; both run as a `OneCall`.
+
+use std::future::{Future, IntoFuture};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::{Epoch, NodeId, RoleName};
+use rolecast_protocol::{Answer as EngineAnswer, CallId, CallKind, Origin, Pick, Refusal, Target};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::{CallEnd, CallSlot, CallState, CancelOnDrop, Ended};
+use crate::electors::{seat_of, wait_for_owner};
+use crate::error::{NotSent, SendError, Unknown};
+use crate::messaging::channel::Channel;
+use crate::messaging::inbox::message::MessageId;
+use crate::messaging::on_demand::{await_start, replace_retiring};
+use crate::messaging::role::Role;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
+use crate::runtime::clock::deadline_in;
+
+/// The timeout of a request, or of a message to one holder, that sets none.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A request to one holder, to be awaited; see [`Channel::request`].
+/// Dropped before it resolved, the request is cancelled: if it has arrived, the holder is told ([`Message::cancelled`](crate::Message::cancelled)).
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// # let mut inbox = node.register("db").await?;
+/// # tokio::spawn(async move {
+/// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
+/// #         let _ = message.reply("42").await;
+/// #     }
+/// # });
+///
+/// use rolecast::Request;
+/// use std::time::Duration;
+///
+/// // A program's own policy for reads.
+/// fn read<'a>(request: Request<'a>, user: &str) -> Request<'a> {
+///     request.sticky(user.to_owned()).timeout(Duration::from_secs(1))
+/// }
+///
+/// let reply = read(node.channel("db").request("balance"), "user 17").await?;
+/// assert_eq!(reply.payload, "42");
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "nothing is sent before this is awaited"]
+pub struct Request<'a> {
+    call: OneCall<'a>,
+}
+
+impl<'a> Request<'a> {
+    pub(crate) fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
+        Request {
+            call: OneCall::new(channel, payload),
+        }
+    }
+
+    /// Sets how the holder is chosen, instead of the channel's [`Channel::pick`].
+    pub fn pick(mut self, pick: Pick) -> Self {
+        self.call.pick = Some(pick);
+        self
+    }
+
+    /// Always chooses the same holder for the same key, as long as that node holds the role.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// # let mut inbox = node.register("db").await?;
+    /// # tokio::spawn(async move {
+    /// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
+    /// #         let _ = message.reply("42").await;
+    /// #     }
+    /// # });
+    ///
+    /// let channel = node.channel("db");
+    /// let one = channel.request("balance").sticky("user 17").await?;
+    /// let other = channel.request("balance").sticky("user 17").await?;
+    /// assert_eq!(one.node, other.node);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn sticky(self, key: impl Into<Bytes>) -> Self {
+        self.pick(Pick::Sticky(key.into()))
+    }
+
+    /// Sends to this node and no other.
+    pub fn to(mut self, node: NodeId) -> Self {
+        self.call.node = Some(node);
+        self
+    }
+
+    /// Resends the request to the next holder if the current one dies or leaves, until the timeout expires.
+    ///
+    /// The request may then run twice: use this only where that does no harm.
+    /// If there is no other holder, the request waits for one, which may be the same node after a restart.
+    /// All holders see the same [`Message::id`](crate::Message::id).
+    ///
+    /// A crash is noticed after some seconds ([`Profile`](crate::Profile)), and the timeout has to leave time for that.
+    /// If no holder answers in the end, the error is one that [may have arrived](SendError::may_have_arrived).
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{InboxItem, MeshSecret, Node};
+    /// # let secret = MeshSecret::generate();
+    /// # let node = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
+    /// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([node.addr()]).start().await?;
+    /// use std::time::Duration;
+    ///
+    /// let mut hangs = first.register("db").await?;
+    /// let db = node.channel("db");
+    /// db.wait_for_holders(1).await?;
+    /// let asking = tokio::spawn(async move {
+    ///     db.request("balance").idempotent().timeout(Duration::from_secs(30)).await
+    /// });
+    ///
+    /// // The first holder has the request, and goes without an answer.
+    /// let taken = hangs.next().await;
+    /// let mut inbox = node.register("db").await?;
+    /// first.shutdown_within(Duration::ZERO).await;
+    /// # drop(taken);
+    ///
+    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("it comes to the next one") };
+    /// message.reply("42").await?;
+    /// assert_eq!(asking.await??.payload, "42");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn idempotent(mut self) -> Self {
+        self.call.idempotent = true;
+        self
+    }
+
+    /// The id of the request, which the holder sees as [`Message::id`](crate::Message::id).
+    #[must_use]
+    pub fn id(&self) -> MessageId {
+        self.call.id()
+    }
+
+    /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.call.timeout = timeout;
+        self
+    }
+}
+
+/// What a holder answered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Reply {
+    /// The holder.
+    pub node: NodeId,
+    /// The epoch of the holder's incarnation; [`Node::ended`](crate::Node::ended) reports when that incarnation ends.
+    pub epoch: Epoch,
+    /// Its answer.
+    pub payload: Bytes,
+}
+
+impl<'a> IntoFuture for Request<'a> {
+    type Output = Result<Reply, SendError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            match self.call.run(CallKind::Request).await? {
+                (Origin { node, epoch }, EngineAnswer::Reply(payload)) => Ok(Reply {
+                    node,
+                    epoch,
+                    payload,
+                }),
+                _ => Err(SendError::Unknown(Unknown::HolderGone)),
+            }
+        })
+    }
+}
+
+/// A message to one holder, to be awaited; see [`Channel::anycast`] and [`Channel::unicast`].
+/// Dropped before it resolved, the message may or may not have arrived; if it had not left this node, it is not sent.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// use rolecast::{Anycast, Pick};
+/// use std::time::Duration;
+///
+/// // A program's own policy for jobs.
+/// fn job(call: Anycast<'_>) -> Anycast<'_> {
+///     call.pick(Pick::LeastOutstanding).timeout(Duration::from_secs(1))
+/// }
+///
+/// let _inbox = node.register("worker").await?;
+/// let delivered = job(node.channel("worker").anycast("resize image 4")).await?;
+/// assert_eq!(delivered.node, node.id());
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "nothing is sent before this is awaited"]
+pub struct Anycast<'a> {
+    call: OneCall<'a>,
+}
+
+impl<'a> Anycast<'a> {
+    pub(crate) fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
+        Anycast {
+            call: OneCall::new(channel, payload),
+        }
+    }
+
+    /// Sets how the holder is chosen, instead of the channel's [`Channel::pick`].
+    pub fn pick(mut self, pick: Pick) -> Self {
+        self.call.pick = Some(pick);
+        self
+    }
+
+    /// Always chooses the same holder for the same key, as long as that node holds the role.
+    pub fn sticky(self, key: impl Into<Bytes>) -> Self {
+        self.pick(Pick::Sticky(key.into()))
+    }
+
+    /// Sends to this node and no other.
+    pub fn to(mut self, node: NodeId) -> Self {
+        self.call.node = Some(node);
+        self
+    }
+
+    /// The id of the message, which the holder sees as [`Message::id`](crate::Message::id).
+    #[must_use]
+    pub fn id(&self) -> MessageId {
+        self.call.id()
+    }
+
+    /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
+    pub fn timeout(mut self, timeout: Duration) -> Self {
+        self.call.timeout = timeout;
+        self
+    }
+}
+
+/// Confirms that a message is in a holder's inbox.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Delivered {
+    /// The holder.
+    pub node: NodeId,
+    /// The epoch of the holder's incarnation; [`Node::ended`](crate::Node::ended) reports when that incarnation ends.
+    pub epoch: Epoch,
+}
+
+impl<'a> IntoFuture for Anycast<'a> {
+    type Output = Result<Delivered, SendError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(async move {
+            let (Origin { node, epoch }, _) = self.call.run(CallKind::OneWay).await?;
+            Ok(Delivered { node, epoch })
+        })
+    }
+}
+
+/// What [`Request`] and [`Anycast`] have in common.
+struct OneCall<'a> {
+    channel: &'a Channel,
+    number: CallId,
+    /// An error if the value could not be encoded.
+    payload: Result<Bytes, NotSent>,
+    pick: Option<Pick>,
+    node: Option<NodeId>,
+    timeout: Duration,
+    /// Whether the call may be repeated at another holder after the first one died.
+    idempotent: bool,
+}
+
+impl<'a> OneCall<'a> {
+    fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
+        OneCall {
+            channel,
+            number: channel.shared.number_call(),
+            payload,
+            pick: None,
+            node: None,
+            timeout: DEFAULT_TIMEOUT,
+            idempotent: false,
+        }
+    }
+
+    /// The id of the message.
+    fn id(&self) -> MessageId {
+        MessageId::of_call(self.channel.shared.id, self.number)
+    }
+
+    fn target(&self, role: RoleName) -> Result<Target, NotSent> {
+        if let Some(node) = self.node {
+            return Ok(Target::Node(node, role));
+        }
+        let pick = self.pick.as_ref().unwrap_or(&self.channel.pick).clone();
+        Ok(match &self.channel.near {
+            None => Target::Any(role, pick),
+            Some(near) => {
+                // A preferred site chooses within the destination set, and never widens it.
+                let near = role.place().over(near.clone());
+                Target::Near {
+                    first: role.base().narrowed(&near)?,
+                    role,
+                    pick,
+                }
+            }
+        })
+    }
+
+    /// Makes the call and awaits its result, with the holder that answered.
+    async fn run(self, kind: CallKind) -> Result<(Origin, EngineAnswer), SendError> {
+        let shared = &self.channel.shared;
+        let ended = self.run_with_retries(kind).await;
+        ended.map_err(|error| shared.explain(error))
+    }
+
+    /// Makes the call, and repeats it if it is idempotent and its holder died, or if the role gets a holder in time.
+    async fn run_with_retries(self, kind: CallKind) -> Result<(Origin, EngineAnswer), SendError> {
+        let shared = &self.channel.shared;
+        let outbox = self.channel.outbox.as_ref();
+        let role = &outbox.map_err(|error| NotSent::from(error.clone()))?.role;
+        shared.restrictions.check_sending(&role.name)?;
+        let target = self.target(role.name.clone())?;
+        let payload = self.payload?;
+        shared.check_payload(payload.len())?;
+        let call = Call {
+            shared,
+            number: self.number,
+            target,
+            kind,
+            payload,
+            deadline: deadline_in(self.timeout),
+        };
+        if self.node.is_none() && !shared.startable.retiring_from(&role.name).is_empty() {
+            replace_retiring(self.channel, role, call.deadline).await;
+        }
+        loop {
+            let ended = match self.idempotent {
+                false => call.make().await,
+                true => call.repeat(role).await,
+            };
+            if !ended.as_ref().is_err_and(is_for_want_of_holders)
+                || !await_holder(shared, role, self.node, call.deadline).await
+            {
+                return ended;
+            }
+        }
+    }
+}
+
+/// Waits after no holder took a call, if a daemon can start one or the role is unique. Returns whether to try again.
+///
+/// The future is boxed, because starting a holder is a call too, and so that calls stay small.
+fn await_holder<'a>(
+    shared: &'a Arc<Shared>,
+    role: &'a Arc<Role>,
+    node: Option<NodeId>,
+    deadline: Instant,
+) -> Pin<Box<dyn Future<Output = bool> + Send + 'a>> {
+    Box::pin(async move {
+        if node.is_none() && shared.startable.has(&role.name) {
+            return await_start(shared, role, deadline).await;
+        }
+        let may_have_owner = !shared.electors().is_empty() && seat_of(&role.name).is_none();
+        may_have_owner && wait_for_owner(shared, &role.name, deadline).await
+    })
+}
+
+/// A validated call.
+struct Call<'a> {
+    shared: &'a Arc<Shared>,
+    number: CallId,
+    target: Target,
+    kind: CallKind,
+    payload: Bytes,
+    deadline: Instant,
+}
+
+impl Call<'_> {
+    /// Makes the call once.
+    async fn make(&self) -> Result<(Origin, EngineAnswer), SendError> {
+        let shared = self.shared;
+        let room = shared.timeout_at(self.deadline, shared.reserve_call(self.payload.len()));
+        let room = room.await.unwrap_or(Err(NotSent::TimedOut))?;
+
+        let permit = shared.begin_call()?;
+        let state = CallState::new();
+        // The driver continues in `Driver::call`, and sends the result from `Driver::on_answered`.
+        let (end, ended) = oneshot::channel();
+        let slot = CallSlot {
+            state: Arc::clone(&state),
+            end: CallEnd::One(end),
+            _permit: permit,
+        };
+        shared
+            .submit(Command::Call {
+                id: self.number,
+                target: self.target.clone(),
+                kind: self.kind,
+                payload: self.payload.clone(),
+                deadline: self.deadline,
+                slot,
+                cost: room.num_permits(),
+            })
+            .map_err(NotSent::from)?;
+        // The driver releases the capacity when the engine has taken the call.
+        room.forget();
+
+        let mut cancel = CancelOnDrop {
+            shared: Arc::clone(shared),
+            state,
+            armed: true,
+        };
+        let ended = ended.await;
+        cancel.armed = false;
+        match ended {
+            Ok(Ok(ended)) => judge(ended),
+            Ok(Err(not_sent)) => Err(not_sent.into()),
+            Err(_) => Err(Unknown::Closed(shared.closed_reason()).into()),
+        }
+    }
+
+    /// Repeats the call whenever its holder is gone, until the deadline; waits for a holder if there is none.
+    async fn repeat(&self, role: &Arc<Role>) -> Result<(Origin, EngineAnswer), SendError> {
+        let mut holders = role.follow(self.shared).map_err(NotSent::from)?;
+        let mut closed = self.shared.watch_closed();
+        let gone = SendError::Unknown(Unknown::HolderGone);
+        let mut has_died = false;
+        loop {
+            // Changes of the holders while the call is in flight count too.
+            holders.mark_unchanged();
+            let error = match self.make().await {
+                Err(error) => error,
+                answered => return answered,
+            };
+            if error == gone {
+                has_died = true;
+                continue;
+            }
+            if !has_died || error.may_have_arrived() {
+                return Err(error);
+            }
+            // No holder took this attempt, but the holder that died may have acted on an earlier one.
+            let may_start =
+                !matches!(self.target, Target::Node(..)) && self.shared.startable.has(&role.name);
+            if may_start
+                && is_for_want_of_holders(&error)
+                && await_holder(self.shared, role, None, self.deadline).await
+            {
+                continue;
+            }
+            let comes = async {
+                tokio::select! {
+                    biased;
+                    _ = closed.wait_for(|closed| *closed) => false,
+                    changed = holders.changed() => changed.is_ok(),
+                }
+            };
+            let comes = self.shared.timeout_at(self.deadline, comes);
+            if !is_for_want_of_holders(&error) || !comes.await.unwrap_or(false) {
+                return Err(gone);
+            }
+        }
+    }
+}
+
+/// Whether a call failed because no holder was available.
+fn is_for_want_of_holders(error: &SendError) -> bool {
+    matches!(
+        error,
+        SendError::NotSent(NotSent::NoHolder { .. } | NotSent::NoLink)
+            | SendError::Refused {
+                reason: Refusal::NotHolder,
+                ..
+            }
+    )
+}
+
+/// Separates a call's failures from its answers.
+fn judge(Ended { at, answer }: Ended) -> Result<(Origin, EngineAnswer), SendError> {
+    match (answer, at) {
+        (EngineAnswer::Refused(reason), Some(at)) => Err(SendError::Refused {
+            node: at.node,
+            reason,
+        }),
+        (EngineAnswer::NotSent, _) => Err(SendError::NotSent(NotSent::NoLink)),
+        (EngineAnswer::TimedOut, _) => Err(SendError::Unknown(Unknown::TimedOut)),
+        (answer @ (EngineAnswer::Taken | EngineAnswer::Reply(_)), Some(at)) => Ok((at, answer)),
+        _ => Err(SendError::Unknown(Unknown::HolderGone)),
+    }
+}

@@ -1,0 +1,284 @@
+//! Requests to every holder, and the stream of their answers.
+
+use std::collections::VecDeque;
+use std::future::{Future, IntoFuture};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_core::Stream;
+use rolecast_membership::NodeId;
+use tokio::sync::{SemaphorePermit, oneshot};
+use tokio::time::Instant;
+
+use super::request::DEFAULT_TIMEOUT;
+use super::{CallEnd, CallSlot, CallState, CancelOnDrop};
+use crate::error::{NoAnswer, NotSent, SendError, Unknown};
+use crate::messaging::channel::Channel;
+use crate::messaging::multicast::{Outbox, pattern, reserve};
+use crate::node::shared::{CallPermit, Shared};
+use crate::runtime::clock::deadline_in;
+use crate::runtime::queue::Queue;
+
+/// A request to every holder, to be awaited; see [`Channel::request_all`].
+/// Dropped before it resolved, the request is cancelled: holders that already have it are told.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// # let mut inbox = node.register("cache").await?;
+/// # tokio::spawn(async move {
+/// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
+/// #         let _ = message.reply("ok").await;
+/// #     }
+/// # });
+///
+/// use rolecast::RequestAll;
+/// use std::time::Duration;
+///
+/// // How long a program waits for the slowest.
+/// fn at_leisure(request: RequestAll<'_>) -> RequestAll<'_> {
+///     request.timeout(Duration::from_secs(60))
+/// }
+///
+/// let answers = at_leisure(node.channel("cache").request_all("forget user 17")).await?;
+/// assert_eq!(answers.collect().await.len(), 1);
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "nothing is sent before this is awaited"]
+pub struct RequestAll<'a> {
+    channel: &'a Channel,
+    /// An error if the value could not be encoded.
+    payload: Result<Bytes, NotSent>,
+    timeout: Duration,
+}
+
+impl<'a> RequestAll<'a> {
+    pub(crate) fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
+        RequestAll {
+            channel,
+            payload,
+            timeout: DEFAULT_TIMEOUT,
+        }
+    }
+
+    /// Ends the stream of answers after this long instead of [`DEFAULT_TIMEOUT`].
+    pub fn timeout(self, timeout: Duration) -> Self {
+        RequestAll { timeout, ..self }
+    }
+
+    async fn run(self) -> Result<Answers, SendError> {
+        let shared = &self.channel.shared;
+        let outbox = self
+            .channel
+            .outbox
+            .as_ref()
+            .map_err(|error| NotSent::from(error.clone()))?;
+        let payload = self.payload?;
+        let deadline = deadline_in(self.timeout);
+        if outbox.role.name.is_pattern() {
+            return pattern::request_all(self.channel, payload, deadline).await;
+        }
+        shared.check_payload(payload.len())?;
+        let room = reserve(shared, outbox, payload.len(), Some(deadline)).await?;
+        let room = (room, shared.begin_call()?);
+        let asking = Asking::begin(shared, outbox, (payload, deadline), room)?;
+        asking.sent(shared, deadline).await
+    }
+}
+
+/// A request to all holders of one role that the driver has not sent yet.
+pub(crate) struct Asking {
+    queue: Arc<Queue<Answer>>,
+    holders: oneshot::Receiver<Result<usize, NotSent>>,
+    cancel: CancelOnDrop,
+}
+
+impl Asking {
+    pub(crate) fn begin(
+        shared: &Arc<Shared>,
+        outbox: &Arc<Outbox>,
+        (payload, deadline): (Bytes, Instant),
+        (room, permit): (SemaphorePermit<'_>, CallPermit),
+    ) -> Result<Self, NotSent> {
+        let state = CallState::new();
+        let queue = Arc::new(Queue::new());
+        let (sent, holders) = oneshot::channel();
+        let slot = CallSlot {
+            state: Arc::clone(&state),
+            end: CallEnd::Many {
+                queue: Arc::clone(&queue),
+                sent: Some(sent),
+            },
+            _permit: permit,
+        };
+        outbox.push_request_all(shared, payload, deadline, slot, room)?;
+        Ok(Asking {
+            queue,
+            holders,
+            cancel: CancelOnDrop {
+                shared: Arc::clone(shared),
+                state,
+                armed: true,
+            },
+        })
+    }
+
+    /// Waits until the request is sent.
+    pub(crate) async fn sent(
+        self,
+        shared: &Shared,
+        deadline: Instant,
+    ) -> Result<Answers, SendError> {
+        let Asking {
+            queue,
+            holders,
+            mut cancel,
+        } = self;
+        match shared.timeout_at(deadline, holders).await {
+            Some(Ok(Ok(holders))) => Ok(Answers {
+                queue,
+                taken: VecDeque::new(),
+                holders,
+                cancel,
+                others: Vec::new(),
+            }),
+            Some(Ok(Err(not_sent))) => {
+                cancel.armed = false;
+                Err(not_sent.into())
+            }
+            // The request was dropped before it reached the engine.
+            Some(Err(_)) => Err(NotSent::Closed(shared.closed_reason()).into()),
+            None => Err(Unknown::TimedOut.into()),
+        }
+    }
+}
+
+impl<'a> IntoFuture for RequestAll<'a> {
+    type Output = Result<Answers, SendError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let shared = &self.channel.shared;
+        Box::pin(async move { self.run().await.map_err(|error| shared.explain(error)) })
+    }
+}
+
+/// One holder's answer to a request to all.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Answer {
+    /// The holder.
+    pub node: NodeId,
+    /// The holder's reply, or why there is none.
+    pub result: Result<Bytes, NoAnswer>,
+}
+
+/// The answers to a request to all holders, as they come; ends after the last holder's.
+///
+/// Every holder that the request went to is named exactly once, with its reply or with the reason why there is none.
+/// Dropping the stream before its end cancels the request: holders that still work on it are told.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// # let mut inbox = node.register("cache").await?;
+/// # tokio::spawn(async move {
+/// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
+/// #         let _ = message.reply("3").await;
+/// #     }
+/// # });
+///
+/// use futures_util::StreamExt as _;
+/// use rolecast::Answers;
+///
+/// // It is a stream: a program that needs only the first answer drops the rest.
+/// let answers: Answers = node.channel("cache").request_all("how many entries?").await?;
+/// let mut replies = answers.filter_map(|answer| std::future::ready(answer.result.ok()));
+/// assert_eq!(replies.next().await, Some("3".into()));
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "dropping the answers gives the request up"]
+pub struct Answers {
+    pub(crate) queue: Arc<Queue<Answer>>,
+    pub(crate) taken: VecDeque<Answer>,
+    pub(crate) holders: usize,
+    pub(crate) cancel: CancelOnDrop,
+    /// The answers of the other roles, if the request went to a pattern.
+    pub(crate) others: Vec<Answers>,
+}
+
+impl Answers {
+    /// How many holders were asked.
+    #[must_use]
+    pub fn holders(&self) -> usize {
+        let others = self.others.iter().map(Answers::holders);
+        self.holders + others.sum::<usize>()
+    }
+
+    /// Merges the answers of several roles.
+    pub(crate) fn of_all(mut all: Vec<Answers>) -> Option<Self> {
+        let mut first = all.pop()?;
+        first.others = all;
+        Some(first)
+    }
+
+    /// The next answer; `None` after the last.
+    ///
+    /// Cancel safe.
+    pub async fn next(&mut self) -> Option<Answer> {
+        std::future::poll_fn(|cx| self.poll_answer(cx)).await
+    }
+
+    /// Waits for all answers that are still to come.
+    /// Dropped before it resolved, the request is cancelled: the answers received so far are lost, and holders that have not answered are told.
+    pub async fn collect(mut self) -> Vec<Answer> {
+        let mut answers = Vec::new();
+        while let Some(answer) = self.next().await {
+            answers.push(answer);
+        }
+        answers
+    }
+
+    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
+        let own = self.poll_own(cx);
+        if let Poll::Ready(Some(_)) = own {
+            return own;
+        }
+        let mut waits = own.is_pending();
+        for other in &mut self.others {
+            match other.poll_answer(cx) {
+                Poll::Ready(Some(answer)) => return Poll::Ready(Some(answer)),
+                Poll::Ready(None) => {}
+                Poll::Pending => waits = true,
+            }
+        }
+        match waits {
+            true => Poll::Pending,
+            false => Poll::Ready(None),
+        }
+    }
+
+    fn poll_own(&mut self, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
+        if self.taken.is_empty() && !std::task::ready!(self.queue.poll_take(cx, &mut self.taken)) {
+            self.cancel.armed = false;
+        }
+        Poll::Ready(self.taken.pop_front())
+    }
+}
+
+impl Stream for Answers {
+    type Item = Answer;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Answer>> {
+        self.poll_answer(cx)
+    }
+}

@@ -1,0 +1,183 @@
+//! The holder's side of a request: replying, and noticing cancellation.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rolecast_protocol::{CallId, Refusal, ReplyTo};
+use tokio::sync::oneshot;
+
+use crate::error::ReplyError;
+use crate::messaging::inbox::message::Source;
+use crate::node::driver::command::{Asked, Command, Reply};
+
+/// The right to answer one request.
+///
+/// Dropped without a reply, it refuses the request.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// # use rolecast::InboxItem;
+/// use rolecast::{ReplyError, Responder};
+///
+/// async fn think(question: String, responder: Responder) -> Result<(), ReplyError> {
+///     tokio::select! {
+///         () = responder.cancelled() => Ok(()),
+///         () = tokio::task::yield_now() => responder.reply(format!("{question} Who knows.")).await,
+///     }
+/// }
+///
+/// let mut inbox = node.register("oracle").await?;
+/// let channel = node.channel("oracle");
+/// let asking = tokio::spawn(async move { channel.request("Why?").await });
+/// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+/// let (payload, Some(responder)) = message.into_parts() else { panic!("it is a request") };
+/// tokio::spawn(think(String::from_utf8(payload.into())?, responder));
+/// assert_eq!(asking.await??.payload, "Why? Who knows.");
+/// # Ok(())
+/// # }
+/// ```
+pub struct Responder {
+    source: Arc<Source>,
+    call: CallId,
+    /// `None` once the request is answered.
+    asked: Option<Asked>,
+}
+
+impl Responder {
+    pub(crate) fn new(source: Arc<Source>, call: CallId) -> Self {
+        let asked = Some(Asked::new(source.shared()));
+        Responder {
+            source,
+            call,
+            asked,
+        }
+    }
+
+    /// Refuses an unanswered request that the program has not seen.
+    pub(crate) fn refuse(&mut self, refusal: Refusal) {
+        if let asked @ Some(_) = self.asked.take() {
+            // A closed node has refused everything already.
+            let _ = self.source.shared().submit(Command::Reply(Reply {
+                to: self.to(),
+                answer: Err(refusal),
+                done: None,
+                _asked: asked,
+            }));
+        }
+    }
+
+    /// Answers the request; resolves when the answer is in flight.
+    ///
+    /// If too much data is already in flight to the sender, the call waits until there is room, or until the sender stops waiting for the answer.
+    /// Dropped before it resolved, the answer may or may not have been sent.
+    ///
+    /// # Errors
+    /// No answer was sent: it is too large ([`ReplyError::TooLarge`]), and the request is refused; the sender no longer waits for it ([`ReplyError::Gone`]); or this node is closed ([`ReplyError::Closed`]).
+    pub async fn reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
+        let (done, replied) = oneshot::channel();
+        let shared = Arc::clone(self.source.shared());
+        self.submit(payload.into(), Some(done))?;
+        replied
+            .await
+            .unwrap_or_else(|_| Err(ReplyError::Closed(shared.closed_reason())))
+    }
+
+    /// Answers the request, and does not wait until the answer is in flight.
+    ///
+    /// This is cheaper than [`reply`](Responder::reply), and suits a holder that answers many requests and need not know whether an answer was sent.
+    /// If the sender has stopped waiting, the answer is dropped without an error.
+    /// Answers for which there is no room yet are queued in this process, without a bound.
+    ///
+    /// # Errors
+    /// No answer is sent: it is too large ([`ReplyError::TooLarge`]), and the request is refused; or this node is closed ([`ReplyError::Closed`]).
+    pub fn send_reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
+        self.submit(payload.into(), None)
+    }
+
+    fn submit(
+        mut self,
+        payload: Bytes,
+        done: Option<oneshot::Sender<Result<(), ReplyError>>>,
+    ) -> Result<(), ReplyError> {
+        let max = self.source.shared().limits.payload_bytes_max;
+        if payload.len() > max {
+            return Err(ReplyError::TooLarge {
+                bytes: payload.len(),
+                max,
+            });
+        }
+        let reply = Reply {
+            to: self.to(),
+            answer: Ok(payload),
+            done,
+            _asked: self.asked.take(),
+        };
+        self.source.shared().submit(Command::Reply(reply))?;
+        Ok(())
+    }
+
+    /// Resolves when the answer is no longer awaited: the sender gave up, left, was declared down or restarted, or this node was closed or got a new epoch.
+    ///
+    /// Cancel safe.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let secret = MeshSecret::generate();
+    /// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
+    /// # let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).start().await?;
+    /// # use rolecast::InboxItem;
+    /// let mut inbox = second.register("oracle").await?;
+    /// let channel = first.channel("oracle");
+    /// channel.wait_for_holders(1).await?;
+    /// let asking = tokio::spawn(async move { channel.request("what is the answer?").await });
+    ///
+    /// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+    /// let (_, Some(responder)) = message.into_parts() else { panic!("it is a request") };
+    /// asking.abort();
+    /// responder.cancelled().await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn cancelled(&self) {
+        // A closed node answers no requests.
+        if let Some(cancelled) = self.on_cancel() {
+            let _ = cancelled.await;
+        }
+    }
+
+    /// A receiver that fires when the request is cancelled or answered; `None` if the node is closed.
+    pub(crate) fn on_cancel(&self) -> Option<oneshot::Receiver<()>> {
+        let (done, cancelled) = oneshot::channel();
+        let to = self.to();
+        let heard = self
+            .source
+            .shared()
+            .submit(Command::AwaitCancel { to, done });
+        heard.is_ok().then_some(cancelled)
+    }
+
+    fn to(&self) -> ReplyTo {
+        ReplyTo {
+            origin: self.source.origin(),
+            call: self.call,
+        }
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        self.refuse(Refusal::Dropped);
+    }
+}
+
+impl fmt::Debug for Responder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Responder").field("to", &self.to()).finish()
+    }
+}

@@ -1,0 +1,738 @@
+//! Receiving: [`Inbox`], a holder's stream of deliveries.
+//!
+//! This is the receiver's hot path.
+//! The driver appends each batch as one `Arrival`, the inbox unpacks it into [`InboxItem`]s on demand, and one ticket per batch goes back to the engine.
+//! Begin with `Inbox::poll_item`.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `register.rs` | taking up a role, which creates the inbox |
+//! | `message.rs` | a received message and its id |
+
+pub(crate) mod message;
+pub(crate) mod register;
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::ops::Range;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Waker};
+
+use bytes::Bytes;
+use futures_core::Stream;
+use rolecast_membership::RoleName;
+use rolecast_protocol::{
+    Delivery, FlowId, Gap, InboxId, Lagged, Messages, Origin, Refusal, ReplyTo, Seq, Started,
+    Ticket,
+};
+use rolecast_quorum::Ordered;
+use tokio::sync::oneshot;
+use tokio::task::coop;
+
+use crate::electors::{AgentCommand, Lease, WaitingBytes};
+use crate::error::ClosedReason;
+use crate::messaging::calls::responder::Responder;
+use crate::messaging::inbox::message::{Message, Sent, Source};
+use crate::messaging::large::{Download, LargeMessage, PayloadReader};
+use crate::node::driver::command::{Command, Reply};
+use crate::node::shared::Shared;
+use crate::runtime::queue::Queue;
+
+/// A holder's stream of what is sent to its role.
+///
+/// Dropping it gives the role up at once.
+/// Unread requests are then refused. Unread messages are lost to this holder, and the senders' receipts report that.
+/// Keep reading an inbox: unread messages hold the senders back, including this node if it sends to its own role.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// use rolecast::{Inbox, InboxItem};
+///
+/// async fn read(mut inbox: Inbox) {
+///     while let Some(item) = inbox.next().await {
+///         match item {
+///             InboxItem::Message(message) => println!("{} says {:?}", message.origin(), message.payload()),
+///             // More than 64 KiB. If the messages behind it are not to wait, read it in another task.
+///             InboxItem::Large(large) => println!("{} says {:?}", large.origin(), large.into_bytes().await),
+///             InboxItem::Gap(gap) => println!("messages are lost: {gap:?}"),
+///             InboxItem::Closed(reason) => println!("the end: {reason}"),
+///             _ => {}
+///         }
+///     }
+/// }
+///
+/// let reading = tokio::spawn(read(node.register("news").await?));
+/// node.channel("news").multicast("hello").await?;
+/// node.shutdown().await;
+/// reading.await?;
+/// # Ok(())
+/// # }
+/// ```
+pub struct Inbox {
+    shared: Arc<Shared>,
+    id: InboxId,
+    role: RoleName,
+    queue: Arc<InboxQueue>,
+    /// Whether the role is still to be given up.
+    held: bool,
+    arrived: VecDeque<Arrival>,
+    current: Option<Current>,
+    /// The totally ordered batch that is being unpacked.
+    ordered: Option<InOrder>,
+    /// The lease, if the node owns the role.
+    lease: Option<Arc<Lease>>,
+    ended: bool,
+}
+
+/// A totally ordered batch of one sender.
+struct InOrder {
+    messages: rolecast_quorum::Messages,
+    source: Arc<Source>,
+    next: Seq,
+    bytes: usize,
+    waiting_bytes: Arc<WaitingBytes>,
+}
+
+/// The batch that is being unpacked.
+struct Current {
+    messages: Messages,
+    source: Arc<Source>,
+    next: Seq,
+    ticket: Ticket,
+}
+
+impl Inbox {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        id: InboxId,
+        role: RoleName,
+        queue: Arc<InboxQueue>,
+    ) -> Self {
+        let arrived = VecDeque::new();
+        Inbox {
+            shared,
+            id,
+            role,
+            queue,
+            held: true,
+            arrived,
+            current: None,
+            ordered: None,
+            lease: None,
+            ended: false,
+        }
+    }
+
+    /// An inbox that has already ended.
+    pub(crate) fn ended(shared: &Arc<Shared>, role: &RoleName) -> Self {
+        let queue = Arc::new(InboxQueue::new());
+        let mut none = Inbox::new(Arc::clone(shared), InboxId(0), role.clone(), queue);
+        none.held = false;
+        none.ended = true;
+        none
+    }
+
+    /// Ties the inbox of an owned role to its lease.
+    pub(crate) fn leased(mut self, lease: Arc<Lease>) -> Self {
+        self.lease = Some(lease);
+        self
+    }
+
+    pub(crate) fn id(&self) -> InboxId {
+        self.id
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    pub(crate) fn queue(&self) -> &Arc<InboxQueue> {
+        &self.queue
+    }
+
+    /// The role of this inbox.
+    #[must_use]
+    pub fn role(&self) -> &RoleName {
+        &self.role
+    }
+
+    /// The next item; `None` after the end.
+    ///
+    /// Cancel safe: nothing is lost when the future is dropped before it resolved.
+    pub async fn next(&mut self) -> Option<InboxItem> {
+        std::future::poll_fn(|cx| self.poll_fairly(cx)).await
+    }
+
+    /// Waits for at least one item, appends up to `limit` items (one if that is 0), and returns how many: 0 only after the end.
+    ///
+    /// Cancel safe, and the fastest way to take many messages.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut inbox = node.register("news").await?;
+    /// let channel = node.channel("news");
+    /// channel.multicast("one").await?;
+    /// channel.multicast("two").await?;
+    /// let mut items = Vec::new();
+    /// while items.len() < 2 {
+    ///     inbox.next_many(&mut items, 100).await;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn next_many(&mut self, into: &mut Vec<InboxItem>, limit: usize) -> usize {
+        std::future::poll_fn(|cx| self.poll_many(cx, into, limit)).await
+    }
+
+    /// How many bytes of their senders' [windows](crate::Limits::flow_window_bytes) the unread multicasts use.
+    ///
+    /// A program that pauses can watch this, and give the role up before it holds a sender back.
+    pub fn unread_bytes(&mut self) -> usize {
+        self.take_arrivals(&mut Context::from_waker(Waker::noop()));
+        let batches = self.arrived.iter().map(|arrival| match arrival {
+            Arrival::Delivery(Delivery::Messages { batch, .. }) => batch.cost_bytes(),
+            _ => 0,
+        });
+        batches.sum()
+    }
+
+    /// Gives the role up.
+    ///
+    /// What was delivered before may still be taken; then the inbox ends, with [`InboxItem::Closed`].
+    /// Senders are told what was taken before.
+    /// A sender that cannot be told within a second, for instance because there is no link to it, counts this holder as lost.
+    /// Cancel safe: the role is given up even if the future is dropped.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// use rolecast::{ClosedReason, InboxItem};
+    ///
+    /// let mut inbox = node.register("master").await?;
+    /// inbox.unregister().await?;
+    /// assert!(matches!(inbox.next().await, Some(InboxItem::Closed(ClosedReason::Unregistered))));
+    /// assert!(inbox.next().await.is_none());
+    /// let again = node.register("master").await?;
+    /// # drop(again);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`ClosedReason`] if the node is closed, and so holds no role anyway.
+    pub async fn unregister(&mut self) -> Result<(), ClosedReason> {
+        if !self.held {
+            return Ok(());
+        }
+        let (done, unregistered) = oneshot::channel();
+        self.release(Some(done))?;
+        unregistered.await.map_err(|_| self.shared.closed_reason())
+    }
+
+    fn release(&mut self, done: Option<oneshot::Sender<()>>) -> Result<(), ClosedReason> {
+        self.held = false;
+        let inbox = self.id;
+        // The role is free here before the electors can grant it to this node again.
+        let submitted = self.shared.submit(Command::Unregister { inbox, done });
+        if let Some(lease) = &self.lease {
+            // A closed node has given everything up.
+            let _ = self
+                .shared
+                .agent()
+                .send(AgentCommand::Requeue(Arc::clone(lease)));
+        }
+        submitted
+    }
+
+    /// Drops the inbox, and leaves it to the driver to give up the role.
+    pub(crate) fn into_id(mut self) -> InboxId {
+        self.held = false;
+        self.id
+    }
+
+    fn poll_many(
+        &mut self,
+        cx: &mut Context<'_>,
+        into: &mut Vec<InboxItem>,
+        limit: usize,
+    ) -> Poll<usize> {
+        let before = into.len();
+        while into.len() - before < limit.max(1) {
+            let is_due = (into.len() - before).is_multiple_of(TAKEN_AT_ONCE);
+            let next = match is_due {
+                true => self.poll_fairly(cx),
+                false => self.poll_item(cx),
+            };
+            match next {
+                Poll::Ready(Some(item)) => into.push(item),
+                Poll::Ready(None) => break,
+                Poll::Pending if into.len() == before => return Poll::Pending,
+                Poll::Pending => break,
+            }
+        }
+        Poll::Ready(into.len() - before)
+    }
+
+    /// The next item, unless the task has used up its cooperative budget and must yield to other tasks, such as the driver.
+    #[inline]
+    fn poll_fairly(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
+        let budget = std::task::ready!(coop::poll_proceed(cx));
+        let next = self.poll_item(cx);
+        if next.is_ready() {
+            budget.made_progress();
+        }
+        next
+    }
+
+    #[inline]
+    fn poll_item(&mut self, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
+        if let Some(closed) = self.check_lease() {
+            return Poll::Ready(closed);
+        }
+        loop {
+            if let Some(message) = self.next_of_batch() {
+                return Poll::Ready(Some(InboxItem::Message(message)));
+            }
+            if self.ordered.is_some()
+                && let Some(message) = self.next_in_order()
+            {
+                return Poll::Ready(Some(InboxItem::Message(message)));
+            }
+            let Some(arrival) = self.arrived.pop_front() else {
+                if self.ended {
+                    return Poll::Ready(None);
+                }
+                self.ended = !std::task::ready!(self.queue.poll_take(cx, &mut self.arrived));
+                continue;
+            };
+            if let Some(item) = self.open(arrival) {
+                return Poll::Ready(Some(item));
+            }
+        }
+    }
+
+    /// Keeps the large payloads behind the current one flowing while the current one is awaited, and wakes the task for further ones.
+    ///
+    /// Otherwise two holders that start with payloads of different senders would deadlock.
+    pub(crate) fn gather_ahead(&mut self, cx: &mut Context<'_>) {
+        self.take_arrivals(cx);
+        for arrival in &self.arrived {
+            if let Arrival::Large(announced) = arrival {
+                announced.download.gather(&self.shared);
+            }
+        }
+    }
+
+    /// Moves all that the driver has queued into `arrived`.
+    fn take_arrivals(&mut self, cx: &mut Context<'_>) {
+        let mut come = VecDeque::new();
+        while self.queue.poll_take(cx, &mut come) == Poll::Ready(true) {
+            self.arrived.append(&mut come);
+        }
+    }
+
+    /// The next message of the batch that is being unpacked.
+    #[inline]
+    fn next_of_batch(&mut self) -> Option<Message> {
+        let current = self.current.as_mut()?;
+        let seq = current.next;
+        current.next.0 += 1;
+        let next = current.messages.next();
+        let responder = next.as_ref().and_then(|next| {
+            next.call
+                .map(|call| Responder::new(Arc::clone(&current.source), call))
+        });
+        let message = next.map(|next| Message {
+            payload: next.payload,
+            source: Arc::clone(&current.source),
+            seq: Some(seq),
+            responder,
+        });
+        if current.messages.len() == 0 {
+            self.shared.consume(current.ticket);
+            self.current = None;
+        }
+        message
+    }
+
+    /// If the lease has ended, ends the inbox and refuses its contents.
+    #[inline]
+    fn check_lease(&mut self) -> Option<Option<InboxItem>> {
+        let lease = self.lease.as_ref()?;
+        if self.ended || !lease.is_over() {
+            return None;
+        }
+        self.ended = true;
+        self.refuse_rest();
+        Some(Some(InboxItem::Closed(ClosedReason::NotOwner)))
+    }
+
+    /// The next message that has a position.
+    fn next_in_order(&mut self) -> Option<Message> {
+        let ordered = self.ordered.as_mut()?;
+        let Some(payload) = ordered.messages.next() else {
+            ordered.waiting_bytes.take(ordered.bytes);
+            self.ordered = None;
+            return None;
+        };
+        let seq = ordered.next;
+        ordered.next.0 += 1;
+        Some(Message {
+            payload,
+            source: Arc::clone(&ordered.source),
+            seq: Some(seq),
+            responder: None,
+        })
+    }
+
+    /// Turns an arrival into an item, or into the batch to unpack.
+    fn open(&mut self, arrival: Arrival) -> Option<InboxItem> {
+        match arrival {
+            Arrival::Delivery(Delivery::Messages {
+                origin,
+                flow,
+                first,
+                batch,
+                ticket,
+            }) => {
+                let from = (origin, Sent::ToAll(flow));
+                let source = Arc::new(Source::new(&self.shared, from, &self.role));
+                let messages = batch.into_messages();
+                self.current = Some(Current {
+                    messages,
+                    source,
+                    next: first,
+                    ticket,
+                });
+                None
+            }
+            Arrival::Delivery(Delivery::Call {
+                from,
+                wants_reply,
+                payload,
+                ticket,
+            }) => self.open_call(from, wants_reply, payload, ticket),
+            Arrival::Delivery(Delivery::Gap(gap)) => Some(InboxItem::Gap(gap)),
+            Arrival::Delivery(Delivery::Started(started)) => Some(InboxItem::Started(started)),
+            Arrival::Delivery(Delivery::Lagged(lagged)) => Some(InboxItem::Lagged(lagged)),
+            // The driver hands these over in another form.
+            Arrival::Delivery(
+                Delivery::Large { .. }
+                | Delivery::Chunk { .. }
+                | Delivery::LargeEnd { .. }
+                | Delivery::Unannounced { .. },
+            ) => None,
+            Arrival::Large(announced) => Some(InboxItem::Large(self.open_large(announced))),
+            Arrival::Ordered {
+                ordered,
+                known,
+                waiting_bytes,
+            } => {
+                self.open_ordered(&ordered, known, waiting_bytes);
+                None
+            }
+            Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
+            Arrival::Closed(reason) => {
+                self.ended = true;
+                Some(InboxItem::Closed(reason))
+            }
+        }
+    }
+
+    /// Turns a call into a message, unless the node is stopping and refuses the call.
+    fn open_call(
+        &self,
+        from: ReplyTo,
+        wants_reply: bool,
+        payload: Bytes,
+        ticket: Ticket,
+    ) -> Option<InboxItem> {
+        let alone = (from.origin, Sent::ToOne(from.call));
+        let source = Arc::new(Source::new(&self.shared, alone, &self.role));
+        let mut responder = wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
+        self.shared.consume(ticket);
+        // The driver has refused the requests that were still queued, and another holder may already have this one.
+        if let Some(responder) = &mut responder
+            && from.origin.node != self.shared.id
+            && self.shared.stopping.load(Ordering::Acquire)
+        {
+            responder.refuse(Refusal::NotHolder);
+            return None;
+        }
+        let message = Message {
+            payload,
+            source,
+            seq: None,
+            responder,
+        };
+        Some(InboxItem::Message(message))
+    }
+
+    fn open_large(&self, announced: Announced) -> LargeMessage {
+        let Announced {
+            origin,
+            flow,
+            seq,
+            length,
+            download,
+            ticket,
+        } = announced;
+        self.shared.consume(ticket);
+        let from = (origin, Sent::ToAll(flow));
+        let source = Arc::new(Source::new(&self.shared, from, &self.role));
+        let reader = PayloadReader::new(Arc::clone(&source), download);
+        LargeMessage {
+            source,
+            seq: Some(seq),
+            length,
+            reader,
+        }
+    }
+
+    /// Starts on a totally ordered batch, skipping its first `known` messages.
+    fn open_ordered(&mut self, ordered: &Ordered, known: u32, waiting_bytes: Arc<WaitingBytes>) {
+        self.shared
+            .other_work
+            .ordered
+            .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let origin = Origin {
+            node: ordered.client.node,
+            epoch: ordered.batch.epoch,
+        };
+        let mut messages = ordered.batch.messages();
+        (0..known).for_each(|_| drop(messages.next()));
+        self.ordered = Some(InOrder {
+            messages,
+            source: Arc::new(Source::new(
+                &self.shared,
+                (origin, Sent::InOrder),
+                &self.role,
+            )),
+            next: Seq(ordered.first + u64::from(known)),
+            bytes: ordered.batch.len_bytes(),
+            waiting_bytes,
+        });
+    }
+}
+
+impl Stream for Inbox {
+    type Item = InboxItem;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<InboxItem>> {
+        self.poll_fairly(cx)
+    }
+}
+
+impl Drop for Inbox {
+    fn drop(&mut self) {
+        if self.held {
+            // A closed node has given up every role already.
+            let _ = self.release(None);
+        }
+        self.refuse_rest();
+    }
+}
+
+impl Inbox {
+    /// Refuses the arrivals that the program will never read.
+    fn refuse_rest(&mut self) {
+        let is_kept = self.role == RoleName::everyone();
+        if let Some(current) = self.current.take() {
+            for call in current.messages.filter_map(|message| message.call) {
+                drop(Responder::new(Arc::clone(&current.source), call));
+            }
+            if is_kept {
+                self.shared.consume(current.ticket);
+            }
+        }
+        let arrived = std::mem::take(&mut self.arrived);
+        for arrival in arrived.into_iter().chain(self.queue.close_and_drain()) {
+            refuse(&self.shared, arrival, is_kept);
+        }
+    }
+}
+
+impl fmt::Debug for Inbox {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inbox")
+            .field("role", &self.role)
+            .finish_non_exhaustive()
+    }
+}
+
+/// What comes out of an [`Inbox`].
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// use rolecast::InboxItem;
+///
+/// /// Whether the copy that a program keeps is still good.
+/// async fn apply(item: InboxItem, copy: &mut Vec<String>) -> bool {
+///     let message = match item {
+///         InboxItem::Message(message) => message,
+///         InboxItem::Large(large) => match large.into_message().await {
+///             Ok(message) => message,
+///             Err(_) => return false,
+///         },
+///         // Something is missing from here on: ask for all of it again.
+///         InboxItem::Gap(_) | InboxItem::Lagged(_) | InboxItem::Missed(_) => return false,
+///         _ => return true,
+///     };
+///     copy.push(String::from_utf8_lossy(message.payload()).into_owned());
+///     true
+/// }
+///
+/// let mut inbox = node.register("user-list:listener").await?;
+/// node.channel("user-list:listener").multicast("user 17").await?;
+/// let mut copy = Vec::new();
+/// assert!(apply(inbox.next().await.expect("it was sent"), &mut copy).await);
+/// assert_eq!(copy, ["user 17"]);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum InboxItem {
+    /// A message, or a request.
+    Message(Message),
+    /// A message of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min) of its sender), to be read as it comes, or gathered.
+    ///
+    /// A program that drops it has taken it, as far as the sender's receipt goes.
+    /// To treat messages of all sizes alike, use [`LargeMessage::into_message`].
+    Large(LargeMessage),
+    /// Messages that were addressed to this inbox and will never arrive.
+    Gap(Gap),
+    /// A sender had sent messages to the role before this node held it; they were not addressed to this inbox.
+    ///
+    /// This item precedes the sender's first message to this inbox, unless that is the first message of its [flow](crate::FlowId).
+    /// It is repeated when a sender that had declared this node down, and sent messages without it, is back.
+    Started(Started),
+    /// This program was so slow that a sender skipped messages for it; they will not arrive.
+    /// Everything that was sent before them comes before this item.
+    ///
+    /// With [`LagReason::Evicted`](crate::LagReason::Evicted) the sender went on without it ([`SlowReceivers::Evict`](crate::SlowReceivers::Evict)), and the inbox goes on with [`InboxItem::Started`] by itself.
+    /// With [`LagReason::Superseded`](crate::LagReason::Superseded) later messages took their place ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)), and those come next.
+    Lagged(Lagged),
+    /// The messages at these positions of the role's total order ([`Channel::total_order`](crate::Channel::total_order)) will not arrive: this node was cut off or slow for so long that the electors have discarded them.
+    ///
+    /// This item also follows a restart of all electors: positions then continue far above the last one, and messages that had reached no holder are lost.
+    Missed(Range<u64>),
+    /// Nothing more will come; the inbox ends after this.
+    Closed(ClosedReason),
+}
+
+impl InboxItem {
+    /// The message, if it came in one piece; see [`LargeMessage::into_message`] for the others.
+    #[must_use]
+    pub fn into_message(self) -> Option<Message> {
+        match self {
+            InboxItem::Message(message) => Some(message),
+            InboxItem::Large(_)
+            | InboxItem::Gap(_)
+            | InboxItem::Started(_)
+            | InboxItem::Lagged(_)
+            | InboxItem::Missed(_)
+            | InboxItem::Closed(_) => None,
+        }
+    }
+}
+
+/// What the driver puts into an inbox.
+pub(crate) enum Arrival {
+    /// What the engine delivers.
+    Delivery(Delivery),
+    /// A large payload is announced.
+    Large(Announced),
+    /// Totally ordered messages, of which the first `known` are skipped.
+    Ordered {
+        ordered: Box<Ordered>,
+        known: u32,
+        waiting_bytes: Arc<WaitingBytes>,
+    },
+    /// The messages at these positions will not arrive.
+    Missed(Range<u64>),
+    /// Nothing more will come, for this reason.
+    Closed(ClosedReason),
+}
+
+/// A large payload in its place among the messages.
+pub(crate) struct Announced {
+    pub(crate) origin: Origin,
+    pub(crate) flow: FlowId,
+    pub(crate) seq: Seq,
+    pub(crate) length: Option<u64>,
+    pub(crate) download: Arc<Download>,
+    pub(crate) ticket: Ticket,
+}
+
+pub(crate) type InboxQueue = Queue<Arrival>;
+
+/// Refuses an arrival that the program will never read, and notifies its callers.
+///
+/// If the role was given up, the arrival does not count as taken.
+/// If the role `is_kept`, as the broadcast role is, the arrival counts as taken, or the senders would be held back for ever.
+pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
+    let refusal = match is_kept {
+        true => Refusal::Dropped,
+        false => Refusal::NotHolder,
+    };
+    let answer = |to| {
+        let _ = shared.submit(Command::Reply(Reply {
+            to,
+            answer: Err(refusal),
+            done: None,
+            _asked: None,
+        }));
+    };
+    let ticket = match arrival {
+        Arrival::Delivery(Delivery::Call {
+            from,
+            wants_reply,
+            ticket,
+            ..
+        }) => {
+            if wants_reply {
+                answer(from);
+            }
+            ticket
+        }
+        Arrival::Delivery(Delivery::Messages {
+            origin,
+            batch,
+            ticket,
+            ..
+        }) => {
+            for call in batch.into_messages().filter_map(|message| message.call) {
+                answer(ReplyTo { origin, call });
+            }
+            ticket
+        }
+        Arrival::Large(announced) => {
+            if is_kept {
+                announced.download.abandon(shared);
+            }
+            announced.ticket
+        }
+        Arrival::Ordered { .. } | Arrival::Missed(_) => return,
+        Arrival::Closed(_) | Arrival::Delivery(_) => return,
+    };
+    if is_kept {
+        shared.consume(ticket);
+    }
+}
+
+/// In `next_many`, this many items cost one unit of the task's cooperative budget.
+const TAKEN_AT_ONCE: usize = 64;

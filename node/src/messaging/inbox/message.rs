@@ -1,0 +1,321 @@
+//! A received [`Message`], and the [`MessageId`] that identifies it in the mesh.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use ring::digest::{SHA256, digest};
+use rolecast_membership::{Epoch, NodeId, RoleName};
+use rolecast_protocol::{CallId, FlowId, Origin, Seq};
+use serde::{Deserialize, Serialize};
+
+use crate::error::ReplyError;
+use crate::messaging::calls::responder::Responder;
+use crate::node::shared::Shared;
+
+/// A message, or a request, that came to a role.
+///
+/// A request that is dropped without a reply is refused, which its sender learns at once.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// # use rolecast::InboxItem;
+/// let mut inbox = node.register("news").await?;
+/// node.channel("news").multicast("hello").await?;
+/// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+/// assert_eq!((message.origin(), message.epoch()), (node.id(), node.epoch()));
+/// assert_eq!(message.role().as_str(), "news");
+/// assert_eq!(message.seq().map(|seq| seq.0), Some(1));
+/// assert!(!message.is_request());
+/// # Ok(())
+/// # }
+/// ```
+pub struct Message {
+    pub(crate) payload: Bytes,
+    pub(crate) source: Arc<Source>,
+    pub(crate) seq: Option<Seq>,
+    pub(crate) responder: Option<Responder>,
+}
+
+/// What all messages of one batch have in common.
+pub(crate) struct Source {
+    shared: Arc<Shared>,
+    origin: Origin,
+    sent: Sent,
+    role: RoleName,
+}
+
+/// To whom something was sent, and under which number.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Sent {
+    /// To all holders, in this flow.
+    ToAll(FlowId),
+    /// To this holder alone, in this call.
+    ToOne(CallId),
+    /// With a position in the role's total order, instead of a number in a flow.
+    InOrder,
+}
+
+impl Source {
+    pub(crate) fn flow(&self) -> Option<FlowId> {
+        match self.sent {
+            Sent::ToAll(flow) => Some(flow),
+            Sent::ToOne(_) | Sent::InOrder => None,
+        }
+    }
+
+    fn is_ordered(&self) -> bool {
+        matches!(self.sent, Sent::InOrder)
+    }
+
+    /// The id of the message at this position.
+    pub(crate) fn id(&self, seq: Option<Seq>) -> MessageId {
+        let Origin { node, epoch } = self.origin;
+        match self.sent {
+            Sent::ToAll(flow) => {
+                MessageId::of_multicast((node, epoch), flow, seq.unwrap_or_default())
+            }
+            Sent::ToOne(call) => MessageId::of_call(node, call),
+            Sent::InOrder => MessageId::of_ordered(node, &self.role, seq.unwrap_or_default()),
+        }
+    }
+
+    pub(crate) fn origin(&self) -> Origin {
+        self.origin
+    }
+
+    pub(crate) fn role(&self) -> &RoleName {
+        &self.role
+    }
+
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.shared
+    }
+
+    pub(crate) fn new(
+        shared: &Arc<Shared>,
+        (origin, sent): (Origin, Sent),
+        role: &RoleName,
+    ) -> Self {
+        Source {
+            shared: Arc::clone(shared),
+            origin,
+            sent,
+            role: role.clone(),
+        }
+    }
+}
+
+impl Message {
+    /// What was sent.
+    ///
+    /// Small messages that arrived in one batch share a buffer of up to about 64 KiB, and a clone of one payload keeps the whole buffer alive.
+    /// Copy what you keep for long, with [`Bytes::copy_from_slice`].
+    #[must_use]
+    pub fn payload(&self) -> &Bytes {
+        &self.payload
+    }
+
+    /// What was sent, and the right to reply if it is a request.
+    #[must_use = "dropping the responder of a request refuses it"]
+    pub fn into_parts(self) -> (Bytes, Option<Responder>) {
+        (self.payload, self.responder)
+    }
+
+    /// The node that sent it.
+    #[must_use]
+    pub fn origin(&self) -> NodeId {
+        self.source.origin.node
+    }
+
+    /// The epoch of the incarnation that sent it.
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.source.origin.epoch
+    }
+
+    /// The role that it was sent to.
+    #[must_use]
+    pub fn role(&self) -> &RoleName {
+        &self.source.role
+    }
+
+    /// The message's id, which is the same at its sender.
+    #[must_use]
+    pub fn id(&self) -> MessageId {
+        self.source.id(self.seq)
+    }
+
+    /// Its position in its [flow](Message::flow), as in [`Receipt::seq`](crate::Receipt::seq); `None` if it was sent to this holder alone.
+    ///
+    /// Only origin, epoch, flow and position together identify a multicast, as [`Message::id`] does.
+    #[must_use]
+    pub fn seq(&self) -> Option<Seq> {
+        self.seq.filter(|_| !self.source.is_ordered())
+    }
+
+    /// Its position in the role's total order ([`Channel::total_order`](crate::Channel::total_order)); `None` if it was not sent in total order.
+    ///
+    /// It is the same at every holder, and one more than that of the ordered message before, unless [`InboxItem::Missed`](crate::InboxItem::Missed) came between.
+    #[must_use]
+    pub fn position(&self) -> Option<u64> {
+        let position = self.seq.filter(|_| self.source.is_ordered());
+        position.map(|Seq(position)| position)
+    }
+
+    /// The flow to which it belongs, which gaps name too; `None` if it was sent to this holder alone.
+    ///
+    /// Multicasts of one origin to one role are in different flows if they are sent with different settings, such as another order, or to one site only.
+    /// Each flow has positions from 1.
+    #[must_use]
+    pub fn flow(&self) -> Option<FlowId> {
+        self.source.flow()
+    }
+
+    /// Whether the origin awaits a reply.
+    #[must_use]
+    pub fn is_request(&self) -> bool {
+        self.responder.is_some()
+    }
+
+    /// As [`Responder::reply`].
+    /// Dropped before it resolved, the answer may or may not have been sent.
+    ///
+    /// # Errors
+    /// [`ReplyError::NotARequest`] if the message is no request; otherwise as [`Responder::reply`].
+    pub async fn reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
+        match self.responder {
+            Some(responder) => responder.reply(payload).await,
+            None => Err(ReplyError::NotARequest),
+        }
+    }
+
+    /// As [`Responder::send_reply`].
+    ///
+    /// # Errors
+    /// [`ReplyError::NotARequest`] if the message is no request; otherwise as [`Responder::send_reply`].
+    pub fn send_reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
+        match self.responder {
+            Some(responder) => responder.send_reply(payload),
+            None => Err(ReplyError::NotARequest),
+        }
+    }
+
+    /// As [`Responder::cancelled`].
+    ///
+    /// Never resolves for a message that is no request.
+    /// Cancel safe.
+    pub async fn cancelled(&self) {
+        match &self.responder {
+            Some(responder) => responder.cancelled().await,
+            None => std::future::pending().await,
+        }
+    }
+}
+
+impl fmt::Debug for Message {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Message")
+            .field("role", self.role())
+            .field("origin", &self.origin())
+            .field("seq", &self.seq.map(|seq| seq.0))
+            .field("bytes", &self.payload.len())
+            .field("is_request", &self.is_request())
+            .finish()
+    }
+}
+
+/// Identifies one message in the whole mesh, at its sender and at each of its receivers.
+///
+/// A sender has it from [`Request::id`](crate::Request::id), [`Anycast::id`](crate::Anycast::id) and [`Receipt::id`](crate::Receipt::id), a receiver from [`Message::id`].
+/// No two messages have the same id, even across restarts of their sender.
+/// A request that is repeated at another holder ([`Request::idempotent`](crate::Request::idempotent)) keeps it.
+///
+/// An id can be serialised with serde, to refer to it in other messages. `Display` shows a short form for logs.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// use rolecast::{InboxItem, MessageId};
+/// use std::collections::BTreeSet;
+///
+/// let mut inbox = node.register("worker").await?;
+/// let workers = node.channel("worker");
+/// let job = workers.anycast("resize image 4");
+/// let asked: MessageId = job.id();
+/// job.await?;
+///
+/// let mut done = BTreeSet::new();
+/// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+/// assert_eq!(message.id(), asked);
+/// assert!(done.insert(message.id()), "it was not done before");
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct MessageId {
+    origin: NodeId,
+    number: Number,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+enum Number {
+    /// Sent to one holder: a node never gives the same number twice.
+    One(u64),
+    /// Sent to all holders, at this position.
+    All {
+        epoch: Epoch,
+        flow: FlowId,
+        seq: u64,
+    },
+    /// A position in the total order of a role, which is identified by a part of the hash of its name.
+    InOrder { role: u64, position: u64 },
+}
+
+impl MessageId {
+    pub(crate) fn of_call(origin: NodeId, call: CallId) -> Self {
+        let number = Number::One(call.0);
+        MessageId { origin, number }
+    }
+
+    pub(crate) fn of_multicast(
+        (origin, epoch): (NodeId, Epoch),
+        flow: FlowId,
+        Seq(seq): Seq,
+    ) -> Self {
+        let number = Number::All { epoch, flow, seq };
+        MessageId { origin, number }
+    }
+
+    pub(crate) fn of_ordered(origin: NodeId, role: &RoleName, Seq(position): Seq) -> Self {
+        let hash = digest(&SHA256, role.as_str().as_bytes());
+        let first = hash.as_ref().first_chunk();
+        let number = Number::InOrder {
+            role: u64::from_le_bytes(*first.expect("the hash is longer than its first part")),
+            position,
+        };
+        MessageId { origin, number }
+    }
+
+    /// The node that sent the message.
+    #[must_use]
+    pub fn origin(&self) -> NodeId {
+        self.origin
+    }
+}
+
+impl fmt::Display for MessageId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let origin = self.origin;
+        match self.number {
+            Number::One(number) => write!(f, "{origin}/{number}"),
+            Number::All { epoch, flow, seq } => write!(f, "{origin}/{epoch}/{}/{seq}", flow.0),
+            Number::InOrder { position, .. } => write!(f, "{origin}@{position}"),
+        }
+    }
+}

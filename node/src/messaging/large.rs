@@ -1,0 +1,443 @@
+//! Large payloads, which travel in chunks on a stream of their own.
+//!
+//! This file is the receiver's side: [`LargeMessage`], its reader, and the `Download` that buffers unread chunks.
+//! The window of the payload's flow bounds that buffer: a chunk's ticket goes back when the chunk is read, and lets the sender send more.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `stream.rs` | the sender's API, which cuts a source into chunks; begin here for sending |
+//! | `upload.rs` | the chunks between the sender's task and the driver |
+
+pub(crate) mod stream;
+pub(crate) mod upload;
+
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker, ready};
+use std::{fmt, io};
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_core::Stream;
+use rolecast_membership::{Epoch, NodeId, RoleName};
+use rolecast_protocol::{FlowId, Seq, Ticket};
+use tokio::io::{AsyncRead, ReadBuf};
+
+use crate::messaging::inbox::message::{Message, MessageId, Source};
+use crate::node::shared::Shared;
+
+/// Why a large payload did not arrive completely.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PayloadError {
+    /// The payload ended early: its sender broke off or died, or this node was declared down, dropped the role or was closed.
+    #[error("the payload was cut short: what has come is all that will come of it")]
+    CutShort,
+    /// The payload exceeds this node's limit, and its sender was told.
+    #[error("the payload has more than {max} bytes, which is all that this node takes")]
+    TooLarge {
+        /// [`Limits::large_bytes_max`](crate::Limits::large_bytes_max).
+        max: u64,
+    },
+    /// This node read too slowly, and the sender went on without it ([`SlowReceivers::Evict`](crate::SlowReceivers::Evict)); unread chunks are discarded.
+    #[error("the payload was read too slowly, and its sender went on without this node")]
+    Lagged,
+}
+
+impl From<PayloadError> for io::Error {
+    fn from(error: PayloadError) -> Self {
+        let kind = match error {
+            PayloadError::CutShort => io::ErrorKind::UnexpectedEof,
+            PayloadError::TooLarge { .. } => io::ErrorKind::FileTooLarge,
+            PayloadError::Lagged => io::ErrorKind::TimedOut,
+        };
+        io::Error::new(kind, error)
+    }
+}
+
+/// A message whose payload is too large to travel in one piece.
+///
+/// It comes at its place in the order of its sender's messages, while its payload is still arriving.
+/// Read it as it comes ([`LargeMessage::into_reader`]), or gather it ([`LargeMessage::into_bytes`]); meanwhile other messages go on.
+/// A program that does not read the payload stalls it after a few megabytes, and stalls nothing else.
+/// If several nodes send such payloads to several holders, read each in a task of its own.
+/// Otherwise two holders may wait for each other, because a payload goes on only as fast as its slowest holder reads.
+/// A payload that is dropped unread counts as taken.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{LargeMessage, MeshSecret, Node, InboxItem};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// let mut inbox = node.register("films").await?;
+/// node.channel("films").multicast(vec![7; 1 << 20]).await?;
+///
+/// let film: LargeMessage = match inbox.next().await {
+///     Some(InboxItem::Large(film)) => film,
+///     other => panic!("it is large: {other:?}"),
+/// };
+/// assert_eq!(film.length(), Some(1 << 20));
+/// let mut reader = film.into_reader();
+/// let mut bytes = 0;
+/// while let Some(chunk) = reader.chunk().await? {
+///     bytes += chunk.len();
+/// }
+/// assert_eq!(bytes, 1 << 20);
+/// # Ok(())
+/// # }
+/// ```
+pub struct LargeMessage {
+    pub(crate) source: Arc<Source>,
+    pub(crate) seq: Option<Seq>,
+    pub(crate) length: Option<u64>,
+    pub(crate) reader: PayloadReader,
+}
+
+impl LargeMessage {
+    /// The length of the payload in bytes, if its sender knew it from the start.
+    #[must_use]
+    pub fn length(&self) -> Option<u64> {
+        self.length
+    }
+
+    /// As [`Message::origin`].
+    #[must_use]
+    pub fn origin(&self) -> NodeId {
+        self.source.origin().node
+    }
+
+    /// As [`Message::epoch`].
+    #[must_use]
+    pub fn epoch(&self) -> Epoch {
+        self.source.origin().epoch
+    }
+
+    /// As [`Message::role`].
+    #[must_use]
+    pub fn role(&self) -> &RoleName {
+        self.source.role()
+    }
+
+    /// As [`Message::id`].
+    #[must_use]
+    pub fn id(&self) -> MessageId {
+        self.source.id(self.seq)
+    }
+
+    /// As [`Message::seq`].
+    #[must_use]
+    pub fn seq(&self) -> Option<Seq> {
+        self.seq
+    }
+
+    /// As [`Message::flow`].
+    #[must_use]
+    pub fn flow(&self) -> Option<FlowId> {
+        self.source.flow()
+    }
+
+    /// The payload, to be read as it comes.
+    #[must_use]
+    pub fn into_reader(self) -> PayloadReader {
+        self.reader
+    }
+
+    /// Waits until the payload is complete, and gives all of it.
+    ///
+    /// Dropped before it resolved, what had come is lost, and the message counts as taken.
+    ///
+    /// # Errors
+    /// [`PayloadError`]: the payload did not arrive completely.
+    pub async fn into_bytes(self) -> Result<Bytes, PayloadError> {
+        let mut gathering = Gathering::new(self.reader, self.length);
+        std::future::poll_fn(|cx| gathering.poll(cx)).await
+    }
+
+    /// Waits until the payload is complete, and gives the message whole, as if it were small.
+    ///
+    /// Dropped before it resolved, what had come is lost, and the message counts as taken.
+    ///
+    /// # Errors
+    /// [`PayloadError`]: the payload did not arrive completely.
+    pub async fn into_message(self) -> Result<Message, PayloadError> {
+        let (source, seq) = (Arc::clone(&self.source), self.seq);
+        let payload = self.into_bytes().await?;
+        Ok(Message {
+            payload,
+            source,
+            seq,
+            responder: None,
+        })
+    }
+}
+
+impl fmt::Debug for LargeMessage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LargeMessage")
+            .field("role", self.role())
+            .field("origin", &self.origin())
+            .field("seq", &self.seq.map(|seq| seq.0))
+            .field("length", &self.length)
+            .finish_non_exhaustive()
+    }
+}
+
+/// A large payload as it comes: an [`AsyncRead`], or a [`Stream`] of its chunks.
+///
+/// Both end after the last byte if the payload is complete, and with an error if it is not.
+/// Dropping it discards the rest.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node, InboxItem};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// use rolecast::PayloadReader;
+/// use tokio::io::AsyncReadExt as _;
+///
+/// async fn title(film: &mut PayloadReader) -> std::io::Result<[u8; 4]> {
+///     let mut title = [0; 4];
+///     film.read_exact(&mut title).await?;
+///     Ok(title)
+/// }
+///
+/// let mut inbox = node.register("films").await?;
+/// node.channel("films").multicast([&b"Jaws"[..], &[0; 1 << 20]].concat()).await?;
+/// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("it is large") };
+/// assert_eq!(&title(&mut film.into_reader()).await?, b"Jaws");
+/// # Ok(())
+/// # }
+/// ```
+pub struct PayloadReader {
+    source: Arc<Source>,
+    download: Arc<Download>,
+    /// What is left of the chunk that is being read.
+    rest: Bytes,
+    /// The stream has given the error that ends it.
+    failed: bool,
+    /// Whether the program has tried to read.
+    is_read: bool,
+}
+
+impl PayloadReader {
+    pub(crate) fn new(source: Arc<Source>, download: Arc<Download>) -> Self {
+        let rest = Bytes::new();
+        PayloadReader {
+            source,
+            download,
+            rest,
+            failed: false,
+            is_read: false,
+        }
+    }
+
+    /// The next bytes, without copying them; `None` when all have been read.
+    ///
+    /// Cancel safe: nothing is lost when the future is dropped.
+    ///
+    /// # Errors
+    /// [`PayloadError`]: what was read is all that will come.
+    pub async fn chunk(&mut self) -> Result<Option<Bytes>, PayloadError> {
+        std::future::poll_fn(|cx| self.poll_chunk(cx))
+            .await
+            .transpose()
+    }
+
+    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, PayloadError>>> {
+        self.is_read = true;
+        if !self.rest.is_empty() {
+            return Poll::Ready(Some(Ok(std::mem::take(&mut self.rest))));
+        }
+        self.download.poll_chunk(cx, self.source.shared())
+    }
+}
+
+impl Stream for PayloadReader {
+    type Item = Result<Bytes, PayloadError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.failed {
+            return Poll::Ready(None);
+        }
+        let chunk = ready!(self.poll_chunk(cx));
+        self.failed = matches!(chunk, Some(Err(_)));
+        Poll::Ready(chunk)
+    }
+}
+
+impl AsyncRead for PayloadReader {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Some(chunk) = ready!(self.poll_chunk(cx)).transpose()? else {
+            return Poll::Ready(Ok(()));
+        };
+        self.rest = chunk;
+        let count = self.rest.len().min(buf.remaining());
+        buf.put_slice(&self.rest[..count]);
+        self.rest.advance(count);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl Drop for PayloadReader {
+    fn drop(&mut self) {
+        let shared = self.source.shared();
+        // Warns once: a program that expects only small messages needs the hint, and one that drops them on purpose needs no more.
+        if !self.is_read && !shared.dropped_unread.swap(true, Ordering::Relaxed) {
+            let _node = tracing::error_span!("node", id = %shared.id).entered();
+            let (role, origin) = (self.source.role(), self.source.origin().node);
+            tracing::warn!(%role, %origin, "a large payload was dropped unread; further ones are not logged");
+        }
+        self.download.abandon(self.source.shared());
+    }
+}
+
+impl fmt::Debug for PayloadReader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PayloadReader").finish_non_exhaustive()
+    }
+}
+
+/// A large payload that is being collected in memory.
+pub(crate) struct Gathering {
+    reader: PayloadReader,
+    gathered: BytesMut,
+}
+
+impl Gathering {
+    pub(crate) fn new(reader: PayloadReader, length: Option<u64>) -> Self {
+        // The length is only the sender's claim, so the allocation is capped.
+        let believed = length.unwrap_or(0).min(ALLOCATED_AT_ONCE);
+        Gathering {
+            reader,
+            gathered: BytesMut::with_capacity(believed as usize),
+        }
+    }
+
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Bytes, PayloadError>> {
+        while let Some(chunk) = ready!(self.reader.poll_chunk(cx)) {
+            self.gathered.extend_from_slice(&chunk?);
+        }
+        Poll::Ready(Ok(std::mem::take(&mut self.gathered).freeze()))
+    }
+}
+
+/// The unread chunks of a payload, between the driver and one reader.
+#[derive(Default)]
+pub(crate) struct Download {
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Each with its ticket, unless that went back already.
+    chunks: VecDeque<(Bytes, Option<Ticket>)>,
+    /// Whether a chunk counts as taken as soon as the next one arrives.
+    gathers: bool,
+    /// How it ended, once it has.
+    end: Option<Result<(), PayloadError>>,
+    reader: Option<Waker>,
+    /// Whether the reader has gone.
+    abandoned: bool,
+}
+
+impl Download {
+    /// Appends a chunk. Returns a ticket to give back at once, if any: this chunk's if the reader has gone, or the previous chunk's.
+    pub(crate) fn push(&self, chunk: Bytes, ticket: Ticket) -> Option<Ticket> {
+        let mut state = self.lock();
+        if state.abandoned {
+            return Some(ticket);
+        }
+        let gathers = state.gathers;
+        let before = state.chunks.back_mut().filter(|_| gathers);
+        let before = before.and_then(|(_, ticket)| ticket.take());
+        state.chunks.push_back((chunk, Some(ticket)));
+        wake(state);
+        before
+    }
+
+    /// Keeps the payload flowing before it is read: from here on, all chunks but the last count as taken.
+    pub(crate) fn gather(&self, shared: &Shared) {
+        let mut state = self.lock();
+        if std::mem::replace(&mut state.gathers, true) {
+            return;
+        }
+        let but_last = state.chunks.len().saturating_sub(1);
+        let chunks = state.chunks.iter_mut().take(but_last);
+        let tickets: Vec<Ticket> = chunks.filter_map(|(_, ticket)| ticket.take()).collect();
+        drop(state);
+        for ticket in tickets {
+            shared.consume(ticket);
+        }
+    }
+
+    /// Records how the payload ended; only the first call has an effect.
+    pub(crate) fn end(&self, end: Result<(), PayloadError>) {
+        let mut state = self.lock();
+        state.end.get_or_insert(end);
+        wake(state);
+    }
+
+    /// The next chunk; `None` behind the last one of a payload that is complete.
+    pub(crate) fn poll_chunk(
+        &self,
+        cx: &mut Context<'_>,
+        shared: &Shared,
+    ) -> Poll<Option<Result<Bytes, PayloadError>>> {
+        let mut state = self.lock();
+        if let Some((chunk, ticket)) = state.chunks.pop_front() {
+            drop(state);
+            if let Some(ticket) = ticket {
+                shared.consume(ticket);
+            }
+            return Poll::Ready(Some(Ok(chunk)));
+        }
+        match &state.end {
+            Some(Ok(())) => Poll::Ready(None),
+            Some(Err(error)) => Poll::Ready(Some(Err(*error))),
+            None => {
+                match &mut state.reader {
+                    Some(waker) => waker.clone_from(cx.waker()),
+                    none => *none = Some(cx.waker().clone()),
+                }
+                Poll::Pending
+            }
+        }
+    }
+
+    /// Discards all current and future chunks, which count as taken.
+    pub(crate) fn abandon(&self, shared: &Shared) {
+        self.lock().abandoned = true;
+        self.forget(shared);
+    }
+
+    /// Discards the unread chunks, which count as taken.
+    pub(crate) fn forget(&self, shared: &Shared) {
+        let mut state = self.lock();
+        let chunks = std::mem::take(&mut state.chunks);
+        drop(state);
+        for ticket in chunks.into_iter().filter_map(|(_, ticket)| ticket) {
+            shared.consume(ticket);
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // The state is well-formed at every point.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn wake(mut state: MutexGuard<'_, State>) {
+    let reader = state.reader.take();
+    drop(state);
+    if let Some(reader) = reader {
+        reader.wake();
+    }
+}
+
+/// The most memory that is allocated for a payload before it has arrived.
+const ALLOCATED_AT_ONCE: u64 = 16 << 20;

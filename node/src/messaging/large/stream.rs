@@ -1,0 +1,380 @@
+//! Multicasts of payloads that are too large to travel in one piece.
+
+use std::future::{Future, IntoFuture};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use std::{fmt, io};
+
+use bytes::{Bytes, BytesMut};
+use futures_core::Stream;
+use tokio::io::{AsyncRead, ReadBuf};
+use tokio::time::Instant;
+
+use super::upload::{Broke, CHUNK_BYTES_MAX, Cut, Upload};
+use crate::error::{CutShort, NotSent, SendError};
+use crate::messaging::channel::Channel;
+use crate::messaging::multicast::receipt::Receipt;
+use crate::messaging::multicast::{Outbox, reserve};
+use crate::runtime::clock::deadline_in;
+
+/// A multicast whose payload is read while it is sent, to be awaited; see [`Channel::multicast_reader`] and [`Channel::multicast_stream`].
+/// Dropped before it resolved, the payload is cut short, and every holder that has begun to read is told.
+/// Holders learn of the payload as soon as there is room, even if its source has given nothing yet.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node, InboxItem};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// use rolecast::MulticastStream;
+/// use std::time::Duration;
+///
+/// // How long a program lets slow holders hold it up, and what it tells them to expect.
+/// fn bounded(stream: MulticastStream<'_>) -> MulticastStream<'_> {
+///     stream.length(4).timeout(Duration::from_secs(60))
+/// }
+///
+/// let mut inbox = node.register("films").await?;
+/// bounded(node.channel("films").multicast_reader(&b"Jaws"[..])).await?;
+/// let Some(InboxItem::Large(film)) = inbox.next().await else { panic!("a stream is large") };
+/// assert_eq!(film.length(), Some(4));
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "nothing is sent before this is awaited"]
+pub struct MulticastStream<'a> {
+    channel: &'a Channel,
+    source: Source<'a>,
+    length: Option<u64>,
+    timeout: Option<Duration>,
+}
+
+/// Where the bytes come from.
+type Source<'a> = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send + 'a>>;
+
+impl<'a> MulticastStream<'a> {
+    pub(crate) fn from_reader(channel: &'a Channel, reader: impl AsyncRead + Send + 'a) -> Self {
+        let buffer = BytesMut::new();
+        let reader = Box::pin(reader);
+        let end = None;
+        let chunks = Chunks {
+            reader,
+            buffer,
+            end,
+        };
+        MulticastStream::new(channel, Box::pin(chunks))
+    }
+
+    pub(crate) fn from_stream<S, E>(channel: &'a Channel, stream: S) -> Self
+    where
+        S: Stream<Item = Result<Bytes, E>> + Send + 'a,
+        E: Into<io::Error>,
+    {
+        let stream = Box::pin(stream);
+        MulticastStream::new(channel, Box::pin(Converted(stream)))
+    }
+
+    /// A payload that is there already, cut into chunks without being copied.
+    pub(crate) fn from_bytes(
+        channel: &'a Channel,
+        payload: Bytes,
+        timeout: Option<Duration>,
+    ) -> Self {
+        let length = Some(payload.len() as u64);
+        MulticastStream {
+            length,
+            timeout,
+            ..MulticastStream::new(channel, Box::pin(Whole(payload)))
+        }
+    }
+
+    fn new(channel: &'a Channel, source: Source<'a>) -> Self {
+        MulticastStream {
+            channel,
+            source,
+            length: None,
+            timeout: None,
+        }
+    }
+
+    /// Announces the length of the payload in bytes.
+    /// Receivers can then track their progress, and those with a lower limit refuse the payload before any of it arrives.
+    ///
+    /// A payload that turns out to have more or fewer bytes is cut short.
+    pub fn length(self, bytes: u64) -> Self {
+        let length = Some(bytes);
+        MulticastStream { length, ..self }
+    }
+
+    /// Gives up if the whole payload is not in flight within this time.
+    /// Without a timeout, the wait for a slow holder, or for a slow source, has no end.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        let timeout = Some(timeout);
+        MulticastStream { timeout, ..self }
+    }
+
+    pub(crate) async fn run(mut self) -> Result<Receipt, SendError> {
+        let deadline = self.timeout.map(deadline_in);
+        let outbox = match &self.channel.outbox {
+            Ok(outbox) => Arc::clone(outbox),
+            Err(error) => return Err(NotSent::from(error.clone()).into()),
+        };
+        let room_by = deadline.or(self.channel.slow.deadline().map(deadline_in));
+        let begin = begin(self.channel, &outbox, self.length, room_by);
+        let (upload, receipt) = within(self.channel, room_by, begin)
+            .await
+            .unwrap_or(Err(NotSent::TimedOut))?;
+        let patience = self.channel.slow.deadline();
+        let sending = Sending {
+            channel: self.channel,
+            upload,
+            // A timeout for the whole payload replaces the timeout for each chunk.
+            patience: patience.filter(|_| deadline.is_none()),
+        };
+        match within(self.channel, deadline, sending.send(&mut self.source)).await {
+            Some(Ok(())) => Ok(receipt),
+            Some(Err(Broke::NotSent(NotSent::Closed(_)))) => {
+                Err(NotSent::Closed(self.channel.shared.closed_reason()).into())
+            }
+            Some(Err(Broke::NotSent(why))) => Err(why.into()),
+            Some(Err(Broke::CutShort(why))) => Err(why.into()),
+            Some(Err(Broke::Stalled)) | None => match sending.cut() {
+                Cut::TooLate => Ok(receipt),
+                Cut::Short => Err(CutShort::TimedOut.into()),
+                Cut::NotSent => Err(NotSent::TimedOut.into()),
+            },
+        }
+    }
+}
+
+/// Announces a large payload as soon as there is room for it.
+async fn begin(
+    channel: &Channel,
+    outbox: &Arc<Outbox>,
+    length: Option<u64>,
+    deadline: Option<Instant>,
+) -> Result<(Arc<Upload>, Receipt), NotSent> {
+    let shared = &channel.shared;
+    let place = outbox.place_for_large(shared).await?;
+    let room = reserve(shared, outbox, 0, deadline).await?;
+    let upload = Arc::new(Upload::new(length, place));
+    let seq = outbox.push_large(shared, &upload, room)?;
+    let receipt = Receipt {
+        outbox: Arc::clone(outbox),
+        origin: shared.id,
+        seq,
+        upload: Some(Arc::clone(&upload)),
+        others: None,
+    };
+    Ok((upload, receipt))
+}
+
+async fn within<T>(
+    channel: &Channel,
+    deadline: Option<Instant>,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    match deadline {
+        None => Some(future.await),
+        Some(deadline) => channel.shared.timeout_at(deadline, future).await,
+    }
+}
+
+/// A payload that is being sent; dropped before its end, it is cut short.
+struct Sending<'a> {
+    channel: &'a Channel,
+    upload: Arc<Upload>,
+    /// How long a chunk may wait for room.
+    patience: Option<Duration>,
+}
+
+impl Sending<'_> {
+    async fn send(&self, source: &mut Source<'_>) -> Result<(), Broke> {
+        let mut sent = 0u64;
+        let chunk_bytes = self.chunk_bytes();
+        loop {
+            let next = tokio::select! {
+                biased;
+                // Even while the source is silent, sending ends when no holder is left; the receipt says why.
+                taken = self.upload.wait_taken() => return taken,
+                next = std::future::poll_fn(|cx| source.as_mut().poll_next(cx)) => next,
+            };
+            let mut bytes = match next {
+                None => break,
+                Some(Ok(bytes)) => bytes,
+                Some(Err(error)) => return Err(Broke::CutShort(CutShort::from_source(&error))),
+            };
+            sent += bytes.len() as u64;
+            if let Some(announced) = self.upload.length
+                && sent > announced
+            {
+                return Err(Broke::CutShort(CutShort::Length { announced, sent }));
+            }
+            while !bytes.is_empty() {
+                let chunk = bytes.split_to(bytes.len().min(chunk_bytes));
+                let pushed = within(self.channel, self.room_by(), self.upload.push(chunk));
+                match pushed.await.ok_or(Broke::Stalled)? {
+                    Some(true) => self.schedule(),
+                    Some(false) => {}
+                    // The receipt says what has become of the holders.
+                    None => return self.wait_taken().await,
+                }
+            }
+        }
+        if let Some(announced) = self.upload.length
+            && sent < announced
+        {
+            return Err(Broke::CutShort(CutShort::Length { announced, sent }));
+        }
+        if self.upload.end(true) {
+            self.schedule();
+        }
+        self.wait_taken().await
+    }
+
+    /// Waits until the engine has taken the whole payload, as long as it makes progress.
+    async fn wait_taken(&self) -> Result<(), Broke> {
+        let mut left = usize::MAX;
+        loop {
+            let taken = within(self.channel, self.room_by(), self.upload.wait_taken()).await;
+            if let Some(taken) = taken {
+                return taken;
+            }
+            let before = std::mem::replace(&mut left, self.upload.chunks_left());
+            if left == before {
+                return Err(Broke::Stalled);
+            }
+        }
+    }
+
+    /// Until when it waits for room for the next part.
+    fn room_by(&self) -> Option<Instant> {
+        self.patience.map(deadline_in)
+    }
+
+    /// A chunk size at which several chunks fit into this node's window.
+    fn chunk_bytes(&self) -> usize {
+        let limits = &self.channel.shared.limits;
+        let window = limits.flow_window_bytes / WINDOW_CHUNKS;
+        // A window that is narrower than a chunk has room for one.
+        window
+            .clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX)
+            .min(limits.payload_bytes_max)
+    }
+
+    /// Cuts the payload short, unless it is complete.
+    fn cut(&self) -> Cut {
+        let (tell, cut) = self.upload.cut();
+        if tell {
+            self.schedule();
+        }
+        cut
+    }
+
+    fn schedule(&self) {
+        self.channel
+            .shared
+            .schedule_upload(Arc::clone(&self.upload));
+    }
+}
+
+impl Drop for Sending<'_> {
+    fn drop(&mut self) {
+        self.cut();
+    }
+}
+
+impl<'a> IntoFuture for MulticastStream<'a> {
+    type Output = Result<Receipt, SendError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send + 'a>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        let shared = &self.channel.shared;
+        Box::pin(async move { self.run().await.map_err(|error| shared.explain(error)) })
+    }
+}
+
+impl fmt::Debug for MulticastStream<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("MulticastStream")
+            .field("channel", self.channel)
+            .field("length", &self.length)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The bytes of a reader, as many at a time as there are.
+struct Chunks<R> {
+    reader: Pin<Box<R>>,
+    buffer: BytesMut,
+    /// How the reader ended. A reader may report that only once, and buffered bytes go first.
+    end: Option<io::Result<()>>,
+}
+
+impl<R: AsyncRead> Stream for Chunks<R> {
+    type Item = io::Result<Bytes>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let Chunks {
+            reader,
+            buffer,
+            end,
+        } = &mut *self;
+        buffer.resize(CHUNK_BYTES_MAX, 0);
+        let mut filled = 0;
+        // A full chunk costs hardly more than a small one.
+        while filled < CHUNK_BYTES_MAX && end.is_none() {
+            let mut into = ReadBuf::new(&mut buffer[filled..]);
+            match reader.as_mut().poll_read(cx, &mut into) {
+                Poll::Ready(Ok(())) if into.filled().is_empty() => *end = Some(Ok(())),
+                Poll::Ready(Ok(())) => filled += into.filled().len(),
+                Poll::Ready(Err(error)) => *end = Some(Err(error)),
+                Poll::Pending if filled == 0 => return Poll::Pending,
+                // Sends the bytes that are available.
+                Poll::Pending => break,
+            }
+        }
+        if filled == 0 {
+            let end = end.replace(Ok(())).and_then(Result::err);
+            return Poll::Ready(end.map(Err));
+        }
+        let mut chunk = std::mem::take(buffer);
+        chunk.truncate(filled);
+        Poll::Ready(Some(Ok(chunk.freeze())))
+    }
+}
+
+/// A stream whose errors become those of a source.
+struct Converted<S>(Pin<Box<S>>);
+
+impl<S, E> Stream for Converted<S>
+where
+    S: Stream<Item = Result<Bytes, E>>,
+    E: Into<io::Error>,
+{
+    type Item = io::Result<Bytes>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let next = ready!(self.0.as_mut().poll_next(cx));
+        Poll::Ready(next.map(|next| next.map_err(Into::into)))
+    }
+}
+
+/// Bytes that are there already.
+struct Whole(Bytes);
+
+impl Stream for Whole {
+    type Item = io::Result<Bytes>;
+
+    fn poll_next(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let payload = std::mem::take(&mut self.0);
+        Poll::Ready((!payload.is_empty()).then_some(Ok(payload)))
+    }
+}
+
+/// The window holds at least this many chunks.
+const WINDOW_CHUNKS: usize = 8;
+/// Smaller chunks cost more than they carry.
+const CHUNK_BYTES_MIN: usize = 1 << 10;

@@ -1,0 +1,430 @@
+//! A large payload between the sender's task and the engine.
+//!
+//! A semaphore of bytes bounds the buffered chunks. Its permits return when the engine takes a chunk, so the window of the payload's flow holds the program back.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use bytes::Bytes;
+use rolecast_membership::NodeId;
+use rolecast_protocol::FlowId;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
+
+use crate::error::{ClosedReason, CutShort, NotSent};
+use crate::messaging::multicast::receipt::HolderOutcome;
+use crate::messaging::multicast::settlement::Fates;
+
+pub(crate) struct Upload {
+    pub(crate) length: Option<u64>,
+    flow: OnceLock<FlowId>,
+    room: Semaphore,
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+struct State {
+    chunks: VecDeque<Bytes>,
+    /// Whether anything was ever appended.
+    any: bool,
+    /// Set once nothing more is appended: whether the payload is complete.
+    end: Option<bool>,
+    /// The end is being handed to the engine, and is final.
+    ending: bool,
+    /// Whether the driver knows that there is something to take.
+    scheduled: bool,
+    /// The driver is announcing the payload, or has announced it.
+    begun: bool,
+    /// The engine has taken the end, or takes nothing more.
+    taken: bool,
+    fate: Fate,
+    /// The payload's destination set.
+    members: Arc<[NodeId]>,
+    lost: Vec<(NodeId, HolderOutcome)>,
+    refused: Vec<NodeId>,
+    evicted: Vec<NodeId>,
+    /// The permit that counts the payload against its channel's limit, until it is over.
+    _place: Option<OwnedSemaphorePermit>,
+}
+
+impl State {
+    /// The known outcomes, with the whole destination set.
+    fn ends(&self) -> Ends {
+        Ends {
+            members: Arc::clone(&self.members),
+            lost: self.lost.clone(),
+            refused: self.refused.clone(),
+            evicted: self.evicted.clone(),
+        }
+    }
+}
+
+/// The state of the upload as a whole.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Fate {
+    UnderWay,
+    /// Every holder has the whole payload, or has another known outcome.
+    Over,
+    /// It was not announced.
+    NotSent(NotSent),
+    /// It was announced, and the node ended before it was over.
+    Closed(ClosedReason),
+}
+
+/// How a large payload ended at its holders.
+pub(crate) struct Ends {
+    pub(crate) members: Arc<[NodeId]>,
+    pub(crate) lost: Vec<(NodeId, HolderOutcome)>,
+    pub(crate) refused: Vec<NodeId>,
+    pub(crate) evicted: Vec<NodeId>,
+}
+
+impl Ends {
+    /// What became of it at each holder.
+    pub(crate) fn fates(&self) -> impl Iterator<Item = (NodeId, HolderOutcome)> + '_ {
+        self.members.iter().map(|&node| (node, self.of(node)))
+    }
+
+    /// The outcomes at the holders that will not get the payload.
+    fn missing(&self) -> Vec<(NodeId, HolderOutcome)> {
+        self.fates()
+            .filter(|&(_, how)| how != HolderOutcome::Acknowledged)
+            .collect()
+    }
+
+    /// What became of it at one of the holders.
+    fn of(&self, node: NodeId) -> HolderOutcome {
+        let lost = self.lost.iter().find(|(lost, _)| *lost == node);
+        match lost {
+            Some(&(_, how)) => how,
+            None if self.refused.contains(&node) => HolderOutcome::TooLarge,
+            None if self.evicted.contains(&node) => HolderOutcome::Evicted,
+            None => HolderOutcome::Acknowledged,
+        }
+    }
+}
+
+/// What the driver is to hand to the engine next.
+pub(crate) enum Next {
+    Chunk(Bytes),
+    End { complete: bool },
+}
+
+impl Upload {
+    pub(crate) fn new(length: Option<u64>, place: OwnedSemaphorePermit) -> Self {
+        Upload {
+            length,
+            flow: OnceLock::new(),
+            room: Semaphore::new(ROOM_BYTES),
+            state: Mutex::new(State {
+                chunks: VecDeque::new(),
+                any: false,
+                end: None,
+                ending: false,
+                scheduled: false,
+                begun: false,
+                taken: false,
+                fate: Fate::UnderWay,
+                members: Arc::from([]),
+                lost: Vec::new(),
+                refused: Vec::new(),
+                evicted: Vec::new(),
+                _place: Some(place),
+            }),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Waits for room and appends a chunk of at most [`CHUNK_BYTES_MAX`] bytes. Returns whether the driver has to be woken, or `None` if no more chunks are accepted.
+    pub(crate) async fn push(&self, chunk: Bytes) -> Option<bool> {
+        let bytes = chunk.len().min(ROOM_BYTES) as u32;
+        let room = self.room.acquire_many(bytes).await.ok()?;
+        let mut state = self.lock();
+        if state.taken {
+            return None;
+        }
+        // The driver releases the room when the engine has taken the chunk.
+        room.forget();
+        state.chunks.push_back(chunk);
+        state.any = true;
+        Some(!std::mem::replace(&mut state.scheduled, true))
+    }
+
+    /// Ends the payload; returns whether the driver has to be woken.
+    /// A complete payload may still be cut short until the engine has its end.
+    pub(crate) fn end(&self, complete: bool) -> bool {
+        let mut state = self.lock();
+        let stands = state.end.is_some_and(|before| complete || !before);
+        if stands || state.ending || state.taken {
+            return false;
+        }
+        if !complete {
+            // A payload that is cut short drops its buffered chunks.
+            let dropped = std::mem::take(&mut state.chunks);
+            let bytes = dropped
+                .iter()
+                .map(|chunk| chunk.len().min(ROOM_BYTES))
+                .sum();
+            self.room.add_permits(bytes);
+        }
+        state.end = Some(complete);
+        !std::mem::replace(&mut state.scheduled, true)
+    }
+
+    /// Notes that the driver is taking the buffered chunks.
+    pub(crate) fn unschedule(&self) {
+        self.lock().scheduled = false;
+    }
+
+    /// The next item for the engine, which stays buffered until the engine has taken it.
+    pub(crate) fn next(&self) -> Option<Next> {
+        let mut state = self.lock();
+        if state.taken {
+            return None;
+        }
+        if let Some(chunk) = state.chunks.front() {
+            return Some(Next::Chunk(chunk.clone()));
+        }
+        let complete = state.end?;
+        state.ending = true;
+        Some(Next::End { complete })
+    }
+
+    /// The engine has taken the chunk.
+    pub(crate) fn chunk_taken(&self) {
+        let chunk = self.lock().chunks.pop_front();
+        let bytes = chunk.map_or(0, |chunk| chunk.len().min(ROOM_BYTES));
+        self.room.add_permits(bytes);
+    }
+
+    /// The engine has taken the end, or takes nothing more.
+    pub(crate) fn all_taken(&self) {
+        let mut state = self.lock();
+        state.taken = true;
+        state.chunks.clear();
+        drop(state);
+        self.room.close();
+        self.changed.notify_waiters();
+    }
+
+    /// The driver is about to announce the payload; returns whether it still should.
+    pub(crate) fn begin(&self) -> bool {
+        let mut state = self.lock();
+        // A payload that broke off before its first chunk is not announced.
+        state.begun = state.any || state.end != Some(false);
+        state.begun
+    }
+
+    /// The engine had no room for the announcement.
+    pub(crate) fn put_off(&self) {
+        self.lock().begun = false;
+    }
+
+    /// Ends the payload as [`Upload::end`] does, and also returns the effect of that.
+    pub(crate) fn cut(&self) -> (bool, Cut) {
+        let tell = self.end(false);
+        let state = self.lock();
+        let cut = match state.end {
+            Some(true) => Cut::TooLate,
+            _ if state.begun || state.any => Cut::Short,
+            _ => Cut::NotSent,
+        };
+        (tell, cut)
+    }
+
+    /// Records the payload's flow and destination set after its announcement.
+    pub(crate) fn announced(&self, flow: FlowId, members: Arc<[NodeId]>) {
+        self.lock().members = members;
+        // There is one announcement.
+        let _ = self.flow.set(flow);
+    }
+
+    pub(crate) fn flow(&self) -> Option<FlowId> {
+        self.flow.get().copied()
+    }
+
+    /// Whether the engine has its end, or takes nothing more.
+    pub(crate) fn is_taken(&self) -> bool {
+        self.lock().taken
+    }
+
+    pub(crate) fn lost(&self, node: NodeId, why: HolderOutcome) {
+        self.lock().lost.push((node, why));
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn refused(&self, node: NodeId) {
+        self.lock().refused.push(node);
+        self.changed.notify_waiters();
+    }
+
+    pub(crate) fn evicted(&self, node: NodeId) {
+        self.lock().evicted.push(node);
+        self.changed.notify_waiters();
+    }
+
+    /// Every holder has the whole payload, or has another known outcome.
+    pub(crate) fn over(&self) {
+        self.settle(Fate::Over);
+    }
+
+    /// It will not be announced.
+    pub(crate) fn not_sent(&self, why: NotSent) {
+        self.settle(Fate::NotSent(why));
+    }
+
+    /// The node closes.
+    pub(crate) fn close(&self, reason: ClosedReason) {
+        self.settle(match self.flow() {
+            Some(_) => Fate::Closed(reason),
+            None => Fate::NotSent(NotSent::Closed(reason)),
+        });
+    }
+
+    fn settle(&self, fate: Fate) {
+        let mut state = self.lock();
+        if state.fate == Fate::UnderWay {
+            state.fate = fate;
+        }
+        state._place = None;
+        drop(state);
+        self.all_taken();
+    }
+
+    /// How many chunks the engine has not taken.
+    pub(crate) fn chunks_left(&self) -> usize {
+        self.lock().chunks.len()
+    }
+
+    /// Waits until the engine has taken the whole payload, or accepts no more of it.
+    pub(crate) async fn wait_taken(&self) -> Result<(), Broke> {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            changed.as_mut().enable();
+            {
+                let state = self.lock();
+                match &state.fate {
+                    Fate::NotSent(why) => return Err(Broke::NotSent(why.clone())),
+                    // The whole payload was sent before the node closed; the receipt says whether it arrived.
+                    Fate::Closed(_) if state.ending && state.end == Some(true) => return Ok(()),
+                    Fate::Closed(reason) => return Err(Broke::CutShort((*reason).into())),
+                    Fate::UnderWay | Fate::Over if state.taken => return Ok(()),
+                    Fate::UnderWay | Fate::Over => {}
+                }
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits until it is over.
+    pub(crate) async fn wait_over(&self) -> Result<Ends, Option<ClosedReason>> {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            changed.as_mut().enable();
+            {
+                let state = self.lock();
+                match &state.fate {
+                    Fate::Over => return Ok(state.ends()),
+                    Fate::Closed(reason) => return Err(Some(*reason)),
+                    Fate::NotSent(_) => return Err(None),
+                    Fate::UnderWay => {}
+                }
+            }
+            changed.await;
+        }
+    }
+
+    /// Waits until more than `known` outcomes are known, or the upload is over; `None` if no more will ever be known.
+    pub(crate) async fn wait_fates(&self, known: usize) -> Option<Fates> {
+        loop {
+            let mut changed = std::pin::pin!(self.changed.notified());
+            changed.as_mut().enable();
+            {
+                let state = self.lock();
+                match &state.fate {
+                    Fate::Over => return Some((state.ends().fates().collect(), true)),
+                    Fate::Closed(_) | Fate::NotSent(_) => return None,
+                    Fate::UnderWay => {
+                        let missing = state.ends().missing();
+                        if missing.len() > known {
+                            return Some((missing, false));
+                        }
+                    }
+                }
+            }
+            changed.await;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // The state is well-formed at every point.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Why a large payload did not go out.
+pub(crate) enum Broke {
+    NotSent(NotSent),
+    CutShort(CutShort),
+    /// There was no room for as long as its channel waits.
+    Stalled,
+}
+
+/// What becomes of a payload that is broken off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Cut {
+    /// It was not announced, and will not be.
+    NotSent,
+    /// It was announced, or may have been, and its holders hear that it is cut short.
+    Short,
+    /// The engine has all of it.
+    TooLate,
+}
+
+/// An announcement that the engine has not taken yet. If it is dropped, the payload was not sent.
+pub(crate) struct Announcement(pub(crate) Arc<Upload>);
+
+impl Drop for Announcement {
+    fn drop(&mut self) {
+        if self.0.flow().is_none() {
+            self.0.not_sent(NotSent::Closed(ClosedReason::Shutdown));
+        }
+    }
+}
+
+/// The most buffered bytes of one payload.
+const ROOM_BYTES: usize = 8 * CHUNK_BYTES_MAX;
+/// The length of the chunks into which a payload is cut, if the window has room for several of them.
+pub(crate) const CHUNK_BYTES_MAX: usize = 64 << 10;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn upload(chunks: usize) -> Upload {
+        let places = Arc::new(Semaphore::new(1));
+        let place = places.acquire_owned().await.expect("it is free");
+        let upload = Upload::new(None, place);
+        for _ in 0..chunks {
+            assert!(upload.push(Bytes::from_static(b"some")).await.is_some());
+        }
+        upload
+    }
+
+    #[tokio::test]
+    async fn it_can_be_cut_short_until_the_engine_hears_of_its_end() {
+        let before = upload(2).await;
+        before.end(true);
+        assert!(matches!(before.next(), Some(Next::Chunk(_))));
+        assert_eq!(before.cut().1, Cut::Short);
+        before.chunk_taken();
+        assert!(matches!(before.next(), Some(Next::End { complete: false })));
+
+        let behind = upload(0).await;
+        behind.end(true);
+        assert!(matches!(behind.next(), Some(Next::End { complete: true })));
+        assert_eq!(behind.cut(), (false, Cut::TooLate));
+        behind.all_taken();
+        assert_eq!(behind.cut(), (false, Cut::TooLate));
+        assert_eq!(upload(0).await.cut().1, Cut::NotSent);
+    }
+}

@@ -1,0 +1,162 @@
+//! Sending to every role that matches a pattern.
+//!
+//! A pattern has no flow of its own: a message goes to each matching role that has a holder at that moment, through that role's own outbox.
+//! So every one of these roles keeps its order and its promises, and nothing is promised across them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use rolecast_membership::RoleName;
+use tokio::sync::{SemaphorePermit, oneshot};
+use tokio::time::Instant;
+
+use super::receipt::Receipt;
+use super::{Outbox, check_key, reserve};
+use crate::error::{ClosedReason, NotSent, SendError, Unknown};
+use crate::messaging::calls::request_all::Answers;
+use crate::messaging::calls::request_all::Asking;
+use crate::messaging::channel::Channel;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
+
+/// Sends to all holders of all matching roles: to all of these roles, or if there is no room in time, to none.
+pub(crate) async fn multicast(
+    channel: &Channel,
+    (payload, key): (Bytes, Bytes),
+    deadline: Option<Instant>,
+) -> Result<Receipt, SendError> {
+    let shared = &channel.shared;
+    check_key(&key)?;
+    let (bytes, max) = (payload.len(), shared.whole_bytes_max());
+    if bytes > max {
+        return Err(NotSent::TooLarge { bytes, max }.into());
+    }
+    let outboxes = outboxes_with_room(channel, bytes + key.len(), deadline).await?;
+    let rooms = rooms(channel, &outboxes, bytes + key.len(), deadline).await?;
+    let mut receipts = Vec::with_capacity(rooms.len());
+    for (outbox, room) in rooms {
+        match outbox.push(shared, (&payload, &key), room) {
+            Ok(seq) => receipts.push(Receipt::new(shared, outbox, seq)),
+            Err(why) if receipts.is_empty() => return Err(why.into()),
+            // The others may have gone out before the node was closed.
+            Err(_) => return Err(Unknown::Closed(shared.closed_reason()).into()),
+        }
+    }
+    let first = receipts.remove(0);
+    Ok(Receipt {
+        others: (!receipts.is_empty()).then(|| receipts.into()),
+        ..first
+    })
+}
+
+/// Asks all holders of all matching roles.
+pub(crate) async fn request_all(
+    channel: &Channel,
+    payload: Bytes,
+    deadline: Instant,
+) -> Result<Answers, SendError> {
+    let shared = &channel.shared;
+    shared.check_payload(payload.len())?;
+    let outboxes = outboxes_with_room(channel, payload.len(), Some(deadline)).await?;
+    let rooms = rooms(channel, &outboxes, payload.len(), Some(deadline)).await?;
+    let mut permits = Vec::with_capacity(rooms.len());
+    for _ in &rooms {
+        permits.push(shared.begin_call()?);
+    }
+    let mut asking = Vec::with_capacity(rooms.len());
+    for ((outbox, room), permit) in rooms.into_iter().zip(permits) {
+        let question = (payload.clone(), deadline);
+        match Asking::begin(shared, outbox, question, (room, permit)) {
+            Ok(asked) => asking.push(asked),
+            Err(why) if asking.is_empty() => return Err(why.into()),
+            // The others may have gone out before the node was closed.
+            Err(_) => return Err(Unknown::Closed(shared.closed_reason()).into()),
+        }
+    }
+    let (mut all, mut failure) = (Vec::new(), None::<SendError>);
+    for asking in asking {
+        match asking.sent(shared, deadline).await {
+            Ok(answers) => all.push(answers),
+            // That role has lost its holders, or had no room in time; other roles may have answered.
+            Err(why) => failure = Some(why),
+        }
+    }
+    let none = || no_holder(channel).into();
+    Answers::of_all(all).ok_or_else(|| failure.unwrap_or_else(none))
+}
+
+/// The outboxes of the roles that the channel's pattern stands for.
+async fn outboxes(channel: &Channel) -> Result<Vec<Arc<Outbox>>, NotSent> {
+    let outbox = channel.outbox.as_ref().map_err(Clone::clone)?;
+    let pattern = outbox.role.name.clone();
+    let roles = matching(&channel.shared, pattern).await?;
+    let outbox = |role| channel.shared.outbox(role, outbox.mode, outbox.policy);
+    Ok(roles.into_iter().map(outbox).collect())
+}
+
+/// The outboxes of the roles that the channel's pattern stands for, once each has had room for a message.
+///
+/// While one outbox is full, no room is held in the others. The matching roles may have changed by the time it has room.
+async fn outboxes_with_room(
+    channel: &Channel,
+    payload_bytes: usize,
+    deadline: Option<Instant>,
+) -> Result<Vec<Arc<Outbox>>, NotSent> {
+    for _ in 0..LOOKS_MAX {
+        let outboxes = outboxes(channel).await?;
+        let mut waited = false;
+        for outbox in &outboxes {
+            let at_once = Some(Instant::now());
+            let mut room = reserve(&channel.shared, outbox, payload_bytes, at_once).await;
+            if matches!(room, Err(NotSent::TimedOut)) {
+                waited = true;
+                room = reserve(&channel.shared, outbox, payload_bytes, deadline).await;
+            }
+            match room {
+                Ok(_) | Err(NotSent::NoHolder { .. }) => {}
+                Err(why) => return Err(why),
+            }
+        }
+        if !waited {
+            return Ok(outboxes);
+        }
+    }
+    outboxes(channel).await
+}
+
+async fn matching(shared: &Shared, pattern: RoleName) -> Result<Vec<RoleName>, ClosedReason> {
+    let (done, roles) = oneshot::channel();
+    shared.submit(Command::Matching { pattern, done })?;
+    roles.await.map_err(|_| shared.closed_reason())
+}
+
+/// Reserves room in each outbox whose role has a holder, in the order of their names, so that two senders cannot deadlock.
+async fn rooms<'a>(
+    channel: &'a Channel,
+    outboxes: &'a [Arc<Outbox>],
+    payload_bytes: usize,
+    deadline: Option<Instant>,
+) -> Result<Vec<(&'a Arc<Outbox>, SemaphorePermit<'a>)>, NotSent> {
+    let mut rooms = Vec::with_capacity(outboxes.len());
+    for outbox in outboxes {
+        match reserve(&channel.shared, outbox, payload_bytes, deadline).await {
+            Ok(room) => rooms.push((outbox, room)),
+            Err(NotSent::NoHolder { .. }) => {}
+            Err(why) => return Err(why),
+        }
+    }
+    match rooms.is_empty() {
+        true => Err(no_holder(channel)),
+        false => Ok(rooms),
+    }
+}
+
+/// How often to check whether all roles have room at once. After that, the sender waits for one role after the other.
+const LOOKS_MAX: usize = 8;
+
+fn no_holder(channel: &Channel) -> NotSent {
+    let role = channel.role().map(RoleName::to_string);
+    NotSent::NoHolder {
+        role: role.unwrap_or_default(),
+    }
+}

@@ -1,0 +1,466 @@
+//! What a sender learns of a multicast: its [`Receipt`], and the outcome at each holder.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use futures_core::Stream;
+use rolecast_membership::{NodeId, RoleName};
+use rolecast_protocol::Seq;
+
+use super::Outbox;
+use super::settlement::{Fates, Waited};
+use crate::error::{NotStable, Unknown};
+use crate::messaging::inbox::message::MessageId;
+use crate::messaging::large::upload::Upload;
+use crate::node::shared::Shared;
+
+/// Confirms that a multicast is in flight to every holder.
+///
+/// Dropping it costs nothing and changes nothing.
+/// [`Receipt::acked`] waits until every holder has taken the message.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// # use rolecast::InboxItem;
+/// use rolecast::Receipt;
+///
+/// let mut inbox = node.register("news").await?;
+/// let receipt: Receipt = node.channel("news").multicast("hello").await?;
+/// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+/// assert_eq!((Some(receipt.seq()), receipt.origin()), (message.seq(), message.origin()));
+/// let outcome = receipt.acked().await?;
+/// assert!(outcome.is_complete());
+/// assert_eq!(outcome.acknowledged, 1);
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone)]
+pub struct Receipt {
+    pub(crate) outbox: Arc<Outbox>,
+    pub(crate) origin: NodeId,
+    pub(crate) seq: Seq,
+    /// What is known of the payload, if it is large.
+    pub(crate) upload: Option<Arc<Upload>>,
+    /// The receipts of the other roles, if the message went to a pattern.
+    pub(crate) others: Option<Arc<[Receipt]>>,
+}
+
+impl Receipt {
+    pub(crate) fn new(shared: &Shared, outbox: &Arc<Outbox>, seq: Seq) -> Self {
+        Receipt {
+            outbox: Arc::clone(outbox),
+            origin: shared.id,
+            seq,
+            upload: None,
+            others: None,
+        }
+    }
+
+    /// The role that the message was sent to.
+    #[must_use]
+    pub fn role(&self) -> &RoleName {
+        &self.outbox.role.name
+    }
+
+    /// The node that sent it: this one.
+    #[must_use]
+    pub fn origin(&self) -> NodeId {
+        self.origin
+    }
+
+    /// The position of the message in its sequence of multicasts, from 1 and without holes; [`Channel`](crate::Channel) says which channels share one.
+    ///
+    /// Holders see the same number in [`Message::seq`](crate::Message::seq), unless an earlier message of the sequence was numbered here but never sent.
+    /// That happens to a request to all or a large payload that was given up, and to a message whose role had too few holders.
+    #[must_use]
+    pub fn seq(&self) -> Seq {
+        self.seq
+    }
+
+    /// The id of the message, which holders see as [`Message::id`](crate::Message::id); known as soon as the message is in flight.
+    ///
+    /// `None` if it was never sent, because too few nodes held the role or the node was closed, or if it was sent too long ago to be remembered.
+    /// For a message to a pattern it is the id in the first role; [`Receipt::each`] has the others.
+    /// Cancel safe.
+    pub async fn id(&self) -> Option<MessageId> {
+        let (epoch, seq) = self.outbox.settlement.numbers.of(self.seq).await?;
+        let flow = self.outbox.flow()?;
+        Some(MessageId::of_multicast((self.origin, epoch), flow, seq))
+    }
+
+    /// The receipts of all the roles to which the message went: this one, and if it was sent to a pattern such as `user-list:*`, those of the other roles.
+    ///
+    /// [`Receipt::role`], [`Receipt::seq`] and [`Receipt::holders`] are about the first of these roles; [`Receipt::acked`] and [`Receipt::stable`] wait for all of them.
+    pub fn each(&self) -> impl Iterator<Item = &Receipt> {
+        let others = self.others.iter().flat_map(|others| others.iter());
+        std::iter::once(self).chain(others)
+    }
+
+    /// How many holders the role has in this node's view.
+    #[must_use]
+    pub fn holders(&self) -> usize {
+        self.outbox.role.holders().unwrap_or(0)
+    }
+
+    /// Waits until every holder has taken the message, was lost, was evicted or got a later message instead, and reports which.
+    ///
+    /// A holder has taken a message when its program has got it from its inbox, and a large one when its program has read all of it, or dropped it.
+    /// If this node holds the role too, read its inbox in another task, or this waits for ever.
+    /// Cancel safe: it only waits.
+    ///
+    /// # Errors
+    /// [`Unknown::Closed`] if this node is closed before that is known; [`Unknown::Forgotten`] if too much has changed since the message was sent.
+    pub async fn acked(&self) -> Result<Outcome, Unknown> {
+        let mut outcome = self.acked_alone().await?;
+        for other in self.others.iter().flat_map(|others| others.iter()) {
+            outcome.add(other.acked_alone().await?);
+        }
+        Ok(outcome)
+    }
+
+    async fn acked_alone(&self) -> Result<Outcome, Unknown> {
+        if let Some(upload) = &self.upload {
+            return self.acked_large(upload).await;
+        }
+        let (settlement, k_safe) = (&self.outbox.settlement, self.outbox.mode.k_safe);
+        let settled = match settlement.wait(self.seq).await {
+            // A message that was given up is settled too, so its stability has to be checked.
+            Waited::Done if k_safe > 1 => settlement.wait_stable(self.seq, k_safe).await,
+            settled => settled,
+        };
+        match settled {
+            Waited::Closed => Err(Unknown::Closed(self.outbox.closed_reason())),
+            Waited::Refused => Ok(Outcome {
+                refused: true,
+                ..Outcome::default()
+            }),
+            Waited::Forgotten => Err(Unknown::Forgotten),
+            Waited::Done | Waited::GivenUp | Waited::Evicted | Waited::Superseded => {
+                let ends = self.outbox.settlement.outcome(self.seq);
+                let ends = ends.ok_or(Unknown::Forgotten)?;
+                let acknowledged_by = ends.takers().collect();
+                Ok(Outcome {
+                    acknowledged: ends.members.all.saturating_sub(ends.missing()),
+                    acknowledged_by,
+                    evicted: ends.evicted,
+                    superseded: ends.superseded,
+                    ..Outcome::of_lost(&ends.lost)
+                })
+            }
+        }
+    }
+
+    async fn acked_large(&self, upload: &Upload) -> Result<Outcome, Unknown> {
+        let ends = upload.wait_over().await;
+        let ends = ends.map_err(|why| {
+            let reason = why.unwrap_or_else(|| self.outbox.closed_reason());
+            Unknown::Closed(reason)
+        })?;
+        let missing = ends.lost.len() + ends.refused.len() + ends.evicted.len();
+        let takers = ends.fates();
+        let takers = takers.filter(|&(_, how)| how == HolderOutcome::Acknowledged);
+        Ok(Outcome {
+            acknowledged: ends.members.len().saturating_sub(missing),
+            acknowledged_by: takers.map(|(node, _)| node).collect(),
+            evicted: ends.evicted,
+            too_large: ends.refused,
+            ..Outcome::of_lost(&ends.lost)
+        })
+    }
+
+    /// The stream of what becomes of the message at each holder: each comes once, as soon as its outcome is known.
+    ///
+    /// If the message went to several roles, their holders come one role after the other.
+    ///
+    /// While the stream exists, every acknowledgement on the channel costs this node some work; a receipt alone costs nothing.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let secret = MeshSecret::generate();
+    /// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
+    /// # let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).start().await?;
+    /// use rolecast::HolderOutcome;
+    ///
+    /// let mut inbox = first.register("news").await?;
+    /// let _not_read = second.register("news").await?;
+    /// let channel = first.channel("news");
+    /// channel.wait_for_holders(2).await?;
+    /// let receipt = channel.multicast("hello").await?;
+    ///
+    /// let mut outcomes = receipt.outcomes();
+    /// inbox.next().await;
+    /// assert_eq!(outcomes.next().await, Some((first.id(), HolderOutcome::Acknowledged)));
+    /// second.shutdown_within(std::time::Duration::ZERO).await;
+    /// assert_eq!(outcomes.next().await, Some((second.id(), HolderOutcome::Left)));
+    /// assert_eq!(outcomes.next().await, None);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn outcomes(&self) -> Outcomes {
+        Outcomes::new(self)
+    }
+
+    /// Waits for more than `known` outcomes in one role, and says whether they are complete; `None` if no more will be known.
+    pub(crate) async fn wait_fates(self, known: usize) -> Option<Fates> {
+        let settlement = &self.outbox.settlement;
+        let Some(upload) = &self.upload else {
+            let k_safe = self.outbox.mode.k_safe;
+            return settlement.wait_fates(self.seq, k_safe, known).await;
+        };
+        upload.wait_fates(known).await
+    }
+
+    /// Waits until as many holders have received the message as the channel's [`k_safe`](crate::Channel::k_safe) asks for: it is in their memory, though their programs may not have looked at it.
+    ///
+    /// From then on the message survives the loss of fewer holders than that.
+    /// On a channel without `k_safe` it waits for one holder other than this node, so that the message survives this node.
+    /// By then every earlier message has such a holder too, or was lost.
+    /// For a large payload it says only that those holders know of it.
+    /// If this node dies, they may be left with a first part; [`Receipt::acked`] waits until they have all of it.
+    /// Cancel safe: it only waits.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let secret = MeshSecret::generate();
+    /// # let first = Node::builder().secret(&secret).listen("127.0.0.1:0").start().await?;
+    /// # let second = Node::builder().secret(&secret).listen("127.0.0.1:0").seeds([first.addr()]).start().await?;
+    /// let _not_read = (first.register("ledger").await?, second.register("ledger").await?);
+    /// let ledger = first.channel("ledger").k_safe(2);
+    /// ledger.wait_for_holders(2).await?;
+    /// let receipt = ledger.multicast("pay 10").await?;
+    /// receipt.stable().await?;
+    /// println!("two nodes have it");
+    /// # second.shutdown_within(std::time::Duration::ZERO).await;
+    /// # first.shutdown_within(std::time::Duration::ZERO).await;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`NotStable`]: too few holders received the message, or it will never be known whether enough did.
+    pub async fn stable(&self) -> Result<(), NotStable> {
+        for each in self.each() {
+            each.stable_alone().await?;
+        }
+        Ok(())
+    }
+
+    async fn stable_alone(&self) -> Result<(), NotStable> {
+        let k_safe = self.outbox.mode.k_safe;
+        match self.outbox.settlement.wait_stable(self.seq, k_safe).await {
+            Waited::Done => Ok(()),
+            Waited::Refused => Err(NotStable::TooFewHolders),
+            Waited::GivenUp => Err(NotStable::GivenUp),
+            Waited::Evicted => Err(NotStable::Evicted),
+            Waited::Superseded => Err(NotStable::Superseded),
+            Waited::Forgotten => Err(NotStable::Forgotten),
+            Waited::Closed => Err(NotStable::Closed(self.outbox.closed_reason())),
+        }
+    }
+}
+
+impl fmt::Debug for Receipt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Receipt")
+            .field("role", self.role())
+            .field("seq", &self.seq.0)
+            .finish_non_exhaustive()
+    }
+}
+
+/// How a multicast ended.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Outcome {
+    /// How many holders have taken the message.
+    pub acknowledged: usize,
+    /// Those holders.
+    pub acknowledged_by: Vec<NodeId>,
+    /// The holders that were declared down, left or gave up the role before they acknowledged it: each may or may not have taken it.
+    pub lost: Vec<NodeId>,
+    /// The lost holders that were declared down, or came back with another epoch.
+    pub declared_down: Vec<NodeId>,
+    /// The lost holders that left.
+    pub left: Vec<NodeId>,
+    /// The holders that this node went on without before they acknowledged it, because they were too slow ([`SlowReceivers::Evict`](crate::SlowReceivers::Evict)): each still gets it later, or is told that it lags.
+    pub evicted: Vec<NodeId>,
+    /// The holders that lagged and got a later message with the same key instead ([`SlowReceivers::KeepLast`](crate::SlowReceivers::KeepLast)), which they were told.
+    pub superseded: Vec<NodeId>,
+    /// Whether the message was not sent after all, because fewer nodes held the role when its turn came than the channel's [`k_safe`](crate::Channel::k_safe) asks for.
+    pub refused: bool,
+    /// The holders that refused the payload because of its length.
+    pub too_large: Vec<NodeId>,
+}
+
+impl Outcome {
+    /// An outcome with these lost holders.
+    fn of_lost(lost: &[(NodeId, HolderOutcome)]) -> Self {
+        let because = |why| {
+            let lost = lost.iter().filter(move |&&(_, how)| how == why);
+            lost.map(|&(node, _)| node).collect()
+        };
+        Outcome {
+            lost: lost.iter().map(|&(node, _)| node).collect(),
+            declared_down: because(HolderOutcome::DeclaredDown),
+            left: because(HolderOutcome::Left),
+            ..Outcome::default()
+        }
+    }
+
+    /// Adds the outcome in another role.
+    fn add(&mut self, other: Outcome) {
+        self.acknowledged += other.acknowledged;
+        self.acknowledged_by.extend(other.acknowledged_by);
+        self.lost.extend(other.lost);
+        self.declared_down.extend(other.declared_down);
+        self.left.extend(other.left);
+        self.evicted.extend(other.evicted);
+        self.superseded.extend(other.superseded);
+        self.refused |= other.refused;
+        self.too_large.extend(other.too_large);
+    }
+
+    /// Whether every holder in the destination set has taken the message.
+    #[must_use]
+    pub fn is_complete(&self) -> bool {
+        self.lost.is_empty()
+            && self.evicted.is_empty()
+            && self.superseded.is_empty()
+            && self.too_large.is_empty()
+            && !self.refused
+    }
+}
+
+/// What became of a message at one holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum HolderOutcome {
+    /// The holder's program has taken the message.
+    Acknowledged,
+    /// The holder was declared down, or came back with another epoch, before it acknowledged the message; it may or may not have taken it.
+    DeclaredDown,
+    /// This node itself was declared down before the holder acknowledged the message; the holder may or may not have taken it.
+    SenderDeclaredDown,
+    /// The holder left before it acknowledged the message; it may or may not have taken it.
+    Left,
+    /// The holder gave up the role, or moved out of the channel's scope, before it acknowledged the message; it may or may not have taken it.
+    Unregistered,
+    /// This node evicted the holder because it was too slow; the holder still gets the message later, or is told that it lags.
+    Evicted,
+    /// The holder got a later message with the same key instead.
+    Superseded,
+    /// The holder refused the payload because of its length.
+    TooLarge,
+    /// The message was given up, because too few holders had received it for the channel's [`k_safe`](crate::Channel::k_safe); this holder gets a gap, unless it had taken the message already.
+    GivenUp,
+}
+
+/// The stream of what becomes of a message at each holder; see [`Receipt::outcomes`].
+///
+/// It ends when the outcomes at all holders are known, or when this node is closed.
+pub struct Outcomes {
+    /// The receipts of the unfinished roles, each with its followed outbox.
+    receipts: VecDeque<(Receipt, Followed)>,
+    /// The holders of the first of these roles that were reported.
+    told: BTreeSet<NodeId>,
+    known: VecDeque<(NodeId, HolderOutcome)>,
+    next: Option<NextFates>,
+}
+
+type NextFates = Pin<Box<dyn Future<Output = Option<Fates>> + Send>>;
+
+/// Keeps the per-holder acknowledgements of an outbox tracked, until it is dropped.
+struct Followed(Arc<Outbox>);
+
+impl Followed {
+    fn new(outbox: &Arc<Outbox>) -> Self {
+        outbox.settlement.count_follower(true);
+        outbox.follow_acknowledgements();
+        Followed(Arc::clone(outbox))
+    }
+}
+
+impl Drop for Followed {
+    fn drop(&mut self) {
+        self.0.settlement.count_follower(false);
+    }
+}
+
+impl Outcomes {
+    pub(crate) fn new(receipt: &Receipt) -> Self {
+        let followed = |receipt: &Receipt| {
+            let alone = Receipt {
+                others: None,
+                ..receipt.clone()
+            };
+            (alone, Followed::new(&receipt.outbox))
+        };
+        Outcomes {
+            receipts: receipt.each().map(followed).collect(),
+            told: BTreeSet::new(),
+            known: VecDeque::new(),
+            next: None,
+        }
+    }
+
+    /// The next holder whose outcome is known, with that outcome; `None` if there are no more.
+    ///
+    /// Cancel safe: what one call does not return, the next one does.
+    pub async fn next(&mut self) -> Option<(NodeId, HolderOutcome)> {
+        std::future::poll_fn(|cx| self.poll_outcome(cx)).await
+    }
+
+    fn poll_outcome(&mut self, cx: &mut Context<'_>) -> Poll<Option<(NodeId, HolderOutcome)>> {
+        loop {
+            if let Some(known) = self.known.pop_front() {
+                return Poll::Ready(Some(known));
+            }
+            let Some((receipt, _)) = self.receipts.front() else {
+                return Poll::Ready(None);
+            };
+            let next = self.next.get_or_insert_with(|| {
+                let known = self.told.len();
+                Box::pin(receipt.clone().wait_fates(known))
+            });
+            let fates = ready!(next.as_mut().poll(cx));
+            self.next = None;
+            let (fates, all) = fates.unwrap_or_else(|| (Vec::new(), true));
+            let news = fates
+                .into_iter()
+                .filter(|(node, _)| self.told.insert(*node));
+            self.known.extend(news);
+            if all {
+                self.receipts.pop_front();
+                self.told.clear();
+            }
+        }
+    }
+}
+
+impl Stream for Outcomes {
+    type Item = (NodeId, HolderOutcome);
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll_outcome(cx)
+    }
+}
+
+impl fmt::Debug for Outcomes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Outcomes")
+            .field("told", &self.told)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,367 @@
+//! The bounded history of a flow's destination sets and losses.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use rolecast_membership::NodeId;
+use rolecast_protocol::Seq;
+
+use super::{Ends, Members};
+use crate::messaging::multicast::receipt::HolderOutcome;
+
+/// What is needed to say later how one message ended.
+#[derive(Default)]
+pub(super) struct History {
+    /// The destination sets, one entry per change.
+    sent: VecDeque<Sent>,
+    /// The last message that was sent.
+    last: Seq,
+    /// Each member's acknowledgement, while there are followers.
+    acknowledged: BTreeMap<NodeId, Seq>,
+    /// The lost members, with the cause and the messages affected: above the first number and up to the second.
+    lost: VecDeque<((NodeId, HolderOutcome), Seq, Seq)>,
+    /// The evicted members, with the messages that they had not taken: above the first number and up to the second.
+    evicted: VecDeque<(NodeId, Seq, Seq)>,
+    /// Which messages each holder does not get because later ones took their place: from the first to the second, in order.
+    superseded: BTreeMap<NodeId, VecDeque<(Seq, Seq)>>,
+    /// How many runs of messages those are.
+    superseded_runs: usize,
+    /// Which messages were refused, or given up before enough members held them: from the first to the second.
+    refused: VecDeque<(Seq, Seq)>,
+    unstable: VecDeque<(Seq, Seq)>,
+    /// Messages up to here are partly forgotten, so no outcome is reported for them.
+    forgotten: Seq,
+    /// How many nodes `sent` names.
+    named: usize,
+}
+
+/// The destination set from one message on.
+struct Sent {
+    first: Seq,
+    /// The version of the destination set.
+    version: u32,
+    members: Members,
+    nodes: Arc<[NodeId]>,
+}
+
+impl History {
+    /// Records that messages `first..=last` went to this version of the destination set, which `nodes` lists.
+    pub(super) fn on_sent(
+        &mut self,
+        (first, last): (Seq, Seq),
+        (version, members): (u32, Members),
+        nodes: impl FnOnce() -> Arc<[NodeId]>,
+    ) {
+        self.last = last;
+        let before = self.sent.back();
+        if before.is_none_or(|before| (before.version, before.members) != (version, members)) {
+            self.remember_sent(Sent {
+                first,
+                version,
+                members,
+                nodes: nodes(),
+            });
+        }
+    }
+
+    /// These members have acknowledged everything up to these messages; returns whether that is news.
+    pub(super) fn on_acknowledged(&mut self, members: impl Iterator<Item = (NodeId, Seq)>) -> bool {
+        let mut news = false;
+        for (node, upto) in members {
+            let before = self.acknowledged.entry(node).or_default();
+            news |= upto > *before;
+            *before = upto.max(*before);
+        }
+        news
+    }
+
+    /// Forgets the members' acknowledgements, because there are no more followers.
+    pub(super) fn forget_acknowledged(&mut self) {
+        self.acknowledged.clear();
+    }
+
+    /// A member is gone before it took the messages above `after` and up to `upto`.
+    pub(super) fn on_lost(&mut self, lost: (NodeId, HolderOutcome), after: Seq, upto: Seq) {
+        if let Some((.., upto)) = push_bounded(&mut self.lost, (lost, after, upto)) {
+            self.forget(upto);
+        }
+    }
+
+    /// A member was evicted before it took the messages above `after` and up to `upto`.
+    pub(super) fn on_evicted(&mut self, node: NodeId, after: Seq, upto: Seq) {
+        if let Some((.., upto)) = push_bounded(&mut self.evicted, (node, after, upto)) {
+            self.forget(upto);
+        }
+    }
+
+    /// A member does not get these messages, because later ones took their place.
+    pub(super) fn on_superseded(&mut self, node: NodeId, first: Seq, last: Seq) {
+        let ranges = self.superseded.entry(node).or_default();
+        ranges.push_back((first, last));
+        self.superseded_runs += 1;
+        if ranges.len() > SUPERSEDED_MAX
+            && let Some((_, last)) = ranges.pop_front()
+        {
+            self.superseded_runs -= 1;
+            self.forget(last);
+        }
+        if self.superseded_runs > SUPERSEDED_OF_ALL_MAX {
+            self.forget_stalest();
+        }
+    }
+
+    /// These messages are given up before enough members hold them.
+    pub(super) fn on_unstable(&mut self, first: Seq, upto: Seq) {
+        if let Some((_, upto)) = push_bounded(&mut self.unstable, (first, upto)) {
+            self.forget(upto);
+        }
+    }
+
+    /// These messages were never sent.
+    pub(super) fn on_refused(&mut self, first: Seq, last: Seq) {
+        if let Some((_, last)) = push_bounded(&mut self.refused, (first, last)) {
+            self.forget(last);
+        }
+    }
+
+    /// Whether a message was sent.
+    pub(super) fn is_sent(&self, seq: Seq) -> bool {
+        seq <= self.last
+    }
+
+    /// Whether a member has acknowledged a message, as far as that was tracked.
+    pub(super) fn has_acknowledged(&self, node: NodeId, seq: Seq) -> bool {
+        let upto = self.acknowledged.get(&node);
+        upto.is_some_and(|&upto| upto >= seq)
+    }
+
+    /// Whether it is known that a message was never sent.
+    pub(super) fn is_refused(&self, seq: Seq) -> bool {
+        is_in(&self.refused, seq)
+    }
+
+    /// Whether it is known that a message was given up.
+    pub(super) fn is_unstable(&self, seq: Seq) -> bool {
+        is_in(&self.unstable, seq)
+    }
+
+    /// Whether something of a message is not remembered any more.
+    pub(super) fn is_forgotten(&self, seq: Seq) -> bool {
+        seq <= self.forgotten
+    }
+
+    /// The members that a message went to, if that is remembered.
+    pub(super) fn nodes(&self, seq: Seq) -> Option<Arc<[NodeId]>> {
+        self.sent_at(seq).map(|sent| Arc::clone(&sent.nodes))
+    }
+
+    /// How many members a message went to, and what became of those that have not taken it; `None` if not all of that is remembered.
+    pub(super) fn ends(&self, seq: Seq) -> Option<Ends> {
+        if self.is_forgotten(seq) {
+            return None;
+        }
+        let sent = self.sent_at(seq);
+        let superseded = self.superseded.iter();
+        let superseded = superseded.filter(|(_, ranges)| {
+            let next = ranges.partition_point(|&(first, _)| first <= seq);
+            next > 0 && seq <= ranges[next - 1].1
+        });
+        let mut ends = Ends {
+            members: sent.map_or(Members::default(), |sent| sent.members),
+            nodes: sent.map_or_else(|| Arc::from([]), |sent| Arc::clone(&sent.nodes)),
+            lost: named(&self.lost, seq),
+            evicted: named(&self.evicted, seq),
+            superseded: superseded.map(|(&node, _)| node).collect(),
+        };
+        if self.is_unstable(seq) {
+            let left: Vec<_> = ends.takers().collect();
+            let given_up = left.into_iter().map(|node| (node, HolderOutcome::GivenUp));
+            ends.lost.extend(given_up);
+        }
+        Some(ends)
+    }
+
+    /// Records the next destination set, and forgets the oldest ones above the bound.
+    fn remember_sent(&mut self, sent: Sent) {
+        self.named += sent.cost();
+        self.sent.push_back(sent);
+        while self.named > NAMED_MAX
+            && let [oldest, next, ..] = self.sent.make_contiguous()
+        {
+            let (cost, upto) = (oldest.cost(), Seq(next.first.0 - 1));
+            self.sent.pop_front();
+            self.named -= cost;
+            self.forget(upto);
+        }
+    }
+
+    fn sent_at(&self, seq: Seq) -> Option<&Sent> {
+        let next = self.sent.partition_point(|sent| sent.first <= seq);
+        self.sent.get(next.checked_sub(1)?)
+    }
+
+    /// Forgets half of the superseded runs of the holder with the oldest one, which may be gone for good.
+    fn forget_stalest(&mut self) {
+        let stalest = self.superseded.iter_mut();
+        let stalest = stalest.min_by_key(|(_, ranges)| ranges.front().copied());
+        let Some((&node, ranges)) = stalest else {
+            return;
+        };
+        let half = ranges.len().div_ceil(2);
+        let upto = ranges.drain(..half).next_back().map(|(_, last)| last);
+        self.superseded_runs -= half;
+        if ranges.is_empty() {
+            self.superseded.remove(&node);
+        }
+        self.forget(upto.unwrap_or_default());
+    }
+
+    fn forget(&mut self, upto: Seq) {
+        self.forgotten = upto.max(self.forgotten);
+    }
+}
+
+impl Sent {
+    fn cost(&self) -> usize {
+        self.nodes.len() + SENT_COST
+    }
+}
+
+/// The entries whose ranges include this message.
+fn named<T: Copy>(ranges: &VecDeque<(T, Seq, Seq)>, seq: Seq) -> Vec<T> {
+    let named = ranges.iter();
+    let named = named.filter(|&&(_, after, upto)| after < seq && seq <= upto);
+    named.map(|&(who, ..)| who).collect()
+}
+
+fn is_in(ranges: &VecDeque<(Seq, Seq)>, seq: Seq) -> bool {
+    ranges
+        .iter()
+        .any(|&(first, last)| (first..=last).contains(&seq))
+}
+
+/// Appends to a bounded list; returns the oldest item if it was displaced.
+fn push_bounded<T>(list: &mut VecDeque<T>, item: T) -> Option<T> {
+    list.push_back(item);
+    (list.len() > HISTORY_MAX).then(|| list.pop_front())?
+}
+
+/// How many losses are remembered, how many evictions, and how many messages that were refused or given up.
+const HISTORY_MAX: usize = 1_024;
+/// The most node ids in all remembered destination sets, each of which may be as large as the mesh: 8 MiB.
+const NAMED_MAX: usize = 1 << 18;
+/// What a set costs beside its names.
+const SENT_COST: usize = 4;
+/// How many runs of superseded messages are remembered of each holder, as many as there may be keys.
+const SUPERSEDED_MAX: usize = 65_536;
+/// The same for all holders together: 16 MiB.
+const SUPERSEDED_OF_ALL_MAX: usize = 16 * SUPERSEDED_MAX;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::messaging::multicast::settlement::{Settlement, Waited};
+
+    /// A settlement of which every message went to two members, and was settled.
+    fn settled(last: u64) -> Settlement {
+        let settlement = Settlement::default();
+        let members = Members { all: 2, others: 2 };
+        let nodes = || Arc::from([1, 2].map(|byte| NodeId::from_bytes([byte; 32])));
+        settlement.sent((Seq(1), Seq(last)), (1, members), nodes);
+        settlement.settle(Seq(last));
+        settlement
+    }
+
+    #[test]
+    fn of_what_is_not_remembered_nothing_is_said() {
+        type Happens = fn(&Settlement, u64);
+        let node = NodeId::from_bytes([1; 32]);
+        let happens: [(&str, usize, Happens); 5] = [
+            ("a loss", HISTORY_MAX, |settlement, seq| {
+                let node = NodeId::from_bytes([1; 32]);
+                settlement.lost(node, HolderOutcome::Left, Seq(seq - 1), Seq(seq));
+            }),
+            ("an eviction", HISTORY_MAX, |settlement, seq| {
+                settlement.evicted(NodeId::from_bytes([1; 32]), Seq(seq - 1), Seq(seq));
+            }),
+            ("a refusal", HISTORY_MAX, |settlement, seq| {
+                settlement.refused(Seq(seq), Seq(seq));
+            }),
+            ("what was given up", HISTORY_MAX, |settlement, seq| {
+                settlement.unstable(Seq(seq), Seq(seq));
+            }),
+            ("a later one", SUPERSEDED_MAX, |settlement, seq| {
+                settlement.superseded(NodeId::from_bytes([1; 32]), Seq(seq), Seq(seq));
+            }),
+        ];
+        for (what, max, happens) in happens {
+            let max = max as u64;
+            let settlement = settled(max + 2);
+            (1..=max).for_each(|seq| happens(&settlement, seq));
+            assert!(settlement.outcome(Seq(1)).is_some(), "{what}");
+            happens(&settlement, max + 1);
+            assert_eq!(settlement.outcome(Seq(1)), None, "{what}");
+            assert_eq!(settlement.stability_of(Seq(1), 1), Some(Waited::Forgotten));
+            assert_eq!(settlement.fates(Seq(1), 1), (Vec::new(), true), "{what}");
+            assert!(settlement.outcome(Seq(2)).is_some(), "{what}");
+            let last = settlement.outcome(Seq(max + 2)).expect("nothing happened");
+            assert!(last.takers().any(|taker| taker == node), "{what}");
+        }
+    }
+
+    #[test]
+    fn a_wait_for_a_refused_and_forgotten_message_ends() {
+        let settlement = Settlement::default();
+        for seq in 1..=HISTORY_MAX as u64 + 1 {
+            settlement.refused(Seq(seq), Seq(seq));
+        }
+        let settled = |seq| settlement.settlement_of(Seq(seq));
+        assert_eq!(settled(1), Some(Waited::Forgotten));
+        assert_eq!(settled(2), Some(Waited::Refused));
+        assert_eq!(settlement.stability_of(Seq(1), 2), Some(Waited::Forgotten));
+    }
+
+    #[test]
+    fn holders_that_come_lag_and_go_are_forgotten() {
+        let settlement = Settlement::default();
+        let holders = SUPERSEDED_OF_ALL_MAX / SUPERSEDED_MAX + 8;
+        let mut seq = 0;
+        for holder in 0..holders as u8 {
+            for _ in 0..SUPERSEDED_MAX {
+                seq += 1;
+                settlement.superseded(NodeId::from_bytes([holder; 32]), Seq(seq), Seq(seq));
+            }
+        }
+        let history = settlement.history();
+        let kept = history
+            .superseded
+            .values()
+            .map(VecDeque::len)
+            .sum::<usize>();
+        assert_eq!(kept, history.superseded_runs);
+        assert!(kept <= SUPERSEDED_OF_ALL_MAX, "{kept}");
+        assert!(0 < history.forgotten.0 && history.forgotten.0 < seq / 2);
+    }
+
+    #[test]
+    fn sets_of_members_are_remembered_as_long_as_they_have_few_names() {
+        let settlement = Settlement::default();
+        let each = 1_000;
+        let members = Members {
+            all: each,
+            others: each,
+        };
+        let nodes: Arc<[NodeId]> = vec![NodeId::from_bytes([1; 32]); each].into();
+        let most = (NAMED_MAX / (each + SENT_COST)) as u32;
+        let send = |version: u32| {
+            let seq = Seq(version.into());
+            settlement.sent((seq, seq), (version, members), || Arc::clone(&nodes));
+        };
+        (1..=most).for_each(send);
+        let counted = |seq| settlement.outcome(Seq(seq)).map(|ends| ends.members);
+        assert_eq!(counted(1), Some(members));
+        send(most + 1);
+        assert_eq!([counted(1), counted(2)], [None, Some(members)]);
+        assert_eq!(settlement.nodes(Seq(1)), None);
+    }
+}

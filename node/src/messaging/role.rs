@@ -1,0 +1,183 @@
+//! What is known of one role.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use rolecast_membership::{NodeId, RoleName};
+use rolecast_protocol::Holder;
+
+use crate::error::ClosedReason;
+use crate::node::driver::command::Command;
+use crate::node::shared::Shared;
+use crate::runtime::watch;
+
+/// A role that some handle sends to or waits for, with its holders as the driver last saw them.
+pub(crate) struct Role {
+    pub(crate) name: RoleName,
+    /// The number of holders, readable without a lock.
+    holders: AtomicUsize,
+    /// Whether a task is asking a daemon to start a holder.
+    pub(crate) is_starting: AtomicBool,
+    list: watch::Sender<Option<Stays>>,
+}
+
+/// The holders of a role at one moment, in the order of their ids.
+pub(crate) type Stays = Arc<[Stay]>;
+
+/// An uninterrupted period in which a node holds a role.
+///
+/// A node that crashes and is back at once, or drops the role and takes it up again, begins another stay, even if it was in every list.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Stay {
+    /// The incarnation and the registration with which the stay began.
+    began: Holder,
+    /// The version of the node's record at which the driver saw it last.
+    seen: u64,
+}
+
+impl Stay {
+    /// A holder whose record has this version. Unless the role is a pattern, the version of the registration is enough.
+    pub(crate) fn new(holder: Holder, version: u64) -> Self {
+        Stay {
+            began: holder,
+            seen: version,
+        }
+    }
+
+    pub(crate) fn node(&self) -> NodeId {
+        self.began.node
+    }
+
+    /// Whether this is the stay that was seen earlier.
+    ///
+    /// A registration is numbered by the version of the record that first named it, so it existed earlier if its number is at most the version seen then.
+    fn goes_on_from(&self, earlier: &Stay) -> bool {
+        self.node() == earlier.node()
+            && self.began.epoch == earlier.began.epoch
+            && self.began.registration.0 <= earlier.seen
+    }
+}
+
+impl PartialEq for Stay {
+    fn eq(&self, other: &Self) -> bool {
+        self.began == other.began
+    }
+}
+
+impl Role {
+    pub(crate) fn new(name: RoleName) -> Self {
+        Role {
+            name,
+            holders: AtomicUsize::new(NOT_FOLLOWED),
+            is_starting: AtomicBool::new(false),
+            list: watch::Sender::new(None),
+        }
+    }
+
+    /// How many nodes hold the role; `None` if the driver was not asked yet.
+    pub(crate) fn holders(&self) -> Option<usize> {
+        match self.holders.load(Ordering::Acquire) {
+            NOT_FOLLOWED => None,
+            holders => Some(holders),
+        }
+    }
+
+    /// The driver reports the role's holders, in the order of their ids.
+    pub(crate) fn set_holders(&self, mut holders: Vec<Stay>) {
+        self.holders.store(holders.len(), Ordering::Release);
+        self.list.send_if_modified(|list| {
+            let mut before = list.as_deref().unwrap_or_default().iter().peekable();
+            for stay in &mut holders {
+                // Both are in the order of their ids.
+                while before
+                    .next_if(|earlier| earlier.node() < stay.node())
+                    .is_some()
+                {}
+                if let Some(earlier) = before.next_if(|earlier| stay.goes_on_from(earlier)) {
+                    stay.began = earlier.began;
+                }
+            }
+            let changed = list.as_deref() != Some(&holders[..]);
+            // The versions are updated even if there is no change to report.
+            *list = Some(holders.into());
+            changed
+        });
+    }
+
+    /// Has the driver keep the holders up to date; returns them as they change, `None` until the driver has looked.
+    pub(crate) fn follow(
+        self: &Arc<Self>,
+        shared: &Shared,
+    ) -> Result<watch::Receiver<Option<Stays>>, ClosedReason> {
+        if self.holders().is_none() {
+            shared.submit(Command::Follow {
+                role: Arc::clone(self),
+                done: None,
+            })?;
+        }
+        Ok(self.list.subscribe())
+    }
+
+    /// Waits until at least `wanted` nodes hold the role, and says how many do.
+    pub(crate) async fn wait_for(
+        self: &Arc<Self>,
+        shared: &Shared,
+        wanted: usize,
+    ) -> Result<usize, ClosedReason> {
+        let mut list = self.follow(shared)?;
+        let mut closed = shared.watch_closed();
+        let enough = |list: &Option<Stays>| list.as_ref().is_some_and(|list| list.len() >= wanted);
+        tokio::select! {
+            biased;
+            _ = closed.wait_for(|closed| *closed) => Err(shared.closed_reason()),
+            list = list.wait_for(enough) => {
+                let list = list.expect("this role has the other end");
+                Ok(list.as_ref().map_or(0, |list| list.len()))
+            }
+        }
+    }
+}
+
+/// Marks a role whose holders are not followed.
+const NOT_FOLLOWED: usize = usize::MAX;
+
+#[cfg(test)]
+mod tests {
+    use rolecast_membership::{Epoch, Registration};
+
+    use super::*;
+
+    /// What the driver sees of one node: its epoch, its oldest registration and its record's version.
+    fn stay((epoch, registration, version): (u64, u64, u64)) -> Stay {
+        let holder = Holder {
+            node: NodeId::from_bytes([1; 32]),
+            epoch: Epoch(epoch),
+            registration: Registration(registration),
+        };
+        Stay::new(holder, version)
+    }
+
+    #[test]
+    fn another_incarnation_or_registration_is_another_stay() {
+        for (after, same) in [
+            // Nothing but its labels changed.
+            ((1, 2, 5), true),
+            // Of a pattern's roles it dropped the one that it had held longest.
+            ((1, 3, 6), true),
+            // It dropped the role and took it up again.
+            ((1, 5, 5), false),
+            // It crashed, and holds the role in the same registration by chance.
+            ((2, 2, 4), false),
+        ] {
+            let role = Role::new(RoleName::everyone());
+            role.set_holders(vec![stay((1, 2, 4))]);
+            let mut list = role.list.subscribe();
+            role.set_holders(vec![stay(after)]);
+            let told = list.has_changed().expect("the role is there");
+            assert_eq!(told, !same, "{after:?}");
+            list.mark_unchanged();
+            role.set_holders(vec![stay(after)]);
+            assert!(!list.has_changed().expect("the role is there"));
+        }
+    }
+}

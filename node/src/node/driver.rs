@@ -1,0 +1,450 @@
+//! The driver: the one task that owns a node's engine.
+//!
+//! Each turn feeds the engine its inputs in a fixed order: transport events (urgent ones first), tickets, commands, outboxes, and the timeout.
+//! The driver then carries out the engine's outputs.
+//! It yields after every turn that moved much data, so that the transport can send what was queued while the application queues more.
+//! Nothing here decides anything about messages: roles, orders and routes live in the engine.
+//!
+//! Begin with `Driver::turn` and `Driver::on_output` in this file.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `command.rs` | the commands of the handles, and their dispatch |
+//! | `flows.rs` | multicasts, from the outboxes into the engine |
+//! | `inboxes.rs` | deliveries, from the engine into the inboxes |
+//! | `calls.rs` | pending calls and replies |
+//! | `large.rs` | chunks of large payloads, in both directions |
+//! | `links.rs` | the boundary to the transport |
+//! | `mesh.rs` | membership events |
+//! | `observers.rs` | metrics, and the simulator's witness |
+//! | `work.rs` | how much work the program has, for its daemon |
+//! | `shutdown.rs` | the phases of a shutdown |
+
+mod calls;
+pub(crate) mod command;
+mod flows;
+mod inboxes;
+mod large;
+mod links;
+mod mesh;
+mod observers;
+mod shutdown;
+pub(crate) mod work;
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use rolecast_membership::{NodeId, RoleName, Time};
+use rolecast_protocol::{Engine, Event, Input, LinkId, Output};
+use rolecast_transport::{Events, Link, Transport, TransportEvent};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Sleep};
+use tracing::Instrument as _;
+
+use crate::error::ClosedReason;
+use crate::messaging::multicast::receipt::HolderOutcome;
+use crate::messaging::role::Role;
+use crate::node::driver::calls::Calls;
+use crate::node::driver::flows::Flows;
+use crate::node::driver::inboxes::Inboxes;
+use crate::node::driver::large::{Downloads, Uploads};
+use crate::node::driver::links::Dials;
+use crate::node::driver::mesh::Endings;
+use crate::node::driver::observers::Counters;
+use crate::node::driver::shutdown::Phase;
+use crate::node::driver::work::WorkCount;
+use crate::node::members::WatchQueue;
+use crate::node::shared::{Shared, Work};
+use crate::node::simulation::Sight;
+use crate::node::state_dir::StateDir;
+use crate::runtime::clock::Clock;
+
+pub(crate) use mesh::Ending;
+pub(crate) use observers::Witnessed;
+
+pub(crate) struct Driver {
+    shared: Arc<Shared>,
+    engine: Engine,
+    clock: Clock,
+    /// The time of the current turn.
+    now: Time,
+    /// `None` once the transport is closed.
+    transport: Option<Transport>,
+    events: Events,
+    address_matters: bool,
+    state: Option<StateDir>,
+    /// Tasks that write the epochs of later incarnations to the state directory.
+    remembering: JoinSet<()>,
+    links: BTreeMap<LinkId, Link>,
+    inboxes: Inboxes,
+    downloads: Downloads,
+    flows: Flows,
+    uploads: Uploads,
+    calls: Calls,
+    endings: Endings,
+    dials: Dials,
+    watchers: Vec<Arc<WatchQueue>>,
+    counters: Counters,
+    work: WorkCount,
+    phase: Phase,
+    /// When the links were last checked for an implausible round trip.
+    stalls_checked_at: Time,
+    /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
+    departed: Option<(NodeId, HolderOutcome)>,
+    /// Patterns for which the holders of some role have changed.
+    patterns_changed: Vec<Arc<Role>>,
+    witnessed: Witnessed,
+}
+
+/// The interval at which links are checked for an implausible round trip.
+const STALL_CHECK_SECONDS: u64 = 5;
+
+/// A node's transport and its events.
+pub(crate) struct Network {
+    pub(crate) transport: Transport,
+    pub(crate) events: Events,
+    /// Whether the port was chosen explicitly, so that another node may be waiting for it.
+    pub(crate) address_matters: bool,
+    /// Observes the calls between the driver and the engine.
+    pub(crate) witnessed: Witnessed,
+}
+
+/// The inputs of one turn, with those left from the previous turn. The lists keep their capacity between turns.
+#[derive(Default)]
+struct Ready {
+    happened: Vec<TransportEvent>,
+    work: Work,
+    due: bool,
+    transport_ended: bool,
+}
+
+impl Driver {
+    pub(crate) fn new(
+        shared: Arc<Shared>,
+        mut engine: Engine,
+        clock: Clock,
+        mut network: Network,
+        state: Option<StateDir>,
+    ) -> Self {
+        let now = clock.now();
+        let everyone = engine
+            .take_up(now, RoleName::everyone())
+            .expect("a node that holds nothing can take up a role");
+        let counters = Counters::new(shared.id);
+        network
+            .witnessed
+            .saw(&engine, || Sight::Started { everyone });
+        Driver {
+            shared,
+            engine,
+            clock,
+            now,
+            transport: Some(network.transport),
+            events: network.events,
+            address_matters: network.address_matters,
+            state,
+            remembering: JoinSet::new(),
+            links: BTreeMap::new(),
+            inboxes: Inboxes::new(everyone),
+            downloads: Downloads::default(),
+            flows: Flows::default(),
+            uploads: Uploads::default(),
+            calls: Calls::default(),
+            endings: Endings::default(),
+            dials: Dials::default(),
+            watchers: Vec::new(),
+            counters,
+            work: WorkCount::default(),
+            phase: Phase::Running,
+            stalls_checked_at: Time::ZERO,
+            departed: None,
+            patterns_changed: Vec::new(),
+            witnessed: network.witnessed,
+        }
+    }
+
+    /// Spawns the driver's task beside the transport's tasks.
+    pub(crate) fn spawn(self) {
+        let span = tracing::error_span!("node", id = %self.shared.id);
+        let tasks = self.transport.as_ref().map(Transport::tasks);
+        let tasks = tasks.expect("a transport that was just opened is open");
+        tasks.spawn(self.run().instrument(span));
+    }
+
+    async fn run(mut self) {
+        let identity = self.engine.identity();
+        tracing::info!(addr = %identity.addr, epoch = %identity.epoch, "the node is up");
+        let mut ready = Ready::default();
+        let mut sleep = Box::pin(tokio::time::sleep_until(self.clock.instant(self.now)));
+        self.carry_out();
+        let mut turns_at_once = 0;
+        loop {
+            let wanted = self.wakes_at();
+            if sleep.is_elapsed() || wanted < sleep.deadline() {
+                sleep.as_mut().reset(wanted);
+            }
+            let due = wanted.max(self.clock.instant(self.now));
+            poll_fn(|cx| {
+                let polled = self.poll_ready(cx, (sleep.as_mut(), wanted), &mut ready);
+                if polled.is_pending() {
+                    turns_at_once = 0;
+                }
+                polled
+            })
+            .await;
+            self.now = self.clock.now();
+            let late = self.clock.instant(self.now).saturating_duration_since(due);
+            if late >= STOOD_STILL_MIN {
+                tracing::warn!(
+                    ?late,
+                    "the node stood still: the machine did, or the program blocks the threads of its runtime, where `tokio::task::spawn_blocking` helps"
+                );
+            }
+            let was_busy = self.turn(&mut ready);
+            // Commands left from a burst are handled before the node stops.
+            if ready.work.is_empty()
+                && let Some(reason) = self.finished()
+            {
+                self.stop(reason).await;
+                return;
+            }
+            turns_at_once += 1;
+            if was_busy || turns_at_once == TURNS_AT_ONCE_MAX {
+                turns_at_once = 0;
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    /// The driver's next deadline.
+    fn wakes_at(&self) -> Instant {
+        let engine = self.engine.poll_timeout();
+        let wanted = engine.into_iter().chain(self.next_step());
+        let wanted = wanted.chain(self.endings.due()).min();
+        self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
+    }
+
+    fn poll_ready(
+        &mut self,
+        cx: &mut Context<'_>,
+        (mut sleep, wanted): (Pin<&mut Sleep>, Instant),
+        ready: &mut Ready,
+    ) -> Poll<()> {
+        // This also runs the links' readers (`read_link` in the transport), in this task.
+        let happened = match self
+            .events
+            .poll_recv_many(cx, &mut ready.happened, DATA_FRAMES_MAX)
+        {
+            Poll::Ready(more) => {
+                ready.transport_ended = !more;
+                true
+            }
+            Poll::Pending => false,
+        };
+        let left = !ready.work.is_empty();
+        let work = left || self.shared.poll_work(cx, &mut ready.work).is_ready();
+        // While there is work, a timer that fires too early costs less than resetting it. Before sleeping, a spurious wake-up would cost more.
+        let sleeps = !happened && !work;
+        if sleeps && !sleep.is_elapsed() && sleep.deadline() < wanted {
+            sleep.as_mut().reset(wanted);
+        }
+        ready.due = sleep.poll(cx).is_ready() || self.clock.was_set();
+        if happened || work || ready.due {
+            Poll::Ready(())
+        } else {
+            Poll::Pending
+        }
+    }
+
+    /// Feeds the ready inputs to the engine, at most [`COMMANDS_MAX`] commands, and carries out the outputs. Returns whether the turn moved much data.
+    fn turn(&mut self, ready: &mut Ready) -> bool {
+        let small = ready.happened.len().max(ready.work.commands.len());
+        let was_busy = !ready.work.outboxes.is_empty() || small >= BUSY_MIN;
+        for event in ready.happened.drain(..) {
+            self.on_transport(event);
+        }
+        // Tickets go before commands, so that messages taken before a role was dropped count as taken.
+        for ticket in ready.work.tickets.drain(..) {
+            self.witnessed
+                .saw(&self.engine, || Sight::Consumed { ticket });
+            self.engine.handle(self.now, Input::Consumed { ticket });
+        }
+        let commands = ready.work.commands.len().min(COMMANDS_MAX);
+        for command in ready.work.commands.drain(..commands) {
+            self.on_command(command);
+        }
+        // Commands go before the contents of the outboxes.
+        if ready.work.commands.is_empty() {
+            for outbox in ready.work.outboxes.drain(..) {
+                self.send_outbox(&outbox);
+            }
+            for upload in ready.work.uploads.drain(..) {
+                self.send_upload(&upload);
+            }
+        }
+        if ready.due {
+            self.engine.handle(self.now, Input::Timeout);
+            if self.now.since(self.stalls_checked_at).as_secs() >= STALL_CHECK_SECONDS {
+                self.close_stalled();
+            }
+        }
+        if ready.transport_ended {
+            self.phase = Phase::Over(ClosedReason::Transport);
+        }
+        self.carry_out();
+        was_busy
+    }
+
+    /// Carries out everything that the engine asks for.
+    fn carry_out(&mut self) {
+        loop {
+            while let Some(output) = self.engine.poll_output() {
+                self.on_output(output);
+            }
+            // Flows that became writable send again, which may produce more outputs.
+            if !self.send_writable() {
+                break;
+            }
+        }
+        self.refresh_patterns();
+        self.tell_endings();
+        self.witnessed.saw(&self.engine, || Sight::AtRest);
+        self.note_slowest();
+        self.note_acknowledged();
+        if let Some(transport) = &self.transport {
+            transport.flush();
+        }
+        self.counters
+            .messages_relayed
+            .absolute(self.engine.relayed());
+    }
+
+    fn on_output(&mut self, output: Output) {
+        self.witnessed.saw(&self.engine, || Sight::Polled(&output));
+        match output {
+            Output::Frame {
+                link,
+                stream_kind,
+                head,
+                body,
+            } => self.send_frame(link, stream_kind, head, body),
+            Output::Datagram { link, bytes } => self.send_datagram(link, bytes),
+            Output::Deliver { inbox, delivery } => self.deliver(inbox, delivery),
+            Output::Dial { addr, peer } => self.dial(addr, peer),
+            Output::Close { link, reason } => self.close_link(link, &reason),
+            Output::Event(event) => self.on_event(event),
+        }
+    }
+
+    fn on_event(&mut self, event: Event) {
+        self.witnessed.saw(&self.engine, || Sight::Told(&event));
+        match event {
+            Event::Membership(event) => {
+                self.departed = mesh::departed(&event);
+                self.endings.note_change();
+                self.on_membership(*event);
+            }
+            Event::Holders(role) => self.on_holders(&role),
+            Event::Answered {
+                call,
+                node,
+                answer,
+                last,
+            } => {
+                self.on_answered(call, node, answer, last);
+            }
+            Event::Writable(flow) => self.flows.writable(flow),
+            Event::LargeRefused { flow, node } => self.uploads.refused(flow, node),
+            Event::LargeOver { flow } => self.uploads.over(flow),
+            Event::Lost { flow, node, .. } if flow.is_large() => {
+                self.uploads.lost(flow, node, self.why_lost(node));
+            }
+            Event::Evicted { flow, node, .. } if flow.is_large() => {
+                self.uploads.evicted(flow, node);
+            }
+            Event::Settled { flow, upto } => self.flows.settled(flow, upto),
+            Event::Lost {
+                flow,
+                node,
+                after,
+                upto,
+            } => {
+                let why = self.why_lost(node);
+                self.flows.lost(flow, (node, why), after, upto);
+            }
+            Event::Evicted {
+                flow,
+                node,
+                after,
+                upto,
+            } => self.flows.evicted(flow, node, after, upto),
+            Event::Lags {
+                flow,
+                node,
+                after,
+                upto,
+            } => self.flows.lags(flow, node, after, upto),
+            Event::Superseded {
+                flow,
+                node,
+                first,
+                last,
+            } => self.flows.superseded(flow, node, first, last),
+            Event::Readmitted { flow, node, start } => self.flows.readmitted(flow, node, start),
+            Event::Stable { flow, upto } => self.flows.stable(flow, upto),
+            Event::Unstable { flow, first, upto } => self.flows.unstable(flow, first, upto),
+            Event::Cancelled(to) => self.calls.cancelled(to),
+            Event::Answerable(node) => self.on_answerable(node),
+            // Every turn checks whether the node can stop.
+            Event::Drained => {}
+            Event::SmallPayloads { peer, bytes_max } => warn_of_small_payloads(peer, bytes_max),
+            Event::Violation { peer, what } => {
+                self.counters.violations.increment(1);
+                tracing::warn!(%peer, what, "a peer broke the protocol");
+            }
+        }
+    }
+}
+
+fn warn_of_small_payloads(peer: NodeId, bytes_max: u64) {
+    tracing::warn!(
+        %peer,
+        bytes_max,
+        "a peer accepts only shorter payloads than this node, and closes the link for each longer one: set `Limits::payload_bytes_max` to the same value on all nodes"
+    );
+}
+
+/// If the runtime ends, commands that did not reach the engine fail as not sent.
+impl Drop for Ready {
+    fn drop(&mut self) {
+        for command in self.work.commands.drain(..) {
+            command.fail(ClosedReason::Transport);
+        }
+    }
+}
+
+/// However the task ends, also with its runtime, all pending operations fail.
+impl Drop for Driver {
+    fn drop(&mut self) {
+        let reason = self.phase.reason().unwrap_or(ClosedReason::Transport);
+        self.close_everything(reason);
+    }
+}
+
+/// The most received data frames that one turn handles.
+/// In a burst of requests, the first replies are then in flight while the rest is processed, so that both ends work at the same time.
+const DATA_FRAMES_MAX: usize = 32;
+/// Like [`DATA_FRAMES_MAX`], for the program's commands.
+const COMMANDS_MAX: usize = 32;
+/// The driver yields after a turn with this many events or commands; a single request is not delayed by a yield.
+const BUSY_MIN: usize = 8;
+/// The driver yields after this many consecutive turns in any case.
+const TURNS_AT_ONCE_MAX: usize = 16;
+/// A node that wakes this late is close to being declared down.
+const STOOD_STILL_MIN: Duration = Duration::from_secs(1);
+/// How long the task sleeps when nothing has a deadline.
+const IDLE_WAIT: Duration = Duration::from_secs(60);

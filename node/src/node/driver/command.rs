@@ -1,0 +1,235 @@
+//! The commands that handles send to the driver, and their dispatch.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::{Description, Epoch, NodeId, RecordError, RoleName};
+use rolecast_protocol::{CallId, CallKind, InboxId, Refusal, ReplyTo, Target};
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::{Driver, Ending};
+use crate::error::{ClosedReason, NotSent, RegisterError, ReplyError};
+use crate::messaging::calls::{CallSlot, CallState};
+use crate::messaging::inbox::Inbox;
+use crate::messaging::multicast::Outbox;
+use crate::messaging::role::Role;
+use crate::node::describe::DescriptionChange;
+use crate::node::members::{MemberInfo, WatchQueue, tell_end};
+use crate::node::shared::Shared;
+use crate::node::simulation::Sight;
+
+pub(crate) enum Command {
+    /// Take up a role.
+    Register {
+        role: RoleName,
+        replay: u32,
+        done: oneshot::Sender<Result<Inbox, RegisterError>>,
+    },
+    /// Drop the role of this inbox, or stop receiving broadcasts.
+    Unregister {
+        inbox: InboxId,
+        done: Option<oneshot::Sender<()>>,
+    },
+    /// Open the inbox for broadcasts; the answer is `None` if it is in use.
+    Broadcasts {
+        done: oneshot::Sender<Option<Inbox>>,
+    },
+    /// Keep the holders of a role up to date, and report them.
+    Follow {
+        role: Arc<Role>,
+        done: Option<oneshot::Sender<Vec<NodeId>>>,
+    },
+    /// List the roles that match this pattern and have a holder.
+    Matching {
+        pattern: RoleName,
+        done: oneshot::Sender<Vec<RoleName>>,
+    },
+    /// Change this node's description.
+    Describe {
+        change: DescriptionChange,
+        done: oneshot::Sender<Result<(), RecordError>>,
+    },
+    /// Open the flow of an outbox.
+    Open {
+        outbox: Arc<Outbox>,
+        done: oneshot::Sender<()>,
+    },
+    /// Track each holder's acknowledgements for this outbox.
+    FollowAcknowledgements { outbox: Arc<Outbox> },
+    /// A sender waits until this outbox may have one more large payload in flight.
+    AwaitLarge { outbox: Arc<Outbox> },
+    /// Send to one holder.
+    Call {
+        /// Its number, which no other call of this node has.
+        id: CallId,
+        target: Target,
+        kind: CallKind,
+        payload: Bytes,
+        deadline: Instant,
+        slot: CallSlot,
+        cost: usize,
+    },
+    /// The caller has stopped waiting for this call.
+    Cancel { call: Arc<CallState> },
+    /// Answer a request.
+    Reply(Reply),
+    /// Report when the caller stops waiting for the answer.
+    AwaitCancel {
+        to: ReplyTo,
+        done: oneshot::Sender<()>,
+    },
+    /// Report when this incarnation of a node ends; the answer is `None` if it has ended.
+    AwaitEnd {
+        node: NodeId,
+        epoch: Epoch,
+        done: oneshot::Sender<Option<Ending>>,
+    },
+    /// Look for the mesh at these addresses.
+    Seeds { addrs: Vec<SocketAddr> },
+    /// This node is the daemon from here on.
+    Daemon { node: NodeId },
+    /// A channel that wants direct links to the holders of a role was made or dropped.
+    Direct { role: RoleName, is_added: bool },
+    /// Report the number of deliveries and of unanswered requests.
+    Work { done: oneshot::Sender<(u64, usize)> },
+    /// List the members.
+    Members {
+        done: oneshot::Sender<Vec<MemberInfo>>,
+    },
+    /// Send mesh events to this queue.
+    Watch { queue: Arc<WatchQueue> },
+    /// Close the link to this node.
+    #[cfg(feature = "simulation")]
+    Sever { peer: NodeId },
+    /// Refuse the requests that the program has not taken.
+    RefuseWaiting,
+    /// A task of the node has finished its work for the shutdown.
+    LookWhetherToStop,
+    /// Drain, leave and stop.
+    Shutdown {
+        reason: ClosedReason,
+        patience: Duration,
+    },
+}
+
+/// A reply that the engine has not taken yet.
+pub(crate) struct Reply {
+    pub(crate) to: ReplyTo,
+    pub(crate) answer: Result<Bytes, Refusal>,
+    /// Notified when the reply is sent.
+    pub(crate) done: Option<oneshot::Sender<Result<(), ReplyError>>>,
+    /// Set if the program took the request. The node does not stop before the engine has the reply.
+    pub(crate) _asked: Option<Asked>,
+}
+
+/// One request that the program has taken and not answered.
+pub(crate) struct Asked(Arc<Shared>);
+
+impl Asked {
+    pub(crate) fn new(shared: &Arc<Shared>) -> Self {
+        shared.asked.fetch_add(1, Ordering::AcqRel);
+        Asked(Arc::clone(shared))
+    }
+}
+
+impl Drop for Asked {
+    fn drop(&mut self) {
+        self.0.asked.fetch_sub(1, Ordering::AcqRel);
+    }
+}
+
+impl Command {
+    /// Fails the command because the node closed before the driver took it.
+    pub(crate) fn fail(self, reason: ClosedReason) {
+        match self {
+            Command::Call { slot, .. } => slot.fail(NotSent::Closed(reason)),
+            Command::Watch { queue } => tell_end(&queue, reason),
+            // Dropping the other commands notifies their callers.
+            _ => {}
+        }
+    }
+}
+
+impl Driver {
+    pub(super) fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Call {
+                id,
+                target,
+                kind,
+                payload,
+                deadline,
+                slot,
+                cost,
+            } => {
+                self.call((id, target), kind, payload, deadline, slot);
+                self.shared.release_calls(cost);
+            }
+            Command::Reply(reply) => self.reply(reply),
+            Command::Cancel { call } => self.cancel_call(&call),
+            Command::AwaitEnd { node, epoch, done } => self.await_end((node, epoch), done),
+            Command::AwaitCancel { to, done } => self.await_cancel(to, done),
+            Command::Register { role, replay, done } => self.register(role, replay, done),
+            Command::Unregister { inbox, done } => self.unregister(inbox, done),
+            Command::Broadcasts { done } => self.take_broadcasts(done),
+            Command::Follow { role, done } => {
+                self.refresh_holders(&role);
+                // The caller may have gone.
+                drop(done.map(|done| done.send(self.engine.holders(&role.name))));
+            }
+            Command::Matching { pattern, done } => {
+                drop(done.send(self.engine.matching(&pattern)));
+            }
+            Command::Describe { change, done } => drop(done.send(self.describe(change))),
+            Command::Open { outbox, done } => self.open_flow(&outbox, done),
+            Command::AwaitLarge { outbox } => {
+                if let Some(flow) = outbox.flow() {
+                    match outbox.is_awaited_by_large() {
+                        true => self.engine.await_large(self.now, flow),
+                        false => self.engine.await_no_large(flow),
+                    }
+                }
+            }
+            Command::FollowAcknowledgements { outbox } => self.flows.follow(outbox),
+            Command::Seeds { addrs } => {
+                self.forget_dials();
+                self.engine.set_seeds(self.now, addrs);
+            }
+            Command::Daemon { node } => self.engine.set_daemon(self.now, node),
+            Command::Direct { role, is_added } => self.engine.count_direct_channel(role, is_added),
+            Command::Work { done } => {
+                let _ = done.send(self.work.sample(&self.engine, &self.shared.other_work));
+            }
+            Command::Members { done } => {
+                // The caller may have gone.
+                let _ = done.send(self.members());
+            }
+            Command::Watch { queue } => self.watch(queue),
+            #[cfg(feature = "simulation")]
+            Command::Sever { peer } => self.sever(peer),
+            Command::RefuseWaiting => self.refuse_waiting(),
+            // Every turn checks this.
+            Command::LookWhetherToStop => {}
+            Command::Shutdown { reason, patience } => {
+                if !self.shared.elector.defers_shutdown(reason, patience) {
+                    self.begin_shutdown(reason, patience);
+                }
+            }
+        }
+    }
+
+    fn describe(&mut self, change: DescriptionChange) -> Result<(), RecordError> {
+        let mut description = Description::of(self.engine.record());
+        change.apply(&mut description);
+        self.witnessed.saw(&self.engine, || Sight::Asks);
+        let described = self.engine.describe(self.now, description);
+        self.witnessed.saw(&self.engine, || Sight::Described);
+        // The caller's next send must see the changed description.
+        self.carry_out();
+        described
+    }
+}

@@ -1,0 +1,223 @@
+//! From the engine into the inboxes of the application.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use rolecast_membership::RoleName;
+use rolecast_protocol::{Delivery, InboxId, LagReason, TakeUpError};
+use tokio::sync::oneshot;
+
+use super::Driver;
+use crate::error::{ClosedReason, RegisterError};
+use crate::messaging::inbox::{Announced, Arrival, Inbox, InboxQueue, refuse};
+use crate::node::simulation::Sight;
+use crate::runtime::queue::Queue;
+
+/// Where deliveries go.
+pub(super) struct Inboxes {
+    queues: BTreeMap<InboxId, Arc<InboxQueue>>,
+    /// The inbox for broadcasts, which the program need not open.
+    everyone: InboxId,
+}
+
+impl Inboxes {
+    pub(super) fn new(everyone: InboxId) -> Self {
+        Inboxes {
+            queues: BTreeMap::new(),
+            everyone,
+        }
+    }
+
+    /// Ends all inboxes; what was delivered may still be taken.
+    pub(super) fn close(&mut self, reason: ClosedReason) {
+        for queue in std::mem::take(&mut self.queues).into_values() {
+            // The inbox may have been dropped.
+            let _ = queue.push(Arrival::Closed(reason));
+            queue.close();
+        }
+    }
+}
+
+impl Driver {
+    pub(super) fn deliver(&mut self, inbox: InboxId, delivery: Delivery) {
+        let sight = || Sight::Delivered {
+            inbox,
+            delivery: &delivery,
+        };
+        self.witnessed.saw(&self.engine, sight);
+        self.work.on_delivered(&self.engine, inbox, &delivery);
+        let arrival = match delivery {
+            Delivery::Chunk {
+                origin,
+                flow,
+                chunk,
+                ticket,
+            } => return self.take_chunk((inbox, origin, flow), chunk, ticket),
+            Delivery::LargeEnd { origin, flow, end } => {
+                return self.end_download((inbox, origin, flow), end);
+            }
+            Delivery::Unannounced { origin, large } => {
+                let unread = self.downloads.announced((inbox, origin, large));
+                return unread.abandon(&self.shared);
+            }
+            Delivery::Large {
+                origin,
+                flow,
+                seq,
+                large,
+                length,
+                ticket,
+            } => {
+                self.counters.messages_delivered.increment(1);
+                let download = self.downloads.announced((inbox, origin, large));
+                Arrival::Large(Announced {
+                    origin,
+                    flow,
+                    seq,
+                    length,
+                    download,
+                    ticket,
+                })
+            }
+            other => {
+                self.count(&other);
+                Arrival::Delivery(other)
+            }
+        };
+        let left = match self.inboxes.queues.get(&inbox) {
+            Some(queue) => queue.push(arrival),
+            None => Err(arrival),
+        };
+        if let Err(arrival) = left {
+            refuse(&self.shared, arrival, inbox == self.inboxes.everyone);
+        }
+    }
+
+    fn count(&self, delivery: &Delivery) {
+        match delivery {
+            Delivery::Messages { batch, .. } => {
+                self.counters
+                    .messages_delivered
+                    .increment(u64::from(batch.count()));
+                self.counters
+                    .bytes_delivered
+                    .increment(batch.len_bytes() as u64);
+            }
+            Delivery::Call { payload, .. } => {
+                self.counters.messages_delivered.increment(1);
+                self.counters
+                    .bytes_delivered
+                    .increment(payload.len() as u64);
+            }
+            Delivery::Lagged(lagged) if lagged.reason == LagReason::Superseded => {
+                tracing::debug!(?lagged, "later messages took the place of some");
+            }
+            Delivery::Lagged(lagged) => {
+                tracing::warn!(
+                    ?lagged,
+                    "a sender went on without this node, which was too slow"
+                );
+            }
+            Delivery::Started(started) => {
+                tracing::debug!(?started, "an inbox begins in the middle of a flow");
+            }
+            Delivery::Gap(gap) => {
+                self.counters.gaps.increment(1);
+                tracing::warn!(?gap, "messages are lost to an inbox");
+            }
+            // Large payloads are counted elsewhere.
+            Delivery::Large { .. }
+            | Delivery::Chunk { .. }
+            | Delivery::LargeEnd { .. }
+            | Delivery::Unannounced { .. } => {}
+        }
+    }
+
+    pub(super) fn register(
+        &mut self,
+        role: RoleName,
+        replay: u32,
+        done: oneshot::Sender<Result<Inbox, RegisterError>>,
+    ) {
+        if done.is_closed() {
+            // The caller has gone, so the role stays free for the next one.
+            return;
+        }
+        if let Err(forbidden) = self.shared.restrictions.check_holding(&role) {
+            drop(done.send(Err(forbidden.into())));
+            return;
+        }
+        if role == RoleName::service() && self.engine.record().service.name.is_empty() {
+            drop(done.send(Err(RegisterError::NoService)));
+            return;
+        }
+        self.witnessed.saw(&self.engine, || Sight::Asks);
+        let result = match self.engine.take_up_with(self.now, role.clone(), replay) {
+            Ok(id) => {
+                tracing::info!(%role, "took up a role");
+                let sight = || Sight::TookUp {
+                    inbox: id,
+                    role: &role,
+                    replay,
+                };
+                self.witnessed.saw(&self.engine, sight);
+                let queue = Arc::new(Queue::new());
+                self.inboxes.queues.insert(id, Arc::clone(&queue));
+                self.work.on_registered(id, &role);
+                Ok(Inbox::new(Arc::clone(&self.shared), id, role, queue))
+            }
+            Err(TakeUpError::Held) => Err(RegisterError::Held {
+                role: role.to_string(),
+            }),
+            Err(TakeUpError::Record(error)) => Err(error.into()),
+            Err(_) => Err(RegisterError::Closed(self.closing_reason())),
+        };
+        // When the call returns, this node must be listed among the holders.
+        self.carry_out();
+        // A caller that has gone meanwhile may have registered again, and must find the role free.
+        if let Err(Ok(inbox)) = done.send(result) {
+            self.unregister(inbox.into_id(), None);
+        }
+    }
+
+    pub(super) fn unregister(&mut self, inbox: InboxId, done: Option<oneshot::Sender<()>>) {
+        // Pending deliveries reach the inbox before it closes.
+        self.carry_out();
+        if let Some(queue) = self.inboxes.queues.remove(&inbox) {
+            // Broadcasts continue to arrive, and are refused.
+            if inbox != self.inboxes.everyone {
+                self.downloads.close(inbox);
+                self.work.on_unregistered(inbox);
+                self.witnessed.saw(&self.engine, || Sight::Drops { inbox });
+                self.engine.drop_role(self.now, inbox);
+            }
+            // A dropped inbox is closed already.
+            let _ = queue.push(Arrival::Closed(ClosedReason::Unregistered));
+            queue.close();
+        }
+        if let Some(done) = done {
+            // When the call returns, this node must not be listed among the holders.
+            self.carry_out();
+            let _ = done.send(());
+        }
+    }
+
+    pub(super) fn take_broadcasts(&mut self, done: oneshot::Sender<Option<Inbox>>) {
+        if done.is_closed() {
+            // The caller has gone, so the inbox stays free for the next one.
+            return;
+        }
+        let everyone = self.inboxes.everyone;
+        let free = !self.inboxes.queues.contains_key(&everyone);
+        let inbox = free.then(|| {
+            let queue = Arc::new(Queue::new());
+            self.inboxes.queues.insert(everyone, Arc::clone(&queue));
+            let shared = Arc::clone(&self.shared);
+            Inbox::new(shared, everyone, RoleName::everyone(), queue)
+        });
+        // As in `register`, a caller that has gone must leave the inbox free.
+        if let Err(Some(inbox)) = done.send(inbox) {
+            self.unregister(inbox.into_id(), None);
+        }
+    }
+}

@@ -1,0 +1,332 @@
+//! The boundary between the engine and the transport.
+//!
+//! Failed dials are recorded here too, to explain why a node has not joined its mesh.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use bytes::Bytes;
+use rolecast_membership::{Epoch, May, NodeId, SEEDS_MAX, Time};
+use rolecast_protocol::{CloseReason, Input, LinkId, StreamKind};
+use rolecast_transport::{
+    CloseCode, DialError, Link, LinkEnd, StreamKind as TransportStream, TransportEvent,
+};
+
+use super::Driver;
+use crate::error::{JoinError, lasts};
+use crate::node::joining::Joining;
+use crate::node::members::MeshEvent;
+use crate::node::simulation::Sight;
+
+impl Driver {
+    pub(super) fn on_transport(&mut self, event: TransportEvent) {
+        let input = match event {
+            TransportEvent::Frame {
+                id,
+                stream_kind,
+                bytes,
+            } => Input::Frame {
+                link: LinkId(id),
+                stream_kind: stream_kind_of(stream_kind),
+                bytes,
+            },
+            TransportEvent::Datagram { id, bytes } => Input::Datagram {
+                link: LinkId(id),
+                bytes,
+            },
+            TransportEvent::Written {
+                id,
+                stream_kind,
+                bytes,
+            } => Input::Written {
+                link: LinkId(id),
+                stream_kind: stream_kind_of(stream_kind),
+                bytes,
+            },
+            TransportEvent::LinkUp {
+                link,
+                peer,
+                addr,
+                dialled,
+            } => self.on_link_up(link, peer, addr, dialled),
+            TransportEvent::LinkDown { id, peer, why } => self.on_link_down(id, peer, &why),
+            TransportEvent::DialFailed { addr, why } => self.on_dial_failed(addr, why),
+            // Two processes share this node's key. As when they meet through gossip, the one that started later continues.
+            TransportEvent::Twin { instance } => {
+                if instance > self.shared.epoch().0 {
+                    self.on_superseded(Epoch(instance));
+                }
+                return;
+            }
+            // The transport has logged the peer and the reason.
+            TransportEvent::Refused { .. } => {
+                self.counters.refused.increment(1);
+                return;
+            }
+            _ => return,
+        };
+        self.witnessed.saw(&self.engine, || Sight::Hears(&input));
+        self.engine.handle(self.now, input);
+    }
+
+    fn on_link_up(&mut self, link: Link, peer: NodeId, addr: SocketAddr, dialled: bool) -> Input {
+        tracing::debug!(%peer, %addr, dialled, "a link is up");
+        let id = LinkId(link.id());
+        self.certify(peer, link.may());
+        self.links.insert(id, link);
+        self.counters.links.set(self.links.len() as f64);
+        self.tell_watchers(&MeshEvent::LinkUp(peer));
+        Input::LinkUp {
+            link: id,
+            peer,
+            addr,
+        }
+    }
+
+    fn on_link_down(&mut self, id: u64, peer: NodeId, why: &LinkEnd) -> Input {
+        // The transport has logged the peer and the violation.
+        if let LinkEnd::Violation(_) = why {
+            self.counters.violations.increment(1);
+        }
+        tracing::debug!(%peer, %why, "a link is gone");
+        self.links.remove(&LinkId(id));
+        let is_restricted = !self.engine.may(peer).is_all();
+        if is_restricted && self.links.values().all(|link| link.peer() != peer) {
+            // From here on the peer's record says what it may do.
+            self.certify(peer, May::ALL);
+        }
+        self.counters.links.set(self.links.len() as f64);
+        self.tell_watchers(&MeshEvent::LinkDown(peer));
+        Input::LinkDown { link: LinkId(id) }
+    }
+
+    fn certify(&mut self, peer: NodeId, may: May) {
+        self.engine.certify(peer, may);
+        self.note_restriction(peer);
+    }
+
+    /// Tells the rest of the library what the engine allows a peer.
+    pub(super) fn note_restriction(&self, peer: NodeId) {
+        self.shared.restrictions.set(peer, self.engine.may(peer));
+    }
+
+    fn on_dial_failed(&mut self, addr: SocketAddr, why: DialError) -> Input {
+        tracing::debug!(%addr, %why, "a dial failed");
+        self.counters.dials_failed.increment(1);
+        // A seed list that includes this node is not an error.
+        if why != DialError::Myself {
+            self.note_dial_failed(addr, &why);
+            self.tell_watchers(&MeshEvent::DialFailed { addr, why });
+        }
+        Input::DialFailed { addr }
+    }
+
+    /// Queues a frame until the transport is flushed.
+    pub(super) fn send_frame(
+        &self,
+        link: LinkId,
+        stream_kind: StreamKind,
+        head: Bytes,
+        body: Bytes,
+    ) {
+        let stream_kind = match stream_kind {
+            StreamKind::Control => TransportStream::Control,
+            StreamKind::Data => TransportStream::Data,
+            StreamKind::Bulk => TransportStream::Bulk,
+        };
+        // If the link is gone, the session resends the frame over the next link.
+        if let Some(link) = self.links.get(&link) {
+            link.queue_frame(stream_kind, head, body);
+        }
+    }
+
+    pub(super) fn send_datagram(&self, link: LinkId, bytes: Bytes) {
+        if let Some(link) = self.links.get(&link) {
+            link.send_datagram(bytes);
+        }
+    }
+
+    pub(super) fn dial(&self, addr: SocketAddr, peer: Option<NodeId>) {
+        if let Some(transport) = &self.transport {
+            transport.dial(addr, peer);
+        }
+    }
+
+    /// Closes every link, and waits until the address is free if another node may want it.
+    pub(super) async fn close_transport(&mut self) {
+        let Some(transport) = self.transport.take() else {
+            return;
+        };
+        transport.close(LEAVING).await;
+        let addr = transport.local_addr();
+        drop(transport);
+        self.links.clear();
+        let mut left = Vec::new();
+        while self.events.recv_many(&mut left, usize::MAX).await {
+            left.clear();
+        }
+        if !self.address_matters {
+            return;
+        }
+        // The endpoint drops its socket in a task of its own, without notice: usually within milliseconds, or after seconds if a handshake was in progress.
+        let free = async {
+            while is_in_use(addr) {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        };
+        if tokio::time::timeout(SOCKET_PATIENCE, free).await.is_err() {
+            tracing::debug!(%addr, "the socket is still in use");
+        }
+    }
+
+    /// Closes the link to a peer without the engine having asked for it.
+    #[cfg(feature = "simulation")]
+    pub(super) fn sever(&self, peer: NodeId) {
+        if let Some(link) = self.links.values().find(|link| link.peer() == peer) {
+            link.close(CLOSE_SEVERED, "the simulation");
+        }
+    }
+
+    /// Closes the links that have measured a pause of both ends as their round trip.
+    ///
+    /// QUIC derives its pacing and its idle timeout from that estimate, so the link would neither carry anything nor end.
+    /// Its peer need not become suspect, since probes also travel over other nodes.
+    pub(super) fn close_stalled(&mut self) {
+        self.stalls_checked_at = self.now;
+        for link in self.links.values() {
+            if link.stats().rtt > RTT_MAX {
+                link.close(CLOSE_SEVERED, "its round trip is implausible");
+            }
+        }
+    }
+
+    pub(super) fn close_link(&self, link: LinkId, reason: &CloseReason) {
+        let (code, text) = match reason {
+            CloseReason::Idle => (CLOSE_IDLE, IDLE),
+            CloseReason::Violation(what) => (CLOSE_VIOLATION, *what),
+        };
+        if let Some(link) = self.links.get(&link) {
+            link.close(code, text);
+        }
+    }
+}
+
+/// Whether some socket has this address.
+///
+/// An address that cannot be bound for another reason, because its interface is gone or the process has given up its privileges, does not become free by waiting.
+fn is_in_use(addr: SocketAddr) -> bool {
+    UdpSocket::bind(addr).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+}
+
+/// The engine's name for one of the transport's streams.
+fn stream_kind_of(stream: TransportStream) -> StreamKind {
+    match stream {
+        TransportStream::Control => StreamKind::Control,
+        TransportStream::Data => StreamKind::Data,
+        TransportStream::Bulk => StreamKind::Bulk,
+    }
+}
+
+/// The failed dials since this node last had peers.
+#[derive(Default)]
+pub(super) struct Dials {
+    failed: BTreeMap<SocketAddr, DialError>,
+    /// Since when every dialled address refuses this node.
+    refused_since: Option<Time>,
+}
+
+impl Dials {
+    /// Records a failed dial, and returns the resulting join state.
+    fn note(&mut self, now: Time, addr: SocketAddr, why: DialError) -> Option<Joining> {
+        if self.failed.len() < SEEDS_MAX || self.failed.contains_key(&addr) {
+            self.failed.insert(addr, why);
+        }
+        let refused = self.failed.values().all(lasts);
+        let since = self.refused_since.filter(|_| refused);
+        self.refused_since = since.or(refused.then_some(now));
+        // A failure that an operator has to fix is reported first.
+        let (&addr, why) = (self.failed.iter()).min_by_key(|(_, why)| !lasts(why))?;
+        let why = why.clone();
+        Some(Joining {
+            why: Some(JoinError::Seed { addr, why }),
+            in_vain: since.is_some_and(|since| since + REFUSED_MIN <= now),
+        })
+    }
+}
+
+impl Driver {
+    /// Records a failed dial to an address.
+    pub(super) fn note_dial_failed(&mut self, addr: SocketAddr, why: &DialError) {
+        if self.shared.has_peers() {
+            return;
+        }
+        if let Some(mut joining) = self.dials.note(self.now, addr, why.clone()) {
+            // A seed whose name is not resolved yet may still admit this node.
+            joining.in_vain &= self.shared.unknown_seeds().is_empty();
+            self.shared.joining.send_replace(joining);
+        }
+    }
+
+    /// Forgets failed dials, because the seeds have changed or the node has peers.
+    pub(super) fn forget_dials(&mut self) {
+        self.dials = Dials::default();
+        let known = |joining: &mut Joining| std::mem::take(joining) != Joining::default();
+        self.shared.joining.send_if_modified(known);
+    }
+}
+
+/// What peers of a node that leaves are told.
+const LEAVING: &str = "the node leaves";
+/// What a peer is told that has agreed to close an idle link.
+const IDLE: &str = "neither end needs the link";
+const CLOSE_VIOLATION: CloseCode = CloseCode(2);
+const CLOSE_IDLE: CloseCode = CloseCode(4);
+const CLOSE_SEVERED: CloseCode = CloseCode(3);
+/// No path is this slow.
+const RTT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
+/// How long a node that closes waits for its socket to be gone.
+const SOCKET_PATIENCE: Duration = Duration::from_secs(4);
+/// A node that all seeds refuse for this long will not join by waiting: nodes that are started together have the same secret by then.
+const REFUSED_MIN: Duration = Duration::from_secs(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_address_that_a_socket_has_is_in_use() {
+        let socket = UdpSocket::bind("127.0.0.1:0").expect("a free port");
+        let addr = socket.local_addr().expect("it is bound");
+        assert!(is_in_use(addr));
+        drop(socket);
+        assert!(!is_in_use(addr));
+        // It stands for no host (RFC 5737), as that of an interface that is gone.
+        assert!(!is_in_use(([192, 0, 2, 1], 7400).into()));
+    }
+
+    #[test]
+    fn waiting_is_in_vain_when_all_seeds_refuse_for_long() {
+        let [one, other] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
+        let (refuses, silent) = (DialError::AnotherMesh, DialError::TimedOut);
+        let mut dials = Dials::default();
+        for (at_s, addr, why, told, in_vain) in [
+            (0, one, &silent, (one, &silent), false),
+            (1, other, &refuses, (other, &refuses), false),
+            // A node that does not refuse may yet start at this address.
+            (20, other, &refuses, (other, &refuses), false),
+            (21, one, &refuses, (one, &refuses), false),
+            (30, one, &refuses, (one, &refuses), false),
+            (31, one, &refuses, (one, &refuses), true),
+            (32, one, &silent, (other, &refuses), false),
+            (60, one, &refuses, (one, &refuses), false),
+        ] {
+            let now = Time::from_millis(at_s * 1_000);
+            let known = dials.note(now, addr, why.clone());
+            let (addr, why) = (told.0, told.1.clone());
+            let why = Some(JoinError::Seed { addr, why });
+            assert_eq!(known, Some(Joining { why, in_vain }), "at {at_s} s");
+        }
+    }
+}

@@ -1,0 +1,351 @@
+//! Membership events, passed on to the application, the log and the metrics.
+//!
+//! This file also tracks the incarnations whose end the program awaits.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rolecast_membership::{Epoch, Event, Liveness, Member, NodeId, Record, RoleName, Time};
+use rolecast_protocol::{Holder, Incarnation, Reach};
+use tokio::sync::oneshot;
+
+use super::Driver;
+use super::shutdown::Phase;
+use crate::electors::seat_of;
+use crate::error::ClosedReason;
+use crate::messaging::multicast::receipt::HolderOutcome;
+use crate::messaging::role::{Role, Stay};
+use crate::node::members::{LinkState, MemberInfo, MeshEvent, WatchQueue, tell};
+use crate::runtime::watch;
+
+/// The node that this event reports as gone, and the cause.
+pub(super) fn departed(event: &Event) -> Option<(NodeId, HolderOutcome)> {
+    match event {
+        Event::Left(identity) => Some((identity.id, HolderOutcome::Left)),
+        Event::Down(identity) | Event::Renewed(identity) => {
+            Some((identity.id, HolderOutcome::DeclaredDown))
+        }
+        Event::Replaced { before, .. } => Some((before.identity.id, HolderOutcome::DeclaredDown)),
+        _ => None,
+    }
+}
+
+impl Driver {
+    pub(super) fn on_membership(&mut self, event: Event) {
+        if let Event::Joined(Record { identity, .. })
+        | Event::Replaced {
+            after: Record { identity, .. },
+            ..
+        }
+        | Event::Left(identity)
+        | Event::Down(identity) = &event
+        {
+            self.note_restriction(identity.id);
+        }
+        let event = match event {
+            Event::Joined(record) => {
+                let identity = record.identity;
+                tracing::info!(node = %identity.id, addr = %identity.addr, epoch = %identity.epoch, "a node joined");
+                MeshEvent::Joined(self.member_of(record))
+            }
+            Event::Updated { before, after } => {
+                let changes = role_changes(&before, &after);
+                self.tell_watchers(&MeshEvent::Updated(self.member_of(after)));
+                for change in changes {
+                    self.tell_watchers(&change);
+                }
+                return;
+            }
+            Event::Replaced { after, .. } => {
+                let identity = after.identity;
+                tracing::info!(node = %identity.id, addr = %identity.addr, epoch = %identity.epoch, "a node restarted");
+                MeshEvent::Restarted(self.member_of(after))
+            }
+            Event::Suspected(node) => {
+                tracing::debug!(%node, "a node does not answer");
+                self.close_stalled();
+                MeshEvent::Suspected(node)
+            }
+            Event::AliveAgain(node) => MeshEvent::AliveAgain(node),
+            Event::Left(identity) => {
+                tracing::info!(node = %identity.id, "a node left");
+                MeshEvent::Left(identity.id)
+            }
+            Event::Down(identity) => {
+                tracing::info!(node = %identity.id, epoch = %identity.epoch, "a node is down");
+                MeshEvent::Down(identity.id)
+            }
+            Event::Renewed(identity) => {
+                self.on_renewed(identity.epoch);
+                MeshEvent::Renewed(identity.epoch)
+            }
+            Event::Superseded(identity) => {
+                self.on_superseded(identity.epoch);
+                return;
+            }
+        };
+        self.tell_watchers(&event);
+    }
+
+    /// Why a holder was lost: the holder is gone, this node was declared down, or the holder dropped the role.
+    pub(super) fn why_lost(&self, node: NodeId) -> HolderOutcome {
+        match self.departed {
+            Some((gone, how)) if gone == node => how,
+            Some((gone, _)) if gone == self.shared.id => HolderOutcome::SenderDeclaredDown,
+            _ => HolderOutcome::Unregistered,
+        }
+    }
+
+    /// Refreshes the holders of a role, of its scoped roles and of the patterns that match it, as far as these are in use.
+    pub(super) fn on_holders(&mut self, role: &RoleName) {
+        if *role == RoleName::everyone() {
+            let holders = self.engine.holders(role).len();
+            self.counters.members.set(holders as f64);
+            self.shared.set_has_peers(holders > 1);
+            if holders > 1 {
+                self.forget_dials();
+            }
+        }
+        if let Some(seat) = seat_of(role) {
+            let is_taken = !self.engine.holders(role).is_empty();
+            let has_failed = self
+                .departed
+                .is_some_and(|(_, how)| how != HolderOutcome::Left);
+            self.shared
+                .elector
+                .note_vacancy(seat, !is_taken && has_failed);
+            self.shared.set_elector(seat, is_taken);
+        }
+        let is_held = || !self.engine.holders(role).is_empty();
+        self.shared.startable.on_holders(role, is_held);
+        let retiring = self.shared.startable.on_retirement(role, is_held);
+        if let Some(member) = retiring.and_then(|node| self.engine.other(node)) {
+            let held = member.record.roles.keys();
+            for role in held.flat_map(|held| self.shared.roles_in_use(held)) {
+                self.refresh_holders(&role);
+            }
+        }
+        for role in self.shared.roles_in_use(role) {
+            if !role.name.is_pattern() {
+                self.refresh_holders(&role);
+            } else if !self.patterns_changed.iter().any(|p| p.name == role.name) {
+                self.patterns_changed.push(role);
+            }
+        }
+    }
+
+    /// Brings the holders of patterns up to date: once for all roles that changed together, since a pattern may stand for thousands.
+    pub(super) fn refresh_patterns(&mut self) {
+        for pattern in std::mem::take(&mut self.patterns_changed) {
+            self.refresh_holders(&pattern);
+        }
+    }
+
+    /// Records the current holders of a role.
+    pub(super) fn refresh_holders(&self, role: &Role) {
+        let own = self.shared.id;
+        let version = |node: NodeId| match node == own {
+            true => self.engine.record().version,
+            false => (self.engine.other(node)).map_or(0, |member| member.record.version),
+        };
+        let stay = |mut holder: Holder| {
+            if holder.node == own {
+                // This node keeps its roles when it is declared down and renews its epoch.
+                holder.epoch = Epoch(0);
+            }
+            match role.name.is_pattern() {
+                true => Stay::new(holder, version(holder.node)),
+                false => Stay::new(holder, holder.registration.0),
+            }
+        };
+        let holders = self.engine.registrations(&role.name).into_iter();
+        let retiring = self.shared.startable.retiring_from(&role.name);
+        let holders = holders.filter(|holder| !retiring.contains(&holder.node));
+        role.set_holders(holders.map(stay).collect());
+    }
+
+    pub(super) fn members(&self) -> Vec<MemberInfo> {
+        let members = self.engine.members().into_iter();
+        members
+            .map(|member| {
+                let link = self.link_state(member.record.identity.id);
+                MemberInfo::new(member, link)
+            })
+            .collect()
+    }
+
+    pub(super) fn watch(&mut self, queue: Arc<WatchQueue>) {
+        self.forget_watchers();
+        self.watchers.push(queue);
+    }
+
+    fn forget_watchers(&mut self) {
+        // A dropped watcher has released its reference.
+        self.watchers.retain(|queue| Arc::strong_count(queue) > 1);
+    }
+
+    pub(super) fn tell_watchers(&mut self, event: &MeshEvent) {
+        self.forget_watchers();
+        for queue in &self.watchers {
+            tell(queue, event.clone());
+        }
+    }
+
+    fn member_of(&self, record: Record) -> MemberInfo {
+        let id = record.identity.id;
+        let known = self.engine.other(id).map(|member| member.liveness);
+        let liveness = known.unwrap_or(Liveness::Alive);
+        MemberInfo::new(Member { record, liveness }, self.link_state(id))
+    }
+
+    fn link_state(&self, node: NodeId) -> LinkState {
+        if node == self.shared.id {
+            return LinkState::Myself;
+        }
+        match self.engine.reach(node) {
+            Reach::Direct(link) => {
+                self.links
+                    .get(&link)
+                    .map_or(LinkState::Down, |link| LinkState::Direct {
+                        rtt: link.stats().rtt,
+                    })
+            }
+            Reach::Over(relay) => LinkState::Via(relay),
+            Reach::Daemon(daemon) => LinkState::Daemon(daemon),
+            Reach::IdleClosed => LinkState::Resting,
+            Reach::Unreachable => LinkState::Down,
+        }
+    }
+
+    /// The node continues as another incarnation, whose epoch must be stored before the next start.
+    fn on_renewed(&mut self, epoch: Epoch) {
+        tracing::warn!(%epoch, "this node was declared down while it was alive, or another process has its key: it goes on with a new epoch");
+        self.shared.set_epoch(epoch);
+        if let Some(state) = self.state.clone() {
+            while self.remembering.try_join_next().is_some() {}
+            self.remembering.spawn_blocking(move || {
+                if let Err(error) = state.remember(epoch) {
+                    tracing::warn!(%error, "the epoch could not be written to the state directory");
+                }
+            });
+        }
+    }
+
+    pub(super) fn on_superseded(&mut self, epoch: Epoch) {
+        if self.phase.reason().is_some() {
+            // The node is stopping anyway, and drains first.
+            return;
+        }
+        tracing::error!(%epoch, "another process runs with this node's key and a higher epoch: this node stops");
+        self.phase = Phase::Over(ClosedReason::Superseded { epoch });
+    }
+}
+
+/// Which roles a member took up and dropped.
+fn role_changes(before: &Record, after: &Record) -> Vec<MeshEvent> {
+    let node = after.identity.id;
+    let dropped = before
+        .roles
+        .keys()
+        .filter(|role| after.roles.get(*role) != before.roles.get(*role));
+    // One record may show a role that was dropped and taken up again.
+    let dropped = dropped.map(|role| MeshEvent::RoleDropped {
+        node,
+        role: role.clone(),
+    });
+    let taken_up = after.roles.iter();
+    let taken_up =
+        taken_up.filter(|(role, registration)| before.roles.get(*role) != Some(registration));
+    let taken_up = taken_up.map(|(role, _)| MeshEvent::RoleTakenUp {
+        node,
+        role: role.clone(),
+    });
+    let changes = dropped.chain(taken_up);
+    let service = RoleName::service();
+    changes
+        .filter(|change| !matches!(change, MeshEvent::RoleTakenUp { role, .. } | MeshEvent::RoleDropped { role, .. } if *role == service))
+        .collect()
+}
+
+/// Becomes true when an incarnation ends.
+pub(crate) type Ending = watch::Receiver<bool>;
+
+#[derive(Default)]
+pub(super) struct Endings {
+    awaited: BTreeMap<(NodeId, Epoch), Awaited>,
+    /// Whether an awaited incarnation may have ended.
+    changed: bool,
+    /// When the next unknown incarnation counts as ended.
+    due: Option<Time>,
+}
+
+struct Awaited {
+    over: watch::Sender<bool>,
+    /// Since when there is no sign of the incarnation.
+    unheard_since: Option<Time>,
+}
+
+impl Endings {
+    /// Notes a change of the membership.
+    pub(super) fn note_change(&mut self) {
+        self.changed = !self.awaited.is_empty();
+    }
+
+    /// The next deadline for checking the awaited incarnations.
+    pub(super) fn due(&self) -> Option<Time> {
+        self.due
+    }
+}
+
+impl Driver {
+    /// Answers with a watch on the end of the incarnation, or with `None` if it has ended.
+    pub(super) fn await_end(
+        &mut self,
+        (node, epoch): (NodeId, Epoch),
+        done: oneshot::Sender<Option<Ending>>,
+    ) {
+        let over = self.engine.incarnation(node, epoch) == Incarnation::Over;
+        let ending = (!over).then(|| {
+            let awaited = &mut self.endings.awaited;
+            awaited.retain(|_, awaited| awaited.over.receiver_count() > 0);
+            let begin = || Awaited {
+                over: watch::Sender::new(false),
+                unheard_since: None,
+            };
+            let awaited = awaited.entry((node, epoch)).or_insert_with(begin);
+            awaited.over.subscribe()
+        });
+        self.endings.note_change();
+        // The caller may have gone.
+        let _ = done.send(ending);
+    }
+
+    /// Notifies the waiters of every incarnation that has ended.
+    pub(super) fn tell_endings(&mut self) {
+        let (engine, now) = (&self.engine, self.now);
+        let endings = &mut self.endings;
+        let is_due = endings.due.is_some_and(|due| due <= now);
+        if !std::mem::take(&mut endings.changed) && !is_due {
+            return;
+        }
+        endings.due = None;
+        endings.awaited.retain(|&(node, epoch), awaited| {
+            let known = engine.incarnation(node, epoch);
+            let unheard = known == Incarnation::Unheard;
+            let since = awaited.unheard_since.filter(|_| unheard);
+            awaited.unheard_since = since.or(unheard.then_some(now));
+            let gives_up = awaited.unheard_since.map(|since| since + UNHEARD_MAX);
+            let over = known == Incarnation::Over || gives_up.is_some_and(|at| at <= now);
+            if over {
+                awaited.over.send_replace(true);
+            } else {
+                endings.due = endings.due.into_iter().chain(gives_up).min();
+            }
+            !over
+        });
+    }
+}
+
+/// An incarnation that is neither a member nor linked for this long has ended: it left before this node heard of it, or its end has been forgotten.
+const UNHEARD_MAX: Duration = Duration::from_secs(30);

@@ -1,0 +1,135 @@
+//! What observes the driver: counters of the `metrics` facade, and the simulator's witness.
+//!
+//! The metric handles are created when the node starts, so a recorder has to be installed before that. Without one, counting costs nothing.
+//!
+//! The witness sees every call between the driver and the engine. Without the feature `simulation` it is compiled out.
+
+use metrics::{Counter, Gauge, counter, describe_counter, describe_gauge, gauge};
+use rolecast_membership::NodeId;
+use rolecast_protocol::Engine;
+
+use crate::node::simulation::Sight;
+#[cfg(feature = "simulation")]
+use crate::node::simulation::Witness;
+
+pub(crate) struct Counters {
+    /// Multicasts, counted once however many holders there are.
+    pub(crate) messages_sent: Counter,
+    /// Bytes of these multicasts.
+    pub(crate) bytes_sent: Counter,
+    /// Messages put into inboxes.
+    pub(crate) messages_delivered: Counter,
+    /// Bytes of these messages.
+    pub(crate) bytes_delivered: Counter,
+    /// Multicasts of other nodes that were forwarded, counted once for each recipient.
+    pub(crate) messages_relayed: Counter,
+    /// Anycasts, unicasts and requests made, a request to all counted once.
+    pub(crate) calls: Counter,
+    /// Batches that had to wait for the slowest holder.
+    pub(crate) full: Counter,
+    /// Gaps put into inboxes.
+    pub(crate) gaps: Counter,
+    /// Links open.
+    pub(crate) links: Gauge,
+    /// Dials that failed.
+    pub(crate) dials_failed: Counter,
+    /// Connections refused by this node.
+    pub(crate) refused: Counter,
+    /// Peers that broke the protocol.
+    pub(crate) violations: Counter,
+    /// Live members, this node included.
+    pub(crate) members: Gauge,
+}
+
+impl Counters {
+    pub(crate) fn new(node: NodeId) -> Self {
+        let node = node.to_string();
+        let counter = |name: &'static str, help: &'static str| {
+            describe_counter!(name, help);
+            counter!(name, "node" => node.clone())
+        };
+        let gauge = |name: &'static str, help: &'static str| {
+            describe_gauge!(name, help);
+            gauge!(name, "node" => node.clone())
+        };
+        Counters {
+            messages_sent: counter(
+                "rolecast_messages_sent_total",
+                "Multicasts sent, each counted once.",
+            ),
+            bytes_sent: counter("rolecast_bytes_sent_total", "Bytes of the multicasts sent."),
+            messages_delivered: counter(
+                "rolecast_messages_delivered_total",
+                "Messages put into inboxes.",
+            ),
+            bytes_delivered: counter(
+                "rolecast_bytes_delivered_total",
+                "Bytes of the messages put into inboxes.",
+            ),
+            messages_relayed: counter(
+                "rolecast_messages_relayed_total",
+                "Other nodes' multicasts forwarded, for each holder.",
+            ),
+            calls: counter(
+                "rolecast_calls_total",
+                "Requests and messages to one holder.",
+            ),
+            full: counter(
+                "rolecast_window_full_total",
+                "Batches that waited for the slowest holder.",
+            ),
+            gaps: counter("rolecast_gaps_total", "Gaps put into inboxes."),
+            links: gauge("rolecast_links", "Open links."),
+            dials_failed: counter("rolecast_dials_failed_total", "Dials that failed."),
+            refused: counter(
+                "rolecast_connections_refused_total",
+                "Connections that this node refused.",
+            ),
+            violations: counter(
+                "rolecast_violations_total",
+                "Peers that broke the protocol.",
+            ),
+            members: gauge("rolecast_members", "Live members, this node included."),
+        }
+    }
+}
+
+/// The witness, if there is one.
+#[derive(Default)]
+pub(crate) struct Witnessed {
+    #[cfg(feature = "simulation")]
+    by: Option<Box<dyn Witness>>,
+}
+
+impl Witnessed {
+    #[cfg(feature = "simulation")]
+    pub(crate) fn by(witness: Option<Box<dyn Witness>>) -> Self {
+        Witnessed { by: witness }
+    }
+
+    /// Whether there is a witness.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn is_watched(&self) -> bool {
+        self.by.is_some()
+    }
+
+    /// There is no witness outside a simulation.
+    #[cfg(not(feature = "simulation"))]
+    #[inline]
+    pub(crate) fn is_watched(&self) -> bool {
+        false
+    }
+
+    /// Shows a sight to the witness.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn saw<'a>(&mut self, engine: &Engine, sight: impl FnOnce() -> Sight<'a>) {
+        if let Some(witness) = &mut self.by {
+            witness.saw(engine, sight());
+        }
+    }
+
+    /// There is no witness outside a simulation.
+    #[cfg(not(feature = "simulation"))]
+    #[inline]
+    pub(crate) fn saw<'a>(&mut self, _: &Engine, _: impl FnOnce() -> Sight<'a>) {}
+}

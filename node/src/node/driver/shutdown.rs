@@ -1,0 +1,235 @@
+//! How a node shuts down.
+//!
+//! 1. The program answers the requests that it has taken, while other requests go to other holders.
+//! 2. The contents of the outboxes are handed to the engine.
+//! 3. The engine waits for their acknowledgements.
+//! 4. The node announces that it leaves, and closes its links.
+//!
+//! When the shutdown's timeout expires, the driver skips to the last step.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use rolecast_membership::{RoleName, Time};
+use rolecast_protocol::Refusal;
+use tokio::time::timeout;
+
+use super::Driver;
+use super::command::Command;
+use super::mesh::Endings;
+use crate::error::ClosedReason;
+use crate::node::members::tell_end;
+use crate::node::simulation::Sight;
+
+/// A disk that takes longer than this does not hold up the end.
+const WRITTEN_WITHIN: Duration = Duration::from_secs(10);
+
+/// Added to two round trips, because the announcement is not sent at once and peers may be busy.
+const TOLD_MIN: Duration = Duration::from_millis(10);
+/// The longest wait for distant peers.
+const TOLD_MAX: Duration = Duration::from_millis(500);
+
+/// Where a node stands between its start and its end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The node accepts work.
+    Running,
+    /// The program answers the requests that it has taken, and may still send, until this time at the latest.
+    Answering {
+        reason: ClosedReason,
+        until: Time,
+        /// By this time, peers know that this node takes no requests.
+        known: Time,
+        /// Whether the requests that the program had not taken are refused.
+        refused: bool,
+    },
+    /// The outboxes and the queued replies are handed to the engine, until this time at the latest.
+    Emptying { reason: ClosedReason, until: Time },
+    /// What was sent is being acknowledged, until this time at the latest.
+    Draining { reason: ClosedReason, until: Time },
+    /// Nothing is left to wait for.
+    Over(ClosedReason),
+}
+
+impl Phase {
+    /// Why the node is closed, or is being closed.
+    pub(super) fn reason(self) -> Option<ClosedReason> {
+        match self {
+            Phase::Running => None,
+            Phase::Answering { reason, .. }
+            | Phase::Emptying { reason, .. }
+            | Phase::Draining { reason, .. }
+            | Phase::Over(reason) => Some(reason),
+        }
+    }
+
+    /// The deadline of the shutdown.
+    fn until(&mut self) -> Option<&mut Time> {
+        match self {
+            Phase::Answering { until, .. }
+            | Phase::Emptying { until, .. }
+            | Phase::Draining { until, .. } => Some(until),
+            Phase::Running | Phase::Over(_) => None,
+        }
+    }
+}
+
+impl Driver {
+    pub(super) fn begin_shutdown(&mut self, reason: ClosedReason, patience: Duration) {
+        let until = self.now + patience;
+        if self.phase != Phase::Running {
+            // A later shutdown call may shorten the deadline; dropping the last handle does not.
+            if reason != ClosedReason::Dropped
+                && let Some(latest) = self.phase.until()
+            {
+                *latest = until.min(*latest);
+            }
+            return;
+        }
+        tracing::info!(%reason, "the node is shutting down");
+        let known = self.now + self.time_to_tell();
+        self.phase = Phase::Answering {
+            reason,
+            until,
+            known,
+            // A node that cannot be called has no waiting requests, and any dial meanwhile would delay the shutdown.
+            refused: !self.engine.may_be_called(),
+        };
+        self.engine.stop_taking_calls(self.now);
+        // From here on the inboxes refuse requests. Requests that the program took earlier are reported before this command arrives.
+        self.shared.begin_to_stop();
+        let _ = self.shared.submit(Command::RefuseWaiting);
+    }
+
+    pub(super) fn refuse_waiting(&mut self) {
+        for to in self.engine.refuse_waiting_calls(self.now) {
+            let answer = &Err(Refusal::NotHolder);
+            self.witnessed
+                .saw(&self.engine, || Sight::Replies { to, answer });
+        }
+        if let Phase::Answering { refused, .. } = &mut self.phase {
+            *refused = true;
+        }
+    }
+
+    /// The time until peers have the announcement and their earlier messages have arrived. A node that has held no role need not announce anything.
+    fn time_to_tell(&self) -> Duration {
+        if !self.engine.may_be_called() {
+            return Duration::ZERO;
+        }
+        let others = self
+            .engine
+            .holders(&RoleName::everyone())
+            .len()
+            .saturating_sub(1);
+        if others > self.links.len() {
+            // The delay of a route over other nodes is unknown, and an idle-closed link has to be reopened first.
+            return TOLD_MAX;
+        }
+        let longest = self.links.values().map(|link| link.stats().rtt).max();
+        longest.map_or(Duration::ZERO, |rtt| TOLD_MAX.min(2 * rtt + TOLD_MIN))
+    }
+
+    /// The deadline of the shutdown.
+    fn deadline(&self) -> Option<Time> {
+        let mut phase = self.phase;
+        phase.until().copied()
+    }
+
+    /// When the shutdown may advance without any other event.
+    pub(super) fn next_step(&self) -> Option<Time> {
+        match self.phase {
+            Phase::Answering { until, known, .. } if known > self.now => Some(until.min(known)),
+            _ => self.deadline(),
+        }
+    }
+
+    /// Advances a shutdown; returns the reason when nothing is left to wait for.
+    pub(super) fn finished(&mut self) -> Option<ClosedReason> {
+        // The callers of the program's unanswered requests may have stopped waiting.
+        let answered = self.shared.asked.load(Ordering::Acquire) == 0 || !self.engine.is_asked();
+        if let Phase::Answering {
+            reason,
+            until,
+            known,
+            refused: true,
+        } = self.phase
+            && known <= self.now
+            && answered
+            && self.shared.is_shutdown_unblocked()
+        {
+            self.phase = Phase::Emptying { reason, until };
+            for outbox in self.shared.refuse_multicasts(reason) {
+                self.send_outbox(&outbox);
+            }
+            self.carry_out();
+        }
+        if let Phase::Emptying { reason, until } = self.phase
+            && self.flows.is_empty()
+            && self.uploads.are_taken()
+            && self.calls.are_answered()
+        {
+            self.phase = Phase::Draining { reason, until };
+            self.engine.drain(self.now);
+            self.carry_out();
+        }
+        if let Phase::Draining { reason, .. } = self.phase
+            && answered
+            && self.engine.is_drained()
+        {
+            self.phase = Phase::Over(reason);
+        }
+        if self.deadline().is_some_and(|until| until <= self.now) {
+            tracing::warn!("the node stops before its peers have acknowledged everything");
+            self.phase = Phase::Over(self.closing_reason());
+        }
+        match self.phase {
+            Phase::Over(reason) => Some(reason),
+            _ => None,
+        }
+    }
+
+    /// Announces that the node leaves, unless another process continues with its key, and closes.
+    pub(super) async fn stop(&mut self, reason: ClosedReason) {
+        let left = !matches!(reason, ClosedReason::Superseded { .. });
+        if left {
+            self.engine.leave(self.now);
+            self.carry_out();
+        }
+        self.witnessed.saw(&self.engine, || Sight::Ended { left });
+        // No further work would be handled, and closing may take seconds.
+        self.refuse_everything(reason);
+        self.close_transport().await;
+        // The next start of the node reads the stored epoch.
+        let written = async { while self.remembering.join_next().await.is_some() {} };
+        if timeout(WRITTEN_WITHIN, written).await.is_err() {
+            tracing::warn!("the epoch is not yet written to the state directory");
+        }
+        tracing::info!(%reason, "the node is closed");
+        self.close_everything(reason);
+    }
+
+    /// Fails pending operations, and ends every inbox and watcher.
+    pub(super) fn close_everything(&mut self, reason: ClosedReason) {
+        self.refuse_everything(reason);
+        self.shared.close();
+        self.inboxes.close(reason);
+        self.downloads.close_all();
+        for queue in std::mem::take(&mut self.watchers) {
+            tell_end(&queue, reason);
+        }
+    }
+
+    /// Fails all pending and future operations.
+    fn refuse_everything(&mut self, reason: ClosedReason) {
+        self.shared.refuse_all(reason);
+        self.calls.close(&self.engine, reason);
+        self.endings = Endings::default();
+        self.uploads.close(reason);
+    }
+
+    /// Why the engine refuses new work.
+    pub(super) fn closing_reason(&self) -> ClosedReason {
+        self.phase.reason().unwrap_or(ClosedReason::Shutdown)
+    }
+}

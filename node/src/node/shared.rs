@@ -1,0 +1,639 @@
+//! What the driver and the handles share.
+//!
+//! Handles never touch the engine: they queue commands, non-empty outboxes and consumed tickets here and wake the driver, which takes the whole queue at once.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::SocketAddr;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use rolecast_membership::{Epoch, NodeId, Record, RoleName};
+use rolecast_protocol::{CallId, Limits, Mode, SlowMembers, Ticket};
+use rolecast_quorum::Pace;
+use rolecast_transport::Tasks;
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::time::{Instant, sleep_until};
+use tracing::{Instrument as _, Span};
+
+use super::driver::command::Command;
+use super::driver::work::OtherWork;
+use crate::electors::{AgentCommand, LocalElector};
+use crate::error::{ClosedReason, NotSent};
+use crate::jobs::Backlogs;
+use crate::messaging::large::upload::Upload;
+use crate::messaging::multicast::Outbox;
+use crate::messaging::on_demand::Startable;
+use crate::messaging::role::Role;
+use crate::node::joining::Joining;
+use crate::node::may::Restrictions;
+use crate::runtime::clock::{Clock, deadline_in};
+use crate::runtime::watch;
+
+pub(crate) struct Shared {
+    pub(crate) id: NodeId,
+    pub(crate) addr: SocketAddr,
+    pub(crate) limits: Limits,
+    epoch: AtomicU64,
+    gate: Mutex<Gate>,
+    /// Why the node accepts no more work.
+    closing: OnceLock<ClosedReason>,
+    /// Whether the node has closed.
+    closed: watch::Sender<bool>,
+    /// Whether there are other nodes in the mesh.
+    has_peers: watch::Sender<bool>,
+    /// Whether the node was given no seeds.
+    pub(crate) seedless: AtomicBool,
+    /// Why the node has no peers.
+    pub(crate) joining: watch::Sender<Joining>,
+    /// Where the node runs, if it has a runtime of its own.
+    pub(crate) runtime: OnceLock<Handle>,
+    /// The counter for calls to one holder. It starts above every number that an earlier process with this key may have used.
+    numbered: AtomicU64,
+    /// The seeds without an address.
+    unknown_seeds: Mutex<Vec<String>>,
+    calls: AtomicUsize,
+    /// How many requests the program has taken and not answered.
+    pub(crate) asked: AtomicUsize,
+    /// Whether the node is stopping, and refuses requests that the program has not taken.
+    pub(crate) stopping: AtomicBool,
+    /// [`Shared::stopping`] as a watch.
+    stops: watch::Sender<bool>,
+    /// How many tasks have to finish their work before the node closes.
+    shutdown_guards: AtomicUsize,
+    pub(crate) clock: Clock,
+    /// The seats of electors that are taken, one bit for each.
+    electors: watch::Sender<u8>,
+    /// Whether any seat was ever taken.
+    had_electors: AtomicBool,
+    /// The timing of electors and their clients.
+    pub(crate) pace: Pace,
+    /// What this node's elector shares with it, if it is one.
+    pub(crate) elector: LocalElector,
+    agent: mpsc::UnboundedSender<AgentCommand>,
+    order_room: Semaphore,
+    /// Whether the program has dropped a large payload unread.
+    pub(crate) dropped_unread: AtomicBool,
+    call_room: Semaphore,
+    names: Mutex<Names>,
+    me: Weak<Shared>,
+    /// Where the node's tasks run.
+    tasks: OnceLock<Place>,
+    /// The jobs that wait for workers.
+    pub(crate) backlogs: Backlogs,
+    pub(crate) restrictions: Restrictions,
+    pub(crate) startable: Startable,
+    pub(crate) other_work: OtherWork,
+    /// The unique roles that the program has claimed, for the daemon to which the node is attached.
+    pub(crate) claims: tokio::sync::watch::Sender<Vec<RoleName>>,
+}
+
+/// Where tasks are started.
+struct Place(Tasks);
+
+// Spawning a task leaves no state half changed.
+impl UnwindSafe for Place {}
+impl RefUnwindSafe for Place {}
+
+/// Work that waits for the driver.
+#[derive(Default)]
+pub(crate) struct Work {
+    pub(crate) commands: VecDeque<Command>,
+    pub(crate) outboxes: Vec<Arc<Outbox>>,
+    /// Large payloads with buffered chunks.
+    pub(crate) uploads: Vec<Arc<Upload>>,
+    pub(crate) tickets: Vec<Ticket>,
+}
+
+/// Where work is handed over.
+#[derive(Default)]
+struct Gate {
+    work: Work,
+    /// The driver's waker, while the driver sleeps.
+    driver: Option<Waker>,
+    closed: bool,
+}
+
+/// One [`Role`] per role in use, one [`Outbox`] per role, mode and policy.
+#[derive(Default)]
+struct Names {
+    roles: BTreeMap<RoleName, Weak<Role>>,
+    /// Those of the names that are patterns.
+    patterns: BTreeSet<RoleName>,
+    outboxes: BTreeMap<(RoleName, Mode, SlowMembers), Arc<Outbox>>,
+    /// Why the outboxes accept no more messages, if the node is closing.
+    closing: Option<ClosedReason>,
+    /// Above this many entries, unused ones are removed.
+    prune_above: usize,
+}
+
+impl Shared {
+    /// `agent` is the channel to the node's [`Agent`](crate::electors::Agent).
+    pub(crate) fn new(
+        record: &Record,
+        limits: Limits,
+        clock: Clock,
+        pace: Pace,
+        agent: mpsc::UnboundedSender<AgentCommand>,
+    ) -> Arc<Self> {
+        let identity = record.identity;
+        Arc::new_cyclic(|me| Shared {
+            id: identity.id,
+            addr: identity.addr,
+            limits,
+            epoch: AtomicU64::new(identity.epoch.0),
+            gate: Mutex::default(),
+            closing: OnceLock::new(),
+            closed: watch::Sender::new(false),
+            has_peers: watch::Sender::new(false),
+            seedless: AtomicBool::new(false),
+            joining: watch::Sender::default(),
+            runtime: OnceLock::new(),
+            numbered: AtomicU64::new(identity.epoch.0.max(1) << NUMBERS_PER_EPOCH_BITS),
+            unknown_seeds: Mutex::default(),
+            calls: AtomicUsize::new(0),
+            asked: AtomicUsize::new(0),
+            stopping: AtomicBool::new(false),
+            stops: watch::Sender::new(false),
+            shutdown_guards: AtomicUsize::new(0),
+            clock,
+            electors: watch::Sender::new(0),
+            had_electors: AtomicBool::new(false),
+            pace,
+            elector: LocalElector::default(),
+            agent,
+            order_room: Semaphore::new(ORDER_ROOM_BYTES),
+            dropped_unread: AtomicBool::new(false),
+            call_room: Semaphore::new(CALL_ROOM_BYTES),
+            names: Mutex::default(),
+            me: Weak::clone(me),
+            tasks: OnceLock::new(),
+            backlogs: Backlogs::default(),
+            restrictions: Restrictions::new(record.may().clone()),
+            startable: Startable::default(),
+            other_work: OtherWork::default(),
+            claims: tokio::sync::watch::Sender::default(),
+        })
+    }
+
+    /// Says where the node's tasks run.
+    pub(crate) fn set_tasks(&self, tasks: Tasks) {
+        // This is the only place that sets it.
+        let _ = self.tasks.set(Place(tasks));
+    }
+
+    /// Spawns a task of the node. The task has to end when the node closes.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(Place(tasks)) = self.tasks.get() {
+            // Most jobs that wait have no span, and there may be a million.
+            match Span::current() {
+                span if span.is_none() => tasks.spawn(task),
+                span => tasks.spawn(task.instrument(span)),
+            }
+        }
+    }
+
+    /// Bounds a wait; `None` on timeout.
+    ///
+    /// The timer runs in the caller's runtime or, if there is none, in the node's own.
+    pub(crate) async fn timeout_at<T>(
+        &self,
+        deadline: Instant,
+        wait: impl Future<Output = T>,
+    ) -> Option<T> {
+        let own = self.runtime.get();
+        let Some(own) = own.filter(|_| Handle::try_current().is_err()) else {
+            return tokio::time::timeout_at(deadline, wait).await.ok();
+        };
+        let over = {
+            let _context = own.enter();
+            sleep_until(deadline)
+        };
+        let mut closed = self.watch_closed();
+        tokio::select! {
+            biased;
+            waited = wait => Some(waited),
+            // The node's runtime ends with the node, and its timers must not be polled afterwards.
+            _ = closed.wait_for(|closed| *closed) => None,
+            () = over => None,
+        }
+    }
+
+    /// Waits for so long, by the same clock.
+    pub(crate) async fn pause(&self, time: Duration) {
+        self.timeout_at(deadline_in(time), std::future::pending::<()>())
+            .await;
+    }
+
+    /// The epoch of the node's current incarnation.
+    pub(crate) fn epoch(&self) -> Epoch {
+        Epoch(self.epoch.load(Ordering::Acquire))
+    }
+
+    /// Records the epoch of the node's next incarnation.
+    pub(crate) fn set_epoch(&self, epoch: Epoch) {
+        self.epoch.store(epoch.0, Ordering::Release);
+    }
+
+    /// Hands a command to the driver.
+    pub(crate) fn submit(&self, command: Command) -> Result<(), ClosedReason> {
+        let mut gate = self.gate();
+        if gate.closed {
+            drop(gate);
+            return Err(self.closed_reason());
+        }
+        gate.work.commands.push_back(command);
+        wake(gate);
+        Ok(())
+    }
+
+    /// Tells the driver that an outbox is no longer empty.
+    pub(crate) fn schedule(&self, outbox: Arc<Outbox>) {
+        let mut gate = self.gate();
+        if !gate.closed {
+            gate.work.outboxes.push(outbox);
+            wake(gate);
+        }
+    }
+
+    /// Tells the driver that an upload has buffered chunks.
+    pub(crate) fn schedule_upload(&self, upload: Arc<Upload>) {
+        let mut gate = self.gate();
+        if !gate.closed {
+            gate.work.uploads.push(upload);
+            wake(gate);
+        }
+    }
+
+    /// Gives a ticket back.
+    pub(crate) fn consume(&self, ticket: Ticket) {
+        let mut gate = self.gate();
+        if !gate.closed {
+            gate.work.tickets.push(ticket);
+            wake(gate);
+        }
+    }
+
+    /// Swaps everything that waits into `into`, which must be empty.
+    pub(crate) fn poll_work(&self, cx: &mut Context<'_>, into: &mut Work) -> Poll<()> {
+        debug_assert!(into.is_empty(), "what was taken before would be reordered");
+        let mut gate = self.gate();
+        if !gate.work.is_empty() {
+            std::mem::swap(&mut gate.work, into);
+            return Poll::Ready(());
+        }
+        match &mut gate.driver {
+            Some(driver) => driver.clone_from(cx.waker()),
+            none => *none = Some(cx.waker().clone()),
+        }
+        Poll::Pending
+    }
+
+    /// Closes all outboxes to further messages. Returns those with open flows, in a fixed order.
+    pub(crate) fn refuse_multicasts(&self, reason: ClosedReason) -> Vec<Arc<Outbox>> {
+        let mut names = self.names();
+        names.closing.get_or_insert(reason);
+        let outboxes: Vec<_> = names.outboxes.values().cloned().collect();
+        drop(names);
+        for outbox in &outboxes {
+            outbox.refuse(NotSent::Closed(reason));
+        }
+        outboxes
+    }
+
+    /// Accepts no more work, and drops the queued work, which fails its operations.
+    pub(crate) fn refuse_all(&self, reason: ClosedReason) {
+        // The reason is set first, so that a caller that finds the gate closed finds the reason too.
+        let _ = self.closing.set(reason);
+        let mut gate = self.gate();
+        gate.closed = true;
+        let dropped = std::mem::take(&mut gate.work);
+        drop(gate);
+        for command in dropped.commands {
+            command.fail(reason);
+        }
+        self.call_room.close();
+        self.order_room.close();
+        for outbox in self.refuse_multicasts(reason) {
+            outbox.close();
+        }
+        self.names().outboxes.clear();
+    }
+
+    /// Marks the node as closed, after [`Shared::refuse_all`].
+    pub(crate) fn close(&self) {
+        self.closed.send_replace(true);
+    }
+
+    /// Why the node is closed, or is about to be.
+    pub(crate) fn closed_reason(&self) -> ClosedReason {
+        let reason = self.closing.get().copied();
+        reason.unwrap_or(ClosedReason::Transport)
+    }
+
+    pub(crate) fn watch_closed(&self) -> watch::Receiver<bool> {
+        self.closed.subscribe()
+    }
+
+    /// The driver reports whether there are other nodes in the mesh.
+    pub(crate) fn set_has_peers(&self, has_peers: bool) {
+        self.has_peers
+            .send_if_modified(|before| std::mem::replace(before, has_peers) != has_peers);
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        *self.has_peers.borrow()
+    }
+
+    pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
+        self.has_peers.subscribe()
+    }
+
+    /// Whether the node was given no seeds.
+    pub(crate) fn is_seedless(&self) -> bool {
+        self.seedless.load(Ordering::Acquire)
+    }
+
+    /// The driver reports whether this elector seat is taken.
+    pub(crate) fn set_elector(&self, seat: u8, is_taken: bool) {
+        let bit = 1 << (seat - 1);
+        if is_taken {
+            self.had_electors.store(true, Ordering::Release);
+        }
+        self.electors.send_if_modified(|seats| {
+            let before = *seats;
+            *seats = match is_taken {
+                true => before | bit,
+                false => before & !bit,
+            };
+            *seats != before
+        });
+    }
+
+    /// The seats of electors that are taken.
+    pub(crate) fn electors(&self) -> Vec<u8> {
+        let seats = *self.electors.borrow();
+        (1..=8)
+            .filter(|seat| seats & 1 << (seat - 1) != 0)
+            .collect()
+    }
+
+    pub(crate) fn watch_electors(&self) -> watch::Receiver<u8> {
+        self.electors.subscribe()
+    }
+
+    /// Whether this node has ever known of an elector.
+    pub(crate) fn has_had_electors(&self) -> bool {
+        self.had_electors.load(Ordering::Acquire)
+    }
+
+    /// The channel to the task that queries the electors.
+    pub(crate) fn agent(&self) -> mpsc::UnboundedSender<AgentCommand> {
+        self.agent.clone()
+    }
+
+    /// Sends a command to the task that queries the electors; fails if the node is closed.
+    pub(crate) fn send_to_agent(&self, command: AgentCommand) -> Result<(), ()> {
+        self.agent.send(command).map_err(|_| ())
+    }
+
+    /// Reserves room for a totally ordered message, without waiting.
+    pub(crate) fn try_reserve_order(&self, payload_bytes: usize) -> Option<u32> {
+        let cost = order_cost(payload_bytes);
+        let room = self.order_room.try_acquire_many(cost).ok()?;
+        room.forget();
+        Some(cost)
+    }
+
+    /// Releases room of totally ordered messages.
+    pub(crate) fn release_order(&self, cost: usize) {
+        self.order_room.add_permits(cost);
+    }
+
+    /// Reserves room for a totally ordered message; waiters are served in order.
+    pub(crate) async fn reserve_order(&self, payload_bytes: usize) -> Result<u32, NotSent> {
+        let cost = order_cost(payload_bytes);
+        let room = self.order_room.acquire_many(cost).await;
+        room.map_err(|_| NotSent::Closed(self.closed_reason()))?
+            .forget();
+        Ok(cost)
+    }
+
+    /// Begins to stop the node: no further calls are taken from other nodes.
+    pub(crate) fn begin_to_stop(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.stops.send_replace(true);
+    }
+
+    pub(crate) fn watch_stopping(&self) -> watch::Receiver<bool> {
+        self.stops.subscribe()
+    }
+
+    /// Delays the node's shutdown until the guard is dropped or the shutdown times out.
+    pub(crate) fn delay_shutdown(self: &Arc<Self>) -> ShutdownGuard {
+        self.shutdown_guards.fetch_add(1, Ordering::AcqRel);
+        ShutdownGuard(Arc::clone(self))
+    }
+
+    /// Whether no task delays the shutdown.
+    pub(crate) fn is_shutdown_unblocked(&self) -> bool {
+        self.shutdown_guards.load(Ordering::Acquire) == 0
+    }
+
+    /// Whether the program has requests that it has not answered.
+    pub(crate) fn has_requests_to_answer(&self) -> bool {
+        self.asked.load(Ordering::Acquire) > 0
+    }
+
+    /// Records which seed names do not resolve.
+    pub(crate) fn set_unknown_seeds(&self, seeds: Vec<String>) {
+        *self.unknown_seeds_lock() = seeds;
+    }
+
+    pub(crate) fn unknown_seeds(&self) -> Vec<String> {
+        self.unknown_seeds_lock().clone()
+    }
+
+    /// A number for a call to one holder, which no other call of this node has or ever had.
+    ///
+    /// Epochs are at least the wall clock in milliseconds, so no process uses up the numbers between its epoch and the next.
+    pub(crate) fn number_call(&self) -> CallId {
+        CallId(self.numbered.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Counts a call as outstanding until the permit is dropped.
+    pub(crate) fn begin_call(self: &Arc<Self>) -> Result<CallPermit, NotSent> {
+        let max = self.limits.calls_max;
+        let permit = CallPermit {
+            shared: Arc::clone(self),
+        };
+        if self.calls.fetch_add(1, Ordering::Relaxed) >= max {
+            return Err(NotSent::TooManyCalls { max });
+        }
+        Ok(permit)
+    }
+
+    /// Reserves room in the driver's queue for a call with this payload; waiters are served in order.
+    pub(crate) async fn reserve_call(
+        &self,
+        payload_bytes: usize,
+    ) -> Result<SemaphorePermit<'_>, NotSent> {
+        let cost = payload_bytes.clamp(1, CALL_ROOM_BYTES) as u32;
+        let room = self.call_room.acquire_many(cost).await;
+        room.map_err(|_| NotSent::Closed(self.closed_reason()))
+    }
+
+    /// The engine has taken calls that cost this much room.
+    pub(crate) fn release_calls(&self, cost: usize) {
+        self.call_room.add_permits(cost);
+    }
+
+    /// The longest payload of a multicast that travels in one piece.
+    pub(crate) fn whole_bytes_max(&self) -> usize {
+        let limits = &self.limits;
+        limits.large_bytes_min.min(limits.payload_bytes_max)
+    }
+
+    /// Checks the length of a payload that travels in one piece.
+    pub(crate) fn check_payload(&self, bytes: usize) -> Result<(), NotSent> {
+        let max = self.limits.payload_bytes_max;
+        if bytes > max {
+            Err(NotSent::TooLarge { bytes, max })
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The states in use for this role, its scoped roles and the patterns that match it.
+    pub(crate) fn roles_in_use(&self, name: &RoleName) -> Vec<Arc<Role>> {
+        let names = self.names();
+        // A scoped role sorts directly after its base role.
+        let within = names.roles.range(name.clone()..);
+        let within = within.take_while(|(role, _)| role.is_within(name));
+        let patterns = names.patterns.iter().filter(|role| role.matches(name));
+        let patterns = patterns.filter_map(|role| names.roles.get(role));
+        let states = within.map(|(_, role)| role).chain(patterns);
+        states.filter_map(Weak::upgrade).collect()
+    }
+
+    /// The one outbox for this role, mode and policy.
+    pub(crate) fn outbox(&self, name: RoleName, mode: Mode, policy: SlowMembers) -> Arc<Outbox> {
+        let mut names = self.names();
+        names.prune();
+        let role = names.role(&name);
+        let create = || Arc::new(Outbox::new(role, mode, policy, Weak::clone(&self.me)));
+        if let Some(reason) = names.closing {
+            let outbox = create();
+            outbox.refuse(NotSent::Closed(reason));
+            outbox.close();
+            return outbox;
+        }
+        let outbox = names.outboxes.entry((name, mode, policy));
+        Arc::clone(outbox.or_insert_with(create))
+    }
+
+    // A panic while one of the locks is held leaves lists that are still well-formed.
+    fn gate(&self) -> MutexGuard<'_, Gate> {
+        self.gate.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn unknown_seeds_lock(&self) -> MutexGuard<'_, Vec<String>> {
+        let seeds = self.unknown_seeds.lock();
+        seeds.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn names(&self) -> MutexGuard<'_, Names> {
+        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Work {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.commands.is_empty()
+            && self.outboxes.is_empty()
+            && self.uploads.is_empty()
+            && self.tickets.is_empty()
+    }
+}
+
+/// Wakes a sleeping driver, after releasing the lock so that the driver does not block on it.
+fn wake(mut gate: MutexGuard<'_, Gate>) {
+    let driver = gate.driver.take();
+    drop(gate);
+    if let Some(driver) = driver {
+        driver.wake();
+    }
+}
+
+impl Names {
+    fn role(&mut self, name: &RoleName) -> Arc<Role> {
+        if let Some(role) = self.roles.get(name).and_then(Weak::upgrade) {
+            return role;
+        }
+        let role = Arc::new(Role::new(name.clone()));
+        self.roles.insert(name.clone(), Arc::downgrade(&role));
+        if name.is_pattern() {
+            self.patterns.insert(name.clone());
+        }
+        role
+    }
+
+    /// Removes unused entries, at amortised constant cost.
+    fn prune(&mut self) {
+        if self.len() <= self.prune_above.max(PRUNE_ABOVE_MIN) {
+            return;
+        }
+        self.outboxes
+            .retain(|_, outbox| Arc::strong_count(outbox) > 1 || outbox.is_open());
+        self.roles.retain(|_, role| role.strong_count() > 0);
+        let roles = &self.roles;
+        self.patterns.retain(|pattern| roles.contains_key(pattern));
+        self.prune_above = 2 * self.len();
+    }
+
+    /// The size of the larger map.
+    fn len(&self) -> usize {
+        self.roles.len().max(self.outboxes.len())
+    }
+}
+
+/// The room that a totally ordered message takes.
+fn order_cost(payload_bytes: usize) -> u32 {
+    (payload_bytes + ORDER_BYTES).min(ORDER_ROOM_BYTES) as u32
+}
+
+/// A guard with which a task delays the node's shutdown.
+pub(crate) struct ShutdownGuard(Arc<Shared>);
+
+impl Drop for ShutdownGuard {
+    fn drop(&mut self) {
+        self.0.shutdown_guards.fetch_sub(1, Ordering::AcqRel);
+        // A closed node waits for nothing.
+        let _ = self.0.submit(Command::LookWhetherToStop);
+    }
+}
+
+/// One outstanding call.
+pub(crate) struct CallPermit {
+    shared: Arc<Shared>,
+}
+
+impl Drop for CallPermit {
+    fn drop(&mut self) {
+        self.shared.calls.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Each epoch has two to this power call numbers.
+const NUMBERS_PER_EPOCH_BITS: u32 = 20;
+/// Up to this many names are never pruned.
+const PRUNE_ABOVE_MIN: usize = 64;
+/// Bytes of messages that may wait for their positions.
+const ORDER_ROOM_BYTES: usize = 8 << 20;
+/// What such a message takes besides its payload.
+const ORDER_BYTES: usize = 64;
+/// Bytes of calls that may wait for the driver.
+const CALL_ROOM_BYTES: usize = 4 << 20;

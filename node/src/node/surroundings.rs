@@ -1,0 +1,126 @@
+//! What a node takes from outside: its socket, its key, its epoch, its entropy and what names stand for.
+//!
+//! This is the operating system's business, unless a simulation hands it in.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rolecast_membership::Epoch;
+use rolecast_transport::{NodeKey, TransportConfig, Trust};
+
+use crate::node::driver::Witnessed;
+use crate::node::resolve::Resolver;
+use crate::node::simulation::OwnClock;
+#[cfg(feature = "simulation")]
+use crate::node::simulation::{Disk, Environment};
+use crate::node::state_dir::fresh_epoch;
+use crate::runtime::entropy;
+
+/// The source of everything that a node cannot determine by itself.
+#[derive(Debug, Default)]
+pub(crate) struct Surroundings {
+    pub(crate) resolver: Resolver,
+    #[cfg(feature = "simulation")]
+    pub(crate) simulated: Option<Environment>,
+    #[cfg(feature = "simulation")]
+    pub(crate) disk: Option<Disk>,
+}
+
+impl Surroundings {
+    /// Whether a simulation hands them in.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn are_simulated(&self) -> bool {
+        self.simulated.is_some()
+    }
+
+    /// They are the operating system's.
+    #[cfg(not(feature = "simulation"))]
+    #[expect(clippy::unused_self, reason = "in a simulation it matters")]
+    pub(crate) fn are_simulated(&self) -> bool {
+        false
+    }
+
+    /// The state directory, unless the key and the epoch are given.
+    pub(crate) fn state_dir(&self, path: Option<PathBuf>) -> Option<PathBuf> {
+        #[cfg(feature = "simulation")]
+        if self.simulated.is_some() {
+            return None;
+        }
+        path
+    }
+
+    /// The key of a node that remembers none.
+    pub(crate) fn key(&self) -> NodeKey {
+        #[cfg(feature = "simulation")]
+        if let Some(environment) = &self.simulated {
+            return environment.key.clone();
+        }
+        NodeKey::generate()
+    }
+
+    /// The epoch of a node that remembers none.
+    pub(crate) fn epoch(&self) -> Epoch {
+        #[cfg(feature = "simulation")]
+        if let Some(environment) = &self.simulated {
+            return environment.epoch;
+        }
+        fresh_epoch()
+    }
+
+    /// The clock by which the engine keeps deadlines, if it is not the runtime's.
+    pub(crate) fn clock(&self) -> Option<Arc<dyn OwnClock>> {
+        #[cfg(feature = "simulation")]
+        if let Some(environment) = &self.simulated {
+            return environment.clock.clone();
+        }
+        None
+    }
+
+    /// The bug to plant in the engine.
+    #[cfg(feature = "canaries")]
+    pub(crate) fn canary(&self) -> Option<rolecast_protocol::Canary> {
+        self.simulated.as_ref()?.canary
+    }
+
+    /// The seed of the engine's generator.
+    pub(crate) fn engine_seed(&self) -> u64 {
+        #[cfg(feature = "simulation")]
+        if let Some(environment) = &self.simulated {
+            let first = environment.seed.first_chunk();
+            return u64::from_le_bytes(*first.expect("the seed is longer than its first part"));
+        }
+        entropy::word()
+    }
+
+    /// Whether another node may wait for this address to be free.
+    pub(crate) fn address_matters(&self, listen: SocketAddr) -> bool {
+        #[cfg(feature = "simulation")]
+        if self.simulated.is_some() {
+            return false;
+        }
+        listen.port() != 0
+    }
+
+    /// The transport's configuration, and the driver's witness.
+    pub(crate) fn transport(
+        self,
+        listen: SocketAddr,
+        trust: Trust,
+        epoch: Epoch,
+    ) -> (TransportConfig, Witnessed) {
+        let config = TransportConfig::new(listen, trust, epoch.0);
+        #[cfg(feature = "simulation")]
+        if let Some(environment) = self.simulated {
+            let config = TransportConfig {
+                socket: environment.socket,
+                rng_seed: Some(environment.seed),
+                #[cfg(feature = "qlog")]
+                qlog: environment.qlog,
+                ..config
+            };
+            return (config, Witnessed::by(environment.witness));
+        }
+        (config, Witnessed::default())
+    }
+}

@@ -1,0 +1,365 @@
+//! From a builder to a running node, in the current runtime or on a thread of its own.
+//!
+//! This is the one place that knows all rooms of the library, and joins them.
+//! A node's own thread ends when the node is closed, by whatever cause.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use std::{io, thread};
+
+use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record};
+use rolecast_protocol::{Config, Engine, Limits};
+use rolecast_transport::{NodeKey, Transport, TransportConfig, Trust};
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{mpsc, oneshot};
+use tracing::subscriber::NoSubscriber;
+use tracing::{Instrument as _, dispatcher};
+
+use crate::electors::{Agent, SeatNumber, Store, pace, serve};
+use crate::error::StartError;
+#[cfg(unix)]
+use crate::node::attach::{Attachment, Credentials};
+use crate::node::builder::{NodeBuilder, TrustSource};
+use crate::node::driver::{Driver, Network};
+use crate::node::own_address::OwnAddress;
+use crate::node::resolve::Resolver;
+use crate::node::seeds::Seeds;
+use crate::node::shared::Shared;
+use crate::node::state_dir::{StateDir, beside_the_runtime};
+use crate::node::surroundings::Surroundings;
+use crate::node::{Node, OwnThread};
+use crate::runtime::clock::{Clock, deadline_in};
+
+impl NodeBuilder {
+    /// Starts the node in the current tokio runtime, or on [a thread of its own](NodeBuilder::own_thread).
+    ///
+    /// Resolves when the node listens; it finds the others by itself.
+    /// Cancel safe: a start that was dropped leaves no task behind.
+    ///
+    /// # Errors
+    /// [`StartError`] says what is wrong and what to do; nothing was sent.
+    pub async fn start(self) -> Result<Node, StartError> {
+        start(self).await
+    }
+}
+
+/// Starts what the builder describes.
+///
+/// An `async fn` is compiled in the crate that polls it, together with all that it spawns.
+/// Behind this plain function and its box, the node is compiled once, in this crate.
+#[inline(never)]
+fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>> {
+    Box::pin(async move {
+        let seedless = builder.seeds.is_empty() && builder.daemon_socket.is_none();
+        let node = match builder.own_thread && !builder.surroundings.are_simulated() {
+            true => start_apart(builder).await?,
+            false => start_here(builder).await?,
+        };
+        node.shared().seedless.store(seedless, Ordering::Release);
+        Ok(node)
+    })
+}
+
+/// Starts the node in the current runtime.
+///
+/// Everything that can be refused is checked before the socket is opened, and the epoch is used up last.
+async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
+    let elector = elector_seat(&builder)?;
+    let mut surroundings = std::mem::take(&mut builder.surroundings);
+    builder.limits = builder.limits.workable();
+    #[cfg(unix)]
+    let attachment = attach(&mut builder, &mut surroundings).await?;
+    let (own, mut seeds) = look_up_names(&mut builder, surroundings.resolver.clone()).await?;
+    let listen = own.listen(&seeds);
+    let source = std::mem::replace(&mut builder.trust, TrustSource::None);
+    let state_dir = surroundings.state_dir(builder.state_dir.clone());
+    let (state, trust) = identity(source, state_dir, surroundings.key()).await?;
+    let id = trust.node_id();
+    let mut record = record(&builder, id, listen);
+    record.check()?;
+    let store = match elector {
+        Some(_) => {
+            elector_store(&mut surroundings, state.clone(), builder.state_dir.clone()).await?
+        }
+        None => None,
+    };
+    let epoch = next_epoch(state.clone(), &mut surroundings).await?;
+
+    let seed = surroundings.engine_seed();
+    #[cfg(feature = "canaries")]
+    let canary = surroundings.canary();
+    let own_clock = surroundings.clock();
+    let address_matters = surroundings.address_matters(listen);
+    let (mut config, witnessed) = surroundings.transport(listen, trust, epoch);
+    fit_transport(&mut config, &builder.limits);
+    let span = tracing::error_span!("node", %id);
+    let (transport, events) = span.in_scope(|| Transport::bind(config))?;
+    let local = transport.local_addr();
+    seeds.dial_from(local);
+    let addr = own.advertised(local, &mut seeds).instrument(span).await;
+    record.identity = Identity { id, epoch, addr };
+
+    let clock = Clock::start(own_clock);
+    let (agent, agent_commands) = mpsc::unbounded_channel();
+    let limits = builder.limits.clone();
+    let shared = Shared::new(&record, limits, clock.clone(), pace(builder.profile), agent);
+    shared.set_unknown_seeds(seeds.unknown());
+    let config = Config::new(record, seeds.addrs(), builder.profile, builder.limits);
+    #[cfg(feature = "canaries")]
+    let config = Config { canary, ..config };
+    let engine = Engine::new(config, seed, clock.now());
+    let tasks = transport.tasks();
+    shared.set_tasks(tasks.clone());
+    let network = Network {
+        transport,
+        events,
+        address_matters,
+        witnessed,
+    };
+    Driver::new(Arc::clone(&shared), engine, clock, network, state).spawn();
+    tokio::spawn(seeds.follow(Arc::clone(&shared), seed));
+    let span = tracing::error_span!("node", %id);
+    tasks.spawn(
+        Agent::new(&shared, agent_commands)
+            .run()
+            .instrument(span.clone()),
+    );
+    #[cfg(unix)]
+    if let Some(attachment) = attachment {
+        tokio::spawn(
+            attachment
+                .keep(Arc::clone(&shared))
+                .instrument(span.clone()),
+        );
+    }
+    if let Some(number) = elector {
+        shared.elector.open();
+        tasks.spawn(serve(Arc::clone(&shared), number, store, seed).instrument(span));
+    }
+    Ok(Node::new(shared))
+}
+
+/// Attaches to the daemon, if the builder says so.
+#[cfg(unix)]
+async fn attach(
+    builder: &mut NodeBuilder,
+    surroundings: &mut Surroundings,
+) -> Result<Option<Attachment>, StartError> {
+    let Some(socket) = builder.daemon_socket.take() else {
+        return Ok(None);
+    };
+    let state_dir = surroundings.state_dir(builder.state_dir.clone());
+    let credentials = match (
+        std::mem::replace(&mut builder.trust, TrustSource::None),
+        state_dir,
+    ) {
+        (TrustSource::None, None) => Credentials::Key(surroundings.key()),
+        (TrustSource::None, Some(dir)) => {
+            Credentials::Key(beside_the_runtime(move || StateDir::open(dir)?.key()).await?)
+        }
+        (own, dir) => Credentials::Own(identity(own, dir, surroundings.key()).await?.1),
+    };
+    let attachment = Attachment::open(socket, credentials, builder).await?;
+    builder.trust = TrustSource::Attached(attachment.trust());
+    Ok(Some(attachment))
+}
+
+/// Looks up the node's own address and the seeds, side by side.
+///
+/// The builder is borrowed mutably because it is not `Sync` in a simulation, and the future must be `Send`.
+async fn look_up_names(
+    builder: &mut NodeBuilder,
+    resolver: Resolver,
+) -> Result<(OwnAddress, Seeds), StartError> {
+    let mut seeds = Seeds::parse(&builder.seeds, resolver.clone())?;
+    let deadline = deadline_in(NAMES_PATIENCE);
+    let seeds_known = async {
+        seeds.look_up(deadline, NAMES_GRACE, |_| ()).await;
+        Ok(())
+    };
+    let (own, ()) = tokio::try_join!(OwnAddress::look_up(&resolver, builder), seeds_known)?;
+    Ok((own, seeds))
+}
+
+async fn next_epoch(
+    state: Option<StateDir>,
+    surroundings: &mut Surroundings,
+) -> Result<Epoch, StartError> {
+    match state {
+        Some(state) => beside_the_runtime(move || state.next_epoch()).await,
+        None => Ok(surroundings.epoch()),
+    }
+}
+
+/// The node's checked seat, if the node is an elector.
+fn elector_seat(builder: &NodeBuilder) -> Result<Option<SeatNumber>, StartError> {
+    let Some((seat, seats)) = builder.elector else {
+        return Ok(None);
+    };
+    let number = SeatNumber::new(seat, seats)?;
+    number.check(&builder.limits)?;
+    Ok(Some(number))
+}
+
+/// Where an elector stores what it remembers: in the state directory, or at its `path` on a simulated disk.
+#[cfg_attr(not(feature = "simulation"), expect(unused_variables))]
+async fn elector_store(
+    surroundings: &mut Surroundings,
+    state: Option<StateDir>,
+    path: Option<PathBuf>,
+) -> Result<Option<Store>, StartError> {
+    #[cfg(feature = "simulation")]
+    if let Some((disk, path)) = surroundings.disk.clone().zip(path) {
+        return Store::simulated(disk, path, surroundings.engine_seed()).map(Some);
+    }
+    match state {
+        Some(state) => Store::open(state, surroundings.engine_seed())
+            .await
+            .map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Adjusts the transport's limits to the engine's.
+fn fit_transport(config: &mut TransportConfig, limits: &Limits) {
+    let payload_bytes_max = limits.payload_bytes_max.max(FRAME_BYTES_MIN);
+    config.limits.data_frame_bytes_max = payload_bytes_max + FRAME_OVERHEAD_BYTES;
+    // When a link is full, the engine waits for the transport to report written bytes.
+    let quiet = config.limits.written_bytes_quiet;
+    config.limits.written_bytes_quiet = quiet.min(limits.link_bytes_max / 2).max(1);
+}
+
+/// Opens the state directory and loads the credentials; `fresh` is the key if none is stored.
+async fn identity(
+    source: TrustSource,
+    state_dir: Option<PathBuf>,
+    fresh: NodeKey,
+) -> Result<(Option<StateDir>, Trust), StartError> {
+    let on_disk = state_dir.is_some() || matches!(source, TrustSource::Files { .. });
+    let identify = move || {
+        let state = state_dir.map(StateDir::open).transpose()?;
+        let trust = trust(&source, state.as_ref(), &fresh)?;
+        Ok((state, trust))
+    };
+    match on_disk {
+        true => beside_the_runtime(identify).await,
+        false => identify(),
+    }
+}
+
+fn trust(
+    source: &TrustSource,
+    state: Option<&StateDir>,
+    fresh: &NodeKey,
+) -> Result<Trust, StartError> {
+    match source {
+        TrustSource::None => Err(StartError::NoTrust),
+        TrustSource::Attached(trust) => Ok(trust.clone()),
+        TrustSource::Secret(secret) => {
+            let secret = secret.as_ref().map_err(Clone::clone)?;
+            let key = state.map_or_else(|| Ok(fresh.clone()), StateDir::key)?;
+            Ok(Trust::from_secret(secret, &key))
+        }
+        TrustSource::Pem { ca, chain, key } => Ok(Trust::from_pem(ca, chain, key)?),
+        TrustSource::Files { ca, chain, key } => {
+            Ok(Trust::from_pem(&read(ca)?, &read(chain)?, &read(key)?)?)
+        }
+    }
+}
+
+fn read(path: &Path) -> Result<String, StartError> {
+    let text = std::fs::read_to_string(path).map_err(|source| match source.kind() {
+        io::ErrorKind::InvalidData => io::Error::new(source.kind(), NOT_PEM),
+        _ => source,
+    });
+    text.map_err(|source| StartError::File {
+        path: path.to_owned(),
+        source,
+    })
+}
+
+/// The node's record, with a placeholder for the epoch.
+fn record(builder: &NodeBuilder, id: NodeId, addr: SocketAddr) -> Record {
+    let epoch = Epoch(0);
+    Record {
+        site: builder.site.clone(),
+        host: builder.host.clone(),
+        service: builder.service.clone(),
+        labels: builder.labels.clone(),
+        attached: builder.daemon.map(|daemon| {
+            Box::new(Attached {
+                daemon,
+                is_dialable: builder.has_direct_links,
+                may: builder.may.clone(),
+            })
+        }),
+        ..Record::new(Identity { id, epoch, addr })
+    }
+}
+
+/// The error text for a file that is not text.
+const NOT_PEM: &str = "it is not text; certificates and keys are read as PEM, into which `openssl x509 -inform der` turns a certificate and `openssl pkey -inform der` a key";
+/// How long a start waits for the names of seeds while no seed's address is known; they are looked up further when it has ended.
+const NAMES_PATIENCE: Duration = Duration::from_secs(3);
+/// How long it waits for further names once one address is known, which is where the mesh may be found.
+const NAMES_GRACE: Duration = Duration::from_millis(200);
+/// Batches of small messages and destination sets of large roles need this frame size, however small the payload limit is.
+const FRAME_BYTES_MIN: usize = 1 << 20;
+/// What a frame may have beyond the largest payload.
+const FRAME_OVERHEAD_BYTES: usize = 64 << 10;
+
+type Started = oneshot::Sender<Result<Node, StartError>>;
+
+/// Starts what the builder describes on a thread of its own; needs no runtime.
+async fn start_apart(builder: NodeBuilder) -> Result<Node, StartError> {
+    let (started, node) = oneshot::channel();
+    // A subscriber that is set for the caller's thread applies to the node's thread too.
+    let log = dispatcher::get_default(Clone::clone);
+    let work = move || match log.is::<NoSubscriber>() {
+        true => run(builder, started),
+        false => dispatcher::with_default(&log, || run(builder, started)),
+    };
+    let thread = thread::Builder::new().name(NAME.to_owned());
+    let thread = thread.spawn(work).map_err(StartError::Thread)?;
+    let died = || Err(StartError::Thread(io::Error::other("it has panicked")));
+    let node = node.await.unwrap_or_else(|_| died())?;
+    node.runs_on(OwnThread(thread));
+    Ok(node)
+}
+
+/// Runs a node to its end.
+fn run(builder: NodeBuilder, mut started: Started) {
+    let runtime = match Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        // The caller may have gone.
+        Err(error) => return drop(started.send(Err(StartError::Thread(error)))),
+    };
+    runtime.block_on(async {
+        let node = tokio::select! {
+            biased;
+            () = started.closed() => return,
+            node = start_here(builder) => node,
+        };
+        let closed = node.as_ref().map(|node| {
+            let shared = node.shared();
+            // This is the only place that sets it.
+            let _ = shared.runtime.set(Handle::current());
+            shared.watch_closed()
+        });
+        let closed = closed.ok();
+        // If the caller has gone, the node is dropped here, and leaves.
+        drop(started.send(node));
+        if let Some(mut closed) = closed {
+            let _ = closed.wait_for(|closed| *closed).await;
+        }
+    });
+    // The node is closed, and a silent name service must not delay the end of the thread.
+    runtime.shutdown_background();
+}
+
+/// What debuggers and `top` show.
+const NAME: &str = "rolecast";
