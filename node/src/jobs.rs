@@ -2,7 +2,7 @@
 //!
 //! One of a queue's workers is its dispatcher ([`rolecast_queue`]): clients report their waiting jobs, workers report their free slots, and the dispatcher matches them.
 //! Each job goes straight from its client to its worker, as a request, and its client keeps it until it is done.
-//! Nothing here does what a program could not do with the same library.
+//! This layer sends and receives with the public API, and takes everything else from [`Core`].
 //!
 //! Begin with `submit.rs` for the client, and with `worker.rs` for the worker.
 //!
@@ -50,12 +50,10 @@ use rolecast_protocol::Pick;
 use rolecast_queue::{Answer, Query, WAIT_FOR};
 
 use crate::error::SendError;
-use crate::messaging::calls::request::Reply;
-use crate::messaging::channel::Channel;
-use crate::messaging::on_demand::request_start;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, encode};
+use crate::{Channel, Reply};
 
 use backlog::Backlog;
 pub(crate) use backlog::Backlogs;
@@ -68,14 +66,21 @@ pub use submit::{Queue, Submit};
 pub use ticket::{Ticket, TicketState};
 pub use worker::{StartWorker, Worker};
 
+impl Core {
+    /// This layer's state in a node.
+    fn backlogs(&self) -> &Backlogs {
+        self.state()
+    }
+}
+
 /// The channel to the workers of a queue.
-fn workers(shared: &Arc<Shared>, queue: &RoleName) -> Channel {
-    Channel::new(Arc::clone(shared), role(WORKER_PREFIX, queue))
+fn workers(core: &Core, queue: &RoleName) -> Channel {
+    core.channel(role(WORKER_PREFIX, queue))
 }
 
 /// The channel to a queue's dispatcher. While there are two dispatchers, this node sticks to one.
-fn dispatcher(shared: &Arc<Shared>, queue: &RoleName) -> Channel {
-    let channel = Channel::new(Arc::clone(shared), role(DISPATCHER_PREFIX, queue));
+fn dispatcher(core: &Core, queue: &RoleName) -> Channel {
+    let channel = core.channel(role(DISPATCHER_PREFIX, queue));
     channel.pick(Pick::Sticky("dispatcher".into()))
 }
 
@@ -85,17 +90,17 @@ async fn ask_as_client(
     backlog: &Arc<Backlog>,
     query: &Query,
 ) -> Option<Answer> {
-    let (shared, queue) = (&dispatcher.shared, &backlog.queue);
+    let (core, queue) = (&dispatcher.core(), &backlog.queue);
     let wants_worker = !matches!(query, Query::Demand(demand) if demand.heads.is_empty());
-    if wants_worker && shared.startable.has(queue) {
-        let workers = workers(shared, queue).holders().await;
+    if wants_worker && core.is_startable(queue) {
+        let workers = workers(core, queue).holders().await;
         if workers.is_ok_and(|workers| workers.is_empty()) {
-            request_start(shared, queue, deadline_in(WAIT_FOR)).await;
+            core.request_start(queue, deadline_in(WAIT_FOR)).await;
         }
     }
     let reply = dispatcher.request(encode(query));
     let reply = reply.timeout(WAIT_FOR + GRACE).await;
-    backlog.note_dispatcher(shared, reply.is_ok());
+    backlog.note_dispatcher(core, reply.is_ok());
     answer_in(dispatcher, reply).await
 }
 
@@ -114,7 +119,7 @@ async fn answer_in(dispatcher: &Channel, reply: Result<Reply, SendError>) -> Opt
                 // The queue has no worker yet, or is between two dispatchers.
                 let _ = dispatcher.wait_for_holders(1).timeout(WAIT_FOR).await;
             }
-            dispatcher.shared.pause(PAUSE).await;
+            dispatcher.core().pause(PAUSE).await;
             None
         }
     }

@@ -6,6 +6,7 @@
 //! | --- | --- |
 //! | `driver.rs` | the one task that owns the engine |
 //! | `shared.rs` | what the driver and the handles share |
+//! | `layer.rs` | all that electors and jobs may use besides the public API |
 //! | `builder.rs` | the settings of a node |
 //! | `members.rs` | the API for members, mesh events and the end of an incarnation |
 //! | `describe.rs` | changing the site, host, service and labels of a running node |
@@ -22,6 +23,7 @@ pub(crate) mod builder;
 pub(crate) mod describe;
 pub(crate) mod driver;
 pub(crate) mod joining;
+pub(crate) mod layer;
 pub(crate) mod may;
 pub(crate) mod members;
 pub(crate) mod own_address;

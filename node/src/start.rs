@@ -15,16 +15,18 @@ use rolecast_membership::{Attached, Epoch, Identity, NodeId, Record};
 use rolecast_protocol::{Config, Engine, Limits};
 use rolecast_transport::{NodeKey, Transport, TransportConfig, Trust};
 use tokio::runtime::{Builder, Handle};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tracing::subscriber::NoSubscriber;
 use tracing::{Instrument as _, dispatcher};
 
-use crate::electors::{Agent, SeatNumber, Store, pace, serve};
+use crate::electors::{Agent, Electors, SeatNumber, Store, serve};
 use crate::error::StartError;
+use crate::jobs::Backlogs;
 #[cfg(unix)]
 use crate::node::attach::{Attachment, Credentials};
 use crate::node::builder::{NodeBuilder, TrustSource};
 use crate::node::driver::{Driver, Network};
+use crate::node::layer::{Core, Layers};
 use crate::node::own_address::OwnAddress;
 use crate::node::resolve::Resolver;
 use crate::node::seeds::Seeds;
@@ -104,9 +106,13 @@ async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
     record.identity = Identity { id, epoch, addr };
 
     let clock = Clock::start(own_clock);
-    let (agent, agent_commands) = mpsc::unbounded_channel();
+    let (electors, agent_commands) = Electors::new(builder.profile);
+    let layers = Layers {
+        consensus: Box::new(electors),
+        jobs: Box::new(Backlogs::default()),
+    };
     let limits = builder.limits.clone();
-    let shared = Shared::new(&record, limits, clock.clone(), pace(builder.profile), agent);
+    let shared = Shared::new(&record, limits, clock.clone(), layers);
     shared.set_unknown_seeds(seeds.unknown());
     let config = Config::new(record, seeds.addrs(), builder.profile, builder.limits);
     #[cfg(feature = "canaries")]
@@ -124,7 +130,7 @@ async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
     tokio::spawn(seeds.follow(Arc::clone(&shared), seed));
     let span = tracing::error_span!("node", %id);
     tasks.spawn(
-        Agent::new(&shared, agent_commands)
+        Agent::new(&Core::new(&shared), agent_commands)
             .run()
             .instrument(span.clone()),
     );
@@ -137,8 +143,7 @@ async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
         );
     }
     if let Some(number) = elector {
-        shared.elector.open();
-        tasks.spawn(serve(Arc::clone(&shared), number, store, seed).instrument(span));
+        tasks.spawn(serve(Core::new(&shared), number, store, seed).instrument(span));
     }
     Ok(Node::new(shared))
 }

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::Node;
 use crate::error::{NotSent, RegisterError};
-use crate::node::Node;
 
 pub use channel::TypedChannel;
 pub use inbox::{TypedInbox, TypedItem, TypedMessage};

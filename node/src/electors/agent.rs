@@ -10,11 +10,10 @@ use rolecast_quorum::{Answer, Ask, Lease as LeaseLength, Query, Receiver, Reques
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::feeds::{Feed, Feeds, WaitingBytes};
+use super::feeds::{Feed, Feeds};
 use super::unique::Ownerships;
 use super::{Claim, Claims, Lease, Order, Ordering, elector_role};
-use crate::messaging::channel::Channel;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::together::Together;
 use crate::runtime::{decode, encode};
@@ -72,7 +71,7 @@ enum Part {
 type Answered = (Part, u64, Option<Answer>);
 
 pub(crate) struct Agent {
-    shared: Arc<Shared>,
+    core: Core,
     commands: mpsc::UnboundedReceiver<AgentCommand>,
     claims: Claims,
     orders: Ordering,
@@ -85,16 +84,13 @@ pub(crate) struct Agent {
 
 impl Agent {
     /// Creates the agent of a node.
-    pub(crate) fn new(
-        shared: &Arc<Shared>,
-        commands: mpsc::UnboundedReceiver<AgentCommand>,
-    ) -> Self {
+    pub(crate) fn new(core: &Core, commands: mpsc::UnboundedReceiver<AgentCommand>) -> Self {
         Agent {
-            shared: Arc::clone(shared),
+            core: core.clone(),
             commands,
-            claims: Claims::new(shared),
+            claims: Claims::new(core),
             orders: Ordering::default(),
-            receiver: Receiver::new(shared.id, answer_bytes(shared), shared.pace),
+            receiver: Receiver::new(core.id(), answer_bytes(core), core.electors().pace),
             feeds: Feeds::default(),
             asked: Together::new(),
             releasing: Vec::new(),
@@ -104,15 +100,15 @@ impl Agent {
     /// Works until the node is closed.
     pub(crate) async fn run(mut self) {
         // Taken in advance: a node that holds no role would close before this task sees it stop.
-        let _shutdown_guard = self.shared.delay_shutdown();
-        let mut closed = self.shared.watch_closed();
-        let mut stopping = self.shared.watch_stopping();
-        let mut electors = self.shared.watch_electors();
+        let _shutdown_guard = self.core.delay_shutdown();
+        let mut closed = self.core.watch_closed();
+        let mut stopping = self.core.watch_stopping();
+        let mut electors = self.core.electors().watch_seats();
         let mut commands = Vec::new();
         loop {
             let wakes = [self.claims.poll_timeout(), self.receiver.poll_timeout()];
             let wake = match wakes.into_iter().flatten().min() {
-                Some(time) => self.shared.clock.instant_with_sleep(time),
+                Some(time) => self.core.clock().instant_with_sleep(time),
                 None => Instant::now() + IDLE,
             };
             tokio::select! {
@@ -128,7 +124,7 @@ impl Agent {
                 }
                 _ = electors.changed() => {
                     electors.mark_unchanged();
-                    let (now, seats) = (self.look_at_clock(), self.shared.electors());
+                    let (now, seats) = (self.look_at_clock(), self.core.electors().seats());
                     self.claims.set_seats(now, &seats);
                     self.receiver.set_seats(now, &seats);
                 }
@@ -151,7 +147,7 @@ impl Agent {
 
     /// Handles expired leases and timeouts before any other work.
     fn look_at_clock(&mut self) -> Time {
-        let now = self.shared.clock.now_with_sleep();
+        let now = self.core.clock().now_with_sleep();
         self.claims.handle_timeout(now);
         self.receiver.handle_timeout(now);
         now
@@ -211,8 +207,8 @@ impl Agent {
     }
 
     fn carry_out(&mut self) {
-        let now = self.shared.clock.now_with_sleep();
-        let epoch = self.shared.epoch();
+        let now = self.core.clock().now_with_sleep();
+        let epoch = self.core.epoch();
         let mut free = 0;
         while let Some((ticket, outcome)) = self.claims.follow_changes() {
             free += self.orders.on_outcome(ticket, outcome);
@@ -220,7 +216,7 @@ impl Agent {
         let claimant = self.claims.claimant(now, LeaseLength::DEFAULT);
         free += self.orders.send_next(now, claimant, epoch);
         if free > 0 {
-            self.shared.release_order(free);
+            self.core.electors().release_order(free);
         }
         while let Some(receipt) = self.receiver.poll_receipt() {
             self.feeds.deliver(now, &mut self.receiver, receipt);
@@ -240,19 +236,19 @@ impl Agent {
     }
 
     fn ask(&mut self, part: Part, asked: Ask) {
-        let shared = Arc::clone(&self.shared);
+        let core = self.core.clone();
         self.asked.push(async move {
             let deadline = deadline_in(asked.within);
-            let answer = ask(&shared, asked.seat, asked.request, deadline).await;
+            let answer = ask(&core, asked.seat, asked.request, deadline).await;
             (part, asked.id, answer)
         });
     }
 
     /// Releases all roles as the node closes. The next owners get them once the program has answered the requests that it took.
     async fn stop(mut self) {
-        let over = sleep(RELEASED_WITHIN + self.shared.pace.slack);
+        let over = sleep(RELEASED_WITHIN + self.core.electors().pace.slack);
         tokio::pin!(over);
-        while self.shared.has_requests_to_answer() {
+        while self.core.has_requests_to_answer() {
             tokio::select! {
                 biased;
                 () = &mut over => break,
@@ -262,10 +258,10 @@ impl Agent {
         let now = self.look_at_clock();
         self.claims.release_all(now);
         self.carry_out();
-        while !self.claims.are_done() && !self.shared.electors().is_empty() {
+        while !self.claims.are_done() && !self.core.electors().seats().is_empty() {
             let wake = self.claims.poll_timeout();
             let wake = wake.map_or_else(Instant::now, |time| {
-                self.shared.clock.instant_with_sleep(time)
+                self.core.clock().instant_with_sleep(time)
             });
             tokio::select! {
                 biased;
@@ -281,20 +277,8 @@ impl Agent {
 }
 
 /// The most message bytes in one answer of an elector. One more batch may come on top, and the whole answer must fit in one payload.
-fn answer_bytes(shared: &Shared) -> u32 {
-    u32::try_from(shared.limits.payload_bytes_max / 2).unwrap_or(u32::MAX)
-}
-
-/// What an inbox needs to get messages with a position.
-pub(crate) fn feed(
-    shared: &Shared,
-    role: RoleName,
-    queue: &Arc<crate::messaging::inbox::InboxQueue>,
-) -> Feed {
-    Feed {
-        queue: Arc::downgrade(queue),
-        waiting_bytes: WaitingBytes::new(role, shared.agent()),
-    }
+fn answer_bytes(core: &Core) -> u32 {
+    u32::try_from(core.limits().payload_bytes_max / 2).unwrap_or(u32::MAX)
 }
 
 /// How long a node that has just started looks for electors.
@@ -307,12 +291,12 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Whether there may be electors; waits a moment for the first ones.
 ///
 /// A node that has not found its mesh cannot know.
-pub(crate) async fn find_electors(shared: &Shared) -> bool {
-    if shared.has_had_electors() {
+pub(crate) async fn find_electors(core: &Core) -> bool {
+    if core.electors().were_seen() {
         return true;
     }
-    let mut electors = shared.watch_electors();
-    let mut closed = shared.watch_closed();
+    let mut electors = core.electors().watch_seats();
+    let mut closed = core.watch_closed();
     let found = async {
         tokio::select! {
             biased;
@@ -320,64 +304,55 @@ pub(crate) async fn find_electors(shared: &Shared) -> bool {
             found = electors.wait_for(|seats| *seats != 0) => found.is_ok(),
         }
     };
-    let found = shared.timeout_at(deadline_in(FOUND_WITHIN), found).await;
-    found.unwrap_or_else(|| !shared.has_peers() && !shared.is_seedless())
+    let found = core.timeout_at(deadline_in(FOUND_WITHIN), found).await;
+    found.unwrap_or_else(|| core.is_joining())
 }
 
 /// Queries the electors in turn until one can answer.
-pub(super) async fn ask_until(
-    shared: &Arc<Shared>,
-    query: &Query,
-    deadline: Instant,
-) -> Option<Answer> {
+pub(super) async fn ask_until(core: &Core, query: &Query, deadline: Instant) -> Option<Answer> {
     loop {
-        for seat in shared.electors() {
-            let within = deadline.min(deadline_in(ANSWERED_WITHIN + shared.pace.slack));
+        for seat in core.electors().seats() {
+            let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().pace.slack));
             let request = Request {
                 query: query.clone(),
                 forward: true,
             };
             // A legacy elector forwards nothing, and the leader has its turn in this loop.
-            match ask(shared, seat, request, within).await {
+            match ask(core, seat, request, within).await {
                 None | Some(Answer::Ask(_) | Answer::NoQuorum | Answer::Later) => {}
                 answer => return answer,
             }
         }
         if Instant::now() + PAUSE >= deadline {
-            shared
-                .pause(deadline.saturating_duration_since(Instant::now()))
+            core.pause(deadline.saturating_duration_since(Instant::now()))
                 .await;
             return None;
         }
-        shared.pause(PAUSE).await;
+        core.pause(PAUSE).await;
     }
 }
 
 /// Asks the elector in a seat.
 pub(crate) async fn ask(
-    shared: &Arc<Shared>,
+    core: &Core,
     seat: u8,
     request: Request,
     deadline: Instant,
 ) -> Option<Answer> {
-    let channel = Channel::new(Arc::clone(shared), Ok(elector_role(seat)));
+    let channel = core.channel(Ok(elector_role(seat)));
     let within = deadline.saturating_duration_since(Instant::now());
     let reply = channel.request(encode(&request)).timeout(within).await;
     decode(&reply.ok()?.payload)
 }
 
 /// Waits until this node sees the owner of a unique role among the role's holders. Returns false if no owner is expected, or on timeout.
-pub(crate) async fn wait_for_owner(
-    shared: &Arc<Shared>,
-    role: &RoleName,
-    deadline: Instant,
-) -> bool {
-    let channel = Channel::new(Arc::clone(shared), Ok(role.clone()));
+pub(crate) async fn wait_for_owner(core: &Core, role: &RoleName, deadline: Instant) -> bool {
+    let channel = core.channel(Ok(role.clone()));
     loop {
         let query = Query::Owner(role.clone());
         // Most roles are not unique, and their senders should not wait long to learn that.
-        let within = deadline.min(deadline_in(ANSWERED_WITHIN + shared.pace.slack));
-        let Some(Answer::Owner { grant, is_claimed }) = ask_until(shared, &query, within).await
+        let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().pace.slack));
+        let Some(Answer::Owner { grant, is_claimed }) = ask_until(core, &query, within).await
         else {
             return false;
         };

@@ -8,14 +8,14 @@ use std::time::Duration;
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::InboxId;
 use rolecast_quorum::{Ask, Change, Claimant, Grant, Lease as LeaseLength, Outcome, Ticket};
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
+use super::AgentCommand;
+use super::feeds::take_up;
 use super::unique::{LostReason, Owned, Ownership, Ownerships};
+use crate::Inbox;
 use crate::error::{LEASE_REFUSED, RegisterError};
-use crate::messaging::inbox::Inbox;
-use crate::messaging::inbox::register::take_up;
-use crate::node::driver::command::Command;
-use crate::node::shared::Shared;
+use crate::node::layer::{Core, InboxLease};
 use crate::runtime::clock::Clock;
 use crate::runtime::together::Together;
 use crate::runtime::watch;
@@ -75,16 +75,16 @@ struct Client {
 
 /// All roles that the program wants to own, by the names under which the electors know them.
 pub(crate) struct Claims {
-    shared: Arc<Shared>,
+    core: Core,
     claims: BTreeMap<RoleName, Claim>,
     clients: BTreeMap<LeaseLength, Client>,
     registering: Together<Registered>,
 }
 
 impl Claims {
-    pub(super) fn new(shared: &Arc<Shared>) -> Self {
+    pub(super) fn new(core: &Core) -> Self {
         Claims {
-            shared: Arc::clone(shared),
+            core: core.clone(),
             claims: BTreeMap::new(),
             clients: BTreeMap::new(),
             registering: Together::new(),
@@ -93,8 +93,8 @@ impl Claims {
 
     fn client(&mut self, now: Time, lease: LeaseLength) -> &mut Client {
         self.clients.entry(lease).or_insert_with(|| {
-            let mut claimant = Claimant::new(self.shared.id, lease, self.shared.pace);
-            claimant.set_seats(now, &self.shared.electors());
+            let mut claimant = Claimant::new(self.core.id(), lease, self.core.electors().pace);
+            claimant.set_seats(now, &self.core.electors().seats());
             Client {
                 claimant,
                 lease_end: LeaseEnd::default(),
@@ -288,17 +288,16 @@ impl Claims {
         let Some((claim, client)) = claim.zip(self.clients.get(&length)) else {
             return;
         };
-        let clock = self.shared.clock.clone();
-        let lease = Arc::new(Lease::new(clock, Arc::clone(&client.lease_end)));
+        let lease = Arc::new(Lease::new(&self.core, Arc::clone(&client.lease_end)));
         claim.owned = Some(Ownage {
             lease: Arc::clone(&lease),
             fence: grant.fence,
             inbox: None,
             _owned: None,
         });
-        let shared = Arc::clone(&self.shared);
+        let core = self.core.clone();
         self.registering.push(async move {
-            let inbox = take_up(&shared, grant.role.base(), 0, BEGUN_WITHIN).await;
+            let inbox = take_up(&core, grant.role.base(), 0, BEGUN_WITHIN).await;
             (grant.role, lease, inbox)
         });
     }
@@ -318,7 +317,7 @@ impl Claims {
             return;
         };
         let inbox = match inbox {
-            Ok(inbox) => inbox.leased(Arc::clone(&lease)),
+            Ok(inbox) => inbox.leased(Arc::<Lease>::clone(&lease)),
             Err(error) => {
                 tracing::error!(%role, %error, "this node cannot take up a role that it owns, and gives it up");
                 return self.release(now, &role);
@@ -326,7 +325,7 @@ impl Claims {
         };
         tracing::info!(%role, fence = owned.fence, "this node owns a role");
         owned.inbox = Some(inbox.id());
-        let ownership = Arc::new(Owned::new(inbox, owned.fence, lease));
+        let ownership = Arc::new(Owned::new(&self.core, inbox, owned.fence, lease));
         owned._owned = Some(Arc::clone(&ownership));
         events.push(Ownership::Owner(ownership.into()));
     }
@@ -338,10 +337,7 @@ impl Claims {
         };
         owned.lease.end(reason);
         if let Some(inbox) = owned.inbox {
-            // A closed node holds nothing.
-            let _ = self
-                .shared
-                .submit(Command::Unregister { inbox, done: None });
+            self.core.unregister(inbox);
         }
     }
 }
@@ -357,20 +353,17 @@ pub(crate) struct Lease {
     clock: Clock,
     end: LeaseEnd,
     lost: watch::Sender<Option<LostReason>>,
+    agent: mpsc::UnboundedSender<AgentCommand>,
 }
 
 impl Lease {
-    pub(super) fn new(clock: Clock, end: LeaseEnd) -> Self {
+    pub(super) fn new(core: &Core, end: LeaseEnd) -> Self {
         Lease {
-            clock,
+            clock: core.clock().clone(),
+            agent: core.electors().agent.clone(),
             end,
             lost: watch::Sender::new(None),
         }
-    }
-
-    /// Whether the ownership has ended.
-    pub(crate) fn is_over(&self) -> bool {
-        self.remaining().is_zero()
     }
 
     /// How long the ownership lasts without another renewal.
@@ -393,5 +386,16 @@ impl Lease {
 
     pub(crate) fn watch(&self) -> watch::Receiver<Option<LostReason>> {
         self.lost.subscribe()
+    }
+}
+
+impl InboxLease for Lease {
+    fn is_over(&self) -> bool {
+        self.remaining().is_zero()
+    }
+
+    fn release(self: Arc<Self>) {
+        // A closed node has given everything up.
+        let _ = self.agent.send(AgentCommand::Requeue(Arc::clone(&self)));
     }
 }

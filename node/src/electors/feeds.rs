@@ -1,29 +1,77 @@
 //! The inboxes that get messages with a position.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
 use rolecast_quorum::{Receipt, Receiver};
 use tokio::sync::{mpsc, oneshot};
 
 use super::AgentCommand;
-use crate::messaging::inbox::{Arrival, InboxQueue};
+use crate::Inbox;
+use crate::error::RegisterError;
+use crate::node::layer::{Core, OrderedSink, OrderedWindow};
+use crate::runtime::clock::deadline_in;
 
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
+/// Takes a role up, with every totally ordered message that is sent after this returns.
+///
+/// If no elector reports the first position in time, the role begins with what was ordered since, as soon as one does.
+pub(super) async fn take_up(
+    core: &Core,
+    role: RoleName,
+    replay: u32,
+    begun_within: Duration,
+) -> Result<Inbox, RegisterError> {
+    let (begun, begins) = oneshot::channel();
+    let agent = &core.electors().agent;
+    let patience = match core.electors().seats().is_empty() {
+        true => Duration::ZERO,
+        false => begun_within + core.electors().pace.slack,
+    };
+    // The timeout below runs on the runtime's clock, which may differ from the node's.
+    let held_from = core.clock().now_with_sleep() + patience * 3 / 4;
+    let begin = AgentCommand::Begin {
+        role: role.clone(),
+        back: replay,
+        held_from,
+        begun,
+    };
+    agent.send(begin).map_err(|_| core.closed_reason())?;
+    if !patience.is_zero() {
+        // A sender that sees this holder reaches it from its first message on.
+        let deadline = deadline_in(patience);
+        let _ = core.timeout_at(deadline, begins).await;
+    }
+    let result = core.hold(role.clone(), replay).await;
+    // A closed node gets no messages.
+    let _ = match &result {
+        Ok(inbox) => agent.send(AgentCommand::Attach {
+            feed: Feed {
+                sink: OrderedSink::of(inbox),
+                waiting_bytes: WaitingBytes::new(role.clone(), agent.clone()),
+            },
+            role,
+        }),
+        Err(_) => agent.send(AgentCommand::End(role)),
+    };
+    result
+}
+
 /// How many bytes wait in an inbox.
 #[derive(Debug)]
-pub(crate) struct WaitingBytes {
+struct WaitingBytes {
     role: RoleName,
     bytes: AtomicUsize,
     agent: mpsc::UnboundedSender<AgentCommand>,
 }
 
 impl WaitingBytes {
-    pub(super) fn new(role: RoleName, agent: mpsc::UnboundedSender<AgentCommand>) -> Arc<Self> {
+    fn new(role: RoleName, agent: mpsc::UnboundedSender<AgentCommand>) -> Arc<Self> {
         Arc::new(WaitingBytes {
             role,
             bytes: AtomicUsize::new(0),
@@ -31,31 +79,31 @@ impl WaitingBytes {
         })
     }
 
-    /// The program has taken so much.
-    pub(crate) fn take(&self, bytes: usize) {
+    fn is_full(&self) -> bool {
+        self.bytes.load(Ordering::Acquire) >= WAITING_BYTES_MAX
+    }
+}
+
+impl OrderedWindow for WaitingBytes {
+    fn on_taken(&self, bytes: usize) {
         let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
         if before >= WAITING_BYTES_MAX && before - bytes < WAITING_BYTES_MAX {
             // A closed node fetches nothing.
             let _ = self.agent.send(AgentCommand::Room(self.role.clone()));
         }
     }
-
-    fn is_full(&self) -> bool {
-        self.bytes.load(Ordering::Acquire) >= WAITING_BYTES_MAX
-    }
 }
 
 /// An inbox that may receive ordered messages.
 pub(crate) struct Feed {
-    pub(crate) queue: Weak<InboxQueue>,
-    pub(crate) waiting_bytes: Arc<WaitingBytes>,
+    sink: OrderedSink,
+    waiting_bytes: Arc<WaitingBytes>,
 }
 
 impl Feed {
     /// Whether the inbox is still there.
     fn is_open(&self) -> bool {
-        let queue = self.queue.upgrade();
-        queue.is_some_and(|queue| !queue.is_closed())
+        self.sink.is_open()
     }
 }
 
@@ -192,21 +240,13 @@ impl Feeds {
 
 /// Puts a receipt into an inbox; returns false if the inbox is gone.
 fn deliver(feed: &Feed, receipt: Receipt) -> bool {
-    let Some(queue) = feed.queue.upgrade() else {
-        return false;
-    };
-    let arrival = match receipt {
+    match receipt {
         Receipt::Messages(ordered, known) => {
-            let bytes = ordered.batch.len_bytes();
-            feed.waiting_bytes.bytes.fetch_add(bytes, Ordering::AcqRel);
-            Arrival::Ordered {
-                ordered: Box::new(ordered),
-                known,
-                waiting_bytes: Arc::clone(&feed.waiting_bytes),
-            }
+            let (window, bytes) = (Arc::clone(&feed.waiting_bytes), ordered.batch.len_bytes());
+            window.bytes.fetch_add(bytes, Ordering::AcqRel);
+            feed.sink.deliver(ordered, known, window)
         }
-        Receipt::Missed(_, positions) => Arrival::Missed(positions),
-        Receipt::Begins(..) => return true,
-    };
-    queue.push(arrival).is_ok()
+        Receipt::Missed(_, positions) => feed.sink.report_missed(positions),
+        Receipt::Begins(..) => feed.sink.is_open(),
+    }
 }

@@ -1,15 +1,14 @@
 //! Lists the electors and their states.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_quorum::{Answer, Query, Seats, Status};
 
 use super::{elector_role, look_at};
+use crate::Node;
 use crate::error::JoinError;
-use crate::node::Node;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::together::Together;
 
@@ -94,7 +93,7 @@ impl Node {
     /// Resolves after a second at the latest, or 2.5 seconds with [`Profile::Wan`](crate::Profile::Wan).
     /// Cancel safe: it only asks.
     pub async fn electors(&self) -> Vec<ElectorInfo> {
-        let statuses = statuses(self.shared()).await;
+        let statuses = statuses(&self.core()).await;
         let members = self.members().await;
         let mut electors = Vec::new();
         for (seat, status) in statuses {
@@ -109,7 +108,7 @@ impl Node {
     /// The elector on this node; `None` if the node is none.
     #[must_use]
     pub fn own_elector(&self) -> Option<OwnElector> {
-        let mut own = self.shared().elector.own()?;
+        let mut own = self.core().electors().local.own()?;
         // A node that its mesh refuses hears of no group, although there may be one.
         if let Some(why) = self.why_alone().filter(JoinError::lasts)
             && own.state == ElectorState::Waits
@@ -123,16 +122,16 @@ impl Node {
 
 /// Asks the electors in these seats at once; the answers are in the order of the seats.
 pub(super) async fn ask_all(
-    shared: &Arc<Shared>,
+    core: &Core,
     seats: Vec<u8>,
     query: &Query,
 ) -> Vec<(u8, Option<Answer>)> {
     let mut asked = Together::new();
     for &seat in &seats {
-        let (shared, request) = (Arc::clone(shared), query.clone().into());
+        let (core, request) = (core.clone(), query.clone().into());
         asked.push(async move {
-            let deadline = deadline_in(ANSWERED_WITHIN + shared.pace.slack);
-            (seat, look_at(&shared, seat, request, deadline).await)
+            let deadline = deadline_in(ANSWERED_WITHIN + core.electors().pace.slack);
+            (seat, look_at(&core, seat, request, deadline).await)
         });
     }
     let mut answers = Vec::new();
@@ -144,8 +143,8 @@ pub(super) async fn ask_all(
 }
 
 /// What the elector in each taken seat says of itself, if it answers.
-pub(super) async fn statuses(shared: &Arc<Shared>) -> Vec<(u8, Option<Status>)> {
-    let answers = ask_all(shared, shared.electors(), &Query::Status).await;
+pub(super) async fn statuses(core: &Core) -> Vec<(u8, Option<Status>)> {
+    let answers = ask_all(core, core.electors().seats(), &Query::Status).await;
     let status = |(seat, answer)| match answer {
         Some(Answer::Status(status)) => (seat, Some(status)),
         _ => (seat, None),

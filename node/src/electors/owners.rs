@@ -8,8 +8,8 @@ use rolecast_quorum::{Answer, Owned, Query};
 use super::agent::ask_until;
 use super::find_electors;
 use super::info::statuses;
+use crate::Node;
 use crate::error::NO_ELECTORS;
-use crate::node::Node;
 use crate::runtime::clock::deadline_in;
 
 /// Long enough for the electors to replace their leader.
@@ -68,17 +68,17 @@ impl Node {
     /// # Errors
     /// [`OwnersError`] says why the electors gave no answer within three seconds.
     pub async fn owners(&self) -> Result<Vec<OwnerInfo>, OwnersError> {
-        let shared = self.shared();
-        if !find_electors(shared).await {
+        let core = &self.core();
+        if !find_electors(core).await {
             return Err(OwnersError::NoElectors);
         }
         let mut owners: Vec<OwnerInfo> = Vec::new();
         loop {
             let after = owners.last().map(|owner| owner.role.clone());
-            let deadline = deadline_in(ANSWERED_WITHIN + shared.pace.slack);
-            let answer = ask_until(shared, &Query::Owners(after.clone()), deadline).await;
+            let deadline = deadline_in(ANSWERED_WITHIN + core.electors().pace.slack);
+            let answer = ask_until(core, &Query::Owners(after.clone()), deadline).await;
             let Some(Answer::Owners(page)) = answer else {
-                let mut statuses = statuses(shared).await.into_iter().filter_map(|(_, s)| s);
+                let mut statuses = statuses(core).await.into_iter().filter_map(|(_, s)| s);
                 return Err(match statuses.any(|s| s.has_quorum && s.health.is_none()) {
                     true => OwnersError::Outdated,
                     false => OwnersError::NoQuorum,

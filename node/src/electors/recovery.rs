@@ -1,6 +1,5 @@
 //! Founds a new group of electors when the majority of the former one is gone for good.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_quorum::{Answer, Query, Status};
@@ -8,9 +7,9 @@ use tokio::time::Instant;
 
 use super::find_electors;
 use super::info::{ElectorState, ask_all, state_of, statuses};
+use crate::Node;
 use crate::error::NO_ELECTORS;
-use crate::node::Node;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
 /// How long to wait for the mesh to declare dead electors failed, and then for the new group.
@@ -62,37 +61,37 @@ impl Node {
     /// # Errors
     /// [`RecoverError`] says whether anything has changed.
     pub async fn recover_electors(&self) -> Result<Vec<u8>, RecoverError> {
-        let shared = self.shared();
-        if !shared.restrictions.is_unrestricted() {
+        let core = &self.core();
+        if !core.is_unrestricted() {
             return Err(RecoverError::Forbidden);
         }
-        if !find_electors(shared).await {
+        if !find_electors(core).await {
             return Err(RecoverError::NoElectors);
         }
-        let seats = survivors(shared).await?;
+        let seats = survivors(core).await?;
         let query = Query::Recover(seats.iter().copied().collect());
-        let answers = ask_all(shared, seats.clone(), &query).await;
+        let answers = ask_all(core, seats.clone(), &query).await;
         let refuses = |(_, answer): &(u8, _)| *answer == Some(Answer::Recovering(false));
         if answers.iter().all(refuses) {
             return Err(RecoverError::NotNeeded);
         }
         let deadline = deadline_in(PATIENCE);
         while Instant::now() < deadline {
-            let mut statuses = statuses(shared).await.into_iter().filter_map(|(_, s)| s);
+            let mut statuses = statuses(core).await.into_iter().filter_map(|(_, s)| s);
             if statuses.any(|status| state_of(&status) == ElectorState::Leads) {
                 return Ok(seats);
             }
-            shared.pause(PAUSE).await;
+            core.pause(PAUSE).await;
         }
         Err(RecoverError::TimedOut)
     }
 }
 
 /// The seats of the electors in reach, once the mesh has declared all others failed.
-async fn survivors(shared: &Arc<Shared>) -> Result<Vec<u8>, RecoverError> {
+async fn survivors(core: &Core) -> Result<Vec<u8>, RecoverError> {
     let deadline = deadline_in(PATIENCE);
     loop {
-        let statuses = statuses(shared).await;
+        let statuses = statuses(core).await;
         let seat_with = |is_so: fn(Option<&Status>) -> bool| {
             let found = statuses.iter().find(|(_, status)| is_so(status.as_ref()));
             found.map(|(seat, _)| *seat)
@@ -109,7 +108,7 @@ async fn survivors(shared: &Arc<Shared>) -> Result<Vec<u8>, RecoverError> {
         match seat_with(|status| status.is_none()) {
             None => return Ok(statuses.into_iter().map(|(seat, _)| seat).collect()),
             Some(seat) if Instant::now() >= deadline => return Err(RecoverError::Silent(seat)),
-            Some(_) => shared.pause(PAUSE).await,
+            Some(_) => core.pause(PAUSE).await,
         }
     }
 }

@@ -3,21 +3,17 @@
 //! Seats are roles, so every node sees which node has which seat.
 //! The mesh secret lets every node be an elector; a key derived from the secret would prove nothing more.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_protocol::Limits;
 use rolecast_quorum::{Query, SEATS_MAX, Setup};
-use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
 use super::voting::{End, Voting};
 use super::{Store, elector_role, look_at};
-use crate::error::StartError;
-use crate::messaging::channel::Channel;
-use crate::messaging::inbox::Inbox;
-use crate::node::driver::command::Command;
-use crate::node::shared::Shared;
+use crate::Inbox;
+use crate::error::{RegisterError, StartError};
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
 /// How long a starting node looks for the mesh before it takes its seat, which may be taken there.
@@ -73,33 +69,38 @@ impl SeatNumber {
     }
 }
 
-/// Votes until the node is closed.
-pub(crate) async fn serve(
-    shared: Arc<Shared>,
+/// Makes the node an elector, and returns the task that votes until the node is closed.
+pub(crate) fn serve(
+    core: Core,
     number: SeatNumber,
-    mut store: Option<Store>,
-    mut seed: u64,
-) {
-    if !shared.has_peers() && !shared.is_seedless() {
-        let mut has_peers = shared.watch_has_peers();
+    store: Option<Store>,
+    seed: u64,
+) -> impl Future<Output = ()> {
+    core.electors().local.open();
+    vote(core, number, store, seed)
+}
+
+async fn vote(core: Core, number: SeatNumber, mut store: Option<Store>, mut seed: u64) {
+    if core.is_joining() {
+        let mut has_peers = core.watch_has_peers();
         // The others may start at this moment too.
         let joined = timeout(JOINED_WITHIN, has_peers.wait_for(|has_peers| *has_peers));
         let has_joined = joined.await.is_ok();
         if has_joined {
-            sleep(HEARD_WITHIN + shared.pace.slack / 2).await;
+            sleep(HEARD_WITHIN + core.electors().pace.slack / 2).await;
         }
     }
     // The epoch exceeds that of every process that had the seat before.
-    let mut started = shared.epoch().0;
-    while let Some((inbox, only_joins)) = take_seat(&shared, number).await {
+    let mut started = core.epoch().0;
+    while let Some((inbox, only_joins)) = take_seat(&core, number).await {
         let setup = Setup {
-            node: Some(shared.id),
-            pace: shared.pace,
+            node: Some(core.id()),
+            pace: core.electors().pace,
             directory: store.as_ref().map(Store::directory),
             only_joins,
             ..Setup::new(number.seat, number.seats, started, seed)
         };
-        match Voting::new(&shared, setup, store.as_mut()).run(inbox).await {
+        match Voting::new(&core, setup, store.as_mut()).run(inbox).await {
             End::Closed => return,
             End::Displaced => tracing::warn!(
                 seat = number.seat,
@@ -114,15 +115,15 @@ pub(crate) async fn serve(
 /// Waits until no other node has the seat, and takes it; `None` if the node is closed.
 ///
 /// The flag says whether that node may still be voting: it answered during the wait, and was declared failed instead of leaving.
-async fn take_seat(shared: &Arc<Shared>, number: SeatNumber) -> Option<(Inbox, bool)> {
+async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
     let SeatNumber { seat, seats } = number;
     let role = elector_role(seat);
-    let channel = Channel::new(Arc::clone(shared), Ok(role.clone()));
+    let channel = core.channel(Ok(role.clone()));
     let mut changes = channel.holder_changes().ok()?;
     let (mut is_told, mut was_alive) = (false, false);
     loop {
         let holders = channel.holders().await.ok()?;
-        let Some(holder) = holders.iter().find(|holder| **holder != shared.id) else {
+        let Some(holder) = holders.iter().find(|holder| **holder != core.id()) else {
             if holders.is_empty() {
                 break;
             }
@@ -136,28 +137,22 @@ async fn take_seat(shared: &Arc<Shared>, number: SeatNumber) -> Option<(Inbox, b
                 %holder,
                 "this elector's seat is taken: this node votes when the other one is gone; stop that, or start this one with another seat"
             );
-            shared.elector.wait_for_seat(*holder);
+            core.electors().local.wait_for_seat(*holder);
         }
         is_told = true;
         tokio::select! {
             biased;
             change = changes.next() => drop(change?),
-            () = answers(shared, seat), if !was_alive => was_alive = true,
+            () = answers(core, seat), if !was_alive => was_alive = true,
         }
     }
-    let only_joins = was_alive && shared.elector.has_failed(seat);
-    let (done, registered) = oneshot::channel();
-    let register = Command::Register {
-        role,
-        replay: 0,
-        done,
-    };
-    shared.submit(register).ok()?;
-    match registered.await.ok()? {
+    let only_joins = was_alive && core.electors().local.has_failed(seat);
+    match core.hold(role, 0).await {
         Ok(inbox) => {
             tracing::info!(seat, seats, "this node is an elector");
             Some((inbox, only_joins))
         }
+        Err(RegisterError::Closed(_)) => None,
         Err(error) => {
             tracing::error!(%error, seat, "this node cannot be an elector");
             None
@@ -166,10 +161,10 @@ async fn take_seat(shared: &Arc<Shared>, number: SeatNumber) -> Option<(Inbox, b
 }
 
 /// Resolves once the elector in a seat has answered.
-async fn answers(shared: &Arc<Shared>, seat: u8) {
+async fn answers(core: &Core, seat: u8) {
     let ask = || {
         look_at(
-            shared,
+            core,
             seat,
             Query::Status.into(),
             deadline_in(ANSWERED_WITHIN),

@@ -21,7 +21,7 @@ use std::time::Duration;
 use rolecast_quorum::{Directory, DirectoryId, Lease, Lineup, Memory, Voter};
 
 use crate::error::StartError;
-use crate::node::state_dir::{StateDir, beside_the_runtime, read};
+use crate::node::layer::{StateDir, beside_the_runtime, read};
 
 const FILE: &str = "elector";
 const HEADER: &str = "rolecast elector 1";
@@ -37,7 +37,7 @@ pub(crate) struct Store {
 enum Medium {
     Real(StateDir),
     #[cfg(feature = "simulation")]
-    Simulated(crate::node::simulation::Disk, PathBuf),
+    Simulated(crate::node::layer::Disk, PathBuf),
 }
 
 impl Store {
@@ -51,7 +51,7 @@ impl Store {
 
     #[cfg(feature = "simulation")]
     pub(crate) fn simulated(
-        disk: crate::node::simulation::Disk,
+        disk: crate::node::layer::Disk,
         path: PathBuf,
         random: u64,
     ) -> Result<Self, StartError> {

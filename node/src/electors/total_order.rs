@@ -13,10 +13,9 @@ use rolecast_quorum::MESSAGE_BYTES_MAX;
 use tokio::sync::oneshot;
 
 use super::{AgentCommand, Order, Stage, find_electors};
+use crate::Channel;
 use crate::error::{NotSent, SendError, Unknown};
-use crate::messaging::channel::Channel;
-use crate::messaging::on_demand::ensure_holder;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
 impl Channel {
@@ -46,10 +45,9 @@ impl Channel {
     /// ```
     #[must_use]
     pub fn total_order(self) -> TotalOrder {
-        let role = self.outbox.map(|outbox| outbox.role.name.clone());
         TotalOrder {
-            shared: self.shared,
-            role,
+            core: self.core(),
+            role: self.checked_role(),
         }
     }
 }
@@ -57,7 +55,7 @@ impl Channel {
 /// A handle that sends to a role in total order; cheap to clone. See [`Channel::total_order`].
 #[derive(Clone)]
 pub struct TotalOrder {
-    shared: Arc<Shared>,
+    core: Core,
     role: Result<RoleName, RoleNameError>,
 }
 
@@ -83,7 +81,7 @@ impl TotalOrder {
     /// The channel's role, if its messages can be totally ordered.
     fn ordered_role(&self) -> Result<RoleName, NotSent> {
         let role = self.role.clone()?;
-        self.shared.restrictions.check_sending(&role)?;
+        self.core.check_sending(&role)?;
         let is_plain = !role.is_pattern() && !role.is_narrowed();
         match is_plain && role != RoleName::everyone() && role != RoleName::service() {
             true => Ok(role),
@@ -121,14 +119,14 @@ impl<'a> OrderedMulticast<'a> {
 
     /// Hands the message over if nothing has to be waited for.
     fn begin(self) -> Progress<'a> {
-        let shared = &self.channel.shared;
+        let core = &self.channel.core;
         let is_usual = self.timeout.is_none()
-            && shared.has_had_electors()
+            && core.electors().were_seen()
             && self.payload.len() <= MESSAGE_BYTES_MAX;
         let role = self.channel.ordered_role().ok();
-        let role = role.filter(|role| is_usual && !shared.startable.has(role));
+        let role = role.filter(|role| is_usual && !core.is_startable(role));
         if let Some(channel) = role
-            && let Some(cost) = shared.try_reserve_order(self.payload.len())
+            && let Some(cost) = core.electors().try_reserve_order(self.payload.len())
         {
             let (done, position) = oneshot::channel();
             let order = Order {
@@ -139,14 +137,14 @@ impl<'a> OrderedMulticast<'a> {
                 cost,
             };
             // If the node is closed, the sender is dropped here, which reports the closure.
-            let _ = shared.send_to_agent(AgentCommand::Order(order));
-            return Progress::Sent(shared, position);
+            let _ = core.electors().agent.send(AgentCommand::Order(order));
+            return Progress::Sent(core, position);
         }
         Progress::Boxed(Box::pin(self.run()))
     }
 
     async fn run(self) -> Result<OrderedReceipt, SendError> {
-        let shared = &self.channel.shared;
+        let core = &self.channel.core;
         let role = self.channel.ordered_role()?;
         let (bytes, max) = (self.payload.len(), MESSAGE_BYTES_MAX);
         if bytes > max {
@@ -154,15 +152,15 @@ impl<'a> OrderedMulticast<'a> {
         }
         let stage = Arc::new(Stage::default());
         let send = async {
-            if shared.startable.has(&role) {
-                Box::pin(ensure_holder(shared, role.clone())).await;
+            if core.is_startable(&role) {
+                Box::pin(core.ensure_holder(role.clone())).await;
             }
-            send_if_possible(shared, role, self.payload, &stage).await
+            send_if_possible(core, role, self.payload, &stage).await
         };
         let position = match self.timeout {
             None => send.await,
             Some(timeout) => {
-                let sent = shared.timeout_at(deadline_in(timeout), send).await;
+                let sent = core.timeout_at(deadline_in(timeout), send).await;
                 sent.unwrap_or_else(|| match stage.call_back() {
                     true => Err(NotSent::TimedOut.into()),
                     false => Err(Unknown::TimedOut.into()),
@@ -177,17 +175,17 @@ impl<'a> OrderedMulticast<'a> {
 
 /// Sends a message, unless there are no electors.
 async fn send_if_possible(
-    shared: &Arc<Shared>,
+    core: &Core,
     channel: RoleName,
     payload: Bytes,
     stage: &Arc<Stage>,
 ) -> Result<u64, SendError> {
-    let mut sent = pin!(send(shared, channel, payload, Arc::clone(stage)));
+    let mut sent = pin!(send(core, channel, payload, Arc::clone(stage)));
     tokio::select! {
         // The message takes its place in the order before the first wait.
         biased;
         sent = &mut sent => return sent,
-        found = find_electors(shared) => {
+        found = find_electors(core) => {
             if !found && stage.call_back() {
                 return Err(NotSent::NoElectors.into());
             }
@@ -198,12 +196,13 @@ async fn send_if_possible(
 
 /// Hands a message to the node's agent, in turn, and waits for its position.
 async fn send(
-    shared: &Arc<Shared>,
+    core: &Core,
     channel: RoleName,
     payload: Bytes,
     stage: Arc<Stage>,
 ) -> Result<u64, SendError> {
-    let cost = shared.reserve_order(payload.len()).await?;
+    let cost = core.electors().reserve_order(payload.len()).await;
+    let cost = cost.ok_or_else(|| NotSent::Closed(core.closed_reason()))?;
     let (done, position) = oneshot::channel();
     let order = Order {
         channel,
@@ -212,8 +211,13 @@ async fn send(
         done,
         cost,
     };
-    let closed = || shared.closed_reason();
-    if shared.send_to_agent(AgentCommand::Order(order)).is_err() {
+    let closed = || core.closed_reason();
+    if core
+        .electors()
+        .agent
+        .send(AgentCommand::Order(order))
+        .is_err()
+    {
         return Err(NotSent::Closed(closed()).into());
     }
     position.await.unwrap_or_else(|_| match stage.call_back() {
@@ -246,7 +250,7 @@ type Boxed<'a> = Pin<Box<dyn Future<Output = Result<OrderedReceipt, SendError>> 
 enum Progress<'a> {
     New(OrderedMulticast<'a>),
     /// The message was handed over at once, as most are.
-    Sent(&'a Arc<Shared>, oneshot::Receiver<Result<u64, SendError>>),
+    Sent(&'a Core, oneshot::Receiver<Result<u64, SendError>>),
     /// The message has to wait first, or has a timeout.
     Boxed(Boxed<'a>),
     Over,
@@ -262,9 +266,9 @@ impl Future for OrderedMulticasting<'_> {
             self.progress = new.begin();
         }
         let result = match &mut self.progress {
-            Progress::Sent(shared, position) => {
+            Progress::Sent(core, position) => {
                 let position = ready!(Pin::new(position).poll(cx));
-                let closed = |_| Err(Unknown::Closed(shared.closed_reason()).into());
+                let closed = |_| Err(Unknown::Closed(core.closed_reason()).into());
                 let position = position.unwrap_or_else(closed);
                 position.map(|position| OrderedReceipt { position })
             }

@@ -14,10 +14,9 @@ use tokio::sync::oneshot;
 
 use super::{AgentCommand, Claim, Lease, find_electors};
 use crate::error::RegisterError;
-use crate::messaging::inbox::Inbox;
-use crate::node::Node;
-use crate::node::shared::Shared;
+use crate::node::layer::{Core, InboxLease as _};
 use crate::runtime::clock::deadline_in;
+use crate::{Inbox, Node};
 
 impl Node {
     /// Claims a role that has only one owner in the mesh.
@@ -139,12 +138,12 @@ impl RegisterUnique<'_> {
 
     async fn run(self) -> Result<UniqueRole, RegisterError> {
         let lease = self.lease.ok_or(RegisterError::LeaseOutOfRange)?;
-        let shared = self.node.shared();
+        let core = &self.node.core();
         let mut role = self.role?;
-        shared.restrictions.check_holding(&role)?;
+        core.check_holding(&role)?;
         let members = self.node.members().await;
-        let own = members.into_iter().find(|member| member.id == shared.id);
-        let own = own.ok_or_else(|| RegisterError::Closed(shared.closed_reason()))?;
+        let own = members.into_iter().find(|member| member.id == core.id());
+        let own = own.ok_or_else(|| RegisterError::Closed(core.closed_reason()))?;
         if own.roles.contains(&role) {
             return Err(RegisterError::Held {
                 role: role.to_string(),
@@ -156,23 +155,20 @@ impl RegisterUnique<'_> {
                 ..Place::default()
             })?;
         }
-        if !find_electors(shared).await {
+        if !find_electors(core).await {
             return Err(RegisterError::NoElectors);
         }
-        claim_with(shared, role, lease, self.outlasts_node).await
+        claim_with(core, role, lease, self.outlasts_node).await
     }
 }
 
 /// Queues this node's claim of a role at the electors.
-pub(crate) async fn claim(
-    shared: &Arc<Shared>,
-    role: RoleName,
-) -> Result<UniqueRole, RegisterError> {
-    claim_with(shared, role, LeaseLength::DEFAULT, false).await
+pub(crate) async fn claim(core: &Core, role: RoleName) -> Result<UniqueRole, RegisterError> {
+    claim_with(core, role, LeaseLength::DEFAULT, false).await
 }
 
 async fn claim_with(
-    shared: &Arc<Shared>,
+    core: &Core,
     role: RoleName,
     lease: LeaseLength,
     outlasts_node: bool,
@@ -186,15 +182,17 @@ async fn claim_with(
         done,
         granted,
     };
-    let closed = || RegisterError::Closed(shared.closed_reason());
-    shared.agent().send(command).map_err(|_| closed())?;
+    let closed = || RegisterError::Closed(core.closed_reason());
+    core.electors().agent.send(command).map_err(|_| closed())?;
     if !claimed.await.map_err(|_| closed())? {
         let role = role.to_string();
         return Err(RegisterError::Held { role });
     }
-    shared.claims.send_modify(|claims| claims.push(role.base()));
+    core.electors()
+        .claimed
+        .send_modify(|claims| claims.push(role.base()));
     let unique = UniqueRole {
-        shared: Arc::clone(shared),
+        core: core.clone(),
         role: role.base(),
         claimed: role,
         events,
@@ -203,8 +201,8 @@ async fn claim_with(
         return Ok(unique);
     }
     // Without a majority the claim waits like any other, and a later refusal is logged.
-    let deadline = deadline_in(GRANTED_WITHIN + shared.pace.slack);
-    match shared.timeout_at(deadline, is_granted).await {
+    let deadline = deadline_in(GRANTED_WITHIN + core.electors().pace.slack);
+    match core.timeout_at(deadline, is_granted).await {
         Some(Ok(false)) => Err(RegisterError::LeaseRefused),
         _ => Ok(unique),
     }
@@ -259,7 +257,7 @@ impl fmt::Debug for RegisterUnique<'_> {
 /// ```
 #[must_use = "dropped, it gives the role up"]
 pub struct UniqueRole {
-    shared: Arc<Shared>,
+    core: Core,
     /// The name under which the electors know the role.
     claimed: RoleName,
     role: RoleName,
@@ -286,16 +284,16 @@ impl UniqueRole {
     /// Cancel safe: the role is given up even if the future is dropped.
     pub async fn release(self) {
         let (done, released) = oneshot::channel();
-        let shared = Arc::clone(&self.shared);
+        let core = self.core.clone();
         let command = AgentCommand::Release {
             role: self.claimed.clone(),
             events: Arc::clone(&self.events),
             done: Some(done),
         };
         // A closed node has given everything up.
-        if shared.agent().send(command).is_ok() {
-            let deadline = deadline_in(RELEASED_WITHIN + shared.pace.slack);
-            let _ = shared.timeout_at(deadline, released).await;
+        if core.electors().agent.send(command).is_ok() {
+            let deadline = deadline_in(RELEASED_WITHIN + core.electors().pace.slack);
+            let _ = core.timeout_at(deadline, released).await;
         }
     }
 }
@@ -310,13 +308,13 @@ impl Stream for UniqueRole {
 
 impl Drop for UniqueRole {
     fn drop(&mut self) {
-        self.shared.claims.send_modify(|claims| {
+        self.core.electors().claimed.send_modify(|claims| {
             if let Some(own) = claims.iter().position(|role| *role == self.role) {
                 claims.swap_remove(own);
             }
         });
         // A closed node has given everything up.
-        let _ = self.shared.agent().send(AgentCommand::Release {
+        let _ = self.core.electors().agent.send(AgentCommand::Release {
             role: self.claimed.clone(),
             events: Arc::clone(&self.events),
             done: None,
@@ -403,7 +401,7 @@ impl Owner {
     #[must_use = "dropped, it gives the role up"]
     pub fn inbox(&self) -> Inbox {
         let taken = self.owned.inbox().take();
-        taken.unwrap_or_else(|| Inbox::ended(&self.owned.shared, &self.owned.role))
+        taken.unwrap_or_else(|| self.owned.core.ended_inbox(&self.owned.role))
     }
 
     /// The fencing token of this ownership: larger than that of every earlier owner of any role.
@@ -481,7 +479,7 @@ pub enum LostReason {
 
 /// The state of a role that this node owns.
 pub(crate) struct Owned {
-    shared: Arc<Shared>,
+    core: Core,
     role: RoleName,
     fence: u64,
     lease: Arc<Lease>,
@@ -490,9 +488,9 @@ pub(crate) struct Owned {
 }
 
 impl Owned {
-    pub(crate) fn new(inbox: Inbox, fence: u64, lease: Arc<Lease>) -> Self {
+    pub(crate) fn new(core: &Core, inbox: Inbox, fence: u64, lease: Arc<Lease>) -> Self {
         Owned {
-            shared: Arc::clone(inbox.shared()),
+            core: core.clone(),
             role: inbox.role().clone(),
             fence,
             lease,

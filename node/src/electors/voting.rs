@@ -3,7 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -17,14 +16,11 @@ use tokio::time::{sleep, sleep_until, timeout};
 
 use super::local::{CANNOT_WRITE, Deferred, Reporter, report_failed_write, report_rival};
 use super::{Store, elector_role, look_at};
-use crate::messaging::calls::responder::Responder;
-use crate::messaging::channel::Channel;
-use crate::messaging::inbox::{Inbox, InboxItem};
-use crate::node::driver::command::Command;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::together::Together;
 use crate::runtime::{decode, encode, watch};
+use crate::{Channel, Inbox, InboxItem, Responder};
 
 /// The timeout of a letter, after which it is useless.
 const LETTERS_WITHIN: Duration = Duration::from_secs(2);
@@ -77,7 +73,7 @@ enum Leaving {
 
 /// One process in one seat.
 pub(super) struct Voting<'a> {
-    shared: Arc<Shared>,
+    core: Core,
     own: Channel,
     elector: Elector,
     store: Option<&'a mut Store>,
@@ -100,13 +96,13 @@ pub(super) struct Voting<'a> {
 }
 
 impl<'a> Voting<'a> {
-    pub(super) fn new(shared: &Arc<Shared>, setup: Setup, store: Option<&'a mut Store>) -> Self {
-        let to = |seat| Channel::new(Arc::clone(shared), Ok(elector_role(seat)));
+    pub(super) fn new(core: &Core, setup: Setup, store: Option<&'a mut Store>) -> Self {
+        let to = |seat| core.channel(Ok(elector_role(seat)));
         let own = to(setup.seat);
-        let mut elector = Elector::new(shared.clock.now_with_sleep(), setup);
-        elector.set_taken(shared.electors().into_iter().collect());
+        let mut elector = Elector::new(core.clock().now_with_sleep(), setup);
+        elector.set_taken(core.electors().seats().into_iter().collect());
         Voting {
-            shared: Arc::clone(shared),
+            core: core.clone(),
             own,
             elector,
             store,
@@ -127,7 +123,7 @@ impl<'a> Voting<'a> {
 
     /// Votes until the node is closed, or another one has the seat.
     pub(super) async fn run(mut self, inbox: Inbox) -> End {
-        let _shutdown_guard = self.shared.delay_shutdown();
+        let _shutdown_guard = self.core.delay_shutdown();
         let end = self.vote(inbox).await;
         self.askers.clear();
         self.resume_shutdown();
@@ -144,11 +140,11 @@ impl<'a> Voting<'a> {
         let Ok(mut holders) = self.own.holder_changes() else {
             return End::Closed;
         };
-        let mut stopping = self.shared.watch_stopping();
-        let mut taken = self.shared.watch_electors();
+        let mut stopping = self.core.watch_stopping();
+        let mut taken = self.core.electors().watch_seats();
         let mut items = Vec::new();
         loop {
-            let due = (self.shared.clock).instant_with_sleep(self.elector.poll_timeout());
+            let due = (self.core.clock()).instant_with_sleep(self.elector.poll_timeout());
             tokio::select! {
                 biased;
                 () = becomes_true(&mut stopping) => return End::Closed,
@@ -165,7 +161,7 @@ impl<'a> Voting<'a> {
                 }
                 _ = taken.changed() => {
                     taken.mark_unchanged();
-                    self.elector.set_taken(self.shared.electors().into_iter().collect());
+                    self.elector.set_taken(self.core.electors().seats().into_iter().collect());
                 }
                 change = holders.next() => {
                     if change.is_none() {
@@ -180,7 +176,7 @@ impl<'a> Voting<'a> {
                 }
                 () = sleep_until(due) => {}
             }
-            let now = self.shared.clock.now_with_sleep();
+            let now = self.core.clock().now_with_sleep();
             self.elector.handle_timeout(now);
             for item in items.drain(..) {
                 self.take(item);
@@ -189,7 +185,7 @@ impl<'a> Voting<'a> {
             self.compare_sizes();
             self.follow_leaving(now);
             self.reporter
-                .report(now, &self.elector, &self.shared.elector);
+                .report(now, &self.elector, &self.core.electors().local);
         }
     }
 
@@ -211,11 +207,14 @@ impl<'a> Voting<'a> {
     /// Asks the other holders of this seat how they are doing. Each asks the other, so they agree on which one stays.
     async fn ask_rivals(&mut self, after: Duration) {
         for rival in self.own.holders().await.unwrap_or_default() {
-            if rival == self.shared.id || self.rivals.contains(&rival) {
+            if rival == self.core.id() || self.rivals.contains(&rival) {
                 continue;
             }
             self.rivals.push(rival);
-            let (own, within) = (self.own.clone(), ANSWERED_WITHIN + self.shared.pace.slack);
+            let (own, within) = (
+                self.own.clone(),
+                ANSWERED_WITHIN + self.core.electors().pace.slack,
+            );
             self.in_flight.push(async move {
                 sleep(after).await;
                 let request = own.request(encode(&Request::from(Query::Status)));
@@ -236,8 +235,8 @@ impl<'a> Voting<'a> {
         let rank = |status: &Status, id| (status.has_quorum, precedence(status), Reverse(id));
         // A legacy elector goes by the ids alone.
         let gives_way = match theirs.health {
-            Some(_) => rank(theirs, rival) > rank(&ours, self.shared.id),
-            None => rival < self.shared.id,
+            Some(_) => rank(theirs, rival) > rank(&ours, self.core.id()),
+            None => rival < self.core.id(),
         };
         let groups = precedence(&ours).zip(precedence(theirs));
         let are_two = groups.is_some_and(|(ours, theirs)| !ours.is_related_to(theirs));
@@ -265,7 +264,7 @@ impl<'a> Voting<'a> {
         match (result, &mut self.store) {
             (Ok(written), Some(store)) => {
                 **store = written;
-                let now = self.shared.clock.now_with_sleep();
+                let now = self.core.clock().now_with_sleep();
                 self.elector.handle_stored(now);
             }
             (Ok(_), None) => {}
@@ -280,7 +279,7 @@ impl<'a> Voting<'a> {
 
     fn begin_leaving(&mut self, deferred @ (_, patience): Deferred) {
         self.elector.announce_leaving();
-        let until = self.shared.clock.now_with_sleep() + LEAVES_WITHIN.min(patience);
+        let until = self.core.clock().now_with_sleep() + LEAVES_WITHIN.min(patience);
         self.leaving = Leaving::Until(until, deferred);
     }
 
@@ -289,7 +288,7 @@ impl<'a> Voting<'a> {
         let seat = self.elector.seat();
         match &self.leaving {
             Leaving::No if seat.may_be_shrunk_away() => {
-                self.leaving = Leaving::Deferrable(self.shared.elector.defer_shutdown());
+                self.leaving = Leaving::Deferrable(self.core.electors().local.defer_shutdown());
             }
             Leaving::Until(until, _) => {
                 let is_sent = !self.is_writing && self.to_seat[1] == 0;
@@ -312,8 +311,7 @@ impl<'a> Voting<'a> {
             Leaving::No | Leaving::Done => None,
         };
         if let Some((reason, patience)) = deferred {
-            // A node that is closed needs no shutdown.
-            let _ = self.shared.submit(Command::Shutdown { reason, patience });
+            self.core.shut_down(reason, patience);
         }
     }
 
@@ -335,8 +333,8 @@ impl<'a> Voting<'a> {
         let InboxItem::Message(message) = item else {
             return;
         };
-        let now = self.shared.clock.now_with_sleep();
-        let may = self.shared.restrictions.of(message.origin());
+        let now = self.core.clock().now_with_sleep();
+        let may = self.core.rights_of(message.origin());
         let (payload, responder) = message.into_parts();
         let Some(responder) = responder else {
             let mail: Option<Vec<Mail>> = decode(&payload).filter(|_| may.is_all());
@@ -385,10 +383,10 @@ impl<'a> Voting<'a> {
     }
 
     fn forward(&mut self, id: QueryId, leader: u8, query: Query) {
-        let shared = Arc::clone(&self.shared);
+        let core = self.core.clone();
         self.in_flight.push(async move {
-            let deadline = deadline_in(LISTEN_FOR + ANSWERED_WITHIN + shared.pace.slack);
-            Finished::Forwarded(id, look_at(&shared, leader, query.into(), deadline).await)
+            let deadline = deadline_in(LISTEN_FOR + ANSWERED_WITHIN + core.electors().pace.slack);
+            Finished::Forwarded(id, look_at(&core, leader, query.into(), deadline).await)
         });
     }
 
@@ -399,7 +397,7 @@ impl<'a> Voting<'a> {
         }
         self.to_seat[place] += 1;
         let channel = self.seats[place].clone();
-        let within = LETTERS_WITHIN + self.shared.pace.slack;
+        let within = LETTERS_WITHIN + self.core.electors().pace.slack;
         self.in_flight.push(async move {
             // The protocol repeats lost letters.
             let _ = channel.anycast(letters).timeout(within).await;

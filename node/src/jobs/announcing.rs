@@ -13,9 +13,8 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::backlog::Backlog;
-use crate::messaging::inbox::InboxItem;
-use crate::messaging::inbox::register::hold;
-use crate::node::shared::Shared;
+use crate::InboxItem;
+use crate::node::layer::Core;
 use crate::runtime::encode;
 
 /// While jobs wait, a query fails at least this often if there is no dispatcher.
@@ -69,13 +68,13 @@ impl Announcing {
 
 impl Backlog {
     /// Records whether a dispatcher has answered, and announces the backlog if none has.
-    pub(super) fn note_dispatcher(self: &Arc<Self>, shared: &Arc<Shared>, has_answered: bool) {
+    pub(super) fn note_dispatcher(self: &Arc<Self>, core: &Core, has_answered: bool) {
         let mut state = self.announcing.state();
         state.failed_at = (!has_answered).then(Instant::now);
         if !has_answered && !std::mem::replace(&mut state.has_task, true) {
             drop(state);
-            let (backlog, node) = (Arc::clone(self), Arc::clone(shared));
-            shared.spawn(async move {
+            let (backlog, node) = (Arc::clone(self), core.clone());
+            core.spawn(async move {
                 announce(&backlog, &node).await;
                 backlog.announcing.state().has_task = false;
             });
@@ -89,10 +88,10 @@ impl Backlog {
 }
 
 /// Holds the role until a dispatcher answers or no job is left. Returns `None` if the role cannot be held.
-async fn announce(backlog: &Backlog, shared: &Arc<Shared>) -> Option<()> {
+async fn announce(backlog: &Backlog, core: &Core) -> Option<()> {
     let role = super::role(BACKLOG_PREFIX, &backlog.queue).ok();
     let role = role.filter(|_| backlog.is_unserved())?;
-    let mut inbox = hold(shared, role, 0).await.ok()?;
+    let mut inbox = core.hold(role, 0).await.ok()?;
     while backlog.is_unserved() {
         if let Ok(item) = timeout(LOOK_EVERY, inbox.next()).await
             && let InboxItem::Message(message) = item?

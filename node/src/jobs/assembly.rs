@@ -25,9 +25,8 @@ use super::ask;
 use super::packet::{
     Attend, ChunkEnd, ChunkHead, HEAD_BYTES_MAX, JobEnd, PartName, UNCOUNTED, pack,
 };
-use crate::messaging::calls::responder::Responder;
-use crate::messaging::channel::Channel;
 use crate::runtime::{encode, watch};
+use crate::{Channel, Responder};
 
 /// How long a client that becomes unreachable has to come back.
 pub(super) const BACK_WITHIN: Duration = Duration::from_secs(10);

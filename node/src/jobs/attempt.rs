@@ -14,10 +14,9 @@ use super::packet::{
     JobEnd, JobHead, REASON_BYTES_MAX, REJECTED, Retries, ToWorker, pack, shorten, unpack,
 };
 use crate::error::{NotSent, SendError};
-use crate::messaging::channel::Channel;
-use crate::messaging::holders::HolderChange;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
+use crate::{Channel, HolderChange};
 
 /// How often a job is tried unless it says otherwise.
 pub(super) const ATTEMPTS: u32 = 3;
@@ -29,11 +28,14 @@ const AVOIDS_FOR: Duration = Duration::from_secs(10);
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
 
 /// The pause after so many failures, with jitter that follows from the node's id, so that a simulation repeats it.
-pub(super) fn back_off(shared: &Shared, back_off: &BackOff, failures: u32) -> Duration {
-    let id = shared.id.as_bytes().iter();
-    let seed = id.fold(shared.number_call().0, |seed, byte| {
-        seed.rotate_left(8) ^ u64::from(*byte)
-    });
+pub(super) fn back_off(core: &Core, back_off: &BackOff, failures: u32) -> Duration {
+    let id = core.id();
+    let seed = id
+        .as_bytes()
+        .iter()
+        .fold(core.unique_number(), |seed, byte| {
+            seed.rotate_left(8) ^ u64::from(*byte)
+        });
     // Fibonacci hashing spreads consecutive numbers evenly.
     let random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
     back_off.pause(failures, random as u16)
@@ -92,7 +94,7 @@ impl Attempt<'_> {
             if !reply.as_ref().is_err_and(is_dropped) {
                 let handed = self.interpret(reply);
                 if matches!(handed, Handed::Refused) {
-                    self.workers.shared.pause(REFUSED_PAUSE).await;
+                    self.workers.core().pause(REFUSED_PAUSE).await;
                 }
                 return handed;
             }
@@ -169,7 +171,7 @@ pub(super) async fn is_seen(workers: &Channel, worker: NodeId) -> bool {
         Some(())
     };
     let seen = workers
-        .shared
+        .core()
         .timeout_at(deadline_in(SEEN_WITHIN), is_seen)
         .await;
     seen.flatten().is_some()

@@ -15,8 +15,8 @@ use tokio::time::Instant;
 use super::announcing::{Announcing, Waiting};
 use super::attempt::Avoids;
 use super::info::SeenTotals;
-use crate::messaging::channel::Channel;
-use crate::node::shared::Shared;
+use crate::Channel;
+use crate::node::layer::{Core, WeakCore};
 use crate::runtime::together::Together;
 
 /// How long the task of an empty queue waits for the next job.
@@ -73,14 +73,14 @@ impl Backlogs {
     }
 
     /// The backlog of a queue.
-    pub(super) fn of(&self, shared: &Arc<Shared>, queue: &RoleName) -> Arc<Backlog> {
+    pub(super) fn of(&self, core: &Core, queue: &RoleName) -> Arc<Backlog> {
         let mut backlogs = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(backlog) = backlogs.get(queue).and_then(Weak::upgrade) {
             return backlog;
         }
         backlogs.retain(|_, backlog| backlog.strong_count() > 0);
         let backlog = Arc::new(Backlog {
-            shared: Arc::downgrade(shared),
+            core: core.downgrade(),
             queue: queue.clone(),
             state: Mutex::default(),
             changed: Notify::new(),
@@ -115,7 +115,7 @@ impl Slot {
 #[derive(Debug)]
 pub(super) struct Backlog {
     /// Weak, because the node owns its backlogs.
-    shared: Weak<Shared>,
+    core: WeakCore,
     pub(super) queue: RoleName,
     state: Mutex<State>,
     changed: Notify,
@@ -226,9 +226,9 @@ impl Backlog {
     fn wake_task(self: &Arc<Self>, mut state: MutexGuard<'_, State>, is_news: bool) {
         let is_served = std::mem::replace(&mut state.is_served, true);
         drop(state);
-        if !is_served && let Some(shared) = self.shared.upgrade() {
+        if !is_served && let Some(core) = self.core.upgrade() {
             let served = Served(Some(Arc::clone(self)));
-            shared.spawn(serve(Arc::clone(self), Arc::clone(&shared), served));
+            core.spawn(serve(Arc::clone(self), core.clone(), served));
         } else if is_news {
             self.changed.notify_one();
         }
@@ -240,7 +240,7 @@ impl Backlog {
     }
 
     /// Waits until a job's next attempt is due or the node is closed, and counts the job meanwhile. Cancel safe.
-    pub(super) async fn pause_until(self: &Arc<Self>, shared: &Shared, due: Instant) {
+    pub(super) async fn pause_until(self: &Arc<Self>, core: &Core, due: Instant) {
         let _counted = {
             let mut state = self.state();
             state.retrying += 1;
@@ -250,9 +250,8 @@ impl Backlog {
                 keyed: None,
             }
         };
-        let mut closed = shared.watch_closed();
-        shared
-            .timeout_at(due, closed.wait_for(|closed| *closed))
+        let mut closed = core.watch_closed();
+        core.timeout_at(due, closed.wait_for(|closed| *closed))
             .await;
     }
 
@@ -415,9 +414,9 @@ impl Drop for Served {
 type Answered = Option<Grants>;
 
 /// Requests workers for the jobs of one queue, until the queue has been empty for a while.
-async fn serve(backlog: Arc<Backlog>, shared: Arc<Shared>, mut served: Served) {
-    let dispatcher = super::dispatcher(&shared, &backlog.queue);
-    let mut closed = shared.watch_closed();
+async fn serve(backlog: Arc<Backlog>, core: Core, mut served: Served) {
+    let dispatcher = super::dispatcher(&core, &backlog.queue);
+    let mut closed = core.watch_closed();
     let mut asked: Together<Answered> = Together::new();
     let (mut open, mut seen, mut returned) = (0_u32, 0, Vec::new());
     // How many jobs the dispatcher believes to be here.

@@ -19,12 +19,9 @@ use super::packet::{
     shorten, unpack,
 };
 use crate::error::RegisterError;
-use crate::messaging::calls::responder::Responder;
-use crate::messaging::channel::Channel;
-use crate::messaging::inbox::message::Message;
-use crate::messaging::inbox::register::hold;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::{encode, watch};
+use crate::{Channel, Message, Responder};
 
 /// A program that has taken a job is expected to ask for the next one within this time.
 const COMES_WITHIN: Duration = Duration::from_millis(10);
@@ -75,7 +72,7 @@ impl Ended {
 
 /// What the program and the task of one worker share.
 pub(super) struct Desk {
-    pub(super) shared: Arc<Shared>,
+    pub(super) core: Core,
     pub(super) queue: RoleName,
     pub(super) dispatcher: Channel,
     pub(super) time_limit: Option<Duration>,
@@ -172,7 +169,7 @@ impl State {
 impl Desk {
     /// Takes up the role of a worker.
     pub(super) async fn open(
-        shared: &Arc<Shared>,
+        core: &Core,
         queue: RoleName,
         terms: Terms,
     ) -> Result<Arc<Self>, RegisterError> {
@@ -180,25 +177,25 @@ impl Desk {
         super::role(super::DISPATCHER_PREFIX, &queue)?;
         let free_by = Instant::now() + FREE_WITHIN;
         let inbox = loop {
-            match hold(shared, role.clone(), 0).await {
+            match core.hold(role.clone(), 0).await {
                 Err(RegisterError::Held { .. }) if Instant::now() < free_by => sleep(PAUSE).await,
                 inbox => break inbox?,
             }
         };
         let desk = Arc::new(Desk {
-            shared: Arc::clone(shared),
-            dispatcher: super::dispatcher(shared, &queue),
+            core: core.clone(),
+            dispatcher: super::dispatcher(core, &queue),
             queue: queue.clone(),
             time_limit: terms.time_limit,
             stops: watch::Sender::new(false),
             assemblies: Mutex::default(),
-            room: Arc::new(Room::new(&shared.limits)),
+            room: Arc::new(Room::new(core.limits())),
             state: Mutex::new(State {
                 at_once: terms.at_once,
                 // A worker starts on the assumption that the program wants jobs.
                 program: Program::Left(Instant::now()),
                 details: Details {
-                    incarnation: shared.number_call().0,
+                    incarnation: core.unique_number(),
                     interval: terms.interval,
                 },
                 ..State::default()
@@ -207,8 +204,8 @@ impl Desk {
             changed: Notify::new(),
         });
         let (ends, over) = oneshot::channel();
-        shared.spawn(dispatch(Arc::clone(shared), queue.clone(), over));
-        shared.spawn(super::reports::run(Arc::clone(&desk), inbox, ends));
+        core.spawn(dispatch(core.clone(), queue.clone(), over));
+        core.spawn(super::reports::run(Arc::clone(&desk), inbox, ends));
         Ok(desk)
     }
 
@@ -342,7 +339,7 @@ impl Desk {
             }
             ToWorker::Detached(head, retries) => {
                 let from = retries.origin;
-                let Some(detached) = Detached::new(&self.shared, head, retries, payload.clone())
+                let Some(detached) = Detached::new(&self.core, head, retries, payload.clone())
                 else {
                     self.state().report.arrived += u64::from(head.is_granted);
                     return answer(responder, &JobEnd::Busy);
@@ -361,7 +358,7 @@ impl Desk {
                 retries,
                 pause_ms,
             } => {
-                let job = Detached::new(&self.shared, head, retries, payload);
+                let job = Detached::new(&self.core, head, retries, payload);
                 let Some(job) = job.filter(|_| !*self.stops.borrow()) else {
                     return answer(responder, &JobEnd::Busy);
                 };
@@ -455,7 +452,7 @@ impl Desk {
             let known = Arc::clone(&assembly);
             assemblies.by_submission.insert(submission, known);
             let assembly = Arc::clone(&assembly);
-            self.shared.spawn(async move {
+            self.core.spawn(async move {
                 // Its request ends when it is cancelled, and when it is answered.
                 let _ = (&mut visit.leaves).await;
                 if assembly.note_away(&visit) {
@@ -512,7 +509,7 @@ impl Desk {
             Awaited::By(responder) => answer(responder, &JobEnd::Busy),
             Awaited::Together(assembly) => {
                 let desk = Arc::clone(self);
-                self.shared.spawn(async move {
+                self.core.spawn(async move {
                     assembly.end(&desk.dispatcher, &JobEnd::Again, &[]).await;
                     desk.forget(&assembly);
                 });
@@ -530,7 +527,7 @@ impl Desk {
     ) -> oneshot::Receiver<bool> {
         let (told, hears) = oneshot::channel();
         let desk = Arc::clone(self);
-        self.shared.spawn(async move {
+        self.core.spawn(async move {
             let (end, result) = ended.as_answer();
             let has_ended = assembly.end(&desk.dispatcher, &end, result).await;
             desk.forget(&assembly);

@@ -4,7 +4,6 @@
 //! A worker that stops passes such jobs on to another one, since their pauses may be long.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,7 +13,7 @@ use tokio::time::{Instant, sleep_until};
 use super::attempt::{Attempt, Avoids, Handed, back_off, is_dropped};
 use super::desk::Desk;
 use super::packet::{JobEnd, JobHead, Retries, ToWorker, pack, unpack};
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
 /// How long another worker may take to adopt a job.
@@ -36,13 +35,13 @@ pub(super) struct Detached {
 impl Detached {
     /// `None` if this node has no room for the job.
     pub(super) fn new(
-        shared: &Shared,
+        core: &Core,
         head: JobHead,
         retries: Box<Retries>,
         payload: Bytes,
     ) -> Option<Box<Self>> {
         Some(Box::new(Detached {
-            _room: shared.backlogs.try_reserve(payload.len())?,
+            _room: core.backlogs().try_reserve(payload.len())?,
             end_by: deadline_in(Duration::from_millis(retries.left_ms)),
             head,
             retries,
@@ -54,11 +53,11 @@ impl Detached {
     /// The job has failed at this worker: submits it again, if it has an attempt and time left.
     pub(super) fn retry(mut self: Box<Self>, desk: &Arc<Desk>) {
         if self.head.attempt < self.retries.attempts {
-            let shared = &desk.shared;
-            let pause = back_off(shared, &self.retries.back_off, self.head.attempt);
+            let core = &desk.core;
+            let pause = back_off(core, &self.retries.back_off, self.head.attempt);
             self.head.attempt += 1;
-            let backlog = shared.backlogs.of(shared, &desk.queue);
-            backlog.note_failure(&mut self.retries.failed_at, shared.id);
+            let backlog = core.backlogs().of(core, &desk.queue);
+            backlog.note_failure(&mut self.retries.failed_at, core.id());
             if deadline_in(pause) < self.end_by {
                 self.resubmit(desk, pause);
             }
@@ -67,29 +66,29 @@ impl Detached {
 
     /// Submits the job after a pause.
     pub(super) fn resubmit(mut self: Box<Self>, desk: &Arc<Desk>, pause: Duration) {
-        let (due, unfinished) = (deadline_in(pause), desk.shared.delay_shutdown());
+        let (due, unfinished) = (deadline_in(pause), desk.core.delay_shutdown());
         let worker = Arc::clone(desk);
         // The daemon does not stop a program as idle while it has the job.
-        desk.shared.other_work.jobs.fetch_add(1, Ordering::Relaxed);
-        desk.shared.spawn(async move {
+        let busy = desk.core.mark_busy();
+        desk.core.spawn(async move {
             if !self.submit(&worker, due).await && !self.pass_on(&worker, due).await {
                 tracing::warn!(
                     queue = %worker.queue, attempt = self.head.attempt,
                     "a job that waited for its next attempt is lost: this worker stops, and no other one has adopted it"
                 );
             }
-            worker.shared.other_work.jobs.fetch_sub(1, Ordering::Relaxed);
+            drop(busy);
             drop(unfinished);
         });
     }
 
     /// Waits until a worker has taken the job or no attempt or time is left; returns false if this worker stops first.
     async fn submit(&mut self, desk: &Desk, due: Instant) -> bool {
-        let shared = &desk.shared;
-        let backlog = shared.backlogs.of(shared, &desk.queue);
+        let core = &desk.core;
+        let backlog = core.backlogs().of(core, &desk.queue);
         loop {
             let turn = async {
-                backlog.pause_until(shared, due).await;
+                backlog.pause_until(core, due).await;
                 let is_last = self.head.attempt >= self.retries.attempts;
                 let avoids = Avoids::new(&self.retries.failed_at, is_last);
                 backlog
@@ -107,7 +106,7 @@ impl Detached {
                 return false;
             };
             let attempt = Attempt {
-                workers: super::workers(shared, &desk.queue),
+                workers: super::workers(core, &desk.queue),
                 worker: slot.worker,
                 head: JobHead {
                     is_granted: slot.is_granted,
@@ -135,11 +134,11 @@ impl Detached {
             pause_ms: due.saturating_duration_since(Instant::now()).as_millis() as u64,
         };
         let (workers, job) = (
-            super::workers(&desk.shared, &desk.queue),
+            super::workers(&desk.core, &desk.queue),
             pack(&head, &self.payload),
         );
         let others = workers.holders().await.unwrap_or_default().into_iter();
-        for other in others.filter(|other| *other != desk.shared.id) {
+        for other in others.filter(|other| *other != desk.core.id()) {
             match workers
                 .request(job.clone())
                 .to(other)

@@ -5,7 +5,6 @@
 //! Of two dispatchers, the one with the smaller id stays.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName};
@@ -14,14 +13,11 @@ use rolecast_queue::{Dispatcher, Predecessors, Query, QueryId};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
-use crate::electors::unique::{Ownership, claim};
-use crate::messaging::calls::responder::Responder;
-use crate::messaging::channel::Channel;
-use crate::messaging::holders::HolderChange;
-use crate::messaging::inbox::register::hold;
-use crate::messaging::inbox::{Inbox, InboxItem};
-use crate::node::shared::Shared;
+use crate::Ownership;
+use crate::electors::claim;
+use crate::node::layer::Core;
 use crate::runtime::{decode, encode};
+use crate::{Channel, HolderChange, Inbox, InboxItem, Responder};
 
 /// The worker that ranks first takes the role up within this time; after that any worker may.
 const TAKEN_WITHIN: Duration = Duration::from_millis(500);
@@ -29,21 +25,21 @@ const TAKEN_WITHIN: Duration = Duration::from_millis(500);
 const ITEMS_MAX: usize = 256;
 
 /// Serves as the dispatcher of a queue whenever it is this node's turn, until the worker has gone.
-pub(super) async fn dispatch(shared: Arc<Shared>, queue: RoleName, over: oneshot::Receiver<()>) {
-    let mut closed = shared.watch_closed();
+pub(super) async fn dispatch(core: Core, queue: RoleName, over: oneshot::Receiver<()>) {
+    let mut closed = core.watch_closed();
     tokio::select! {
         biased;
         _ = closed.wait_for(|closed| *closed) => {}
         _ = over => {}
-        () = take_turns(&shared, &queue) => {}
+        () = take_turns(&core, &queue) => {}
     }
 }
 
-async fn take_turns(shared: &Arc<Shared>, queue: &RoleName) {
+async fn take_turns(core: &Core, queue: &RoleName) {
     loop {
-        match shared.electors().is_empty() {
-            true => serve_alone(shared, queue).await,
-            false => serve_as_owner(shared, queue).await,
+        match core.electors().seats().is_empty() {
+            true => serve_alone(core, queue).await,
+            false => serve_as_owner(core, queue).await,
         }
         // Something has gone wrong, or changed.
         sleep(Duration::from_millis(20)).await;
@@ -51,17 +47,17 @@ async fn take_turns(shared: &Arc<Shared>, queue: &RoleName) {
 }
 
 /// Serves as the dispatcher whenever the electors make this node the owner of that role.
-async fn serve_as_owner(shared: &Arc<Shared>, queue: &RoleName) {
+async fn serve_as_owner(core: &Core, queue: &RoleName) {
     let Ok(role) = super::role(super::DISPATCHER_PREFIX, queue) else {
         return;
     };
-    let Ok(mut role) = claim(shared, role).await else {
+    let Ok(mut role) = claim(core, role).await else {
         return;
     };
     let mut had_dispatcher = false;
     while let Some(ownership) = role.next().await {
         match ownership {
-            Ownership::Owner(owner) => serve(shared, queue, owner.inbox(), had_dispatcher).await,
+            Ownership::Owner(owner) => serve(core, queue, owner.inbox(), had_dispatcher).await,
             Ownership::Taken { .. } => had_dispatcher = true,
             Ownership::NoQuorum => {}
         }
@@ -69,18 +65,15 @@ async fn serve_as_owner(shared: &Arc<Shared>, queue: &RoleName) {
 }
 
 /// Serves as the dispatcher if no other worker does, until another worker has the role too, or electors appear.
-async fn serve_alone(shared: &Arc<Shared>, queue: &RoleName) {
-    let (post, workers) = (
-        super::dispatcher(shared, queue),
-        super::workers(shared, queue),
-    );
+async fn serve_alone(core: &Core, queue: &RoleName) {
+    let (post, workers) = (super::dispatcher(core, queue), super::workers(core, queue));
     let Ok(mut changes) = post.holder_changes() else {
         return;
     };
-    let mut electors = shared.watch_electors();
-    let had_dispatcher = has_others(shared, &post).await;
+    let mut electors = core.electors().watch_seats();
+    let had_dispatcher = has_others(core, &post).await;
     let others_went =
-        async { while has_others(shared, &post).await && changes.next().await.is_some() {} };
+        async { while has_others(core, &post).await && changes.next().await.is_some() {} };
     tokio::select! {
         biased;
         () = others_went => {}
@@ -88,7 +81,7 @@ async fn serve_alone(shared: &Arc<Shared>, queue: &RoleName) {
     }
     let workers = workers.holders().await.unwrap_or_default();
     let first = workers.iter().max_by_key(|worker| rank(queue, worker));
-    if first.is_some_and(|first| *first != shared.id)
+    if first.is_some_and(|first| *first != core.id())
         && post.wait_for_holders(1).timeout(TAKEN_WITHIN).await.is_ok()
     {
         return;
@@ -96,30 +89,30 @@ async fn serve_alone(shared: &Arc<Shared>, queue: &RoleName) {
     let Ok(role) = super::role(super::DISPATCHER_PREFIX, queue) else {
         return;
     };
-    let Ok(inbox) = hold(shared, role, 0).await else {
+    let Ok(inbox) = core.hold(role, 0).await else {
         return;
     };
     tokio::select! {
         biased;
-        () = serve(shared, queue, inbox, had_dispatcher) => {}
-        () = is_displaced(shared, &post) => {}
+        () = serve(core, queue, inbox, had_dispatcher) => {}
+        () = is_displaced(core, &post) => {}
         _ = electors.wait_for(|seats| *seats != 0) => {}
     }
 }
 
-async fn has_others(shared: &Arc<Shared>, post: &Channel) -> bool {
+async fn has_others(core: &Core, post: &Channel) -> bool {
     let holders = post.holders().await.unwrap_or_default();
-    holders.iter().any(|holder| *holder != shared.id)
+    holders.iter().any(|holder| *holder != core.id())
 }
 
 /// Resolves when a node with a smaller id holds the role too. Both nodes see each other, so exactly one yields.
-async fn is_displaced(shared: &Arc<Shared>, post: &Channel) {
+async fn is_displaced(core: &Core, post: &Channel) {
     let Ok(mut changes) = post.holder_changes() else {
         return;
     };
     loop {
         let holders = post.holders().await.unwrap_or_default();
-        if holders.iter().any(|holder| *holder < shared.id) || changes.next().await.is_none() {
+        if holders.iter().any(|holder| *holder < core.id()) || changes.next().await.is_none() {
             return;
         }
     }
@@ -138,13 +131,13 @@ fn rank(queue: &RoleName, worker: &NodeId) -> u64 {
 }
 
 /// Answers clients and workers until the inbox ends.
-async fn serve(shared: &Arc<Shared>, queue: &RoleName, mut inbox: Inbox, had_dispatcher: bool) {
-    let Ok(mut workers) = super::workers(shared, queue).holder_changes() else {
+async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: bool) {
+    let Ok(mut workers) = super::workers(core, queue).holder_changes() else {
         return;
     };
     let mut dispatcher = Dispatcher::new();
-    let there = super::workers(shared, queue).holders().await;
-    let clients = Channel::new(Arc::clone(shared), super::role(BACKLOG_PREFIX, queue));
+    let there = super::workers(core, queue).holders().await;
+    let clients = core.channel(super::role(BACKLOG_PREFIX, queue));
     let Ok(mut announced) = clients.holder_changes() else {
         return;
     };
@@ -153,16 +146,16 @@ async fn serve(shared: &Arc<Shared>, queue: &RoleName, mut inbox: Inbox, had_dis
         clients: clients.holders().await.unwrap_or_default(),
         had_dispatcher,
     };
-    dispatcher.expect(shared.clock.now(), before);
+    dispatcher.expect(core.clock().now(), before);
     let mut askers: BTreeMap<QueryId, Responder> = BTreeMap::new();
     let (mut items, mut queries) = (Vec::new(), 0);
     loop {
-        let wake = shared.clock.instant(dispatcher.poll_timeout());
+        let wake = core.clock().instant(dispatcher.poll_timeout());
         tokio::select! {
             biased;
             Some(change) = announced.next() => {
                 if let HolderChange::Came(node) = change {
-                    dispatcher.expect_client(shared.clock.now(), node);
+                    dispatcher.expect_client(core.clock().now(), node);
                 }
             }
             taken = inbox.next_many(&mut items, ITEMS_MAX) => {
@@ -172,12 +165,12 @@ async fn serve(shared: &Arc<Shared>, queue: &RoleName, mut inbox: Inbox, had_dis
             }
             change = workers.next() => match change {
                 Some(HolderChange::Went(node)) => dispatcher.remove(node),
-                Some(HolderChange::Came(node)) => dispatcher.expect_worker(shared.clock.now(), node),
+                Some(HolderChange::Came(node)) => dispatcher.expect_worker(core.clock().now(), node),
                 None => return,
             },
             () = tokio::time::sleep_until(wake) => {}
         }
-        let now = shared.clock.now();
+        let now = core.clock().now();
         dispatcher.handle_timeout(now);
         for item in items.drain(..) {
             let message = match item {

@@ -1,7 +1,7 @@
 //! The state of queues and their workers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,9 +10,8 @@ use rolecast_queue::{Answer, Query, Report, Status, Totals, WorkerStatus};
 use tokio::time::Instant;
 
 use super::announcing::Waiting;
-use crate::messaging::channel::Channel;
-use crate::node::Node;
-use crate::node::shared::Shared;
+use crate::Node;
+use crate::node::layer::Core;
 use crate::runtime::together::Together;
 use crate::runtime::{decode, encode};
 
@@ -105,13 +104,13 @@ impl Node {
                 }
             }
         }
-        for backlog in self.shared().backlogs.all() {
+        for backlog in self.core().backlogs().all() {
             queues.entry(backlog.queue.clone()).or_default().own = backlog.waiting();
         }
         let mut asked = Together::new();
         let count = queues.len();
         for (name, parties) in queues {
-            asked.push(info(Arc::clone(self.shared()), name, parties));
+            asked.push(info(self.core(), name, parties));
         }
         let mut infos = Vec::new();
         while infos.len() < count {
@@ -157,8 +156,8 @@ impl SeenTotals {
     }
 }
 
-async fn ask_dispatcher(shared: &Arc<Shared>, name: &RoleName) -> Option<Status> {
-    let dispatcher = super::dispatcher(shared, name);
+async fn ask_dispatcher(core: &Core, name: &RoleName) -> Option<Status> {
+    let dispatcher = super::dispatcher(core, name);
     let query = encode(&Query::Status);
     let reply = dispatcher.request(query).timeout(ANSWERED_WITHIN).await;
     match decode(&reply.ok()?.payload)? {
@@ -168,9 +167,9 @@ async fn ask_dispatcher(shared: &Arc<Shared>, name: &RoleName) -> Option<Status>
 }
 
 /// What is known of a queue without its dispatcher.
-async fn ask_clients(shared: &Arc<Shared>, name: &RoleName, parties: Parties) -> Status {
+async fn ask_clients(core: &Core, name: &RoleName, parties: Parties) -> Status {
     let mut waiting = parties.own;
-    let clients = Channel::new(Arc::clone(shared), super::role(BACKLOG_PREFIX, name));
+    let clients = core.channel(super::role(BACKLOG_PREFIX, name));
     if parties.has_clients
         && let Ok(mut answers) = clients
             .request_all(Bytes::new())
@@ -178,7 +177,7 @@ async fn ask_clients(shared: &Arc<Shared>, name: &RoleName, parties: Parties) ->
             .await
     {
         while let Some(answer) = answers.next().await {
-            let of_other = answer.result.ok().filter(|_| answer.node != shared.id);
+            let of_other = answer.result.ok().filter(|_| answer.node != core.id());
             waiting.add(
                 of_other
                     .and_then(|bytes| decode(&bytes))
@@ -200,21 +199,21 @@ async fn ask_clients(shared: &Arc<Shared>, name: &RoleName, parties: Parties) ->
 }
 
 /// The state of a queue; `None` if it has neither workers nor jobs.
-async fn info(shared: Arc<Shared>, name: RoleName, parties: Parties) -> Option<QueueInfo> {
+async fn info(core: Core, name: RoleName, parties: Parties) -> Option<QueueInfo> {
     let has_workers = !parties.workers.is_empty();
     let status = match has_workers {
-        true => ask_dispatcher(&shared, &name).await,
+        true => ask_dispatcher(&core, &name).await,
         false => None,
     };
     let is_partial = status.is_none() && has_workers;
     let status = match status {
         Some(status) => status,
-        None => ask_clients(&shared, &name, parties).await,
+        None => ask_clients(&core, &name, parties).await,
     };
     if !has_workers && status.waiting == 0 && status.retrying == 0 {
         return None;
     }
-    let (done_total, failed_total) = shared.backlogs.totals.observe(&name, &status);
+    let (done_total, failed_total) = core.backlogs().totals.observe(&name, &status);
     let workers = status.workers.into_iter();
     let workers: Vec<WorkerInfo> = workers
         .map(|worker| WorkerInfo {

@@ -1,7 +1,6 @@
 //! A job in the hands of a worker's program.
 
 use std::fmt;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,7 +15,7 @@ use super::desk::{Awaited, Desk, Ended};
 use super::packet::{HEAD_BYTES_MAX, JobHead, REASON_BYTES_MAX, pack, shorten};
 use super::parts::Parts;
 use crate::error::ReplyError;
-use crate::node::shared::ShutdownGuard;
+use crate::node::layer::{Busy, ShutdownGuard};
 use crate::runtime::clock::deadline_in;
 
 /// How long after its time limit a job fails without the program. A program that stops at once does not run beside the retry.
@@ -38,6 +37,7 @@ pub struct Job {
     has_ended: bool,
     /// A job that no client awaits is no open request, for which a shutdown would wait.
     _unfinished: Option<ShutdownGuard>,
+    _busy: Busy,
 }
 
 /// Who hears of a job's end; `None` once it has ended. The program and the time limit both may end it.
@@ -61,7 +61,7 @@ impl Limit {
     fn start(desk: &Arc<Desk>, awaited: &Arc<Recipient>, time: Duration) -> Self {
         let (at, (timer, dropped)) = (deadline_in(time), oneshot::channel());
         let (worker, awaited) = (Arc::clone(desk), Arc::clone(awaited));
-        desk.shared.spawn(async move {
+        desk.core.spawn(async move {
             if timeout_at(at + STOPS_WITHIN, dropped).await.is_ok() {
                 return;
             }
@@ -90,7 +90,7 @@ async fn deliver(
         Awaited::Together(assembly) => match desk.end_keyed(assembly, ended).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(ReplyError::Gone),
-            Err(_) => Err(ReplyError::Closed(desk.shared.closed_reason())),
+            Err(_) => Err(ReplyError::Closed(desk.core.closed_reason())),
         },
         Awaited::By(responder) => {
             desk.note_end(&ended, is_followed);
@@ -129,14 +129,14 @@ impl Job {
         desk: Arc<Desk>,
         awaited: Awaited,
     ) -> Self {
-        desk.shared.other_work.jobs.fetch_add(1, Ordering::Relaxed);
         let assembly = match &awaited {
             Awaited::Together(assembly) => Some(Arc::clone(assembly)),
             _ => None,
         };
         let awaited = Arc::new(Recipient(Mutex::new(Some(awaited))));
         Job {
-            _unfinished: (!head.is_awaited).then(|| desk.shared.delay_shutdown()),
+            _busy: desk.core.mark_busy(),
+            _unfinished: (!head.is_awaited).then(|| desk.core.delay_shutdown()),
             head,
             payload,
             from,
@@ -193,7 +193,7 @@ impl Job {
         } else {
             1
         };
-        let limit = self.desk.shared.limits.payload_bytes_max;
+        let limit = self.desk.core.limits().payload_bytes_max;
         let (bytes, max) = (result.len(), limit.saturating_sub(head_bytes));
         if bytes <= max || !self.head.is_awaited {
             return self.end(Ended::Done(result)).await;
@@ -315,7 +315,7 @@ impl Job {
     pub async fn cancelled(&self) {
         match &self.limit {
             Some(limit) => {
-                self.desk.shared.timeout_at(limit.at, self.unwanted()).await;
+                self.desk.core.timeout_at(limit.at, self.unwanted()).await;
             }
             None => self.unwanted().await,
         }
@@ -349,8 +349,6 @@ impl Drop for Job {
                 .unwrap_or_else(|| Ended::Failed(DROPPED.to_owned()));
             end_at_once(&self.desk, awaited, ended);
         }
-        let jobs = &self.desk.shared.other_work.jobs;
-        jobs.fetch_sub(1, Ordering::Relaxed);
     }
 }
 

@@ -186,7 +186,7 @@ impl Drop for Submission<'_> {
         }
         let taking = Arc::clone(taking);
         queue
-            .shared
+            .core
             .spawn(async move { taking.lock().await.withdraw() });
     }
 }
@@ -388,7 +388,7 @@ impl KeyedJob {
     where
         Sending: Future<Output = Result<(), JobError>>,
     {
-        let (shared, end_by) = (&self.queue.shared, deadline_in(self.timeout));
+        let (core, end_by) = (&self.queue.core, deadline_in(self.timeout));
         let _submission = Submission(self);
         let mut last: Option<JobError> = None;
         loop {
@@ -398,7 +398,7 @@ impl KeyedJob {
                 sending.await?;
                 self.result().await
             };
-            let error = match shared.timeout_at(end_by, ending).await {
+            let error = match core.timeout_at(end_by, ending).await {
                 Some(Ok(result)) => {
                     return Ok(JobResult {
                         attempts: attempt,
@@ -406,7 +406,7 @@ impl KeyedJob {
                     });
                 }
                 Some(Err(error)) => error.after(attempt),
-                None if Instant::now() < end_by => return Err(closed(shared)),
+                None if Instant::now() < end_by => return Err(closed(core)),
                 None => {
                     return Err(
                         last.map_or(JobError::TooLate { may_have_run: true }, |last| {
@@ -427,9 +427,9 @@ impl KeyedJob {
                     });
                 }
                 (error @ JobError::Failed { .. }, _) if may_retry => {
-                    let due = Instant::now() + back_off(shared, &self.back_off, attempt);
-                    let backlog = shared.backlogs.of(shared, self.name()?);
-                    backlog.pause_until(shared, due.min(end_by)).await;
+                    let due = Instant::now() + back_off(core, &self.back_off, attempt);
+                    let backlog = core.backlogs().of(core, self.name()?);
+                    backlog.pause_until(core, due.min(end_by)).await;
                     if due >= end_by {
                         return Err(error.at_timeout(None));
                     }
@@ -450,7 +450,7 @@ impl KeyedJob {
         let name = name.map(|name| PartName { name, index });
         let mut taking = self.taking.lock().await;
         let name_bytes = name.as_ref().map_or(0, |_| LONG_HEAD_BYTES_MAX);
-        let first_max = chunk_bytes_max(&self.queue.shared.limits).saturating_sub(name_bytes);
+        let first_max = chunk_bytes_max(self.queue.core.limits()).saturating_sub(name_bytes);
         let first_max = first_max.clamp(1, FIRST_CHUNK_BYTES_MAX);
         let (mut chunk, mut ends) = part.next(first_max).await?;
         let mut begins = true;
@@ -497,8 +497,8 @@ impl KeyedJob {
         let participation = match taking.participation.take() {
             Some(participation) => participation,
             None => {
-                let (shared, since) = (&self.queue.shared, Instant::now());
-                let backlog = shared.backlogs.of(shared, self.name()?);
+                let (core, since) = (&self.queue.core, Instant::now());
+                let backlog = core.backlogs().of(core, self.name()?);
                 let _counted = backlog.count_keyed(self.key.clone()?, since);
                 let avoids = self.avoids(&mut taking.failures).await?;
                 loop {
@@ -533,7 +533,7 @@ impl KeyedJob {
             *failures = Failures::default();
         }
         if let Some(worker) = failures.last_at.take() {
-            let workers = workers(&self.queue.shared, self.name()?).holders().await;
+            let workers = workers(&self.queue.core, self.name()?).holders().await;
             failures.failed_at.add(worker, &workers.unwrap_or_default());
         }
         let is_last = failures.count.saturating_add(1) >= self.attempts;
@@ -571,8 +571,8 @@ impl KeyedJob {
             end => {
                 let has_sent = participation.has_sent();
                 taking.participation = None;
-                if *self.queue.shared.watch_closed().borrow() {
-                    return Some(Err(closed(&self.queue.shared)));
+                if *self.queue.core.watch_closed().borrow() {
+                    return Some(Err(closed(&self.queue.core)));
                 }
                 taking.without = (end != End::TooLate).then_some(Without {
                     worker,
@@ -600,7 +600,7 @@ impl KeyedJob {
         without: Option<Without>,
         avoids: FailedAt,
     ) -> Result<Option<Placement>, JobError> {
-        let shared = &self.queue.shared;
+        let core = &self.queue.core;
         let query = Query::Place(Place {
             key: self.key.clone()?,
             head: since.map(|since| Head {
@@ -612,10 +612,10 @@ impl KeyedJob {
             avoids,
         });
         let name = self.name()?;
-        let backlog = shared.backlogs.of(shared, name);
-        let answer = super::ask_as_client(&dispatcher(shared, name), &backlog, &query).await;
-        if *shared.watch_closed().borrow() {
-            return Err(closed(shared));
+        let backlog = core.backlogs().of(core, name);
+        let answer = super::ask_as_client(&dispatcher(core, name), &backlog, &query).await;
+        if *core.watch_closed().borrow() {
+            return Err(closed(core));
         }
         let placed = match answer {
             Some(Answer::Placed(placed)) => placed,
@@ -627,7 +627,7 @@ impl KeyedJob {
             (Placed::At { worker, run }, _) => Ok(Some((worker, run))),
             (Placed::Ended, Some(Without { worker, .. })) => Err(JobError::Missed { worker }),
             _ => {
-                shared.pause(ASKS_AFTER).await;
+                core.pause(ASKS_AFTER).await;
                 Ok(None)
             }
         }
@@ -639,11 +639,11 @@ impl KeyedJob {
         begins: bool,
         failures: u32,
     ) -> Result<Participation, JobError> {
-        let shared = &self.queue.shared;
+        let core = &self.queue.core;
         let head = Attend {
             key: self.key.clone()?,
             run,
-            submission: shared.number_call().0,
+            submission: core.unique_number(),
             priority: self.priority,
             parts: self.parts,
             begins,
@@ -651,14 +651,14 @@ impl KeyedJob {
             failures,
             is_conditional: self.is_conditional,
         };
-        let workers = workers(shared, self.name()?);
-        Ok(Participation::begin(shared, workers, worker, head))
+        let workers = workers(core, self.name()?);
+        Ok(Participation::begin(core, workers, worker, head))
     }
 
     fn name(&self) -> Result<&RoleName, NotSent> {
         let name = self.queue.name.as_ref();
         let name = name.map_err(|error| NotSent::from(error.clone()))?;
-        self.queue.shared.restrictions.check_sending(name)?;
+        self.queue.core.check_sending(name)?;
         Ok(name)
     }
 }

@@ -17,11 +17,10 @@ use super::packet::{
     Attend, ChunkEnd, ChunkHead, JobEnd, PartName, REJECTED, ToWorker, UNCOUNTED, pack, unpack,
 };
 use crate::error::{NotSent, SendError};
-use crate::messaging::calls::request::Reply;
-use crate::messaging::channel::Channel;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, watch};
+use crate::{Channel, Reply};
 
 /// How long a withdrawal delays the shutdown of the node.
 const WITHDRAWN_WITHIN: Duration = Duration::from_secs(1);
@@ -50,7 +49,7 @@ pub(super) enum End {
 
 /// A client's participation in a job at one worker. Dropping it ends the participation.
 pub(super) struct Participation {
-    shared: Arc<Shared>,
+    core: Core,
     workers: Channel,
     pub(super) worker: NodeId,
     pub(super) run: RunId,
@@ -72,12 +71,7 @@ pub(super) struct Participation {
 
 impl Participation {
     /// Takes part in a job at the worker that has it.
-    pub(super) fn begin(
-        shared: &Arc<Shared>,
-        workers: Channel,
-        worker: NodeId,
-        head: Attend,
-    ) -> Self {
+    pub(super) fn begin(core: &Core, workers: Channel, worker: NodeId, head: Attend) -> Self {
         let (ends, end) = watch::channel(None);
         let (asks, asked) = watch::channel(false);
         let has_sent = Arc::new(AtomicBool::new(false));
@@ -87,7 +81,7 @@ impl Participation {
             is_conditional,
             ..
         } = head;
-        shared.spawn(attend(
+        core.spawn(attend(
             workers.clone(),
             worker,
             head,
@@ -95,7 +89,7 @@ impl Participation {
             (asks, ends),
         ));
         Participation {
-            shared: Arc::clone(shared),
+            core: core.clone(),
             workers,
             worker,
             run,
@@ -206,13 +200,13 @@ impl Participation {
                 self.has_sent.store(true, Ordering::Relaxed);
             }
             if let Some(room) = reply.ok().as_ref().and_then(room_after) {
-                let bytes_max = chunk_bytes_max(&self.shared.limits);
+                let bytes_max = chunk_bytes_max(self.core.limits());
                 self.room = room.clamp(1, bytes_max);
                 return true;
             }
             // The end of the job shows whether the worker is still there and knows this client.
             let paused = self
-                .shared
+                .core
                 .timeout_at(deadline_in(pause), end.wait_for(Option::is_some));
             if paused.await.is_some() {
                 return false;
@@ -234,8 +228,8 @@ impl Drop for Participation {
             },
             &[],
         );
-        let unfinished = self.shared.delay_shutdown();
-        self.shared.spawn(async move {
+        let unfinished = self.core.delay_shutdown();
+        self.core.spawn(async move {
             // Without the notice, the worker waits a while for conditional parts to be confirmed.
             let _ = workers
                 .request(notice)

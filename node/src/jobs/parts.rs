@@ -11,7 +11,7 @@ use rolecast_membership::NodeId;
 use tokio::io::{AsyncRead, ReadBuf};
 
 use super::assembly::{Assembly, Incoming};
-use crate::messaging::large::PayloadError;
+use crate::PayloadError;
 
 /// The parts of a keyed job, in the order in which they come; see [`Job::parts`](super::Job::parts).
 ///

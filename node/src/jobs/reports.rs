@@ -8,9 +8,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use super::desk::Desk;
-use crate::messaging::channel::Channel;
-use crate::messaging::inbox::{Inbox, InboxItem};
 use crate::runtime::together::Together;
+use crate::{Channel, Inbox, InboxItem};
 
 /// While no client waits, free slots are reported at this interval.
 const UNWANTED_EVERY: Duration = Duration::from_millis(2);
@@ -28,8 +27,8 @@ pub(super) async fn run(desk: Arc<Desk>, mut inbox: Inbox, _ends: oneshot::Sende
     let Ok(mut dispatchers) = desk.dispatcher.holder_changes() else {
         return;
     };
-    let mut closed = desk.shared.watch_closed();
-    let mut stopping = desk.shared.watch_stopping();
+    let mut closed = desk.core.watch_closed();
+    let mut stopping = desk.core.watch_stopping();
     let mut is_stopping = false;
     let mut items = Vec::new();
     let mut telling = Together::new();

@@ -20,9 +20,9 @@ use super::backlog::{Backlog, Slot};
 use super::outcome::{JobError, JobResult};
 use super::packet::{HEAD_BYTES_MAX, JobHead, LONG_HEAD_BYTES_MAX, Retries};
 use super::ticket::{Ending, Ticket, TicketState};
+use crate::Node;
 use crate::error::NotSent;
-use crate::node::Node;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 
 /// Ten years, which the runtime's clock can still add up.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
@@ -51,7 +51,7 @@ impl Node {
     #[must_use]
     pub fn queue(&self, name: impl AsRef<str>) -> Queue {
         Queue {
-            shared: Arc::clone(self.shared()),
+            core: self.core(),
             // The name has to fit into the longest of the queue's roles.
             name: RoleName::new(name.as_ref())
                 .and_then(|name| super::role(super::DISPATCHER_PREFIX, &name).map(|_| name)),
@@ -62,7 +62,7 @@ impl Node {
 /// A handle on a queue; see [`Node::queue`].
 #[derive(Clone)]
 pub struct Queue {
-    pub(super) shared: Arc<Shared>,
+    pub(super) core: Core,
     pub(super) name: Result<RoleName, RoleNameError>,
 }
 
@@ -212,15 +212,15 @@ impl Submit {
     /// # Errors
     /// Nothing was submitted: the name of the queue is invalid, the payload is too large, or the node is closed.
     pub async fn later(self) -> Result<Ticket, JobError> {
-        let shared = Arc::clone(&self.queue.shared);
+        let core = self.queue.core.clone();
         self.check()?;
-        if *shared.watch_closed().borrow() {
-            return Err(closed(&shared));
+        if *core.watch_closed().borrow() {
+            return Err(closed(&core));
         }
         let submitted = Instant::now();
         let room = self.reserve(submitted).await?;
-        let (ending, ticket) = Ending::with_ticket(Arc::clone(&shared));
-        shared.spawn(async move {
+        let (ending, ticket) = Ending::with_ticket(core.clone());
+        core.spawn(async move {
             let mut running = pin!(self.run_attempts(submitted, |state| ending.report(state)));
             let result = poll_fn(|cx| match ending.poll_cancelled(cx) {
                 Some(may_have_run) => Poll::Ready(Err(JobError::Cancelled { may_have_run })),
@@ -236,13 +236,13 @@ impl Submit {
     fn check(&self) -> Result<&RoleName, JobError> {
         let name = self.queue.name.as_ref();
         let name = name.map_err(|error| NotSent::from(error.clone()))?;
-        self.queue.shared.restrictions.check_sending(name)?;
+        self.queue.core.check_sending(name)?;
         let head_bytes = match self.is_detached() {
             true => LONG_HEAD_BYTES_MAX,
             false => HEAD_BYTES_MAX,
         };
         let bytes = self.payload.len() + head_bytes;
-        self.queue.shared.check_payload(bytes)?;
+        self.queue.core.check_payload(bytes)?;
         Ok(name)
     }
 
@@ -276,10 +276,10 @@ impl Submit {
 
     /// Waits until this process has room for the job.
     async fn reserve(&self, submitted: Instant) -> Result<OwnedSemaphorePermit, JobError> {
-        let shared = &self.queue.shared;
-        let room = shared.backlogs.reserve(self.payload.len());
+        let core = &self.queue.core;
+        let room = core.backlogs().reserve(self.payload.len());
         let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOR_EVER);
-        let room = Box::pin(shared.timeout_at(begin_by, room)).await;
+        let room = Box::pin(core.timeout_at(begin_by, room)).await;
         room.flatten().ok_or_else(|| NotSent::Full.into())
     }
 
@@ -287,7 +287,7 @@ impl Submit {
     async fn run(self) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
         // Awaiting the semaphore uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
-        let _room = match self.queue.shared.backlogs.try_reserve(self.payload.len()) {
+        let _room = match self.queue.core.backlogs().try_reserve(self.payload.len()) {
             Some(room) => room,
             None => self.reserve(submitted).await?,
         };
@@ -302,8 +302,8 @@ impl Submit {
         submitted: Instant,
         report: impl Fn(TicketState),
     ) -> Result<JobResult, JobError> {
-        let shared = &self.queue.shared;
-        let backlog = shared.backlogs.of(shared, self.check()?);
+        let core = &self.queue.core;
+        let backlog = core.backlogs().of(core, self.check()?);
         let mut failures: Option<Box<Failures>> = None;
         loop {
             report(TicketState::Waits);
@@ -313,14 +313,14 @@ impl Submit {
             });
             let mut turn = backlog.enter(self.priority, submitted, avoids);
             let waited = match self.begin_by(submitted, attempt) {
-                Some(begin_by) => Box::pin(shared.timeout_at(begin_by, turn.wait())).await,
+                Some(begin_by) => Box::pin(core.timeout_at(begin_by, turn.wait())).await,
                 None => Some(turn.wait().await),
             };
             drop(turn);
             let slot = match (waited, failures.as_ref()) {
                 (Some(Some(slot)), _) => slot,
                 (Some(None), Some(_)) => return Err(JobError::Cancelled { may_have_run: true }),
-                (Some(None), None) => return Err(closed(shared)),
+                (Some(None), None) => return Err(closed(core)),
                 (None, Some(failures)) => return Err(failures.at_timeout(None)),
                 (None, None) => return Err(Box::pin(self.too_late()).await),
             };
@@ -346,17 +346,17 @@ impl Submit {
         failures: &mut Option<Box<Failures>>,
         report: impl Fn(TicketState),
     ) -> Result<Option<Bytes>, JobError> {
-        let (shared, end_by) = (&self.queue.shared, self.end_by(submitted));
+        let (core, end_by) = (&self.queue.core, self.end_by(submitted));
         let attempt = failures.as_ref().map_or(1, |failures| failures.count + 1);
         let retries = || Retries {
-            origin: shared.id,
+            origin: core.id(),
             attempts: self.attempts_max(),
             back_off: self.pauses(),
             failed_at: FailedAt::default(),
             left_ms: u64::MAX,
         };
         let handed = Attempt {
-            workers: super::workers(shared, self.check()?),
+            workers: super::workers(core, self.check()?),
             worker: slot.worker,
             head: JobHead {
                 attempt,
@@ -396,9 +396,9 @@ impl Submit {
         backlog.note_failure(&mut failures.failed_at, slot.worker);
         if matches!(error, JobError::Failed { .. }) {
             failures.last = Some(error);
-            let due = Instant::now() + back_off(shared, &self.pauses(), attempt);
+            let due = Instant::now() + back_off(core, &self.pauses(), attempt);
             report(TicketState::Waits);
-            backlog.pause_until(shared, due.min(end_by)).await;
+            backlog.pause_until(core, due.min(end_by)).await;
         }
         match Instant::now() < end_by {
             true => Ok(None),
@@ -409,7 +409,7 @@ impl Submit {
     /// Why no worker has begun with the job in time.
     async fn too_late(&self) -> JobError {
         let workers = match &self.queue.name {
-            Ok(name) => super::workers(&self.queue.shared, name),
+            Ok(name) => super::workers(&self.queue.core, name),
             Err(_) => return JobError::NoWorker,
         };
         let holders = workers.holders().await.unwrap_or_default();
@@ -449,6 +449,6 @@ impl IntoFuture for Submit {
     }
 }
 
-pub(super) fn closed(shared: &Shared) -> JobError {
-    JobError::NotSent(NotSent::Closed(shared.closed_reason()))
+pub(super) fn closed(core: &Core) -> JobError {
+    JobError::NotSent(NotSent::Closed(core.closed_reason()))
 }

@@ -1,14 +1,13 @@
 //! Following a job that runs in a task of its own.
 
 use std::fmt;
-use std::sync::Arc;
 use std::task::{Context, Waker};
 
 use rolecast_membership::NodeId;
 
 use super::outcome::{JobError, JobResult};
 use super::submit::closed;
-use crate::node::shared::Shared;
+use crate::node::layer::Core;
 use crate::runtime::watch;
 
 /// The progress of a job.
@@ -45,10 +44,10 @@ pub(super) struct Ending(watch::Sender<Progress>);
 
 impl Ending {
     /// A ticket, and the end at which its job's task reports.
-    pub(super) fn with_ticket(shared: Arc<Shared>) -> (Self, Ticket) {
+    pub(super) fn with_ticket(core: Core) -> (Self, Ticket) {
         let state = watch::Sender::new(Progress::default());
         let ticket = Ticket {
-            shared,
+            core,
             progress: state.subscribe(),
             cancelled: state.clone(),
         };
@@ -97,7 +96,7 @@ impl Drop for Ending {
 /// A job that was submitted; see [`Submit::later`](super::Submit::later). Dropping the ticket does not cancel the job.
 #[derive(Clone)]
 pub struct Ticket {
-    shared: Arc<Shared>,
+    core: Core,
     progress: watch::Receiver<Progress>,
     cancelled: watch::Sender<Progress>,
 }
@@ -119,7 +118,7 @@ impl Ticket {
         let mut progress = self.progress.clone();
         let ended = progress.wait_for(|progress| progress.result.is_some());
         let ended = ended.await.ok().and_then(|ended| ended.result.clone());
-        ended.map_or_else(|| Err(closed(&self.shared)), |ended| *ended)
+        ended.map_or_else(|| Err(closed(&self.core)), |ended| *ended)
     }
 
     /// Cancels the job. A worker that has it is [told](super::Job::cancelled).

@@ -10,8 +10,8 @@ use rolecast_membership::{RoleName, RoleNameError};
 
 use super::desk::{Desk, Terms};
 use super::job::Job;
+use crate::Node;
 use crate::error::RegisterError;
-use crate::node::Node;
 
 impl Node {
     /// Makes this node a worker of a queue, which gets jobs whenever it is free.
@@ -84,7 +84,7 @@ impl<'a> IntoFuture for StartWorker<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let desk = Desk::open(self.node.shared(), self.queue?, self.terms).await?;
+            let desk = Desk::open(&self.node.core(), self.queue?, self.terms).await?;
             Ok(Worker { desk })
         })
     }

@@ -31,12 +31,12 @@ use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
 use tokio::task::coop;
 
-use crate::electors::{AgentCommand, Lease, WaitingBytes};
 use crate::error::ClosedReason;
 use crate::messaging::calls::responder::Responder;
 use crate::messaging::inbox::message::{Message, Sent, Source};
 use crate::messaging::large::{Download, LargeMessage, PayloadReader};
 use crate::node::driver::command::{Command, Reply};
+use crate::node::layer::{InboxLease, OrderedWindow};
 use crate::node::shared::Shared;
 use crate::runtime::queue::Queue;
 
@@ -85,7 +85,7 @@ pub struct Inbox {
     /// The totally ordered batch that is being unpacked.
     ordered: Option<InOrder>,
     /// The lease, if the node owns the role.
-    lease: Option<Arc<Lease>>,
+    lease: Option<Arc<dyn InboxLease>>,
     ended: bool,
 }
 
@@ -95,7 +95,7 @@ struct InOrder {
     source: Arc<Source>,
     next: Seq,
     bytes: usize,
-    waiting_bytes: Arc<WaitingBytes>,
+    window: Arc<dyn OrderedWindow>,
 }
 
 /// The batch that is being unpacked.
@@ -138,17 +138,13 @@ impl Inbox {
     }
 
     /// Ties the inbox of an owned role to its lease.
-    pub(crate) fn leased(mut self, lease: Arc<Lease>) -> Self {
+    pub(crate) fn leased(mut self, lease: Arc<dyn InboxLease>) -> Self {
         self.lease = Some(lease);
         self
     }
 
     pub(crate) fn id(&self) -> InboxId {
         self.id
-    }
-
-    pub(crate) fn shared(&self) -> &Arc<Shared> {
-        &self.shared
     }
 
     pub(crate) fn queue(&self) -> &Arc<InboxQueue> {
@@ -245,11 +241,7 @@ impl Inbox {
         // The role is free here before the electors can grant it to this node again.
         let submitted = self.shared.submit(Command::Unregister { inbox, done });
         if let Some(lease) = &self.lease {
-            // A closed node has given everything up.
-            let _ = self
-                .shared
-                .agent()
-                .send(AgentCommand::Requeue(Arc::clone(lease)));
+            Arc::clone(lease).release();
         }
         submitted
     }
@@ -381,7 +373,7 @@ impl Inbox {
     fn next_in_order(&mut self) -> Option<Message> {
         let ordered = self.ordered.as_mut()?;
         let Some(payload) = ordered.messages.next() else {
-            ordered.waiting_bytes.take(ordered.bytes);
+            ordered.window.on_taken(ordered.bytes);
             self.ordered = None;
             return None;
         };
@@ -436,9 +428,9 @@ impl Inbox {
             Arrival::Ordered {
                 ordered,
                 known,
-                waiting_bytes,
+                window,
             } => {
-                self.open_ordered(&ordered, known, waiting_bytes);
+                self.open_ordered(&ordered, known, window);
                 None
             }
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
@@ -500,7 +492,7 @@ impl Inbox {
     }
 
     /// Starts on a totally ordered batch, skipping its first `known` messages.
-    fn open_ordered(&mut self, ordered: &Ordered, known: u32, waiting_bytes: Arc<WaitingBytes>) {
+    fn open_ordered(&mut self, ordered: &Ordered, known: u32, window: Arc<dyn OrderedWindow>) {
         self.shared
             .other_work
             .ordered
@@ -520,7 +512,7 @@ impl Inbox {
             )),
             next: Seq(ordered.first + u64::from(known)),
             bytes: ordered.batch.len_bytes(),
-            waiting_bytes,
+            window,
         });
     }
 }
@@ -660,7 +652,7 @@ pub(crate) enum Arrival {
     Ordered {
         ordered: Box<Ordered>,
         known: u32,
-        waiting_bytes: Arc<WaitingBytes>,
+        window: Arc<dyn OrderedWindow>,
     },
     /// The messages at these positions will not arrive.
     Missed(Range<u64>),

@@ -150,7 +150,7 @@ impl Attachment {
     }
 
     async fn serve(&mut self, shared: &Shared) -> io::Result<std::convert::Infallible> {
-        let mut claims = shared.claims.subscribe();
+        let mut claims = shared.layers.consensus.claimed_roles();
         claims.mark_changed();
         let mut renewal = interval(RENEW_EVERY);
         renewal.reset();

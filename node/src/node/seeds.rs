@@ -340,13 +340,16 @@ mod tests {
             epoch: Epoch(1),
             addr: addr(1),
         };
-        let (agent, _) = tokio::sync::mpsc::unbounded_channel();
+        let (electors, _) = crate::electors::Electors::new(crate::Profile::Local);
+        let layers = crate::node::layer::Layers {
+            consensus: Box::new(electors),
+            jobs: Box::new(()),
+        };
         Shared::new(
             &rolecast_membership::Record::new(identity),
             Limits::default(),
             Clock::start(None),
-            rolecast_quorum::Pace::NEAR,
-            agent,
+            layers,
         )
     }
 

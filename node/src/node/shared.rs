@@ -12,18 +12,16 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Record, RoleName};
 use rolecast_protocol::{CallId, Limits, Mode, SlowMembers, Ticket};
-use rolecast_quorum::Pace;
 use rolecast_transport::Tasks;
 use tokio::runtime::Handle;
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 use tracing::{Instrument as _, Span};
 
 use super::driver::command::Command;
 use super::driver::work::OtherWork;
-use crate::electors::{AgentCommand, LocalElector};
+use super::layer::Layers;
 use crate::error::{ClosedReason, NotSent};
-use crate::jobs::Backlogs;
 use crate::messaging::large::upload::Upload;
 use crate::messaging::multicast::Outbox;
 use crate::messaging::on_demand::Startable;
@@ -65,16 +63,6 @@ pub(crate) struct Shared {
     /// How many tasks have to finish their work before the node closes.
     shutdown_guards: AtomicUsize,
     pub(crate) clock: Clock,
-    /// The seats of electors that are taken, one bit for each.
-    electors: watch::Sender<u8>,
-    /// Whether any seat was ever taken.
-    had_electors: AtomicBool,
-    /// The timing of electors and their clients.
-    pub(crate) pace: Pace,
-    /// What this node's elector shares with it, if it is one.
-    pub(crate) elector: LocalElector,
-    agent: mpsc::UnboundedSender<AgentCommand>,
-    order_room: Semaphore,
     /// Whether the program has dropped a large payload unread.
     pub(crate) dropped_unread: AtomicBool,
     call_room: Semaphore,
@@ -82,13 +70,10 @@ pub(crate) struct Shared {
     me: Weak<Shared>,
     /// Where the node's tasks run.
     tasks: OnceLock<Place>,
-    /// The jobs that wait for workers.
-    pub(crate) backlogs: Backlogs,
     pub(crate) restrictions: Restrictions,
     pub(crate) startable: Startable,
     pub(crate) other_work: OtherWork,
-    /// The unique roles that the program has claimed, for the daemon to which the node is attached.
-    pub(crate) claims: tokio::sync::watch::Sender<Vec<RoleName>>,
+    pub(crate) layers: Layers,
 }
 
 /// Where tasks are started.
@@ -131,14 +116,7 @@ struct Names {
 }
 
 impl Shared {
-    /// `agent` is the channel to the node's [`Agent`](crate::electors::Agent).
-    pub(crate) fn new(
-        record: &Record,
-        limits: Limits,
-        clock: Clock,
-        pace: Pace,
-        agent: mpsc::UnboundedSender<AgentCommand>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(record: &Record, limits: Limits, clock: Clock, layers: Layers) -> Arc<Self> {
         let identity = record.identity;
         Arc::new_cyclic(|me| Shared {
             id: identity.id,
@@ -160,22 +138,15 @@ impl Shared {
             stops: watch::Sender::new(false),
             shutdown_guards: AtomicUsize::new(0),
             clock,
-            electors: watch::Sender::new(0),
-            had_electors: AtomicBool::new(false),
-            pace,
-            elector: LocalElector::default(),
-            agent,
-            order_room: Semaphore::new(ORDER_ROOM_BYTES),
             dropped_unread: AtomicBool::new(false),
             call_room: Semaphore::new(CALL_ROOM_BYTES),
             names: Mutex::default(),
             me: Weak::clone(me),
             tasks: OnceLock::new(),
-            backlogs: Backlogs::default(),
             restrictions: Restrictions::new(record.may().clone()),
             startable: Startable::default(),
             other_work: OtherWork::default(),
-            claims: tokio::sync::watch::Sender::default(),
+            layers,
         })
     }
 
@@ -316,7 +287,7 @@ impl Shared {
             command.fail(reason);
         }
         self.call_room.close();
-        self.order_room.close();
+        self.layers.consensus.on_closing();
         for outbox in self.refuse_multicasts(reason) {
             outbox.close();
         }
@@ -355,71 +326,6 @@ impl Shared {
     /// Whether the node was given no seeds.
     pub(crate) fn is_seedless(&self) -> bool {
         self.seedless.load(Ordering::Acquire)
-    }
-
-    /// The driver reports whether this elector seat is taken.
-    pub(crate) fn set_elector(&self, seat: u8, is_taken: bool) {
-        let bit = 1 << (seat - 1);
-        if is_taken {
-            self.had_electors.store(true, Ordering::Release);
-        }
-        self.electors.send_if_modified(|seats| {
-            let before = *seats;
-            *seats = match is_taken {
-                true => before | bit,
-                false => before & !bit,
-            };
-            *seats != before
-        });
-    }
-
-    /// The seats of electors that are taken.
-    pub(crate) fn electors(&self) -> Vec<u8> {
-        let seats = *self.electors.borrow();
-        (1..=8)
-            .filter(|seat| seats & 1 << (seat - 1) != 0)
-            .collect()
-    }
-
-    pub(crate) fn watch_electors(&self) -> watch::Receiver<u8> {
-        self.electors.subscribe()
-    }
-
-    /// Whether this node has ever known of an elector.
-    pub(crate) fn has_had_electors(&self) -> bool {
-        self.had_electors.load(Ordering::Acquire)
-    }
-
-    /// The channel to the task that queries the electors.
-    pub(crate) fn agent(&self) -> mpsc::UnboundedSender<AgentCommand> {
-        self.agent.clone()
-    }
-
-    /// Sends a command to the task that queries the electors; fails if the node is closed.
-    pub(crate) fn send_to_agent(&self, command: AgentCommand) -> Result<(), ()> {
-        self.agent.send(command).map_err(|_| ())
-    }
-
-    /// Reserves room for a totally ordered message, without waiting.
-    pub(crate) fn try_reserve_order(&self, payload_bytes: usize) -> Option<u32> {
-        let cost = order_cost(payload_bytes);
-        let room = self.order_room.try_acquire_many(cost).ok()?;
-        room.forget();
-        Some(cost)
-    }
-
-    /// Releases room of totally ordered messages.
-    pub(crate) fn release_order(&self, cost: usize) {
-        self.order_room.add_permits(cost);
-    }
-
-    /// Reserves room for a totally ordered message; waiters are served in order.
-    pub(crate) async fn reserve_order(&self, payload_bytes: usize) -> Result<u32, NotSent> {
-        let cost = order_cost(payload_bytes);
-        let room = self.order_room.acquire_many(cost).await;
-        room.map_err(|_| NotSent::Closed(self.closed_reason()))?
-            .forget();
-        Ok(cost)
     }
 
     /// Begins to stop the node: no further calls are taken from other nodes.
@@ -600,11 +506,6 @@ impl Names {
     }
 }
 
-/// The room that a totally ordered message takes.
-fn order_cost(payload_bytes: usize) -> u32 {
-    (payload_bytes + ORDER_BYTES).min(ORDER_ROOM_BYTES) as u32
-}
-
 /// A guard with which a task delays the node's shutdown.
 pub(crate) struct ShutdownGuard(Arc<Shared>);
 
@@ -631,9 +532,5 @@ impl Drop for CallPermit {
 const NUMBERS_PER_EPOCH_BITS: u32 = 20;
 /// Up to this many names are never pruned.
 const PRUNE_ABOVE_MIN: usize = 64;
-/// Bytes of messages that may wait for their positions.
-const ORDER_ROOM_BYTES: usize = 8 << 20;
-/// What such a message takes besides its payload.
-const ORDER_BYTES: usize = 64;
 /// Bytes of calls that may wait for the driver.
 const CALL_ROOM_BYTES: usize = 4 << 20;

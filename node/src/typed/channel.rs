@@ -9,11 +9,7 @@ use serde::de::DeserializeOwned;
 
 use super::encode;
 use super::request::{TypedRequest, TypedRequestAll};
-use crate::messaging::calls::request::{Anycast, Request};
-use crate::messaging::calls::request_all::RequestAll;
-use crate::messaging::channel::Channel;
-use crate::messaging::holders::WaitForHolders;
-use crate::messaging::multicast::Multicast;
+use crate::{Anycast, Channel, Multicast, Request, RequestAll, WaitForHolders};
 
 /// A [`Channel`] for values of type `T`.
 pub struct TypedChannel<T> {

@@ -16,8 +16,8 @@ use serde::de::DeserializeOwned;
 use super::{DecodeError, decode};
 use crate::error::{ClosedReason, ReplyError};
 use crate::messaging::inbox::message::{Message, MessageId, Source};
-use crate::messaging::inbox::{Inbox, InboxItem};
 use crate::messaging::large::{Gathering, LargeMessage, PayloadError};
+use crate::{Inbox, InboxItem};
 
 /// What comes out of a [`TypedInbox`].
 #[derive(Debug)]

@@ -14,10 +14,7 @@ use serde::de::DeserializeOwned;
 
 use super::{DecodeError, decode};
 use crate::error::{NoAnswer, SendError};
-use crate::messaging::calls::request::Request;
-use crate::messaging::calls::request_all::Answers;
-use crate::messaging::calls::request_all::RequestAll;
-use crate::messaging::inbox::message::MessageId;
+use crate::{Answers, MessageId, Request, RequestAll};
 
 /// A request with a typed reply, to be awaited; see [`TypedChannel::request`](crate::TypedChannel::request).
 /// Dropped before it resolved, it is given up, as a [`Request`] is.

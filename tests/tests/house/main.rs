@@ -1,6 +1,7 @@
 //! The rules of the house that no compiler checks: who may depend on whom, what the pure crates link, and that what is written about it is so.
 
 mod cancel_safety;
+mod layers;
 mod links;
 mod workspace;
 
@@ -164,78 +165,6 @@ fn crates_depend_on_each_other_one_way() {
             );
         }
     }
-}
-
-/// The layers of `protocol/src`, lowest first, as in ARCHITECTURE.md. Each has its parts, and each part its modules.
-const LAYERS: [&[&[&str]]; 8] = [
-    &[&["canary"], &["due"]],
-    &[&["api", "wire"]],
-    &[&["flow"], &["group"]],
-    &[&["link", "context"]],
-    &[&["sender"], &["receiver"], &["calls"]],
-    &[&["ordering"]],
-    &[&["repair"]],
-    &[&["engine"]],
-];
-
-#[test]
-fn parts_of_the_engine_use_only_those_below() {
-    let source = root().join("protocol/src");
-    let mut imports = 0;
-    let mut paths = vec![source.clone()];
-    while let Some(path) = paths.pop() {
-        if path.is_dir() {
-            let entries = std::fs::read_dir(&path).expect("it is a folder");
-            paths.extend(entries.map(|entry| entry.expect("it can be listed").path()));
-            continue;
-        }
-        let file = path.strip_prefix(&source).expect("it is below");
-        let top = file.iter().next().and_then(|top| top.to_str());
-        let module = top.expect("it has a name").trim_end_matches(".rs");
-        let is_rust = path.extension().is_some_and(|ending| ending == "rs");
-        if !is_rust || ["lib", "fuzz", "hostile", "traces"].contains(&module) {
-            continue;
-        }
-        let (layer, part) =
-            place_of(module).unwrap_or_else(|| panic!("give {module} its place in LAYERS"));
-        let text = std::fs::read_to_string(&path).expect("it is text");
-        for used in modules_used(&text) {
-            imports += 1;
-            assert!(
-                part.contains(&used) || place_of(used).is_some_and(|(other, _)| other < layer),
-                "{} uses `crate::{used}`, which is not below {module} in LAYERS",
-                file.display()
-            );
-        }
-    }
-    assert!(imports > 200, "only {imports} imports were seen");
-}
-
-/// The layer and the part of a module of `protocol/src`.
-fn place_of(module: &str) -> Option<(usize, &'static [&'static str])> {
-    LAYERS.iter().enumerate().find_map(|(layer, parts)| {
-        let part = parts.iter().find(|part| part.contains(&module))?;
-        Some((layer, *part))
-    })
-}
-
-/// The first segment of every `crate::` path outside comments and test modules.
-fn modules_used(text: &str) -> Vec<&str> {
-    let mut used = Vec::new();
-    let (mut previous, mut in_tests) = ("", false);
-    for line in text.lines() {
-        in_tests |= previous == "#[cfg(test)]" && line.contains("mod ") && line.ends_with('{');
-        if !in_tests && !line.trim_start().starts_with("//") {
-            let paths = line.split("crate::").skip(1);
-            used.extend(paths.filter_map(|path| {
-                path.split(|c: char| !c.is_alphanumeric() && c != '_')
-                    .next()
-            }));
-        }
-        in_tests &= line != "}";
-        previous = line;
-    }
-    used
 }
 
 #[test]

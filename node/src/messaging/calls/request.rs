@@ -14,13 +14,13 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{CallEnd, CallSlot, CallState, CancelOnDrop, Ended};
-use crate::electors::{seat_of, wait_for_owner};
 use crate::error::{NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
 use crate::messaging::inbox::message::MessageId;
 use crate::messaging::on_demand::{await_start, replace_retiring};
 use crate::messaging::role::Role;
 use crate::node::driver::command::Command;
+use crate::node::layer::Core;
 use crate::node::shared::Shared;
 use crate::runtime::clock::deadline_in;
 
@@ -379,8 +379,8 @@ fn await_holder<'a>(
         if node.is_none() && shared.startable.has(&role.name) {
             return await_start(shared, role, deadline).await;
         }
-        let may_have_owner = !shared.electors().is_empty() && seat_of(&role.name).is_none();
-        may_have_owner && wait_for_owner(shared, &role.name, deadline).await
+        let (core, consensus) = (Core::new(shared), &shared.layers.consensus);
+        consensus.await_owner(&core, &role.name, deadline).await
     })
 }
 

@@ -3,19 +3,12 @@
 use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::time::Duration;
 
 use rolecast_membership::{RoleName, RoleNameError};
-use tokio::sync::oneshot;
 
 use super::Inbox;
-use crate::electors::{AgentCommand, feed};
 use crate::error::RegisterError;
 use crate::node::Node;
-use crate::node::driver::command::Command;
-use crate::node::shared::Shared;
-use crate::runtime::clock::deadline_in;
 
 /// A role that is being taken up, to be awaited; see [`Node::register`].
 ///
@@ -82,68 +75,10 @@ impl<'a> Register<'a> {
     }
 
     async fn run(self) -> Result<Inbox, RegisterError> {
-        take_up(self.node.shared(), self.role?, self.replay, BEGUN_WITHIN).await
+        let (core, consensus) = (self.node.core(), &self.node.shared().layers.consensus);
+        consensus.register(&core, self.role?, self.replay).await
     }
 }
-
-/// Takes a role up, without totally ordered messages.
-pub(crate) async fn hold(
-    shared: &Arc<Shared>,
-    role: RoleName,
-    replay: u32,
-) -> Result<Inbox, RegisterError> {
-    let (done, registered) = oneshot::channel();
-    let register = Command::Register { role, replay, done };
-    shared.submit(register)?;
-    match registered.await {
-        Ok(result) => result,
-        Err(_) => Err(shared.closed_reason().into()),
-    }
-}
-
-/// Takes a role up, with every totally ordered message that is sent after this returns.
-///
-/// If no elector reports the first position in time, the role begins with what was ordered since, as soon as one does.
-pub(crate) async fn take_up(
-    shared: &Arc<Shared>,
-    role: RoleName,
-    replay: u32,
-    begun_within: Duration,
-) -> Result<Inbox, RegisterError> {
-    let (begun, begins) = oneshot::channel();
-    let agent = shared.agent();
-    let patience = match shared.electors().is_empty() {
-        true => Duration::ZERO,
-        false => begun_within + shared.pace.slack,
-    };
-    // The timeout below runs on the runtime's clock, which may differ from the node's.
-    let held_from = shared.clock.now_with_sleep() + patience * 3 / 4;
-    let begin = AgentCommand::Begin {
-        role: role.clone(),
-        back: replay,
-        held_from,
-        begun,
-    };
-    agent.send(begin).map_err(|_| shared.closed_reason())?;
-    if !patience.is_zero() {
-        // A sender that sees this holder reaches it from its first message on.
-        let deadline = deadline_in(patience);
-        let _ = shared.timeout_at(deadline, begins).await;
-    }
-    let result = hold(shared, role.clone(), replay).await;
-    // A closed node gets no messages.
-    let _ = match &result {
-        Ok(inbox) => agent.send(AgentCommand::Attach {
-            feed: feed(shared, role.clone(), inbox.queue()),
-            role,
-        }),
-        Err(_) => agent.send(AgentCommand::End(role)),
-    };
-    result
-}
-
-/// After this long a role is taken up even if no elector has reported its first position.
-const BEGUN_WITHIN: Duration = Duration::from_secs(1);
 
 impl<'a> IntoFuture for Register<'a> {
     type Output = Result<Inbox, RegisterError>;

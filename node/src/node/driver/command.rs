@@ -215,7 +215,12 @@ impl Driver {
             // Every turn checks this.
             Command::LookWhetherToStop => {}
             Command::Shutdown { reason, patience } => {
-                if !self.shared.elector.defers_shutdown(reason, patience) {
+                if !self
+                    .shared
+                    .layers
+                    .consensus
+                    .defers_shutdown(reason, patience)
+                {
                     self.begin_shutdown(reason, patience);
                 }
             }

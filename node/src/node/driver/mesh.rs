@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 
 use super::Driver;
 use super::shutdown::Phase;
-use crate::electors::seat_of;
 use crate::error::ClosedReason;
 use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::messaging::role::{Role, Stay};
+use crate::node::layer::Occupancy;
 use crate::node::members::{LinkState, MemberInfo, MeshEvent, WatchQueue, tell};
 use crate::runtime::watch;
 
@@ -107,17 +107,13 @@ impl Driver {
                 self.forget_dials();
             }
         }
-        if let Some(seat) = seat_of(role) {
-            let is_taken = !self.engine.holders(role).is_empty();
-            let has_failed = self
-                .departed
-                .is_some_and(|(_, how)| how != HolderOutcome::Left);
-            self.shared
-                .elector
-                .note_vacancy(seat, !is_taken && has_failed);
-            self.shared.set_elector(seat, is_taken);
-        }
         let is_held = || !self.engine.holders(role).is_empty();
+        let occupancy = || match self.departed {
+            _ if is_held() => Occupancy::Held,
+            Some((_, how)) if how != HolderOutcome::Left => Occupancy::Failed,
+            _ => Occupancy::Vacant,
+        };
+        self.shared.layers.consensus.on_holders(role, &occupancy);
         self.shared.startable.on_holders(role, is_held);
         let retiring = self.shared.startable.on_retirement(role, is_held);
         if let Some(member) = retiring.and_then(|node| self.engine.other(node)) {

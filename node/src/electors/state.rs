@@ -1,0 +1,162 @@
+//! What a node's handles, its agent and its elector share, and how the core calls them.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use rolecast_membership::{Profile, RoleName};
+use rolecast_quorum::Pace;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::Instant;
+
+use super::agent::{AgentCommand, wait_for_owner};
+use super::feeds::take_up;
+use super::local::LocalElector;
+use super::seat_of;
+use crate::Inbox;
+use crate::error::{ClosedReason, RegisterError};
+use crate::node::layer::{BoxFuture, Consensus, Core, Occupancy};
+use crate::runtime::watch;
+
+/// Bytes of messages that may wait for their positions.
+const ORDER_ROOM_BYTES: usize = 8 << 20;
+/// What such a message takes besides its payload.
+const ORDER_BYTES: usize = 64;
+/// After this long a role is taken up even if no elector has reported its first position.
+const BEGUN_WITHIN: Duration = Duration::from_secs(1);
+
+/// This layer's state in one node.
+pub(crate) struct Electors {
+    /// The timing of electors and their clients.
+    pub(super) pace: Pace,
+    /// What this node's elector shares with it, if it is one.
+    pub(super) local: LocalElector,
+    /// The channel to the task that queries the electors. It is closed when the node is.
+    pub(super) agent: mpsc::UnboundedSender<AgentCommand>,
+    /// The unique roles that the program has claimed.
+    pub(super) claimed: tokio::sync::watch::Sender<Vec<RoleName>>,
+    /// The seats that are taken, one bit for each.
+    seats: watch::Sender<u8>,
+    /// Whether any seat was ever taken.
+    were_seen: AtomicBool,
+    order_room: Semaphore,
+}
+
+impl Core {
+    pub(crate) fn electors(&self) -> &Electors {
+        self.state()
+    }
+}
+
+impl Electors {
+    /// Returns the state, and the commands for the node's [`Agent`](super::Agent).
+    pub(crate) fn new(profile: Profile) -> (Self, mpsc::UnboundedReceiver<AgentCommand>) {
+        let (agent, commands) = mpsc::unbounded_channel();
+        let electors = Electors {
+            pace: match profile {
+                Profile::Wan => Pace::FAR,
+                Profile::Lan | Profile::Local | Profile::Fast => Pace::NEAR,
+            },
+            local: LocalElector::default(),
+            agent,
+            claimed: tokio::sync::watch::Sender::default(),
+            seats: watch::Sender::new(0),
+            were_seen: AtomicBool::new(false),
+            order_room: Semaphore::new(ORDER_ROOM_BYTES),
+        };
+        (electors, commands)
+    }
+
+    /// The seats that are taken.
+    pub(crate) fn seats(&self) -> Vec<u8> {
+        let seats = *self.seats.borrow();
+        (1..=8)
+            .filter(|seat| seats & 1 << (seat - 1) != 0)
+            .collect()
+    }
+
+    pub(crate) fn watch_seats(&self) -> watch::Receiver<u8> {
+        self.seats.subscribe()
+    }
+
+    /// Whether this node has ever known of an elector.
+    pub(super) fn were_seen(&self) -> bool {
+        self.were_seen.load(Ordering::Acquire)
+    }
+
+    /// Reserves room for a totally ordered message, without waiting; returns its cost.
+    pub(super) fn try_reserve_order(&self, payload_bytes: usize) -> Option<u32> {
+        let cost = order_cost(payload_bytes);
+        self.order_room.try_acquire_many(cost).ok()?.forget();
+        Some(cost)
+    }
+
+    /// The same, but waits its turn; `None` if the node is closed.
+    pub(super) async fn reserve_order(&self, payload_bytes: usize) -> Option<u32> {
+        let cost = order_cost(payload_bytes);
+        self.order_room.acquire_many(cost).await.ok()?.forget();
+        Some(cost)
+    }
+
+    /// Releases room of totally ordered messages.
+    pub(super) fn release_order(&self, cost: usize) {
+        self.order_room.add_permits(cost);
+    }
+}
+
+impl Consensus for Electors {
+    fn register<'a>(
+        &self,
+        core: &'a Core,
+        role: RoleName,
+        replay: u32,
+    ) -> BoxFuture<'a, Result<Inbox, RegisterError>> {
+        Box::pin(take_up(core, role, replay, BEGUN_WITHIN))
+    }
+
+    fn await_owner<'a>(
+        &self,
+        core: &'a Core,
+        role: &'a RoleName,
+        deadline: Instant,
+    ) -> BoxFuture<'a, bool> {
+        let may_have_owner = *self.seats.borrow() != 0 && seat_of(role).is_none();
+        Box::pin(async move { may_have_owner && wait_for_owner(core, role, deadline).await })
+    }
+
+    fn claimed_roles(&self) -> tokio::sync::watch::Receiver<Vec<RoleName>> {
+        self.claimed.subscribe()
+    }
+
+    fn on_holders(&self, role: &RoleName, occupancy: &dyn Fn() -> Occupancy) {
+        let Some(seat) = seat_of(role) else {
+            return;
+        };
+        let (occupancy, bit) = (occupancy(), 1 << (seat - 1));
+        self.local
+            .note_vacancy(seat, occupancy == Occupancy::Failed);
+        if occupancy == Occupancy::Held {
+            self.were_seen.store(true, Ordering::Release);
+        }
+        self.seats.send_if_modified(|seats| {
+            let before = *seats;
+            *seats = match occupancy {
+                Occupancy::Held => before | bit,
+                Occupancy::Vacant | Occupancy::Failed => before & !bit,
+            };
+            *seats != before
+        });
+    }
+
+    fn defers_shutdown(&self, reason: ClosedReason, patience: Duration) -> bool {
+        self.local.defers_shutdown(reason, patience)
+    }
+
+    fn on_closing(&self) {
+        self.order_room.close();
+    }
+}
+
+/// The room that a totally ordered message takes.
+fn order_cost(payload_bytes: usize) -> u32 {
+    (payload_bytes + ORDER_BYTES).min(ORDER_ROOM_BYTES) as u32
+}

@@ -1,0 +1,349 @@
+//! The wall between the core (node, driver and messaging) and the layers above it (electors and jobs).
+//!
+//! A layer sends and receives with the public API. For everything else it has [`Core`].
+//! The core knows no layer: it keeps their state without looking inside, and calls the electors through the traits in this file.
+
+use std::any::Any;
+use std::ops::Range;
+use std::panic::{RefUnwindSafe, UnwindSafe};
+use std::pin::Pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use rolecast_membership::{Epoch, May, NodeId, RoleName, RoleNameError};
+use rolecast_protocol::{InboxId, Limits};
+use rolecast_quorum::Ordered;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+use super::Node;
+use super::driver::command::Command;
+use super::shared::Shared;
+pub(crate) use super::shared::ShutdownGuard;
+#[cfg(feature = "simulation")]
+pub(crate) use super::simulation::Disk;
+pub(crate) use super::state_dir::{StateDir, beside_the_runtime, read};
+use crate::error::{ClosedReason, Forbidden, NotSent, RegisterError};
+use crate::messaging::channel::Channel;
+use crate::messaging::inbox::{Arrival, Inbox, InboxQueue};
+use crate::messaging::on_demand::{ensure_holder, request_start};
+use crate::runtime::clock::Clock;
+use crate::runtime::watch;
+
+/// A layer's handle on its node. Unlike a [`Node`], it does not keep the node running.
+#[derive(Clone)]
+pub(crate) struct Core(Arc<Shared>);
+
+/// A [`Core`] for state that the node itself owns.
+#[derive(Debug)]
+pub(crate) struct WeakCore(Weak<Shared>);
+
+/// The state of the layers, which `start.rs` creates.
+pub(crate) struct Layers {
+    pub(crate) consensus: Box<dyn Consensus>,
+    pub(crate) jobs: Box<dyn Any + Send + Sync>,
+}
+
+// A layer's state is well-formed whenever its lock is free, also after a panic.
+impl UnwindSafe for Layers {}
+impl RefUnwindSafe for Layers {}
+
+pub(crate) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// What the core needs of the electors.
+pub(crate) trait Consensus: Any + Send + Sync {
+    /// Registers a role together with its totally ordered messages.
+    fn register<'a>(
+        &self,
+        core: &'a Core,
+        role: RoleName,
+        replay: u32,
+    ) -> BoxFuture<'a, Result<Inbox, RegisterError>>;
+
+    /// Waits until the owner of a unique role is among its holders. Returns false if no owner is expected, or at the deadline.
+    fn await_owner<'a>(
+        &self,
+        core: &'a Core,
+        role: &'a RoleName,
+        deadline: Instant,
+    ) -> BoxFuture<'a, bool>;
+
+    /// The unique roles that the program has claimed, for the daemon to which the node is attached.
+    fn claimed_roles(&self) -> tokio::sync::watch::Receiver<Vec<RoleName>>;
+
+    /// The holders of a role have changed. The driver calls this, so it must not block.
+    fn on_holders(&self, role: &RoleName, occupancy: &dyn Fn() -> Occupancy);
+
+    /// Whether an elector takes this shutdown over, and calls [`Core::shut_down`] when it is done.
+    fn defers_shutdown(&self, reason: ClosedReason, patience: Duration) -> bool;
+
+    /// The node accepts no more work.
+    fn on_closing(&self);
+}
+
+/// Whether a role has a holder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Occupancy {
+    Held,
+    /// Its last holder gave it up, or left.
+    Vacant,
+    /// Its last holder was declared failed.
+    Failed,
+}
+
+/// The ownership of a unique role, with which the role's inbox ends.
+pub(crate) trait InboxLease: Send + Sync + RefUnwindSafe {
+    fn is_over(&self) -> bool;
+
+    /// The program has given the inbox up.
+    fn release(self: Arc<Self>);
+}
+
+/// Flow control for the totally ordered messages of one inbox.
+pub(crate) trait OrderedWindow: Send + Sync + RefUnwindSafe {
+    /// The program has taken a batch of so many bytes.
+    fn on_taken(&self, bytes: usize);
+}
+
+/// Puts totally ordered messages into an inbox, as long as that exists.
+pub(crate) struct OrderedSink(Weak<InboxQueue>);
+
+impl Node {
+    pub(crate) fn core(&self) -> Core {
+        Core::new(self.shared())
+    }
+}
+
+impl Channel {
+    pub(crate) fn core(&self) -> Core {
+        Core::new(&self.shared)
+    }
+
+    /// The channel's role, or why its name is invalid.
+    pub(crate) fn checked_role(&self) -> Result<RoleName, RoleNameError> {
+        let outbox = self.outbox.as_ref().map_err(Clone::clone)?;
+        Ok(outbox.role.name.clone())
+    }
+}
+
+/// The node, its time and its tasks.
+impl Core {
+    pub(crate) fn new(shared: &Arc<Shared>) -> Self {
+        Core(Arc::clone(shared))
+    }
+
+    pub(crate) fn downgrade(&self) -> WeakCore {
+        WeakCore(Arc::downgrade(&self.0))
+    }
+
+    /// The state of a layer.
+    pub(crate) fn state<T: Any>(&self) -> &T {
+        let Layers { consensus, jobs } = &self.0.layers;
+        let states: [&dyn Any; 2] = [&**consensus, &**jobs];
+        let state = states.into_iter().find_map(<dyn Any>::downcast_ref);
+        state.expect("every layer gets its state when the node starts")
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        self.0.id
+    }
+
+    pub(crate) fn epoch(&self) -> Epoch {
+        self.0.epoch()
+    }
+
+    pub(crate) fn limits(&self) -> &Limits {
+        &self.0.limits
+    }
+
+    pub(crate) fn clock(&self) -> &Clock {
+        &self.0.clock
+    }
+
+    /// A number that this node has never given out, in any of its incarnations.
+    pub(crate) fn unique_number(&self) -> u64 {
+        self.0.number_call().0
+    }
+
+    /// Whether the node has seeds, and has not met another node yet.
+    pub(crate) fn is_joining(&self) -> bool {
+        !self.0.has_peers() && !self.0.is_seedless()
+    }
+
+    pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
+        self.0.watch_has_peers()
+    }
+
+    /// Spawns a task, which has to end when the node closes.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.0.spawn(task);
+    }
+
+    /// Bounds a wait, also outside of a runtime; `None` on timeout.
+    pub(crate) fn timeout_at<T>(
+        &self,
+        deadline: Instant,
+        wait: impl Future<Output = T>,
+    ) -> impl Future<Output = Option<T>> {
+        self.0.timeout_at(deadline, wait)
+    }
+
+    pub(crate) fn pause(&self, time: Duration) -> impl Future<Output = ()> {
+        self.0.pause(time)
+    }
+}
+
+/// Roles.
+impl Core {
+    pub(crate) fn channel(&self, role: Result<RoleName, RoleNameError>) -> Channel {
+        Channel::new(Arc::clone(&self.0), role)
+    }
+
+    /// Takes a role up, without totally ordered messages.
+    pub(crate) async fn hold(&self, role: RoleName, replay: u32) -> Result<Inbox, RegisterError> {
+        let (done, registered) = oneshot::channel();
+        self.0.submit(Command::Register { role, replay, done })?;
+        registered
+            .await
+            .unwrap_or_else(|_| Err(self.closed_reason().into()))
+    }
+
+    /// Gives up the role of an inbox that the program may still have.
+    pub(crate) fn unregister(&self, inbox: InboxId) {
+        // A closed node holds nothing.
+        let _ = self.0.submit(Command::Unregister { inbox, done: None });
+    }
+
+    pub(crate) fn ended_inbox(&self, role: &RoleName) -> Inbox {
+        Inbox::ended(&self.0, role)
+    }
+
+    /// Refuses a payload that does not travel in one piece.
+    pub(crate) fn check_payload(&self, bytes: usize) -> Result<(), NotSent> {
+        self.0.check_payload(bytes)
+    }
+}
+
+/// The node's end.
+impl Core {
+    pub(crate) fn watch_stopping(&self) -> watch::Receiver<bool> {
+        self.0.watch_stopping()
+    }
+
+    pub(crate) fn watch_closed(&self) -> watch::Receiver<bool> {
+        self.0.watch_closed()
+    }
+
+    pub(crate) fn closed_reason(&self) -> ClosedReason {
+        self.0.closed_reason()
+    }
+
+    /// Delays the node's shutdown until the guard is dropped or the shutdown times out.
+    pub(crate) fn delay_shutdown(&self) -> ShutdownGuard {
+        self.0.delay_shutdown()
+    }
+
+    /// Whether the program has taken requests that it has not answered.
+    pub(crate) fn has_requests_to_answer(&self) -> bool {
+        self.0.has_requests_to_answer()
+    }
+
+    /// Goes on with a shutdown that was [deferred](Consensus::defers_shutdown).
+    pub(crate) fn shut_down(&self, reason: ClosedReason, patience: Duration) {
+        // A closed node need not be told.
+        let _ = self.0.submit(Command::Shutdown { reason, patience });
+    }
+}
+
+/// What a daemon adds: restrictions, starts on demand, and stops of idle programs.
+impl Core {
+    pub(crate) fn check_sending(&self, role: &RoleName) -> Result<(), NotSent> {
+        self.0.restrictions.check_sending(role)
+    }
+
+    pub(crate) fn check_holding(&self, role: &RoleName) -> Result<(), Forbidden> {
+        self.0.restrictions.check_holding(role)
+    }
+
+    pub(crate) fn is_unrestricted(&self) -> bool {
+        self.0.restrictions.is_unrestricted()
+    }
+
+    /// What a peer may do.
+    pub(crate) fn rights_of(&self, node: NodeId) -> May {
+        self.0.restrictions.of(node)
+    }
+
+    /// Whether a daemon starts a program for this role or queue on demand.
+    pub(crate) fn is_startable(&self, name: &RoleName) -> bool {
+        self.0.startable.has(name)
+    }
+
+    /// Asks that daemon to start the program.
+    pub(crate) async fn request_start(&self, name: &RoleName, deadline: Instant) {
+        request_start(&self.0, name, deadline).await;
+    }
+
+    /// Has that program started if the role has no holder, and waits for it.
+    pub(crate) async fn ensure_holder(&self, role: RoleName) {
+        ensure_holder(&self.0, role).await;
+    }
+
+    /// Counts the program as busy until the guard is dropped, for work that is no open request.
+    pub(crate) fn mark_busy(&self) -> Busy {
+        self.0.other_work.jobs.fetch_add(1, Ordering::Relaxed);
+        Busy(self.clone())
+    }
+}
+
+/// See [`Core::mark_busy`].
+pub(crate) struct Busy(Core);
+
+impl Drop for Busy {
+    fn drop(&mut self) {
+        let Core(shared) = &self.0;
+        shared.other_work.jobs.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl WeakCore {
+    pub(crate) fn upgrade(&self) -> Option<Core> {
+        self.0.upgrade().map(Core)
+    }
+}
+
+impl OrderedSink {
+    pub(crate) fn of(inbox: &Inbox) -> Self {
+        OrderedSink(Arc::downgrade(inbox.queue()))
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.0.upgrade().is_some_and(|queue| !queue.is_closed())
+    }
+
+    /// Delivers a batch, without its first `known` messages; returns false if the inbox is gone.
+    pub(crate) fn deliver(
+        &self,
+        ordered: Ordered,
+        known: u32,
+        window: Arc<dyn OrderedWindow>,
+    ) -> bool {
+        let ordered = Box::new(ordered);
+        self.push(Arrival::Ordered {
+            ordered,
+            known,
+            window,
+        })
+    }
+
+    /// Reports positions that will never come; returns false if the inbox is gone.
+    pub(crate) fn report_missed(&self, positions: Range<u64>) -> bool {
+        self.push(Arrival::Missed(positions))
+    }
+
+    fn push(&self, arrival: Arrival) -> bool {
+        let queue = self.0.upgrade();
+        queue.is_some_and(|queue| queue.push(arrival).is_ok())
+    }
+}

@@ -1,0 +1,164 @@
+//! Inside the engine and the library, a module uses only those below it.
+
+use std::path::PathBuf;
+
+use crate::workspace::root;
+
+/// Layers, lowest first. Each has its parts, and each part its modules, which may use each other.
+type Layers = &'static [&'static [&'static [&'static str]]];
+
+/// The layers of `protocol/src`, lowest first, as in ARCHITECTURE.md.
+const ENGINE: Layers = &[
+    &[&["canary"], &["due"]],
+    &[&["api", "wire"]],
+    &[&["flow"], &["group"]],
+    &[&["link", "context"]],
+    &[&["sender"], &["receiver"], &["calls"]],
+    &[&["ordering"]],
+    &[&["repair"]],
+    &[&["engine"]],
+];
+
+/// The same for `node/src`.
+const LIBRARY: Layers = &[
+    &[&["error"], &["runtime"]],
+    &[&["node", "messaging"]],
+    &[&["electors"]],
+    &[&["jobs"]],
+    &[&["typed"], &["start"]],
+];
+
+#[test]
+fn parts_of_the_engine_use_only_those_below() {
+    let sources = sources("protocol/src", &["lib", "fuzz", "hostile", "traces"]);
+    check(&sources, ENGINE);
+}
+
+#[test]
+fn rooms_of_the_library_use_only_those_below() {
+    check(&sources("node/src", &["lib"]), LIBRARY);
+}
+
+/// A path such as `crate::Inbox` is one of the public API.
+#[test]
+fn electors_and_jobs_use_the_core_only_through_its_public_api_and_its_wall() {
+    let sources = sources("node/src", &["lib"]);
+    let above = |source: &&Source| ["electors", "jobs"].contains(&source.module.as_str());
+    let mut through_the_wall = 0;
+    for source in sources.iter().filter(above) {
+        let file = source.file.display();
+        for path in source.paths() {
+            let is_wall = path.starts_with("node::layer::");
+            through_the_wall += usize::from(is_wall);
+            let is_core = path.starts_with("node::") || path.starts_with("messaging::");
+            assert!(is_wall || !is_core, "{file} uses `crate::{path}`");
+        }
+        for private in [".shared", ".outbox"] {
+            let uses = source.code.iter().any(|line| line.contains(private));
+            assert!(!uses, "{file} reaches into the core with `{private}`");
+        }
+    }
+    assert!(through_the_wall > 10, "only {through_the_wall} were seen");
+}
+
+fn check(sources: &[Source], layers: Layers) {
+    let place_of = |module: &str| {
+        layers.iter().enumerate().find_map(|(layer, parts)| {
+            let part = parts.iter().find(|part| part.contains(&module))?;
+            Some((layer, *part))
+        })
+    };
+    let mut imports = 0;
+    for source in sources {
+        let Source { file, module, .. } = source;
+        let (layer, part) = place_of(module).unwrap_or_else(|| panic!("give {module} its layer"));
+        for path in source.paths() {
+            for used in modules_in(path) {
+                imports += 1;
+                assert!(
+                    part.contains(&used.as_str())
+                        || place_of(&used).is_some_and(|(other, _)| other < layer),
+                    "{} uses `crate::{used}`, which is not below {module}",
+                    file.display()
+                );
+            }
+        }
+    }
+    assert!(imports > 200, "only {imports} imports were seen");
+}
+
+/// The top modules that a path names. Those of the library's public names are looked up in its `lib.rs`.
+fn modules_in(path: &str) -> Vec<String> {
+    let is_in_name = |c: char| c.is_alphanumeric() || c == '_';
+    let first = path.split(|c| !is_in_name(c)).next().unwrap_or_default();
+    if first.starts_with(char::is_lowercase) {
+        return vec![first.to_owned()];
+    }
+    let lib = std::fs::read_to_string(root().join("node/src/lib.rs")).expect("it is text");
+    let list = path
+        .strip_prefix('{')
+        .and_then(|list| list.split('}').next());
+    let names: Vec<&str> = list.unwrap_or(first).split(", ").collect();
+    let exports = lib.split("\npub use ").skip(1);
+    let exports = exports.filter(|export| {
+        export
+            .split(|c| !is_in_name(c))
+            .any(|word| names.contains(&word))
+    });
+    let modules = exports.filter_map(|export| Some(export.split_once("::")?.0));
+    let own = modules.filter(|module| !module.starts_with("rolecast_") && *module != "bytes");
+    own.map(str::to_owned).collect()
+}
+
+/// A file without its comments and test modules.
+struct Source {
+    file: PathBuf,
+    /// The top module to which it belongs.
+    module: String,
+    code: Vec<String>,
+}
+
+impl Source {
+    /// What follows each `crate::`, up to the end of its line.
+    fn paths(&self) -> impl Iterator<Item = &str> {
+        let lines = self.code.iter();
+        lines.flat_map(|line| line.split("crate::").skip(1))
+    }
+}
+
+fn sources(folder: &str, without: &[&str]) -> Vec<Source> {
+    let folder = root().join(folder);
+    let (mut paths, mut sources) = (vec![folder.clone()], Vec::new());
+    while let Some(path) = paths.pop() {
+        if path.is_dir() {
+            let entries = std::fs::read_dir(&path).expect("it is a folder");
+            paths.extend(entries.map(|entry| entry.expect("it can be listed").path()));
+            continue;
+        }
+        let file = path.strip_prefix(&folder).expect("it is below");
+        let top = file.iter().next().and_then(|top| top.to_str());
+        let module = top.expect("it has a name").trim_end_matches(".rs");
+        if path.extension().is_some_and(|ending| ending == "rs") && !without.contains(&module) {
+            sources.push(Source {
+                file: file.to_owned(),
+                module: module.to_owned(),
+                code: code_of(&std::fs::read_to_string(&path).expect("it is text")),
+            });
+        }
+    }
+    sources
+}
+
+fn code_of(text: &str) -> Vec<String> {
+    let mut code = Vec::new();
+    let (mut previous, mut in_tests) = ("", false);
+    for line in text.lines() {
+        in_tests |= previous == "#[cfg(test)]" && line.contains("mod ") && line.ends_with('{');
+        if !in_tests && !line.trim_start().starts_with("//") {
+            code.push(line.to_owned());
+        }
+        in_tests &= line != "}";
+        previous = line;
+    }
+    code
+}
