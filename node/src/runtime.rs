@@ -8,12 +8,12 @@
 //! | `entropy.rs` | the only source of entropy of this crate |
 //! | `queue.rs` | a queue from the driver to one consumer |
 //! | `watch.rs` | a watch channel that wakes its receivers in a fixed order |
-//! | `together.rs` | a small set of futures that one task polls |
+//! | `future_set.rs` | a small set of futures that one task polls |
 
 pub(crate) mod clock;
 pub(crate) mod entropy;
+pub(crate) mod future_set;
 pub(crate) mod queue;
-pub(crate) mod together;
 pub(crate) mod watch;
 
 use bytes::Bytes;

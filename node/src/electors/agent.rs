@@ -15,7 +15,7 @@ use super::unique::Ownerships;
 use super::{Claim, Claims, Lease, Order, Ordering, elector_role};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::together::Together;
+use crate::runtime::future_set::FutureSet;
 use crate::runtime::{decode, encode};
 
 /// How long a closing node waits for the electors to confirm its releases.
@@ -77,7 +77,7 @@ pub(crate) struct Agent {
     orders: Ordering,
     receiver: Receiver,
     feeds: Feeds,
-    asked: Together<Answered>,
+    asked: FutureSet<Answered>,
     /// Callers that wait until the electors confirm a release.
     releasing: Vec<oneshot::Sender<()>>,
 }
@@ -92,7 +92,7 @@ impl Agent {
             orders: Ordering::default(),
             receiver: Receiver::new(core.id(), answer_bytes(core), core.electors().pace),
             feeds: Feeds::default(),
-            asked: Together::new(),
+            asked: FutureSet::new(),
             releasing: Vec::new(),
         }
     }

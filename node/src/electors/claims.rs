@@ -17,7 +17,7 @@ use crate::Inbox;
 use crate::error::{LEASE_REFUSED, RegisterError};
 use crate::node::layer::{Core, InboxLease};
 use crate::runtime::clock::Clock;
-use crate::runtime::together::Together;
+use crate::runtime::future_set::FutureSet;
 use crate::runtime::watch;
 
 /// The longest wait of a new owner for its first position in the total order: the queried elector may have died with the previous owner.
@@ -78,7 +78,7 @@ pub(crate) struct Claims {
     core: Core,
     claims: BTreeMap<RoleName, Claim>,
     clients: BTreeMap<LeaseLength, Client>,
-    registering: Together<Registered>,
+    registering: FutureSet<Registered>,
 }
 
 impl Claims {
@@ -87,7 +87,7 @@ impl Claims {
             core: core.clone(),
             claims: BTreeMap::new(),
             clients: BTreeMap::new(),
-            registering: Together::new(),
+            registering: FutureSet::new(),
         }
     }
 

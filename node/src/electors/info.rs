@@ -10,7 +10,7 @@ use crate::Node;
 use crate::error::JoinError;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::together::Together;
+use crate::runtime::future_set::FutureSet;
 
 /// An elector that does not answer for so long is called silent.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(1_000);
@@ -126,7 +126,7 @@ pub(super) async fn ask_all(
     seats: Vec<u8>,
     query: &Query,
 ) -> Vec<(u8, Option<Answer>)> {
-    let mut asked = Together::new();
+    let mut asked = FutureSet::new();
     for &seat in &seats {
         let (core, request) = (core.clone(), query.clone().into());
         asked.push(async move {

@@ -18,7 +18,7 @@ use super::local::{CANNOT_WRITE, Deferred, Reporter, report_failed_write, report
 use super::{Store, elector_role, look_at};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
-use crate::runtime::together::Together;
+use crate::runtime::future_set::FutureSet;
 use crate::runtime::{decode, encode, watch};
 use crate::{Channel, Inbox, InboxItem, Responder};
 
@@ -78,7 +78,7 @@ pub(super) struct Voting<'a> {
     elector: Elector,
     store: Option<&'a mut Store>,
     /// The write in flight, which resolves to what it was to write.
-    writing: Together<(Memory, io::Result<Store>)>,
+    writing: FutureSet<(Memory, io::Result<Store>)>,
     has_write_failed: bool,
     is_writing: bool,
     /// The channels to all seats, by their numbers.
@@ -87,7 +87,7 @@ pub(super) struct Voting<'a> {
     queries: u64,
     /// The group size of the last warning about a mismatch with this node's configuration.
     other_size: usize,
-    in_flight: Together<Finished>,
+    in_flight: FutureSet<Finished>,
     to_seat: [usize; SEATS_MAX as usize + 1],
     /// The other holders of the seat that are being asked.
     rivals: Vec<NodeId>,
@@ -106,14 +106,14 @@ impl<'a> Voting<'a> {
             own,
             elector,
             store,
-            writing: Together::new(),
+            writing: FutureSet::new(),
             has_write_failed: false,
             is_writing: false,
             seats: (0..=SEATS_MAX).map(to).collect(),
             askers: BTreeMap::new(),
             queries: 0,
             other_size: 0,
-            in_flight: Together::new(),
+            in_flight: FutureSet::new(),
             to_seat: [0; SEATS_MAX as usize + 1],
             rivals: Vec::new(),
             leaving: Leaving::No,

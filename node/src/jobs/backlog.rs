@@ -17,7 +17,7 @@ use super::attempt::Avoids;
 use super::info::SeenTotals;
 use crate::Channel;
 use crate::node::layer::{Core, WeakCore};
-use crate::runtime::together::Together;
+use crate::runtime::future_set::FutureSet;
 
 /// How long the task of an empty queue waits for the next job.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -417,7 +417,7 @@ type Answered = Option<Grants>;
 async fn serve(backlog: Arc<Backlog>, core: Core, mut served: Served) {
     let dispatcher = super::dispatcher(&core, &backlog.queue);
     let mut closed = core.watch_closed();
-    let mut asked: Together<Answered> = Together::new();
+    let mut asked: FutureSet<Answered> = FutureSet::new();
     let (mut open, mut seen, mut returned) = (0_u32, 0, Vec::new());
     // How many jobs the dispatcher believes to be here.
     let mut believed = 0_u64;

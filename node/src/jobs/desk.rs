@@ -252,7 +252,7 @@ impl Desk {
                 head,
                 from,
             } => {
-                let end = Awaited::Together(assembly);
+                let end = Awaited::Keyed(assembly);
                 Job::new(head, Bytes::new(), from, Arc::clone(self), end)
             }
         }
@@ -490,7 +490,7 @@ impl Desk {
     fn give_back(self: &Arc<Self>, job: Waiting) {
         self.hand_back(match job {
             Waiting::Single { responder, .. } => Awaited::By(responder),
-            Waiting::Keyed { assembly, .. } => Awaited::Together(assembly),
+            Waiting::Keyed { assembly, .. } => Awaited::Keyed(assembly),
         });
     }
 
@@ -507,7 +507,7 @@ impl Desk {
         match job {
             // Its client may have gone.
             Awaited::By(responder) => answer(responder, &JobEnd::Busy),
-            Awaited::Together(assembly) => {
+            Awaited::Keyed(assembly) => {
                 let desk = Arc::clone(self);
                 self.core.spawn(async move {
                     assembly.end(&desk.dispatcher, &JobEnd::Again, &[]).await;
@@ -635,7 +635,7 @@ pub(super) enum Awaited {
     Detached(Box<Detached>),
     By(Responder),
     /// All clients that send parts of the job, or ask for its result.
-    Together(Arc<Assembly>),
+    Keyed(Arc<Assembly>),
 }
 
 /// The program waits for a job.

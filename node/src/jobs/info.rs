@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::announcing::Waiting;
 use crate::Node;
 use crate::node::layer::Core;
-use crate::runtime::together::Together;
+use crate::runtime::future_set::FutureSet;
 use crate::runtime::{decode, encode};
 
 /// A dispatcher that does not answer within this time is assumed to be moving to another node.
@@ -107,7 +107,7 @@ impl Node {
         for backlog in self.core().backlogs().all() {
             queues.entry(backlog.queue.clone()).or_default().own = backlog.waiting();
         }
-        let mut asked = Together::new();
+        let mut asked = FutureSet::new();
         let count = queues.len();
         for (name, parties) in queues {
             asked.push(info(self.core(), name, parties));

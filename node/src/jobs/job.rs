@@ -87,7 +87,7 @@ async fn deliver(
     is_followed: bool,
 ) -> Result<(), ReplyError> {
     match awaited {
-        Awaited::Together(assembly) => match desk.end_keyed(assembly, ended).await {
+        Awaited::Keyed(assembly) => match desk.end_keyed(assembly, ended).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(ReplyError::Gone),
             Err(_) => Err(ReplyError::Closed(desk.core.closed_reason())),
@@ -106,7 +106,7 @@ async fn deliver(
 
 /// The same without waiting until the answer is in flight.
 fn end_at_once(desk: &Arc<Desk>, awaited: Awaited, ended: Ended) {
-    if let Awaited::Together(assembly) = awaited {
+    if let Awaited::Keyed(assembly) = awaited {
         return drop(desk.end_keyed(assembly, ended));
     }
     desk.note_end(&ended, false);
@@ -130,7 +130,7 @@ impl Job {
         awaited: Awaited,
     ) -> Self {
         let assembly = match &awaited {
-            Awaited::Together(assembly) => Some(Arc::clone(assembly)),
+            Awaited::Keyed(assembly) => Some(Arc::clone(assembly)),
             _ => None,
         };
         let awaited = Arc::new(Recipient(Mutex::new(Some(awaited))));

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 
 use super::desk::Desk;
-use crate::runtime::together::Together;
+use crate::runtime::future_set::FutureSet;
 use crate::{Channel, Inbox, InboxItem};
 
 /// While no client waits, free slots are reported at this interval.
@@ -31,7 +31,7 @@ pub(super) async fn run(desk: Arc<Desk>, mut inbox: Inbox, _ends: oneshot::Sende
     let mut stopping = desk.core.watch_stopping();
     let mut is_stopping = false;
     let mut items = Vec::new();
-    let mut telling = Together::new();
+    let mut telling = FutureSet::new();
     let mut reports = Reports::new();
     loop {
         let now = Instant::now();

@@ -7,13 +7,13 @@ use std::task::{Context, Poll};
 /// Futures whose results are taken as they complete.
 ///
 /// Every wake-up polls all of them, so they should be few.
-pub(crate) struct Together<T> {
+pub(crate) struct FutureSet<T> {
     running: Vec<Pin<Box<dyn Future<Output = T> + Send>>>,
 }
 
-impl<T> Together<T> {
+impl<T> FutureSet<T> {
     pub(crate) fn new() -> Self {
-        Together {
+        FutureSet {
             running: Vec::new(),
         }
     }
