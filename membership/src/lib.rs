@@ -13,10 +13,7 @@
 
 mod antientropy;
 mod api;
-#[cfg(feature = "canaries")]
 pub mod canary;
-#[cfg(not(feature = "canaries"))]
-mod canary;
 mod codec;
 mod daemon;
 mod frame;
@@ -33,6 +30,7 @@ mod own;
 mod packet;
 mod peers;
 mod place;
+mod planting;
 mod random;
 mod record;
 mod records;

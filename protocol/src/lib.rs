@@ -5,7 +5,7 @@
 
 mod api;
 mod calls;
-mod canary;
+pub mod canary;
 mod context;
 mod due;
 mod engine;

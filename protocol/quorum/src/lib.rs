@@ -23,10 +23,7 @@
 
 mod ages;
 mod batch;
-#[cfg(feature = "canaries")]
 pub mod canary;
-#[cfg(not(feature = "canaries"))]
-mod canary;
 mod claimant;
 mod contact;
 mod elector;

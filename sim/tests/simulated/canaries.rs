@@ -41,7 +41,7 @@ fn assert_engine_bugs_found<'a>(bugs: impl Iterator<Item = &'a Canary>, seeds_ma
 #[test]
 fn a_bug_has_a_name_a_sentence_and_a_line_in_the_list() {
     let list = include_str!("../../../docs/canaries.md");
-    for &canary in Canary::ALL {
+    for canary in Canary::ALL {
         let name = canary::name(canary);
         assert_eq!(canary::named(&name.to_lowercase()), Some(canary));
         let line = format!("| `{name}` | {} |", canary.about().trim_end_matches('.'));
