@@ -27,6 +27,8 @@ Query: TypeAlias = dict[str, str | int | float | bool | None]
 # The node's own answer that the time is over comes first.
 _GRACE_S = 10.0
 
+_PATIENCE_S = 2.0
+
 
 @dataclass(eq=False)
 class Call:
@@ -80,7 +82,7 @@ class Endpoint:
         url: str | None,
         token: str | None,
         timeout: float,
-        patience: float,
+        patience: float | None,
         tls: ssl.SSLContext | None,
     ) -> None:
         own_url = os.environ.get("ROLECAST_URL") or "http://127.0.0.1:7480"
@@ -90,10 +92,15 @@ class Endpoint:
         self.address = Address(url)
         self.tls = (tls or ssl.create_default_context()) if self.address.is_https else None
         self.timeout = timeout
-        self.patience = patience
+        self.patience = _PATIENCE_S if patience is None else patience
         self.is_supervised = url == own_url and "ROLECAST_RUN" in os.environ
         """Whether a daemon has given this program the address, which is then known to be right."""
-        self._headers = {"User-Agent": "rolecast-python"}
+        self.stream_patience = None if self.is_supervised else self.patience
+        """How long a stream waits for a node that it has never reached; None is for ever."""
+        self.worker_patience = None if self.is_supervised else patience
+        """The same for a worker."""
+        # The node's page tells the programs of one machine apart by this.
+        self._headers = {"User-Agent": f"rolecast-python (pid {os.getpid()})"}
         if token is not None:
             self._headers["Authorization"] = f"Bearer {token.strip()}"
 

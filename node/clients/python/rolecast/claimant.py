@@ -61,7 +61,9 @@ class _Claim:
 class Claimant:
     """Claims a role until `close`, and gives the events that the program is allowed to see."""
 
-    def __init__(self, caller: Caller, role: str, lease_s: float | None) -> None:
+    def __init__(
+        self, caller: Caller, role: str, lease_s: float | None, waits: bool = False
+    ) -> None:
         self.role = role
         self.wakers: set[Callable[[], object]] = set()
         """Functions that are called, in any thread, whenever something has changed."""
@@ -70,7 +72,7 @@ class Claimant:
         self._caller = caller
         self._lease_s = lease_s
         self._changed = threading.Condition()
-        self._source = self._make_source()
+        self._source = self._make_source(waits)
         self._claim: _Claim | None = None
         self._error: Exception | None = None
         # The lease of which the program was told `owner`, and not yet `lost`.
@@ -249,8 +251,8 @@ class Claimant:
             logger.debug("the claim to %s is left to expire: %s", self.role, error)
         claim.is_released = True
 
-    def _make_source(self) -> EventSource:
-        cursor = Cursor.of_role(self._caller.endpoint, self.role, True, self._lease_s)
+    def _make_source(self, waits: bool) -> EventSource:
+        cursor = Cursor.of_role(self._caller.endpoint, self.role, True, self._lease_s, waits)
         return EventSource(self._caller, cursor)
 
     def _read(self) -> None:
@@ -277,7 +279,7 @@ class Claimant:
                 return False
         self._release(self._claim)
         with self._changed:
-            self._claim, self._source = None, self._make_source()
+            self._claim, self._source = None, self._make_source(waits=True)
             return not self._has_ended()
 
     def _follow(self, source: EventSource) -> None:

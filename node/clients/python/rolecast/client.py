@@ -19,7 +19,7 @@ class BaseMesh:
         *,
         token: str | None = None,
         timeout: float = 30.0,
-        patience: float = 2.0,
+        patience: float | None = None,
         tls: ssl.SSLContext | None = None,
     ) -> None:
         self._endpoint = Endpoint(url, token, timeout, patience, tls)

@@ -114,17 +114,25 @@ class Cursor:
 
     @classmethod
     def of_role(
-        cls, endpoint: Endpoint, role: str, unique: bool = False, lease: float | None = None
+        cls,
+        endpoint: Endpoint,
+        role: str,
+        unique: bool = False,
+        lease: float | None = None,
+        waits: bool = False,
     ) -> Cursor:
-        """Read a role, and wait for the node for as long as it takes."""
+        """Read a role; with `waits`, also wait for ever for a node that was never reached."""
         query: Query = {"unique": unique or None, "renew": unique or None, "lease": lease}
-        return cls(endpoint, Call("GET", f"/v1/roles/{segment(role)}/messages", query), None)
+        return cls(
+            endpoint,
+            Call("GET", f"/v1/roles/{segment(role)}/messages", query),
+            None if waits else endpoint.stream_patience,
+        )
 
     @classmethod
     def of_mesh(cls, endpoint: Endpoint) -> Cursor:
         """Read what happens in the mesh."""
-        patience = None if endpoint.is_supervised else endpoint.patience
-        return cls(endpoint, Call("GET", "/v1/events"), patience)
+        return cls(endpoint, Call("GET", "/v1/events"), endpoint.stream_patience)
 
     def headers(self) -> dict[str, str]:
         """Give the headers of the request that opens or resumes the stream."""
@@ -247,7 +255,7 @@ class EventSource(Iterator[Arrival]):
         if not isinstance(error, RolecastError):
             raise error
         if not self.is_closed:
-            self._is_closed.wait(self._cursor.retry.pause_after(error))
+            self._is_closed.wait(self._cursor.retry.pause_for_node(error))
 
     def _connect(self) -> None:
         connection = self._caller.connections.open()

@@ -150,7 +150,7 @@ class BaseWorker:
         """The job in hand."""
         self.blocking = blocking
         self._take = config.take()
-        self._retry = Retry(f"the worker of {config.queue}", None)
+        self._retry = Retry(f"the worker of {config.queue}", blocking.endpoint.worker_patience)
 
     def drain(self) -> None:
         """Take no more jobs. Any thread and any signal handler may call this."""
@@ -170,7 +170,7 @@ class BaseWorker:
 
     def _pause_after(self, error: RolecastError) -> float:
         """Say how long to wait after a poll that failed; a job in it goes back to the queue."""
-        return 0.0 if self.is_draining else self._retry.pause_after(error)
+        return 0.0 if self.is_draining else self._retry.pause_for_node(error)
 
 
 class Workers:

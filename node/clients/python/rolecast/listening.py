@@ -146,7 +146,7 @@ def events_of_mesh(caller: Caller) -> Events:
 
 def own(caller: Caller, role: str, lease_s: float | None, timeout: float | None) -> Ownership:
     """Wait until this program owns a role."""
-    claimant = Claimant(caller, role, lease_s)
+    claimant = Claimant(caller, role, lease_s, waits=True)
     try:
         if (lease := claimant.until(claimant.poll_lease, timeout)) is None:
             raise claimant.too_late(timeout)

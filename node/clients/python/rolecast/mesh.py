@@ -61,7 +61,8 @@ class Mesh(BaseMesh):
     - `token`: the first line of the node's `--http-token-file`; for the default URL, `ROLECAST_TOKEN`.
     - `timeout`: how many seconds a message or a request may take, unless it has a time of its own.
     - `patience`: for how many seconds something is tried again if nothing has arrived, because the
-      node does not answer, is busy, or knows no holder; 0 tries once.
+      node does not answer, is busy, or knows no holder; 2 by default, and 0 tries once. Without it, a
+      worker waits for ever for a node that it has never reached.
     - `tls`: whom to trust with https, if not the authorities that the system knows.
     """
 
@@ -134,7 +135,8 @@ class Mesh(BaseMesh):
         `lease` is for how many seconds the program owns it without a renewal: 1 to 60, and 2 by
         default. More than 2 needs a state directory on every elector.
         What is missing between messages is logged as a warning; `events` gives it as objects.
-        It waits for a node that is away, also at the start; there is an error only if the node refuses.
+        It waits for a node that is away; there is an error only if the node refuses it, or cannot be
+        reached at the start within `patience`.
         """
         return Messages(self.events(role, unique, lease), role)
 

@@ -129,18 +129,17 @@ class Submission:
 
     def _post(self, wait: int | None) -> Steps[Answer]:
         """Post the job, and a keyed part again each time that its job starts over."""
-        began, submission, posts = time.monotonic(), self, 1
+        began, submission = time.monotonic(), self
         while True:
             try:
                 return (yield submission._call(wait))
             except RolecastError as error:
-                if self.timeout is not None:
-                    submission = replace(self, timeout=self.timeout - (time.monotonic() - began))
-                is_late = submission.timeout is not None and submission.timeout < 0.001
-                is_spent = is_late or posts >= (self.attempts or _ATTEMPTS)
+                attempts = (submission.attempts or _ATTEMPTS) - 1
+                left = None if self.timeout is None else self.timeout - (time.monotonic() - began)
+                is_spent = attempts < 1 or (left is not None and left < 0.001)
                 if error.type != "send-again" or is_spent or not self.body.is_repeatable:
                     raise
-                posts += 1
+                submission = replace(self, attempts=attempts, timeout=left)
 
     def _call(self, wait: int | None) -> Call:
         query: Query = {

@@ -6,7 +6,7 @@ import logging
 import random
 import time
 
-from .errors import RolecastError
+from .errors import RolecastError, Unreachable
 
 logger = logging.getLogger("rolecast")
 
@@ -49,6 +49,12 @@ class Retry:
         self._is_failing = True
         self._pause = min(2 * self._pause, _PAUSE_MAX_S)
         return pause
+
+    def pause_for_node(self, error: RolecastError) -> float:
+        """Do the same for a stream or a worker, which never gives up on a node that it has reached."""
+        if not isinstance(error, Unreachable):
+            self._until = None
+        return self.pause_after(error)
 
     def worked(self) -> None:
         """Give up no more."""

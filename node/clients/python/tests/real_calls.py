@@ -202,6 +202,22 @@ class AioCalls(Calls):
 
         self.assertEqual(len(on_loop(main)), 9 << 20)
 
+    def test_a_busy_loop_answers_without_waiting_for_each_reply(self):
+        async def main():
+            async with rolecast.aio.Mesh(self.node.url) as mesh, mesh.listen("busy") as messages:
+                numbers = [str(number) for number in range(50)]
+                replies = asyncio.gather(*(mesh.request("busy", number) for number in numbers))
+                at_once = 0
+                for _ in numbers:
+                    message = await anext(messages)
+                    taken = message.reply(message.payload)
+                    at_once += taken.done()
+                    self.assertTrue(await taken)
+                self.assertEqual([reply.text for reply in await replies], numbers)
+                return at_once
+
+        self.assertGreater(on_loop(main), 0)
+
     def is_gone(self, job):
         Mesh(self.node.url)._blocking.run(job._heartbeat())
         return job.is_lost

@@ -80,7 +80,7 @@ class Workers(RealCase):
     def test_a_worker_and_a_listener_wait_for_their_node_from_the_start(self):
         node = self.lab.node()
         listen = "threading.Thread(target=lambda: [m.reply('here') for m in "
-        listen += "rolecast.Mesh(url, patience=0).listen('ask')], daemon=True).start()\n"
+        listen += "rolecast.Mesh(url, patience=60).listen('ask')], daemon=True).start()\n"
         worker = self.worker(listen + "work()", node.url)
         worker.expect(f"rolecast node --http 127.0.0.1:{node.port}")
         mesh = self.connect(node.url, patience=10)

@@ -5,6 +5,7 @@ import signal
 import threading
 import time
 import unittest
+from functools import partial
 
 from rolecast import (
     Event,
@@ -14,6 +15,7 @@ from rolecast import (
     Message,
     NotSent,
     Skipped,
+    Unreachable,
     Unread,
 )
 from rolecast.event_source import EventParser
@@ -131,6 +133,14 @@ class Listening(NodeCase):
         messages = self.mesh.listen("chat")
         threading.Timer(0.05, messages.close).start()
         self.assertEqual(list(messages), [])
+
+    def test_a_wrong_address_is_an_error(self):
+        node = MockNode()
+        node.close()
+        with Mesh(node.url, patience=0) as mesh:
+            for start in (mesh.listen, partial(mesh.listen, unique=True), mesh.work):
+                with self.assertRaises(Unreachable):
+                    next(start("chat"))
 
     def test_closing_ends_the_wait_for_a_node_too(self):
         node = MockNode()

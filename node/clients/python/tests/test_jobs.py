@@ -105,7 +105,7 @@ class Jobs(NodeCase):
         jobs.close()
         self.assertEqual(self.ended(2, "done"), [b""])
 
-    def test_a_worker_waits_for_a_node_that_it_has_never_reached(self):
+    def test_a_worker_waits_for_a_node_that_restarts_during_its_first_poll(self):
         self.node.on(TAKE, BreakOff(), problem(503, "closed"), job(1))
         self.accept(1)
         with Mesh(self.node.url, patience=0) as mesh, self.assertLogs("rolecast", "WARNING"):

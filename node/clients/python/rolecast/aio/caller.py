@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
 import time
 from collections.abc import Mapping
@@ -22,6 +23,8 @@ from ..payload import STREAMED_ABOVE_BYTES, Body
 from .connection import Connection, NotHttp
 from .threads import Background
 
+logger = logging.getLogger("rolecast")
+
 T = TypeVar("T")
 
 # One timer serves the time limits of all connections.
@@ -30,6 +33,8 @@ _TICK_S = 0.25
 _TRUSTED_S = 0.005
 _HEADS_MAX = 1024
 _REPLY_CONNECTIONS_MAX = 16
+# Beyond so many replies on their way, awaiting one waits for the node again.
+_UNCONFIRMED_MAX = 256
 _REPLY = Call("POST", "/v1/requests/\0/reply")
 
 
@@ -107,12 +112,12 @@ class Caller:
                 pause = retry.pause_after(error)
             await asyncio.sleep(pause)
 
-    def reply(self, request: int, body: Body) -> asyncio.Future[bool]:
-        """Answer a request; the future says whether the node took the reply."""
+    def reply(self, request: int, body: Body, is_busy: bool = False) -> asyncio.Future[bool]:
+        """Answer a request; the future says whether the node took the reply, unless `is_busy`."""
         self._bind()
         if self._replies is None:
             self._replies = _Replies(self, asyncio.get_running_loop())
-        return self._replies.add(request, body)
+        return self._replies.add(request, body, is_busy)
 
     async def flush(self) -> None:
         """Wait until the node has answered the replies that were made so far."""
@@ -317,6 +322,8 @@ class _Reply:
         if self._settled is not None:
             self._settled.set_result(None)
         if self.taken.done():
+            if isinstance(outcome, Exception):
+                logger.warning("the reply to request %s has failed: %s", self.request, outcome)
             return
         if isinstance(outcome, bool):
             self.taken.set_result(outcome)
@@ -344,7 +351,7 @@ class _Replies:
         self._slots = asyncio.Semaphore(_REPLY_CONNECTIONS_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def add(self, request: int, body: Body) -> asyncio.Future[bool]:
+    def add(self, request: int, body: Body, is_busy: bool) -> asyncio.Future[bool]:
         reply = _Reply(self, request, body)
         self.unanswered.add(reply)
         if body.data is None or len(body.data) > STREAMED_ABOVE_BYTES:
@@ -356,6 +363,9 @@ class _Replies:
             self._write()
         elif len(self._batch) == 1:
             self.loop.call_soon(self._write)
+        # Without a connection, a program that ends after this reply would lose it.
+        if is_busy and self._connection is not None and len(self.unanswered) < _UNCONFIRMED_MAX:
+            reply.taken.set_result(True)
         return reply.taken
 
     def handle_answer(self) -> None:

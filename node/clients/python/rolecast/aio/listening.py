@@ -31,10 +31,10 @@ class Message(events.Message):
     def reply(  # type: ignore[override]
         self, payload: Payload | None = None, *, json: Any = NO_JSON
     ) -> asyncio.Future[bool]:
-        """Answer a request; the future says whether the node took the reply.
+        """Answer a request, whether or not the future is awaited; it gives False if nobody waits.
 
-        The reply is sent whether or not the future is awaited. A loop that does not await it goes on
-        to the next message without a round trip to the node.
+        While further messages are waiting, a short reply gives True without a round trip to the
+        node, and a refusal is only logged.
         """
         if self._reply is None:
             refused: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -79,6 +79,10 @@ class EventSource:
                     self._reconnect(error)
         return None
 
+    def has_more(self) -> bool:
+        """Say whether the next event has arrived."""
+        return bool(self._ready)
+
     def close(self) -> Awaitable[None]:
         """End it; a task that waits for the next event goes on at once."""
         self._is_closed = True
@@ -113,7 +117,7 @@ class EventSource:
     def _reconnect(self, error: RolecastError) -> None:
         self._connection = None
         if not self._is_closed:
-            pause = self._cursor.retry.pause_after(error)
+            pause = self._cursor.retry.pause_for_node(error)
             self._task = asyncio.ensure_future(self._connect(pause))
 
     async def _connect(self, pause: float) -> None:
@@ -129,7 +133,7 @@ class EventSource:
             except RolecastError as error:
                 if connection is not None:
                     connection.close()
-                pause = self._cursor.retry.pause_after(error)
+                pause = self._cursor.retry.pause_for_node(error)
 
 
 class ClaimSource:
@@ -153,6 +157,10 @@ class ClaimSource:
         self._claimant = self._claimant or self._claim()
         arrival = await _until(self._claimant, self._claimant.poll_event)
         return arrival if isinstance(arrival, tuple) else None
+
+    def has_more(self) -> bool:
+        """Say no: an owner's replies are confirmed before it can release its role."""
+        return False
 
     def close(self) -> Awaitable[None]:
         """End the lease at once, and release the role."""

@@ -110,17 +110,19 @@ class Mesh(BaseMesh):
 
         The role is held from the first read on; after `async with` or `await`, it is held already.
         """
-        parse = RoleParser(Message, self._caller.reply)
-        return Messages(self._caller, self._source(role, unique, lease), parse, role)
+        source = self._source(role, unique, lease)
+        return Messages(self._caller, source, self._parser(source), role)
 
     def events(self, role: str, unique: bool = False, lease: float | None = None) -> Events:
         """Give all that comes to a role: messages, gaps, changes of the owner and so on."""
-        parse = RoleParser(Message, self._caller.reply)
-        return Events(self._caller, self._source(role, unique, lease), parse)
+        source = self._source(role, unique, lease)
+        return Events(self._caller, source, self._parser(source))
 
     def own(self, role: str, *, lease: float | None = None, timeout: float | None = None) -> Owning:
         """Wait until this program is the only owner of a role; `async with` releases it."""
-        return Owning(self._caller, partial(Claimant, self._blocking, role, lease), timeout)
+        return Owning(
+            self._caller, partial(Claimant, self._blocking, role, lease, waits=True), timeout
+        )
 
     def watch(self) -> Events:
         """Give what happens in the mesh: who joins, leaves or is down."""
@@ -251,3 +253,7 @@ class Mesh(BaseMesh):
         if unique:
             return ClaimSource(partial(Claimant, self._blocking, role, lease))
         return EventSource(self._caller, Cursor.of_role(self._endpoint, role, lease=lease))
+
+    def _parser(self, source: EventSource | ClaimSource) -> RoleParser:
+        reply = self._caller.reply
+        return RoleParser(Message, lambda request, body: reply(request, body, source.has_more()))
