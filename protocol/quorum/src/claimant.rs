@@ -14,11 +14,10 @@ use crate::canary::planted;
 use crate::contact::{Ask, Contact, Open, pause_after};
 use crate::leases::{Lease, STOPS_WITHIN};
 use crate::listeners::{LISTEN_FOR, Listen, News};
-use crate::owners::Grant;
 use crate::pace::Pace;
 use crate::query::{Answer, Query};
 use crate::renewals::Renewals;
-use crate::state::{Action, Client, Done};
+use crate::state::{Action, Client, Done, Grant};
 
 /// How long past its deadline the answer to a query for grants is awaited.
 const GRACE: Duration = Duration::from_millis(400);

@@ -1,38 +1,48 @@
 //! One elector: a voter that answers clients.
 //!
-//! This file drives the seat: its beats, its mail and its writes. `elector/serving.rs` has the queries.
+//! Every elector can be asked. One that does not lead names the leader or forwards the query, and one that reaches no majority says so at once.
+//! Of three electors, those that follow know of a decision before the leader does: holders of ordered channels get their messages from them.
+//! The leader answers a renewal, or a read of the decided state, only after a majority has confirmed its leadership since the query arrived.
+//!
+//! This file follows a query from [`Elector::handle_query`] to its reply. `elector/maintenance.rs` has the timers, the catch-up and the status.
 
-mod serving;
+mod maintenance;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
-use std::time::Duration;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{NodeId, Time};
 use serde::{Deserialize, Serialize};
 
-use self::serving::{Confirming, Service, Ticket};
 use crate::ages::{Ages, Moment, Timestamps};
 use crate::canary::planted;
 use crate::feed::Feed;
-use crate::hindrance::Hindrance;
 use crate::leases::{Lease, Leases};
+use crate::listeners::Listen;
 use crate::machine::Machine as _;
 use crate::memory::Memory;
 use crate::pace::Pace;
-use crate::query::{Answer, Health, Query, Status};
+use crate::query::{Answer, Owned, Query, Request};
 use crate::recall::Recall;
 use crate::replica::Replica;
 use crate::seat::{Directory, Letter, Rival, Seat};
-use crate::state::{Command, Effect, State};
-use crate::voter::{GroupId, SEATS_MAX, Seats, Voter};
+use crate::state::{
+    Action, Client, Command, Done, Effect, Grant, Ordered, State, number_of_position,
+};
+use crate::voter::{GroupId, Voter};
 
-/// The time between two beats of a group that rests.
-const RESTING_BEAT: Duration = Duration::from_millis(1_500);
-/// A leader wakes its group if a confirmation takes this many beats.
-const UNCONFIRMED_BEATS: u32 = 3;
+/// The most pending queries.
+const QUERIES_MAX: usize = 32_768;
+/// The most bytes of forwarded queries, which share the link to the leader with the votes.
+const FORWARDED_BYTES_MAX: usize = 8 << 20;
+/// What a forwarded query counts besides its messages.
+const QUERY_BYTES: usize = 1 << 10;
+/// No batch has more messages: it is full at 256 KiB, and each takes four bytes or more.
+const BATCH_MESSAGES_MAX: u64 = 1 << 16;
+/// The most owners in one answer.
+const OWNERS_MAX: usize = 1_000;
 
 /// The driver's id for a pending query; each one is larger than the one before.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -101,6 +111,34 @@ impl Setup {
             only_joins: false,
         }
     }
+}
+
+/// Matches the effect of a command to its query.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Ticket {
+    /// The random number of a process that becomes a client.
+    Join(u64),
+    /// A client, and the sequence number of its action.
+    Do(Client, u64),
+}
+
+/// What an elector can answer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Service {
+    /// Only redirections.
+    Redirects,
+    /// What comes next in a channel: see [`Replica::is_informed`].
+    Tells,
+    /// Everything.
+    Leads,
+}
+
+/// A query that is answered once the leadership is confirmed.
+struct Confirming {
+    since: Time,
+    round: u64,
+    id: QueryId,
+    query: Query,
 }
 
 /// One elector.
@@ -174,164 +212,84 @@ impl Elector {
         self.seat.voter()
     }
 
-    /// What keeps this elector from being a full member of a working group.
-    pub fn hindrance(&self) -> Option<Hindrance> {
-        let is_catching_up = self.group.is_some() && self.feed.is_recalling();
-        match self.seat.hindrance() {
-            None | Some(Hindrance::Electing) if is_catching_up => Some(Hindrance::CatchingUp),
-            hindrance => hindrance,
-        }
-    }
-
-    /// Whether an orchestrator may go on to the next elector: this one is a full member, or no group counts on it until further seats are taken.
-    pub fn is_ready(&self) -> bool {
-        self.hindrance()
-            .is_none_or(|why| why.awaits_others() && self.seat.has_looked_around())
-    }
-
-    /// What this elector knows of itself and the others.
-    pub fn status(&self) -> Status {
-        let (replica, hindrance) = (self.seat.replica(), self.hindrance());
-        let is_full_member = !matches!(hindrance, Some(Hindrance::CatchingUp | Hindrance::Storing));
-        let members = if is_full_member {
-            self.seat.members()
-        } else {
-            &[]
-        };
-        Status {
-            voter: self.voter(),
-            seats: self.seat.seats(),
-            members: members.to_vec(),
-            leader: self.seat.leader(),
-            has_quorum: self.seat.has_quorum(),
-            decided: replica.map_or(0, Replica::decided),
-            counts: replica.map_or([0; 3], |replica| replica.state().counts()),
-            health: Some(Health {
-                precedence: self.seat.precedence(),
-                seats: self
-                    .seat
-                    .members()
-                    .iter()
-                    .map(|member| member.seat)
-                    .collect(),
-                hindrance: (hindrance.map(|why| why.to_string())).or_else(|| self.why_closed()),
-            }),
-        }
-    }
-
-    /// As the leader of a new group, says for how long it waits out a long lease.
-    fn why_closed(&self) -> Option<String> {
-        let longest = self.seat.memory().inherited;
-        (self.is_waiting_to_open() && longest.is_long()).then(|| {
-            let left = self.leases.settled_at(longest).since(self.now).as_secs() + 1;
-            format!("this new group grants no role for another {left} s, until the longest lease of the former group has run out")
-        })
-    }
-
-    /// Says which seats are held by nodes of the mesh.
-    pub fn set_taken(&mut self, taken: Seats) {
-        self.seat.set_taken(taken);
-    }
-
-    /// This node is about to shut down; it votes meanwhile, in case the group shrinks without it.
-    pub fn announce_leaving(&mut self) {
-        self.seat.announce_leaving();
-    }
-
-    /// When [`handle_timeout`](Self::handle_timeout) is due.
-    pub fn poll_timeout(&self) -> Time {
-        let others = [
-            self.leases.due(self.is_waiting_to_open()),
-            self.feed.listeners.next_due(),
-            self.unconfirmed_at(),
-        ];
-        let due = others
-            .into_iter()
-            .flatten()
-            .fold(self.next_beat(), Time::min);
-        due.max(self.now)
-    }
-
-    /// Whether this elector leads a group that waits out the leases of earlier foundings.
-    fn is_waiting_to_open(&self) -> bool {
-        let replica = self.seat.replica();
-        replica.is_some_and(|replica| replica.is_leader() && !replica.state().is_open())
-    }
-
-    fn next_beat(&self) -> Time {
-        let pause = match self.seat.is_resting() {
-            true => RESTING_BEAT,
-            false => self.pace.beat,
-        };
-        self.beaten_at.map_or(Time::ZERO, |at| at + pause)
-    }
-
-    /// When a resting leader begins to doubt that its followers are there.
-    fn unconfirmed_at(&self) -> Option<Time> {
-        let oldest = self.confirming.front().filter(|_| self.seat.is_resting())?;
-        Some(oldest.since + self.pace.beat * UNCONFIRMED_BEATS)
-    }
-
-    /// What is to be done next.
-    pub fn poll_output(&mut self) -> Option<Output> {
-        self.outputs.pop_front()
-    }
-
-    /// Time has passed.
-    pub fn handle_timeout(&mut self, now: Time) {
-        if now < self.poll_timeout() {
-            return;
-        }
+    /// A client asks something. Every query gets one answer.
+    pub fn handle_query(&mut self, now: Time, id: QueryId, request: Request) {
         self.follow(now);
-        if self.unconfirmed_at().is_some_and(|at| now >= at) {
+        let Request { query, forward } = request;
+        let refusal = match &query {
+            Query::Status | Query::Recover(_) => None,
+            Query::Listen(listen) if self.tells_as_follower(listen) => None,
+            _ => self.redirect(),
+        };
+        if refusal.is_some() {
+            // A client turns to a follower when the leader is silent.
             self.seat.wake();
         }
-        if now >= self.next_beat() {
-            self.beat(now);
+        match refusal {
+            _ if !self.has_room(&query) => self.answer(id, Answer::Later),
+            Some(Answer::Ask(leader)) if forward => self.forward(id, leader, query),
+            Some(answer) => self.answer(id, answer),
+            None if self.has_to_wait(now, &query) => self.answer(id, Answer::Later),
+            None => self.serve(now, id, query),
         }
-        self.expire_clients(now);
         self.follow(now);
-        for id in self.feed.listeners.due(now) {
-            self.tell(now, id, true);
+    }
+
+    fn serve(&mut self, now: Time, id: QueryId, query: Query) {
+        match query {
+            Query::Status | Query::Recover(_) => {
+                self.seat.wake();
+                self.inquiries.push((id, query));
+            }
+            Query::Begin { node, heard, lease } => {
+                let lot = self.rng.random();
+                let join = match self.grants(lease) {
+                    true => Command::JoinWithLease {
+                        node,
+                        lot,
+                        heard,
+                        lease,
+                    },
+                    false => Command::Join { node, lot, heard },
+                };
+                self.append(id, Ticket::Join(lot), join);
+            }
+            // Of two foundings, only the one that can decide something is the current one.
+            Query::Listen(listen) if self.is_of_another_founding(&listen) => {
+                self.confirm(now, id, Query::Listen(listen));
+            }
+            Query::Listen(listen) => {
+                if let Some(earlier) = self.feed.listeners.push(now, id, listen) {
+                    self.answer(earlier, Answer::Later);
+                }
+                self.tell(now, id, false);
+            }
+            Query::Do {
+                client,
+                number,
+                action,
+            } => {
+                let command = Command::Do {
+                    client,
+                    number,
+                    action,
+                };
+                self.append(id, Ticket::Do(client, number), command);
+            }
+            Query::Renew(_) | Query::Owner(_) | Query::Owners(_) => self.confirm(now, id, query),
         }
     }
 
-    fn beat(&mut self, now: Time) {
-        self.beaten_at = Some(now);
-        let state = self.seat.replica().map(Replica::state);
-        state
-            .into_iter()
-            .for_each(|state| self.timestamps.prune(state));
-        if self.feed.is_recalling() {
-            self.seat.wake();
+    fn append(&mut self, id: QueryId, ticket: Ticket, command: Command) {
+        // The effect may follow at once, where one elector decides alone.
+        if let Some(earlier) = self.deciding.insert(ticket, id) {
+            // The query was repeated, and the repetition gets the real answer.
+            self.answer(earlier, Answer::Later);
         }
-        self.seat.beat();
-        self.lift_fences();
-        self.follow(now);
-        if self.group.is_some() {
-            let in_reach = self.seat.members_in_reach().map(|member| member.seat);
-            let query = self.feed.beat(in_reach.collect());
-            self.send_recall(query);
+        if self.seat.append([command]) == 0 {
+            self.deciding.remove(&ticket);
+            self.answer(id, Answer::Later);
         }
-    }
-
-    /// As the leader, has fences go on above those of a founding that this group's founders did not know of.
-    fn lift_fences(&mut self) {
-        let replica = self.seat.replica().filter(|replica| replica.is_drained());
-        if let Some((replica, heard)) = replica.zip(self.seat.foreign_ceiling())
-            && replica.state().is_lifted_by(heard)
-            && !planted!(FenceStartsOver)
-        {
-            // It reports the fence as a client would, which every release understands. That client expires unused.
-            let (node, lot) = (NodeId::from_bytes([0; 32]), self.rng.random());
-            self.seat.append([Command::Join { node, lot, heard }]);
-        }
-    }
-
-    /// The last [`Output::Store`] is synced.
-    pub fn handle_stored(&mut self, now: Time) {
-        self.seat.handle_stored();
-        self.follow(now);
     }
 
     /// Another seat has sent something.
@@ -343,31 +301,6 @@ impl Elector {
             Mail::Ages(ages) => self.timestamps.learn(now, ages),
         }
         self.follow(now);
-    }
-
-    /// Another elector asks for messages that this one keeps, or has them.
-    fn on_recall(&mut self, now: Time, from: u8, recall: Recall, ages_ms: &[u64]) {
-        if self.group.is_none() || !(1..=SEATS_MAX).contains(&from) {
-            return;
-        }
-        if !recall.is_query() {
-            let moments: Vec<Moment> = ages_ms.iter().map(|ms| Moment::before(now, *ms)).collect();
-            let next = self.feed.on_recalled(from, recall, &moments);
-            return self.send_recall(next);
-        }
-        let (own, (answer, ages_ms)) = (self.voter().seat, self.feed.recall(now, &recall));
-        let mut members = self.seat.members().iter();
-        let mail = match members.any(|member| member.seat == from && !member.is_legacy()) {
-            true => Mail::AgedRecall(own, answer, ages_ms),
-            false => Mail::Recall(own, answer),
-        };
-        self.outputs.push_back(Output::Send(from, mail));
-    }
-
-    fn send_recall(&mut self, recall: Option<(u8, Recall)>) {
-        let own = self.voter().seat;
-        let sent = recall.map(|(to, recall)| Output::Send(to, Mail::Recall(own, recall)));
-        self.outputs.extend(sent);
     }
 
     /// Passes on the seat's effects, letters and writes.
@@ -399,44 +332,6 @@ impl Elector {
             let answer = self.redirect().unwrap_or(Answer::Later);
             self.give_up_queries(&answer);
         }
-    }
-
-    /// Notices that the seat has entered or left a group.
-    fn follow_group(&mut self, now: Time) {
-        let group = self.seat.group().map(|(group, _)| group);
-        let before = mem::replace(&mut self.group, group);
-        if before == group {
-            return;
-        }
-        // Confirmations count within one group.
-        self.give_up_confirming(&Answer::Later);
-        let Some(group) = group else {
-            self.free_since = now;
-            return;
-        };
-        // The members learn from its heartbeats that they reach each other.
-        self.beaten_at = None;
-        // A single elector knows when its former group ended. Of several, any one may have been the last to stop.
-        let is_alone = self.seat.members().len() == 1 && self.seat.seats() == 1;
-        let ended_by = Moment::of(if is_alone { self.free_since } else { now });
-        let origin = self.seat.may_have_predecessor().then_some(ended_by);
-        self.timestamps.follow(group.founding.number, origin);
-        if before.is_none() {
-            self.look_for_holes(now);
-        }
-    }
-
-    fn look_for_holes(&mut self, now: Time) {
-        let Some(state) = self.seat.replica().map(Replica::state) else {
-            return;
-        };
-        let me = self.voter();
-        let others = self.seat.members().iter().filter(|member| **member != me);
-        let others = others
-            .filter(|member| !member.is_vacant())
-            .map(|member| member.seat);
-        self.feed
-            .look_for_holes(now, (state.founded(), state.ordered()), others);
     }
 
     fn send_letters(&mut self, now: Time) {
@@ -477,39 +372,319 @@ impl Elector {
         }
     }
 
-    /// As the leader, expires the clients whose leases have run out, and begins to grant roles once all earlier leases have.
-    fn expire_clients(&mut self, now: Time) {
-        let Some(replica) = self.seat.replica().filter(|replica| replica.is_leader()) else {
+    /// Tells a listener what is new, if there is something or it has waited long enough.
+    fn tell(&mut self, now: Time, id: QueryId, is_due: bool) {
+        let Some(listen) = self.feed.listeners.get(id) else {
             return;
         };
-        let state = replica.state();
-        let gone = self.leases.expired(now, state.clients());
-        let longest = match planted!(LongLeaseForgotten) {
-            true => Lease::DEFAULT,
-            false => self.seat.memory().inherited,
+        let state = self.seat.replica().map(Replica::state);
+        let may_tell = self.service == Service::Leads || self.tells_as_follower(listen);
+        let origin = self.origin_for(listen);
+        let news = state.filter(|_| may_tell);
+        let news = news.and_then(|state| self.feed.news(now, state, origin, listen));
+        let answer = match news {
+            Some(news) if news.is_empty() && !is_due => return,
+            Some(mut news) => {
+                let (listener, is_claimant) = (listen.listener, listen.client.is_some());
+                let is_near = self.feed.note_told(now, listener, &news);
+                if is_near && !is_claimant {
+                    news.sooner = self.sooner_for(listener.0);
+                }
+                Answer::News(news)
+            }
+            None => self.redirect().unwrap_or(Answer::Later),
         };
-        let opens = !state.is_open() && self.leases.are_settled(now, longest);
-        let commands = gone.iter().copied().map(Command::Expire);
-        let commands = commands.chain(opens.then_some(Command::Open));
-        let commands: Vec<Command> = commands.collect();
-        // Without room for them in the log, they have their turn with the next beat.
-        let taken = self.seat.append(commands);
-        for client in gone.into_iter().take(taken) {
-            self.leases.expire(client);
+        self.feed.listeners.remove(id);
+        self.answer(id, answer);
+    }
+
+    /// Asks a majority whether this voter still leads, and keeps the query until then.
+    fn confirm(&mut self, now: Time, id: QueryId, query: Query) {
+        if let Query::Renew(client) = query
+            && !self.leases.renew(now, client)
+        {
+            return self.answer(id, Answer::Gone);
         }
+        match self.seat.confirm() {
+            Some(round) => self.confirming.push_back(Confirming {
+                since: now,
+                round,
+                id,
+                query,
+            }),
+            None => self.answer(id, Answer::Later),
+        }
+    }
+
+    fn answer_confirmed(&mut self, now: Time) {
+        let confirmed = match planted!(RenewedAlone) {
+            true => u64::MAX,
+            false if self.confirming.is_empty() => return,
+            false => self.seat.replica().map_or(0, Replica::confirmed),
+        };
+        while self
+            .confirming
+            .front()
+            .is_some_and(|next| next.round <= confirmed)
+            && let Some(next) = self.confirming.pop_front()
+        {
+            let answer = self.read(now, &next.query);
+            self.answer(next.id, answer.unwrap_or(Answer::Later));
+        }
+    }
+
+    /// Answers a query from the decided state.
+    fn read(&mut self, now: Time, query: &Query) -> Option<Answer> {
+        let reserved = self.seat.reserved();
+        let state = self.seat.replica()?.state();
+        let is_reserved = |grant: &&Grant| grant.fence <= reserved.ceiling;
+        Some(match query {
+            Query::Renew(client) if !state.knows(*client) => Answer::Gone,
+            Query::Renew(client)
+                if client.lease().is_long() && client.ordinal() > reserved.long_client =>
+            {
+                return None;
+            }
+            // A stalled disk delays further grants, and ends no lease.
+            Query::Renew(client) => Answer::Renewed {
+                owned: state
+                    .owned_by(*client)
+                    .filter(is_reserved)
+                    .cloned()
+                    .collect(),
+                ahead: state
+                    .ahead_of(*client)
+                    .filter(is_reserved)
+                    .cloned()
+                    .collect(),
+            },
+            Query::Owner(role) => Answer::Owner {
+                grant: state.owner(role).filter(is_reserved).cloned(),
+                is_claimed: state.is_claimed(role),
+            },
+            Query::Owners(after) => {
+                let owners = state.owners_after(after.as_ref());
+                let owners = owners.filter(|(grant, _)| is_reserved(grant));
+                let owned = owners.take(OWNERS_MAX).map(|(grant, waiting)| Owned {
+                    grant: grant.clone(),
+                    age_ms: self.timestamps.age_ms(now, grant.fence),
+                    waiting,
+                });
+                Answer::Owners(owned.collect())
+            }
+            Query::Listen(listen) => {
+                let ahead = listen.ahead_of(state);
+                if !ahead.is_empty() {
+                    self.seat.append([Command::Hear(ahead)]);
+                    return None;
+                }
+                Answer::News(
+                    self.feed
+                        .news(now, state, self.origin_for(listen), listen)?,
+                )
+            }
+            // They wait for something else.
+            _ => return None,
+        })
+    }
+
+    /// Answers a query. No number leaves before a majority has stored a ceiling above it: until then, the client asks again.
+    fn answer(&mut self, id: QueryId, answer: Answer) {
+        let exceeds = |number: u64| number > self.seat.reserved().ceiling;
+        let answer = match highest_number(&answer).is_some_and(exceeds) {
+            true => Answer::Later,
+            false => answer,
+        };
+        self.outputs.push_back(Output::Answer(id, answer));
+    }
+
+    /// What is to be done next.
+    pub fn poll_output(&mut self) -> Option<Output> {
+        self.outputs.pop_front()
+    }
+
+    /// What a voter answers that does not lead.
+    fn redirect(&self) -> Option<Answer> {
+        let Some(replica) = self
+            .seat
+            .replica()
+            .filter(|replica| replica.reaches_quorum())
+        else {
+            return Some(Answer::NoQuorum);
+        };
+        // A young group may have been founded by mistake beside one that has clients.
+        if !replica.state().is_open() && self.seat.suspects_rival() {
+            return Some(Answer::NoQuorum);
+        }
+        if !replica.is_leader() {
+            let leader = self.seat.leader().filter(|seat| *seat != self.voter().seat);
+            return Some(leader.map_or(Answer::Later, Answer::Ask));
+        }
+        self.seat.is_roster_unsynced().then_some(Answer::Later)
+    }
+
+    fn service(&self) -> Service {
+        match (self.redirect(), self.seat.replica()) {
+            (None, _) => Service::Leads,
+            (Some(Answer::Ask(_)), Some(replica)) if replica.is_informed() => Service::Tells,
+            _ => Service::Redirects,
+        }
+    }
+
+    /// Whether a query is well-formed, and there is room for it to wait.
+    fn has_room(&self, query: &Query) -> bool {
+        let waiting = self.confirming.len()
+            + self.deciding.len()
+            + self.inquiries.len()
+            + self.feed.listeners.len();
+        let is_taken = match query {
+            Query::Listen(listen) => self.feed.listeners.has_room(listen.channels.len()),
+            Query::Do {
+                action: Action::Append { batch, .. },
+                ..
+            } => batch.is_sound(),
+            _ => true,
+        };
+        is_taken && waiting < QUERIES_MAX
+    }
+
+    /// Whether messages would come faster than clients can get them, or a client's name is not reserved yet.
+    fn has_to_wait(&mut self, now: Time, query: &Query) -> bool {
+        match query {
+            Query::Do {
+                action: Action::Append { .. },
+                ..
+            } => self.feed.is_behind(now),
+            Query::Begin { .. } => {
+                let joined = self.seat.replica().map(|replica| replica.state().joined());
+                joined >= Some(self.seat.reserved().ceiling)
+            }
+            _ => false,
+        }
+    }
+
+    /// Whether a client gets a lease other than the default: all members have to understand it, and to remember a long one.
+    fn grants(&self, lease: Lease) -> bool {
+        let is_understood = !self.seat.members().iter().any(|member| member.is_legacy());
+        lease != Lease::DEFAULT && is_understood && (!lease.is_long() || self.seat.all_remember())
+    }
+
+    fn is_of_another_founding(&self, listen: &Listen) -> bool {
+        let founded = self.seat.replica().map(|replica| replica.state().founded());
+        founded.is_some_and(|founded| !listen.is_of(founded))
+    }
+
+    /// By when the earlier foundings ended that a listener may have missed. One that ended before this process began had no message for a holder in this process.
+    fn origin_for(&self, listen: &Listen) -> Option<Moment> {
+        let is_own = self.node == Some(listen.listener.0);
+        let origin = self.timestamps.origin();
+        origin.filter(|origin| !is_own || *origin > Moment::of(Time::ZERO))
+    }
+
+    /// As the leader, the follower that can serve this node's listeners sooner. The nodes are spread over the followers.
+    fn sooner_for(&self, node: NodeId) -> Option<u8> {
+        let seats = self.seat.informed_seats();
+        let lot = usize::from(node.as_bytes()[0]);
+        seats.get(lot % seats.len().max(1)).copied()
+    }
+
+    /// Whether this voter follows, and has all that a client wants to hear of.
+    fn tells_as_follower(&self, listen: &Listen) -> bool {
+        let state = self.seat.replica().map(Replica::state);
+        let has_all = state.is_some_and(|state| self.feed.has_all(state, listen));
+        self.service == Service::Tells && has_all
+    }
+
+    fn forward(&mut self, id: QueryId, leader: u8, query: Query) {
+        let bytes = match &query {
+            Query::Do {
+                action: Action::Append { batch, .. },
+                ..
+            } => QUERY_BYTES + batch.len_bytes(),
+            Query::Listen(listen) => QUERY_BYTES + 64 * listen.channels.len(),
+            _ => QUERY_BYTES,
+        };
+        let in_flight: usize = self.forwarded.values().map(|(_, bytes)| bytes).sum();
+        // Renewals find room when messages do not.
+        let room = if bytes > QUERY_BYTES {
+            FORWARDED_BYTES_MAX / 2
+        } else {
+            FORWARDED_BYTES_MAX
+        };
+        if !self.seat.replica().is_some_and(Replica::hears_leader) {
+            // The client tries the next follower.
+            self.answer(id, Answer::NoQuorum);
+        } else if in_flight > room {
+            self.answer(id, Answer::Later);
+        } else {
+            self.forwarded.insert(id, (leader, bytes));
+            self.outputs.push_back(Output::Forward(id, leader, query));
+        }
+    }
+
+    /// The leader has answered a forwarded query; `None` if it was unreachable.
+    pub fn handle_forwarded(&mut self, id: QueryId, answer: Option<Answer>) {
+        if self.forwarded.remove(&id).is_some() {
+            let answer = answer.filter(|answer| !matches!(answer, Answer::Ask(_)));
+            let answer = answer.unwrap_or(Answer::Later);
+            self.outputs.push_back(Output::Answer(id, answer));
+        }
+    }
+
+    /// Gives up the queries that were forwarded to a former leader.
+    fn recall_forwarded(&mut self) {
+        let leader = self.seat.leader();
+        let oldest = self.forwarded.values().next();
+        if oldest.is_some_and(|(seat, _)| Some(*seat) != leader) {
+            for id in mem::take(&mut self.forwarded).into_keys() {
+                self.answer(id, Answer::Later);
+            }
+        }
+    }
+
+    fn give_up_confirming(&mut self, answer: &Answer) {
+        for confirming in mem::take(&mut self.confirming) {
+            self.answer(confirming.id, answer.clone());
+        }
+    }
+
+    /// Answers all pending queries, because this voter has stopped leading.
+    fn give_up_queries(&mut self, answer: &Answer) {
+        self.give_up_confirming(answer);
+        let deciding = mem::take(&mut self.deciding).into_values();
+        for id in deciding.chain(self.feed.listeners.ids()) {
+            self.feed.listeners.remove(id);
+            self.answer(id, answer.clone());
+        }
+    }
+}
+
+/// The number that the next founding has to exceed because of this answer.
+fn highest_number(answer: &Answer) -> Option<u64> {
+    match answer {
+        Answer::Begun(client) => Some(client.ordinal()),
+        Answer::Done(Done::Appended { first }) => {
+            Some(number_of_position(first.saturating_add(BATCH_MESSAGES_MAX)))
+        }
+        Answer::News(news) => {
+            let begins = news.begins.iter().map(|(_, position)| *position);
+            let positions = begins.chain(news.messages.iter().map(Ordered::next));
+            let fences = news.grants.iter().map(|grant| grant.fence);
+            positions.map(number_of_position).chain(fences).max()
+        }
+        _ => None,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use rolecast_membership::{Epoch, RoleName};
 
     use super::*;
     use crate::batch::BatchBuilder;
-    use crate::leases::Lease;
-    use crate::listeners::{Listen, Since};
-    use crate::state::Action;
-    use crate::state::Ordered;
+    use crate::listeners::Since;
 
     /// Asks the only elector something, and gives its answer if there is one.
     fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<Answer> {

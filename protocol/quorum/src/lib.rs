@@ -14,12 +14,11 @@
 //! | `receiver.rs` | the client that receives ordered messages |
 //! | `contact.rs` | which elector a client asks |
 //! | `leases.rs`, `pace.rs` | the expiry of clients, and the timing for near and far electors |
-//! | `state.rs`, `owners.rs` | the replicated state machine |
+//! | `state.rs` | the replicated state machine |
 //! | `seat.rs` | the membership of the voting group |
 //! | `memory.rs` | what an elector remembers across a restart |
 //! | `replica.rs` | log replication |
 //! | `leadership.rs` | detecting a failed leader |
-//! | `log.rs` | one voter's log, and the state that it leads to |
 
 mod ages;
 mod batch;
@@ -35,10 +34,8 @@ mod interleavings;
 mod leadership;
 mod leases;
 mod listeners;
-mod log;
 mod machine;
 mod memory;
-mod owners;
 mod pace;
 mod query;
 mod recall;
@@ -58,15 +55,13 @@ pub use hindrance::Hindrance;
 pub use leadership::{Ballot, Heartbeat};
 pub use leases::Lease;
 pub use listeners::{LISTEN_FOR, Listen, News, Since};
-pub use log::Suffix;
 pub use machine::{Entry, Machine};
 pub use memory::{Footprint, Lineup, Memory, Roster};
-pub use owners::Grant;
 pub use pace::Pace;
 pub use query::{Answer, Health, Owned, Query, Request, Status};
 pub use recall::Recall;
 pub use receiver::{Receipt, Receiver};
-pub use replica::{Message, Replica, Report};
+pub use replica::{Message, Replica, Report, Suffix};
 pub use seat::{Directory, Letter, Precedence, Rival, Seat};
-pub use state::{Action, Client, Command, Done, Effect, Ordered, State};
+pub use state::{Action, Client, Command, Done, Effect, Grant, Ordered, State};
 pub use voter::{DirectoryId, Founding, GroupId, SEATS_MAX, Seats, Voter};

@@ -10,9 +10,8 @@ use rolecast_membership::{NodeId, RoleName, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::elector::QueryId;
-use crate::owners::Grant;
 use crate::query::or_default;
-use crate::state::{Client, Ordered, POSITION_MAX, State};
+use crate::state::{Client, Grant, Ordered, POSITION_MAX, State};
 
 /// After this long a client is told that there is no news, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);

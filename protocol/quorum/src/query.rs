@@ -8,9 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::leases::Lease;
 use crate::listeners::{Listen, News};
-use crate::owners::Grant;
 use crate::seat::Precedence;
-use crate::state::{Action, Client, Done};
+use crate::state::{Action, Client, Done, Grant};
 use crate::voter::{Seats, Voter};
 
 /// Reads a field that a legacy peer leaves out.

@@ -6,13 +6,16 @@
 //!
 //! Any message may be lost, delayed, duplicated or reordered.
 
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
 use std::mem;
 
 use serde::{Deserialize, Serialize};
 
 use crate::canary::planted;
 use crate::leadership::{Ballot, Heartbeat, Leadership, Office};
-use crate::log::{Log, Suffix};
 use crate::machine::{Entry, Machine};
 
 /// A leader appends nothing while this many bytes are undecided.
@@ -23,6 +26,10 @@ const UNSENT_BYTES_MAX: usize = 64 << 10;
 const PLACE_MAX: u64 = 1 << 63;
 /// A follower that is silent for this many beats is resent its unacknowledged entries.
 const RESEND_BEATS: u8 = 4;
+/// The memory bound for decided entries that are kept for lagging voters.
+const KEPT_BYTES: usize = 1 << 20;
+/// The most decided entries that are kept.
+const KEPT_MAX: u64 = 4_096;
 
 /// What voters of one group say to each other.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -111,6 +118,29 @@ pub struct Report<M: Machine> {
     decided: u64,
     /// Its entries from where the candidate knows what is decided.
     entries: Suffix<M>,
+}
+
+/// The entries of a log from some place on.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(bound(
+    serialize = "M: Serialize, M::Command: Serialize",
+    deserialize = "M: Deserialize<'de>, M::Command: Deserialize<'de>"
+))]
+#[cfg_attr(test, derive(PartialEq, Eq, Hash))]
+pub struct Suffix<M: Machine> {
+    /// What the entries before have led to, if they are not kept any more.
+    pub state: Option<M>,
+    /// The place of the first entry.
+    pub start: u64,
+    /// The entries.
+    pub entries: Vec<Entry<M::Command>>,
+}
+
+impl<M: Machine> Suffix<M> {
+    /// The place behind the last entry.
+    pub(crate) fn end(&self) -> u64 {
+        self.start.saturating_add(self.entries.len() as u64)
+    }
 }
 
 /// What a voter does in the ballot that it has promised.
@@ -635,48 +665,6 @@ impl<M: Machine> Replica<M> {
         }
     }
 
-    /// Whether this message from another voter can change nothing about entries any more, here or anywhere.
-    #[cfg(test)]
-    pub(crate) fn is_past(&self, from: usize, message: &Message<M>) -> bool {
-        match message {
-            Message::Heartbeat(_) | Message::Refused { .. } => true,
-            Message::Prepare { ballot, .. } => *ballot < self.promised,
-            Message::Promise { ballot, .. } => {
-                *ballot != self.promised || !matches!(self.part, Part::Campaigns(_))
-            }
-            // What a follower has it has acknowledged once.
-            Message::Accept {
-                ballot,
-                decided,
-                entries,
-                ..
-            } => {
-                let is_known = self.accepted == *ballot && entries.end() <= self.log.end();
-                *ballot < self.promised || is_known && *decided <= self.log.decided()
-            }
-            Message::Accepted { ballot, end, .. } => match &self.part {
-                Part::Leads(lead) => *ballot != self.promised || *end <= lead.followers[from].acked,
-                _ => true,
-            },
-            Message::Resend { ballot, .. } => *ballot != self.promised || !self.is_leader(),
-        }
-    }
-
-    /// Forgets what says nothing about entries: how often this voter has spoken, and what its followers were told of decisions.
-    #[cfg(test)]
-    pub(crate) fn forget_counters(&mut self) {
-        if let Part::Leads(lead) = &mut self.part {
-            lead.round = 0;
-            for follower in &mut lead.followers {
-                *follower = Follower {
-                    acked: follower.acked,
-                    sent: follower.sent,
-                    ..Follower::default()
-                };
-            }
-        }
-    }
-
     fn tell_all(&mut self, message: impl Fn() -> Message<M>) {
         let others = (0..self.voters).filter(|&voter| voter != self.me);
         self.messages.extend(others.map(|voter| (voter, message())));
@@ -699,168 +687,169 @@ fn reached_by(count: usize, numbers: impl Iterator<Item = u64>) -> u64 {
     numbers.get(count.max(1) - 1).copied().unwrap_or(0)
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Voter;
+/// One voter's log.
+#[cfg_attr(test, derive(Clone, Debug, PartialEq, Eq, Hash))]
+pub(crate) struct Log<M: Machine> {
+    /// The place of the first entry that is kept.
+    first: u64,
+    entries: VecDeque<Entry<M::Command>>,
+    /// How much memory the decided entries take that are kept.
+    decided_bytes: usize,
+    /// The place behind the last entry that is known to be decided.
+    decided: u64,
+    state: M,
+    /// What followed from decided commands, with their places, until it is fetched.
+    effects: Vec<(u64, M::Effect)>,
+}
 
-    /// The commands themselves, in their order.
-    #[derive(Clone, Debug, Default, PartialEq, Eq)]
-    struct Journal(Vec<char>);
-
-    impl Machine for Journal {
-        type Command = char;
-        type Effect = char;
-
-        fn found(_: u64) -> Self {
-            Journal::default()
-        }
-
-        fn apply(&mut self, command: &char) -> char {
-            self.0.push(*command);
-            *command
-        }
-
-        fn bytes(_: &char) -> usize {
-            4
-        }
-    }
-
-    /// Voters whose messages are carried by hand.
-    struct Group(Vec<Replica<Journal>>);
-
-    impl Group {
-        fn of(voters: usize) -> Self {
-            let replica = |me| Replica::new(me, voters, 0, Journal::default());
-            Group((0..voters).map(replica).collect())
-        }
-
-        /// Takes what a voter says to these, and loses the rest.
-        fn said_to(&mut self, from: usize, to: &[usize]) -> Vec<(usize, Message<Journal>)> {
-            let messages = self.0[from].take_messages().into_iter();
-            messages.filter(|(voter, _)| to.contains(voter)).collect()
-        }
-
-        /// Delivers a voter's messages to these voters, and their answers to it.
-        fn talk(&mut self, from: usize, to: &[usize]) {
-            for (voter, message) in self.said_to(from, to) {
-                self.0[voter].handle(from, message);
-                for (_, answer) in self.said_to(voter, &[from]) {
-                    self.0[from].handle(voter, answer);
-                }
-            }
-        }
-
-        /// Has a voter lead with the votes of these, who hear nothing more of it.
-        fn elect(&mut self, leader: usize, others: &[usize]) {
-            for other in others {
-                let promised = self.0[*other].promised;
-                self.0[leader].leadership.on_refused(*other, promised);
-            }
-            self.0[leader].campaign();
-            self.talk(leader, others);
-            assert!(self.0[leader].is_leader());
-            self.0[leader].take_messages();
-        }
-
-        fn append(&mut self, leader: usize, command: char) -> usize {
-            self.0[leader].append([Entry::Command(command)])
+impl<M: Machine> Log<M> {
+    /// A log that goes on at this place from this state.
+    pub(crate) fn new(start: u64, state: M) -> Self {
+        Log {
+            first: start,
+            entries: VecDeque::new(),
+            decided_bytes: 0,
+            decided: start,
+            state,
+            effects: Vec::new(),
         }
     }
 
-    #[test]
-    fn a_majority_decides() {
-        let mut group = Group::of(3);
-        group.elect(0, &[1]);
-        assert_eq!(group.append(0, 'a'), 1);
-        assert_eq!(group.0[0].decided(), 0);
-        group.talk(0, &[1]);
-        assert_eq!(group.0[0].state().0, ['a']);
-        assert_eq!(group.0[0].take_effects(), [(0, 'a')]);
-        assert_eq!(group.append(1, 'b'), 0, "only the leader appends");
+    /// The place behind the last entry.
+    pub(crate) fn end(&self) -> u64 {
+        self.first + self.entries.len() as u64
     }
 
-    #[test]
-    fn an_acknowledgement_counts_in_its_own_ballot_only() {
-        let mut group = Group::of(5);
-        group.elect(0, &[1, 2]);
-        group.append(0, 'a');
-        let to_second = group.said_to(0, &[1]);
-        for (voter, message) in to_second {
-            group.0[voter].handle(0, message);
-        }
-        let late = group.said_to(1, &[0]);
-        assert!(!late.is_empty());
-
-        // Others who know nothing of it lead, and write something else in its place.
-        group.elect(2, &[3, 4]);
-        group.append(2, 'b');
-        group.0[2].take_messages();
-        group.elect(0, &[2, 3]);
-        group.0[0].send(2);
-        // The first answer asks for what was lost.
-        group.talk(0, &[2]);
-        group.talk(0, &[2]);
-        assert_eq!(group.0[2].accepted, group.0[0].promised);
-        for (_, message) in late {
-            group.0[0].handle(1, message);
-        }
-        assert_eq!(
-            group.0[0].decided(),
-            0,
-            "two of five have it in this ballot"
-        );
+    pub(crate) fn decided(&self) -> u64 {
+        self.decided
     }
 
-    #[test]
-    fn nothing_follows_the_entry_that_closes_a_log() {
-        let mut group = Group::of(3);
-        group.elect(0, &[1]);
-        let voter = |seat| Voter {
-            seat,
-            number: 1,
-            lot: 1,
+    pub(crate) fn state(&self) -> &M {
+        &self.state
+    }
+
+    pub(crate) fn take_effects(&mut self) -> Vec<(u64, M::Effect)> {
+        mem::take(&mut self.effects)
+    }
+
+    /// Whether nothing may follow the last entry.
+    pub(crate) fn is_closed(&self) -> bool {
+        matches!(self.entries.back(), Some(Entry::Next(_)))
+    }
+
+    /// The members that the last entry proposes for the next group.
+    pub(crate) fn proposed(&self) -> Option<&[crate::Voter]> {
+        match self.entries.back() {
+            Some(Entry::Next(voters)) => Some(voters),
+            _ => None,
+        }
+    }
+
+    /// The entry that closed this log, once it is decided.
+    pub(crate) fn successor(&self) -> Option<&[crate::Voter]> {
+        self.proposed().filter(|_| self.decided == self.end())
+    }
+
+    /// The memory that entries take which are not decided.
+    pub(crate) fn undecided_bytes(&self) -> usize {
+        self.bytes_since(self.decided)
+    }
+
+    /// The memory that the entries from this place on take, as far as they are kept.
+    pub(crate) fn bytes_since(&self, place: u64) -> usize {
+        let since = self.offset(place.clamp(self.first, self.end()));
+        self.entries.range(since..).map(bytes::<M>).sum()
+    }
+
+    /// What follows this place, or all that is known if the entries there are not kept.
+    pub(crate) fn suffix(&self, from: u64) -> Suffix<M> {
+        let is_kept = from >= self.first;
+        // The state of a closed log is that before its last entry, which changed nothing but has to travel.
+        let closed = self.successor().is_some();
+        let start = match is_kept {
+            true => from.min(self.end()),
+            false => self.decided - u64::from(closed),
         };
-        let next = vec![voter(1), voter(2), voter(3)];
-        assert_eq!(group.0[0].append([Entry::Next(next.clone())]), 1);
-        assert_eq!(group.append(0, 'a'), 0);
-        group.talk(0, &[1]);
-        assert_eq!(group.0[0].log().successor(), Some(&next[..]));
-    }
-
-    #[test]
-    fn a_leader_knows_whether_it_leads_still() {
-        let mut group = Group::of(3);
-        group.elect(0, &[1]);
-        let round = group.0[0].confirm().expect("it leads");
-        assert!(group.0[0].confirmed() < round);
-        group.elect(2, &[1]);
-        // It asks again, and the second voter follows another one.
-        group.0[0].confirm();
-        group.talk(0, &[1]);
-        assert!(group.0[0].confirmed() < round);
-        assert!(!group.0[0].is_leader());
-    }
-
-    #[cfg(feature = "canaries")]
-    #[test]
-    fn planted_bugs_that_random_seeds_miss_are_found() {
-        use crate::canary::{Canary, plant};
-        let tests: [(Canary, fn()); 2] = [
-            (
-                Canary::StaleAcknowledgement,
-                an_acknowledgement_counts_in_its_own_ballot_only,
-            ),
-            (
-                Canary::AppendAfterClose,
-                nothing_follows_the_entry_that_closes_a_log,
-            ),
-        ];
-        for (canary, test) in tests {
-            plant(Some(canary));
-            let held = std::panic::catch_unwind(test);
-            plant(None);
-            assert!(held.is_err(), "{canary:?} was not found");
+        let entries = self.entries.range(self.offset(start)..);
+        Suffix {
+            state: (!is_kept).then(|| self.state.clone()),
+            start,
+            entries: entries.cloned().collect(),
         }
+    }
+
+    /// Appends an entry.
+    pub(crate) fn push(&mut self, entry: Entry<M::Command>) {
+        self.entries.push_back(entry);
+    }
+
+    /// Appends what is new of a suffix of the same leader's log; returns false if something is missing before it.
+    pub(crate) fn extend(&mut self, suffix: Suffix<M>) -> bool {
+        if suffix.start > self.end() {
+            return suffix.state.is_some() && self.adopt(suffix);
+        }
+        let known = self.end() - suffix.start;
+        let news = suffix.entries.into_iter().skip(known as usize);
+        self.entries.extend(news);
+        true
+    }
+
+    /// Replaces all that is not decided by another voter's log; returns false if something is missing before it.
+    pub(crate) fn adopt(&mut self, suffix: Suffix<M>) -> bool {
+        if suffix.start > self.decided {
+            let Some(state) = suffix.state else {
+                return false;
+            };
+            self.state = state;
+            self.decided = suffix.start;
+            self.first = suffix.start;
+            self.entries.clear();
+            self.decided_bytes = 0;
+        }
+        self.entries.truncate(self.offset(self.decided));
+        let known = self.decided - suffix.start;
+        let news = suffix.entries.into_iter().skip(known as usize);
+        self.entries.extend(news);
+        true
+    }
+
+    /// Applies what is decided up to this place, as far as this voter has it.
+    pub(crate) fn decide(&mut self, upto: u64) {
+        while self.decided < upto.min(self.end()) {
+            let entry = &self.entries[self.offset(self.decided)];
+            self.decided_bytes += bytes::<M>(entry);
+            if let Entry::Command(command) = entry {
+                let effect = self.state.apply(command);
+                self.effects.push((self.decided, effect));
+            }
+            self.decided += 1;
+        }
+        self.forget_oldest();
+    }
+
+    fn forget_oldest(&mut self) {
+        let is_over =
+            |log: &Self| log.decided_bytes > KEPT_BYTES || log.decided - log.first > KEPT_MAX;
+        // The last entry stays: it may close the log.
+        while self.entries.len() > 1 && self.first < self.decided && is_over(self) {
+            let oldest = self.entries.pop_front();
+            self.decided_bytes -= oldest.as_ref().map_or(0, bytes::<M>);
+            self.first += 1;
+        }
+    }
+
+    /// Where the entry of a place that is kept lies.
+    fn offset(&self, place: u64) -> usize {
+        (place - self.first) as usize
+    }
+}
+
+/// The memory of an entry.
+fn bytes<M: Machine>(entry: &Entry<M::Command>) -> usize {
+    /// What every entry takes besides its payload.
+    const ENTRY_BYTES: usize = 64;
+    match entry {
+        Entry::Command(command) => ENTRY_BYTES + M::bytes(command),
+        Entry::Next(_) => ENTRY_BYTES,
     }
 }
