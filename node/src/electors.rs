@@ -15,8 +15,8 @@
 //! | `owners.rs` | the API that lists the owners |
 //! | `recovery.rs` | the API for a majority that is gone for good |
 //! | `state.rs` | this layer's state in a node, and what the core calls |
-//! | `agent.rs` | the task that queries the electors for this node |
-//! | `claims.rs` | the roles that the program wants to own, and their leases |
+//! | `agent.rs` | the task that queries the electors for this node, and its claims |
+//! | `queries.rs` | single queries that bypass that task |
 //! | `orders.rs` | this node's messages that wait for their positions |
 //! | `feeds.rs` | the inboxes that receive ordered messages |
 //! | `seat.rs` | how a node becomes an elector |
@@ -25,12 +25,12 @@
 //! | `store.rs` | its file in the state directory |
 
 mod agent;
-mod claims;
 mod feeds;
 pub(crate) mod info;
 mod local;
 mod orders;
 pub(crate) mod owners;
+mod queries;
 pub(crate) mod recovery;
 mod seat;
 mod state;
@@ -42,9 +42,6 @@ mod voting;
 use rolecast_membership::RoleName;
 
 pub(crate) use agent::Agent;
-use agent::{AgentCommand, ask as look_at, find_electors};
-use claims::{Claim, Claims, Lease};
-use orders::{Order, Ordering, Stage};
 pub(crate) use seat::{SeatNumber, serve};
 pub(crate) use state::Electors;
 pub(crate) use store::Store;

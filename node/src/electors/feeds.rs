@@ -9,7 +9,7 @@ use rolecast_membership::{RoleName, Time};
 use rolecast_quorum::{Receipt, Receiver};
 use tokio::sync::{mpsc, oneshot};
 
-use super::AgentCommand;
+use super::agent::AgentCommand;
 use crate::Inbox;
 use crate::error::RegisterError;
 use crate::node::layer::{Core, OrderedSink, OrderedWindow};

@@ -1,19 +1,12 @@
 //! Lists the electors and their states.
 
-use std::time::Duration;
-
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_quorum::{Answer, Query, Seats, Status};
+use rolecast_quorum::{Seats, Status};
 
-use super::{elector_role, look_at};
+use super::elector_role;
+use super::queries::statuses;
 use crate::Node;
 use crate::error::JoinError;
-use crate::node::layer::Core;
-use crate::runtime::clock::deadline_in;
-use crate::runtime::future_set::FutureSet;
-
-/// An elector that does not answer for so long is called silent.
-const ANSWERED_WITHIN: Duration = Duration::from_millis(1_000);
 
 /// One elector of the mesh; see [`Node::electors`].
 ///
@@ -118,38 +111,6 @@ impl Node {
         }
         Some(own)
     }
-}
-
-/// Asks the electors in these seats at once; the answers are in the order of the seats.
-pub(super) async fn ask_all(
-    core: &Core,
-    seats: Vec<u8>,
-    query: &Query,
-) -> Vec<(u8, Option<Answer>)> {
-    let mut asked = FutureSet::new();
-    for &seat in &seats {
-        let (core, request) = (core.clone(), query.clone().into());
-        asked.push(async move {
-            let deadline = deadline_in(ANSWERED_WITHIN + core.electors().pace.slack);
-            (seat, look_at(&core, seat, request, deadline).await)
-        });
-    }
-    let mut answers = Vec::new();
-    while answers.len() < seats.len() {
-        answers.extend(asked.next().await);
-    }
-    answers.sort_unstable_by_key(|(seat, _)| *seat);
-    answers
-}
-
-/// What the elector in each taken seat says of itself, if it answers.
-pub(super) async fn statuses(core: &Core) -> Vec<(u8, Option<Status>)> {
-    let answers = ask_all(core, core.electors().seats(), &Query::Status).await;
-    let status = |(seat, answer)| match answer {
-        Some(Answer::Status(status)) => (seat, Some(status)),
-        _ => (seat, None),
-    };
-    answers.into_iter().map(status).collect()
 }
 
 pub(super) fn state_of(status: &Status) -> ElectorState {

@@ -5,9 +5,7 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_quorum::{Answer, Owned, Query};
 
-use super::agent::ask_until;
-use super::find_electors;
-use super::info::statuses;
+use super::queries::{ask_until, find_electors, statuses};
 use crate::Node;
 use crate::error::NO_ELECTORS;
 use crate::runtime::clock::deadline_in;

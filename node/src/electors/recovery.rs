@@ -5,8 +5,8 @@ use std::time::Duration;
 use rolecast_quorum::{Answer, Query, Status};
 use tokio::time::Instant;
 
-use super::find_electors;
-use super::info::{ElectorState, ask_all, state_of, statuses};
+use super::info::{ElectorState, state_of};
+use super::queries::{ask_all, find_electors, statuses};
 use crate::Node;
 use crate::error::NO_ELECTORS;
 use crate::node::layer::Core;

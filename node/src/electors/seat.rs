@@ -9,8 +9,9 @@ use rolecast_protocol::Limits;
 use rolecast_quorum::{Query, SEATS_MAX, Setup};
 use tokio::time::{sleep, timeout};
 
+use super::agent::ask;
 use super::voting::{End, Voting};
-use super::{Store, elector_role, look_at};
+use super::{Store, elector_role};
 use crate::Inbox;
 use crate::error::{RegisterError, StartError};
 use crate::node::layer::Core;
@@ -162,15 +163,15 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
 
 /// Resolves once the elector in a seat has answered.
 async fn answers(core: &Core, seat: u8) {
-    let ask = || {
-        look_at(
+    let status = || {
+        ask(
             core,
             seat,
             Query::Status.into(),
             deadline_in(ANSWERED_WITHIN),
         )
     };
-    while ask().await.is_none() {
+    while status().await.is_none() {
         sleep(HEARD_WITHIN).await;
     }
 }

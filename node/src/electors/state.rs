@@ -8,9 +8,10 @@ use rolecast_quorum::Pace;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
-use super::agent::{AgentCommand, wait_for_owner};
+use super::agent::AgentCommand;
 use super::feeds::take_up;
 use super::local::LocalElector;
+use super::queries::wait_for_owner;
 use super::seat_of;
 use crate::Inbox;
 use crate::error::{ClosedReason, RegisterError};

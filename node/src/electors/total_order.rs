@@ -12,7 +12,9 @@ use rolecast_membership::{RoleName, RoleNameError};
 use rolecast_quorum::MESSAGE_BYTES_MAX;
 use tokio::sync::oneshot;
 
-use super::{AgentCommand, Order, Stage, find_electors};
+use super::agent::AgentCommand;
+use super::orders::{Order, Stage};
+use super::queries::find_electors;
 use crate::Channel;
 use crate::error::{NotSent, SendError, Unknown};
 use crate::node::layer::Core;

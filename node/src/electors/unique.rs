@@ -3,19 +3,22 @@
 use std::fmt;
 use std::future::{Future, IntoFuture, poll_fn};
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_core::Stream;
-use rolecast_membership::{NodeId, Place, RoleName, RoleNameError};
+use rolecast_membership::{NodeId, Place, RoleName, RoleNameError, Time};
 use rolecast_quorum::Lease as LeaseLength;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 
-use super::{AgentCommand, Claim, Lease, find_electors};
+use super::agent::{AgentCommand, Claim};
+use super::queries::find_electors;
 use crate::error::RegisterError;
-use crate::node::layer::{Core, InboxLease as _};
-use crate::runtime::clock::deadline_in;
+use crate::node::layer::{Core, InboxLease};
+use crate::runtime::clock::{Clock, deadline_in};
+use crate::runtime::watch;
 use crate::{Inbox, Node};
 
 impl Node {
@@ -500,6 +503,64 @@ impl Owned {
 
     fn inbox(&self) -> std::sync::MutexGuard<'_, Option<Inbox>> {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The end of the lease for all roles of one client, in microseconds of its clock.
+pub(super) type LeaseEnd = Arc<AtomicU64>;
+
+/// One period of ownership of one role.
+///
+/// It ends when the program is told, or earlier when the lease expires: a process that was paused checks the clock before it acts.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    clock: Clock,
+    end: LeaseEnd,
+    lost: watch::Sender<Option<LostReason>>,
+    agent: mpsc::UnboundedSender<AgentCommand>,
+}
+
+impl Lease {
+    pub(super) fn new(core: &Core, end: LeaseEnd) -> Self {
+        Lease {
+            clock: core.clock().clone(),
+            agent: core.electors().agent.clone(),
+            end,
+            lost: watch::Sender::new(None),
+        }
+    }
+
+    /// How long the ownership lasts without another renewal.
+    pub(crate) fn remaining(&self) -> Duration {
+        let end = Time::from_micros(self.end.load(Ordering::Acquire));
+        match self.lost.borrow().is_some() {
+            true => Duration::ZERO,
+            false => end.since(self.clock.now_with_sleep()),
+        }
+    }
+
+    /// Ends the ownership, unless it has ended.
+    pub(crate) fn end(&self, reason: LostReason) {
+        self.lost.send_if_modified(|lost| {
+            let ends = lost.is_none();
+            lost.get_or_insert(reason);
+            ends
+        });
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Option<LostReason>> {
+        self.lost.subscribe()
+    }
+}
+
+impl InboxLease for Lease {
+    fn is_over(&self) -> bool {
+        self.remaining().is_zero()
+    }
+
+    fn release(self: Arc<Self>) {
+        // A closed node has given everything up.
+        let _ = self.agent.send(AgentCommand::Requeue(Arc::clone(&self)));
     }
 }
 

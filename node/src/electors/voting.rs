@@ -14,8 +14,9 @@ use rolecast_quorum::{
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout};
 
+use super::agent::ask;
 use super::local::{CANNOT_WRITE, Deferred, Reporter, report_failed_write, report_rival};
-use super::{Store, elector_role, look_at};
+use super::{Store, elector_role};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
@@ -386,7 +387,7 @@ impl<'a> Voting<'a> {
         let core = self.core.clone();
         self.in_flight.push(async move {
             let deadline = deadline_in(LISTEN_FOR + ANSWERED_WITHIN + core.electors().pace.slack);
-            Finished::Forwarded(id, look_at(&core, leader, query.into(), deadline).await)
+            Finished::Forwarded(id, ask(&core, leader, query.into(), deadline).await)
         });
     }
 

@@ -1,0 +1,123 @@
+//! Single queries to the electors, for callers that need a reply only occasionally and so bypass the agent.
+
+use std::time::Duration;
+
+use rolecast_membership::RoleName;
+use rolecast_quorum::{Answer, Query, Request, Status};
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::agent::ask;
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::runtime::future_set::FutureSet;
+
+/// How long a node that has just started looks for electors.
+const FOUND_WITHIN: Duration = Duration::from_secs(3);
+/// The timeout of a query to one elector.
+const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
+/// An elector that does not answer for so long is called silent.
+const SILENT_AFTER: Duration = Duration::from_millis(1_000);
+/// The time between two attempts.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Whether there may be electors; waits a moment for the first ones.
+///
+/// A node that has not found its mesh cannot know.
+pub(crate) async fn find_electors(core: &Core) -> bool {
+    if core.electors().were_seen() {
+        return true;
+    }
+    let mut electors = core.electors().watch_seats();
+    let mut closed = core.watch_closed();
+    let found = async {
+        tokio::select! {
+            biased;
+            _ = closed.wait_for(|closed| *closed) => false,
+            found = electors.wait_for(|seats| *seats != 0) => found.is_ok(),
+        }
+    };
+    let found = core.timeout_at(deadline_in(FOUND_WITHIN), found).await;
+    found.unwrap_or_else(|| core.is_joining())
+}
+
+/// Queries the electors in turn until one can answer.
+pub(super) async fn ask_until(core: &Core, query: &Query, deadline: Instant) -> Option<Answer> {
+    loop {
+        for seat in core.electors().seats() {
+            let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().pace.slack));
+            let request = Request {
+                query: query.clone(),
+                forward: true,
+            };
+            // A legacy elector forwards nothing, and the leader has its turn in this loop.
+            match ask(core, seat, request, within).await {
+                None | Some(Answer::Ask(_) | Answer::NoQuorum | Answer::Later) => {}
+                answer => return answer,
+            }
+        }
+        if Instant::now() + PAUSE >= deadline {
+            core.pause(deadline.saturating_duration_since(Instant::now()))
+                .await;
+            return None;
+        }
+        core.pause(PAUSE).await;
+    }
+}
+
+/// Waits until this node sees the owner of a unique role among the role's holders. Returns false if no owner is expected, or on timeout.
+pub(crate) async fn wait_for_owner(core: &Core, role: &RoleName, deadline: Instant) -> bool {
+    let channel = core.channel(Ok(role.clone()));
+    loop {
+        let query = Query::Owner(role.clone());
+        // Most roles are not unique, and their senders should not wait long to learn that.
+        let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().pace.slack));
+        let Some(Answer::Owner { grant, is_claimed }) = ask_until(core, &query, within).await
+        else {
+            return false;
+        };
+        if !is_claimed {
+            return false;
+        }
+        let holders = timeout_at(deadline, channel.holders()).await;
+        let holders = holders.ok().and_then(Result::ok).unwrap_or_default();
+        if grant.is_some_and(|grant| holders.contains(&grant.client.node)) {
+            return true;
+        }
+        if Instant::now() + PAUSE >= deadline {
+            return false;
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// Asks the electors in these seats at once; the answers are in the order of the seats.
+pub(super) async fn ask_all(
+    core: &Core,
+    seats: Vec<u8>,
+    query: &Query,
+) -> Vec<(u8, Option<Answer>)> {
+    let mut asked = FutureSet::new();
+    for &seat in &seats {
+        let (core, request) = (core.clone(), query.clone().into());
+        asked.push(async move {
+            let deadline = deadline_in(SILENT_AFTER + core.electors().pace.slack);
+            (seat, ask(&core, seat, request, deadline).await)
+        });
+    }
+    let mut answers = Vec::new();
+    while answers.len() < seats.len() {
+        answers.extend(asked.next().await);
+    }
+    answers.sort_unstable_by_key(|(seat, _)| *seat);
+    answers
+}
+
+/// What the elector in each taken seat says of itself, if it answers.
+pub(super) async fn statuses(core: &Core) -> Vec<(u8, Option<Status>)> {
+    let answers = ask_all(core, core.electors().seats(), &Query::Status).await;
+    let status = |(seat, answer)| match answer {
+        Some(Answer::Status(status)) => (seat, Some(status)),
+        _ => (seat, None),
+    };
+    answers.into_iter().map(status).collect()
+}
