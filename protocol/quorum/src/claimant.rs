@@ -11,13 +11,13 @@ use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::batch::Batch;
 use crate::canary::planted;
-use crate::contact::{Ask, Contact, Open, pause_after};
 use crate::leases::{Lease, STOPS_WITHIN};
 use crate::listeners::{LISTEN_FOR, Listen, News};
-use crate::pace::Pace;
+use crate::picker::{Ask, Contact, Open, pause_after};
 use crate::query::{Answer, Query};
 use crate::renewals::Renewals;
 use crate::state::{Action, Client, Done, Grant};
+use crate::timing::Pace;
 
 /// How long past its deadline the answer to a query for grants is awaited.
 const GRACE: Duration = Duration::from_millis(400);

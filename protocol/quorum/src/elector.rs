@@ -18,19 +18,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::ages::{Ages, Moment, Timestamps};
 use crate::canary::planted;
+use crate::catch_up::Recall;
+use crate::durable::Memory;
 use crate::feed::Feed;
 use crate::leases::{Lease, Leases};
 use crate::listeners::Listen;
 use crate::machine::Machine as _;
-use crate::memory::Memory;
-use crate::pace::Pace;
 use crate::query::{Answer, Owned, Query, Request};
-use crate::recall::Recall;
 use crate::replica::Replica;
 use crate::seat::{Directory, Letter, Rival, Seat};
 use crate::state::{
     Action, Client, Command, Done, Effect, Grant, Ordered, State, number_of_position,
 };
+use crate::timing::Pace;
 use crate::voter::{GroupId, Voter};
 
 /// The most pending queries.

@@ -7,9 +7,9 @@ use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::ages::Moment;
 use crate::canary::planted;
+use crate::catch_up::{Recall, Recalling};
 use crate::history::History;
 use crate::listeners::{Listen, Listeners, News, Since};
-use crate::recall::{Recall, Recalling};
 use crate::state::{Ordered, State, first_position};
 use crate::voter::Seats;
 

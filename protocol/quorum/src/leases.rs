@@ -11,7 +11,7 @@ use rolecast_membership::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::canary::planted;
-use crate::leadership::Ballot;
+use crate::election::Ballot;
 use crate::state::Client;
 use crate::voter::GroupId;
 

@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 use std::hash::Hash;
 
-use crate::memory::Footprint;
+use crate::durable::Footprint;
 use crate::voter::Voter;
 
 /// A deterministic state that every voter brings forward with the same commands in the same order.

@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
-use crate::contact::{Ask, Contact, Open, pause_after};
 use crate::listeners::{LISTEN_FOR, Listen, News, Since};
-use crate::pace::Pace;
+use crate::picker::{Ask, Contact, Open, pause_after};
 use crate::query::{Answer, Query};
 use crate::state::Ordered;
+use crate::timing::Pace;
 
 /// How long past its deadline an elector's answer is awaited.
 const GRACE: Duration = Duration::from_millis(500);

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 
-use crate::contact::Open;
 use crate::leases::Lease;
-use crate::pace::Pace;
+use crate::picker::Open;
+use crate::timing::Pace;
 
 /// The longest time between two renewals: they also tell a client who owns the roles for which it waits.
 const INTERVAL_MAX: Duration = Duration::from_millis(500);

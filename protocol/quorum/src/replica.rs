@@ -15,7 +15,7 @@ use std::mem;
 use serde::{Deserialize, Serialize};
 
 use crate::canary::planted;
-use crate::leadership::{Ballot, Heartbeat, Leadership, Office};
+use crate::election::{Ballot, Heartbeat, Leadership, Office};
 use crate::machine::{Entry, Machine};
 
 /// A leader appends nothing while this many bytes are undecided.

@@ -10,14 +10,14 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `peers.rs` | the processes in the other seats |
-//! | `founding.rs` | who may found a group |
-//! | `succession.rs` | the members of the next group |
+//! | `bootstrap.rs` | who may found a group |
+//! | `reconfiguration.rs` | the members of the next group |
 //! | `storage.rs` | what waits for the state directory |
 
-mod founding;
+mod bootstrap;
 mod peers;
+mod reconfiguration;
 mod storage;
-mod succession;
 
 use std::mem;
 
@@ -25,15 +25,15 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
-use self::founding::Recovery;
+use self::bootstrap::Recovery;
 use self::peers::{Bond, Peers, Presence, Standing};
 pub use self::storage::Directory;
 use crate::canary::planted;
-use crate::hindrance::Hindrance;
+use crate::durable::{Lineup, Memory, Past, Roster};
 use crate::machine::{Entry, Machine};
-use crate::memory::{Lineup, Memory, Past, Roster};
 use crate::replica::{Message, Replica};
 use crate::voter::{Founding, GroupId, SEATS_MAX, Seats, Voter};
+use crate::wait_reason::Hindrance;
 
 /// A voter stays awake for this many beats after the last reason to.
 const AWAKE_BEATS: u8 = 20;

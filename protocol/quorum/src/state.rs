@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::Batch;
 use crate::canary::planted;
+use crate::durable::{Footprint, NUMBER_MAX};
 use crate::leases::Lease;
 use crate::machine::Machine;
-use crate::memory::{Footprint, NUMBER_MAX};
 
 /// The most clients at one time.
 const CLIENTS_MAX: usize = 16_384;

@@ -9,14 +9,14 @@ use rolecast_membership::{NodeId, Time};
 use super::{Elector, Mail, Output};
 use crate::ages::Moment;
 use crate::canary::planted;
-use crate::hindrance::Hindrance;
+use crate::catch_up::Recall;
 use crate::leases::Lease;
 use crate::machine::Machine as _;
 use crate::query::{Answer, Health, Query, Status};
-use crate::recall::Recall;
 use crate::replica::Replica;
 use crate::state::Command;
 use crate::voter::{SEATS_MAX, Seats};
+use crate::wait_reason::Hindrance;
 
 /// The time between two beats of a group that rests.
 const RESTING_BEAT: Duration = Duration::from_millis(1_500);

@@ -2,8 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::leadership::SILENT_BEATS;
-use crate::memory::{Memory, Past, Reserved};
+use crate::durable::{Memory, Past, Reserved};
+use crate::election::SILENT_BEATS;
 use crate::voter::{GroupId, SEATS_MAX, Seats, Voter};
 
 /// A process that has had a seat for this many beats is its current occupant, even if its number is lower than a former one's.

@@ -5,8 +5,8 @@
 
 use super::{Seat, State};
 use crate::canary::planted;
+use crate::durable::{Lineup, Memory, Reserved};
 use crate::machine::Machine;
-use crate::memory::{Lineup, Memory, Reserved};
 use crate::voter::{DirectoryId, GroupId, Voter};
 
 /// An elector's state directory.

@@ -12,10 +12,10 @@
 use super::peers::{Bond, Peer};
 use super::{Seat, State};
 use crate::canary::planted;
-use crate::hindrance::Hindrance;
+use crate::durable::has_directory;
 use crate::machine::Machine;
-use crate::memory::has_directory;
 use crate::voter::{DirectoryId, Founding, Seats, Voter};
+use crate::wait_reason::Hindrance;
 
 /// A majority waits this many beats for the remaining seats before it founds a group without them.
 const STRAGGLER_BEATS: u16 = 40;

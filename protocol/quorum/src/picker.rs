@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 
-use crate::pace::Pace;
 use crate::query::{Answer, Query, Request};
+use crate::timing::Pace;
 
 /// For how long queries are forwarded after an elector was silent.
 const DETOUR: Duration = Duration::from_secs(5);
