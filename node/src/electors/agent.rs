@@ -4,21 +4,22 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
 use rolecast_protocol::InboxId;
 use rolecast_quorum::{
-    Answer, Ask, Change, Claimant, Grant, Lease as LeaseLength, Outcome, Receiver, Request, Ticket,
+    AppendOutcome, BatchId, Claimant, ClientEvent, Grant, LeaseLength, OutgoingQuery, QueryReply,
+    Receiver, Request,
 };
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::elector_role;
-use super::feeds::{Feed, Feeds, take_up};
-use super::orders::{Order, Ordering};
-use super::unique::{Lease, LeaseEnd, LostReason, Owned, Ownership, Ownerships};
+use super::feeds::{Feed, Feeds, register_with_feed};
+use super::orders::{Order, OrderQueue};
+use super::unique::{Lease, LeaseEnd, LeaseEvents, LostReason, OwnerState, Ownership};
 use crate::Inbox;
 use crate::error::{LEASE_REFUSED, RegisterError};
 use crate::node::layer::Core;
@@ -48,7 +49,7 @@ pub(crate) enum AgentCommand {
     /// Release a role, if its claim reports to these events.
     Release {
         role: RoleName,
-        events: Arc<Ownerships>,
+        events: Arc<LeaseEvents>,
         done: Option<oneshot::Sender<()>>,
     },
     /// The program dropped the inbox of a role that the node owned under this lease.
@@ -68,26 +69,26 @@ pub(crate) enum AgentCommand {
     /// The role was not taken up.
     End(RoleName),
     /// The role's inbox has room again.
-    Room(RoleName),
+    Resume(RoleName),
 }
 
 /// The part of the agent that sent a query.
 #[derive(Clone, Copy, Debug)]
-enum Part {
+enum Requester {
     Claimant(LeaseLength),
     Receiver,
 }
 
-type Answered = (Part, u64, Option<Answer>);
+type Replied = (Requester, u64, Option<QueryReply>);
 
 pub(crate) struct Agent {
     core: Core,
     commands: mpsc::UnboundedReceiver<AgentCommand>,
     claims: Claims,
-    orders: Ordering,
+    orders: OrderQueue,
     receiver: Receiver,
     feeds: Feeds,
-    asked: FutureSet<Answered>,
+    queries: FutureSet<Replied>,
     /// Callers that wait until the electors confirm a release.
     releasing: Vec<oneshot::Sender<()>>,
 }
@@ -99,10 +100,10 @@ impl Agent {
             core: core.clone(),
             commands,
             claims: Claims::new(core),
-            orders: Ordering::default(),
-            receiver: Receiver::new(core.id(), answer_bytes(core), core.electors().pace),
+            orders: OrderQueue::default(),
+            receiver: Receiver::new(core.id(), reply_bytes(core), core.electors().timing),
             feeds: Feeds::default(),
-            asked: FutureSet::new(),
+            queries: FutureSet::new(),
             releasing: Vec::new(),
         }
     }
@@ -125,16 +126,16 @@ impl Agent {
                 biased;
                 _ = closed.wait_for(|closed| *closed) => return,
                 _ = stopping.wait_for(|stopping| *stopping) => break,
-                answered = self.asked.next() => self.on_answered(answered),
+                replies = self.queries.next() => self.on_replies(replies),
                 registered = self.claims.registered() => {
-                    let now = self.look_at_clock();
+                    let now = self.handle_timeouts();
                     for registered in registered {
                         self.claims.on_registered(now, registered);
                     }
                 }
                 _ = electors.changed() => {
                     electors.mark_unchanged();
-                    let (now, seats) = (self.look_at_clock(), self.core.electors().seats());
+                    let (now, seats) = (self.handle_timeouts(), self.core.electors().seats());
                     self.claims.set_seats(now, &seats);
                     self.receiver.set_seats(now, &seats);
                 }
@@ -142,12 +143,12 @@ impl Agent {
                     if count == 0 {
                         return;
                     }
-                    let now = self.look_at_clock();
+                    let now = self.handle_timeouts();
                     commands.drain(..).for_each(|command| self.on_command(now, command));
                     self.receiver.handle_timeout(now);
                 }
                 () = sleep_until(wake) => {
-                    self.look_at_clock();
+                    self.handle_timeouts();
                 }
             }
             self.carry_out();
@@ -156,22 +157,22 @@ impl Agent {
     }
 
     /// Handles expired leases and timeouts before any other work.
-    fn look_at_clock(&mut self) -> Time {
+    fn handle_timeouts(&mut self) -> Time {
         let now = self.core.clock().now_with_sleep();
         self.claims.handle_timeout(now);
         self.receiver.handle_timeout(now);
         now
     }
 
-    fn on_answered(&mut self, answered: Vec<Answered>) {
-        let now = self.look_at_clock();
-        for (part, id, answer) in answered {
-            match part {
-                Part::Claimant(lease) => self
+    fn on_replies(&mut self, replies: Vec<Replied>) {
+        let now = self.handle_timeouts();
+        for (requester, id, reply) in replies {
+            match requester {
+                Requester::Claimant(lease) => self
                     .claims
                     .claimant(now, lease)
-                    .handle_answer(now, id, answer),
-                Part::Receiver => self.receiver.handle_answer(now, id, answer),
+                    .handle_reply(now, id, reply),
+                Requester::Receiver => self.receiver.handle_reply(now, id, reply),
             }
         }
     }
@@ -190,7 +191,7 @@ impl Agent {
                 }
             }
             AgentCommand::Release { role, events, done } => {
-                if self.claims.tells(&role, &events) {
+                if self.claims.reports_to(&role, &events) {
                     self.claims.release(now, &role);
                 }
                 self.releasing.extend(done);
@@ -209,10 +210,14 @@ impl Agent {
             AgentCommand::Attach { role, feed } => {
                 let receiver = (now, &mut self.receiver);
                 self.feeds.attach(receiver, role.clone(), feed);
-                self.feeds.note_room(now, &mut self.receiver, &role);
+                self.feeds
+                    .update_backpressure(now, &mut self.receiver, &role);
             }
             AgentCommand::End(role) => self.feeds.cancel(&mut self.receiver, &role),
-            AgentCommand::Room(role) => self.feeds.note_room(now, &mut self.receiver, &role),
+            AgentCommand::Resume(role) => {
+                self.feeds
+                    .update_backpressure(now, &mut self.receiver, &role);
+            }
         }
     }
 
@@ -220,22 +225,22 @@ impl Agent {
         let now = self.core.clock().now_with_sleep();
         let epoch = self.core.epoch();
         let mut free = 0;
-        while let Some((ticket, outcome)) = self.claims.follow_changes() {
-            free += self.orders.on_outcome(ticket, outcome);
+        while let Some((batch_id, outcome)) = self.claims.process_events() {
+            free += self.orders.on_outcome(batch_id, outcome);
         }
         let claimant = self.claims.claimant(now, LeaseLength::DEFAULT);
         free += self.orders.send_next(now, claimant, epoch);
         if free > 0 {
             self.core.electors().release_order(free);
         }
-        while let Some(receipt) = self.receiver.poll_receipt() {
-            self.feeds.deliver(now, &mut self.receiver, receipt);
+        while let Some(delivery) = self.receiver.poll_delivery() {
+            self.feeds.deliver(now, &mut self.receiver, delivery);
         }
-        while let Some((lease, ask)) = self.claims.poll_ask() {
-            self.ask(Part::Claimant(lease), ask);
+        while let Some((lease, ask)) = self.claims.poll_query() {
+            self.ask(Requester::Claimant(lease), ask);
         }
-        while let Some(ask) = self.receiver.poll_ask() {
-            self.ask(Part::Receiver, ask);
+        while let Some(ask) = self.receiver.poll_query() {
+            self.ask(Requester::Receiver, ask);
         }
         if self.claims.are_done() {
             for done in self.releasing.drain(..) {
@@ -245,18 +250,18 @@ impl Agent {
         }
     }
 
-    fn ask(&mut self, part: Part, asked: Ask) {
+    fn ask(&mut self, requester: Requester, query: OutgoingQuery) {
         let core = self.core.clone();
-        self.asked.push(async move {
-            let deadline = deadline_in(asked.within);
-            let answer = ask(&core, asked.seat, asked.request, deadline).await;
-            (part, asked.id, answer)
+        self.queries.push(async move {
+            let deadline = deadline_in(query.within);
+            let reply = ask(&core, query.seat, query.request, deadline).await;
+            (requester, query.id, reply)
         });
     }
 
     /// Releases all roles as the node closes. The next owners get them once the program has answered the requests that it took.
     async fn stop(mut self) {
-        let over = sleep(RELEASED_WITHIN + self.core.electors().pace.slack);
+        let over = sleep(RELEASED_WITHIN + self.core.electors().timing.slack);
         tokio::pin!(over);
         while self.core.has_requests_to_answer() {
             tokio::select! {
@@ -265,7 +270,7 @@ impl Agent {
                 () = sleep(Duration::from_millis(5)) => {}
             }
         }
-        let now = self.look_at_clock();
+        let now = self.handle_timeouts();
         self.claims.release_all(now);
         self.carry_out();
         while !self.claims.are_done() && !self.core.electors().seats().is_empty() {
@@ -276,9 +281,9 @@ impl Agent {
             tokio::select! {
                 biased;
                 () = &mut over => return,
-                answered = self.asked.next() => self.on_answered(answered),
+                replies = self.queries.next() => self.on_replies(replies),
                 () = sleep_until(wake) => {
-                    self.look_at_clock();
+                    self.handle_timeouts();
                 }
             }
             self.carry_out();
@@ -292,7 +297,7 @@ pub(crate) async fn ask(
     seat: u8,
     request: Request,
     deadline: Instant,
-) -> Option<Answer> {
+) -> Option<QueryReply> {
     let channel = core.channel(Ok(elector_role(seat)));
     let within = deadline.saturating_duration_since(Instant::now());
     let reply = channel.request(encode(&request)).timeout(within).await;
@@ -301,15 +306,15 @@ pub(crate) async fn ask(
 
 /// One role that the program wants to own.
 pub(crate) struct Claim {
-    events: Arc<Ownerships>,
+    events: Arc<LeaseEvents>,
     lease: LeaseLength,
     /// The role is not released when the node shuts down.
     outlasts_node: bool,
-    owned: Option<Ownage>,
+    owned: Option<HeldLease>,
 }
 
 impl Claim {
-    pub(super) fn new(events: Arc<Ownerships>, lease: LeaseLength, outlasts_node: bool) -> Self {
+    pub(super) fn new(events: Arc<LeaseEvents>, lease: LeaseLength, outlasts_node: bool) -> Self {
         Claim {
             events,
             lease,
@@ -332,12 +337,12 @@ impl Drop for Claim {
 type Registered = (RoleName, Arc<Lease>, Result<Inbox, RegisterError>);
 
 /// The state of a role that this node owns.
-struct Ownage {
+struct HeldLease {
     lease: Arc<Lease>,
     fence: u64,
     inbox: Option<InboxId>,
     /// Keeps the inbox until the program takes it.
-    _owned: Option<Arc<Owned>>,
+    _owned: Option<Arc<OwnerState>>,
 }
 
 /// The client of the electors for all claims with one length of lease.
@@ -345,7 +350,7 @@ struct Client {
     claimant: Claimant,
     lease_end: LeaseEnd,
     /// Callers that wait to hear whether the electors grant this lease.
-    asking: Vec<oneshot::Sender<bool>>,
+    lease_waiters: Vec<oneshot::Sender<bool>>,
     is_refused: bool,
 }
 
@@ -369,12 +374,12 @@ impl Claims {
 
     fn client(&mut self, now: Time, lease: LeaseLength) -> &mut Client {
         self.clients.entry(lease).or_insert_with(|| {
-            let mut claimant = Claimant::new(self.core.id(), lease, self.core.electors().pace);
+            let mut claimant = Claimant::new(self.core.id(), lease, self.core.electors().timing);
             claimant.set_seats(now, &self.core.electors().seats());
             Client {
                 claimant,
                 lease_end: LeaseEnd::default(),
-                asking: Vec::new(),
+                lease_waiters: Vec::new(),
                 is_refused: false,
             }
         })
@@ -396,9 +401,9 @@ impl Claims {
 
     fn handle_timeout(&mut self, now: Time) {
         // Every claimant tells a new group of the highest fence that this node has seen.
-        let heard = self.claimants().map(|claimant| claimant.heard()).max();
+        let max_fence = self.claimants().map(|claimant| claimant.max_fence()).max();
         for claimant in self.claimants() {
-            claimant.hear(heard.unwrap_or(0));
+            claimant.observe_fence(max_fence.unwrap_or(0));
             claimant.handle_timeout(now);
         }
     }
@@ -410,9 +415,9 @@ impl Claims {
             .min()
     }
 
-    fn poll_ask(&mut self) -> Option<(LeaseLength, Ask)> {
+    fn poll_query(&mut self) -> Option<(LeaseLength, OutgoingQuery)> {
         let mut clients = self.clients.iter_mut();
-        clients.find_map(|(lease, client)| Some((*lease, client.claimant.poll_ask()?)))
+        clients.find_map(|(lease, client)| Some((*lease, client.claimant.poll_query()?)))
     }
 
     /// Whether the electors have done all that was asked of them.
@@ -437,16 +442,18 @@ impl Claims {
             claim.events.push(Ownership::NoQuorum);
         }
         client.claimant.claim(now, role.clone());
-        if claim.lease.is_long() && !client.claimant.has_begun() {
-            client.asking.retain(|asking| !asking.is_closed());
-            client.asking.push(granted);
+        if claim.lease.is_long() && !client.claimant.is_registered() {
+            client
+                .lease_waiters
+                .retain(|lease_waiters| !lease_waiters.is_closed());
+            client.lease_waiters.push(granted);
         }
         self.claims.insert(role, claim);
         true
     }
 
     /// Whether the claim of a role reports to these events.
-    fn tells(&self, role: &RoleName, events: &Arc<Ownerships>) -> bool {
+    fn reports_to(&self, role: &RoleName, events: &Arc<LeaseEvents>) -> bool {
         let claim = self.claims.get(role);
         claim.is_some_and(|claim| Arc::ptr_eq(&claim.events, events))
     }
@@ -474,7 +481,7 @@ impl Claims {
     /// The program has dropped the inbox of an owned role: the claim moves behind the other claimants.
     fn requeue(&mut self, now: Time, lease: &Arc<Lease>) {
         let requeued = self.claims.iter_mut().find_map(|(role, claim)| {
-            let is_this = |owned: &mut Ownage| Arc::ptr_eq(&owned.lease, lease);
+            let is_this = |owned: &mut HeldLease| Arc::ptr_eq(&owned.lease, lease);
             let owned = claim.owned.take_if(is_this);
             owned.map(|_| (role.clone(), claim.lease))
         });
@@ -487,29 +494,29 @@ impl Claims {
     }
 
     /// Passes on what the claimants report, up to the next outcome of ordered messages, which it returns.
-    fn follow_changes(&mut self) -> Option<(Ticket, Outcome)> {
+    fn process_events(&mut self) -> Option<(BatchId, AppendOutcome)> {
         loop {
             let mut clients = self.clients.iter_mut();
             let next = clients.find_map(|(lease, client)| {
-                let change = client.claimant.poll_change();
+                let event = client.claimant.poll_event();
                 // What was lost is ended first, or the next lease would revive it.
-                if !matches!(change, Some(Change::Lost(_))) {
+                if !matches!(event, Some(ClientEvent::Lost(_))) {
                     let end = client.claimant.lease_until().as_micros();
-                    client.lease_end.store(end, atomic::Ordering::Release);
+                    client.lease_end.store(end, Ordering::Release);
                 }
-                Some((*lease, change?))
+                Some((*lease, event?))
             });
             match next? {
-                (_, Change::Appended(ticket, outcome)) => return Some((ticket, outcome)),
-                (lease, change) => self.on_change(lease, change),
+                (_, ClientEvent::Appended(batch_id, outcome)) => return Some((batch_id, outcome)),
+                (lease, event) => self.on_event(lease, event),
             }
         }
     }
 
-    fn on_change(&mut self, lease: LeaseLength, change: Change) {
-        match change {
-            Change::Owner(grant) => self.own(lease, grant),
-            Change::Lost(grant) => {
+    fn on_event(&mut self, lease: LeaseLength, event: ClientEvent) {
+        match event {
+            ClientEvent::Owner(grant) => self.on_granted(lease, grant),
+            ClientEvent::Lost(grant) => {
                 let claim = self.claims.get_mut(&grant.role);
                 let owned =
                     claim.and_then(|claim| claim.owned.take_if(|owned| owned.fence == grant.fence));
@@ -518,7 +525,7 @@ impl Claims {
                 }
                 self.end(owned, LostReason::Lease);
             }
-            Change::Taken(grant) => {
+            ClientEvent::Taken(grant) => {
                 if let Some(claim) = self.claims.get(&grant.role) {
                     claim.events.push(Ownership::Taken {
                         by: grant.client.node,
@@ -526,20 +533,20 @@ impl Claims {
                     });
                 }
             }
-            Change::NoQuorum => {
+            ClientEvent::NoQuorum => {
                 for claim in self.claims.values() {
                     if claim.owned.is_none() && claim.lease == lease {
                         claim.events.push(Ownership::NoQuorum);
                     }
                 }
             }
-            Change::Refused(role) => {
+            ClientEvent::Refused(role) => {
                 tracing::error!(%role, "the electors have no room for this claim");
                 self.claims.remove(&role);
             }
-            Change::LongLease(is_granted) => self.on_long_lease(lease, is_granted),
+            ClientEvent::LongLease(is_granted) => self.on_long_lease(lease, is_granted),
             // Ordered messages are handled in `orders.rs`.
-            Change::Appended(..) => {}
+            ClientEvent::Appended(..) => {}
         }
     }
 
@@ -547,9 +554,9 @@ impl Claims {
         let Some(client) = self.clients.get_mut(&lease) else {
             return;
         };
-        let asking = client.asking.drain(..);
-        let told = asking
-            .filter_map(|asking| asking.send(is_granted).ok())
+        let lease_waiters = client.lease_waiters.drain(..);
+        let told = lease_waiters
+            .filter_map(|lease_waiters| lease_waiters.send(is_granted).ok())
             .count();
         if !is_granted && !client.is_refused && told == 0 {
             tracing::error!("{LEASE_REFUSED}");
@@ -558,14 +565,14 @@ impl Claims {
     }
 
     /// Takes up a role that the electors have granted.
-    fn own(&mut self, length: LeaseLength, grant: Grant) {
+    fn on_granted(&mut self, length: LeaseLength, grant: Grant) {
         let claim = self.claims.get_mut(&grant.role);
         let claim = claim.filter(|claim| claim.lease == length);
         let Some((claim, client)) = claim.zip(self.clients.get(&length)) else {
             return;
         };
         let lease = Arc::new(Lease::new(&self.core, Arc::clone(&client.lease_end)));
-        claim.owned = Some(Ownage {
+        claim.owned = Some(HeldLease {
             lease: Arc::clone(&lease),
             fence: grant.fence,
             inbox: None,
@@ -573,7 +580,7 @@ impl Claims {
         });
         let core = self.core.clone();
         self.registering.push(async move {
-            let inbox = take_up(&core, grant.role.base(), 0, BEGUN_WITHIN).await;
+            let inbox = register_with_feed(&core, grant.role.base(), 0, BEGUN_WITHIN).await;
             (grant.role, lease, inbox)
         });
     }
@@ -601,13 +608,13 @@ impl Claims {
         };
         tracing::info!(%role, fence = owned.fence, "this node owns a role");
         owned.inbox = Some(inbox.id());
-        let ownership = Arc::new(Owned::new(&self.core, inbox, owned.fence, lease));
+        let ownership = Arc::new(OwnerState::new(&self.core, inbox, owned.fence, lease));
         owned._owned = Some(Arc::clone(&ownership));
         events.push(Ownership::Owner(ownership.into()));
     }
 
     /// Closes the inbox of a role that this node has lost.
-    fn end(&self, owned: Option<Ownage>, reason: LostReason) {
+    fn end(&self, owned: Option<HeldLease>, reason: LostReason) {
         let Some(owned) = owned else {
             return;
         };
@@ -619,6 +626,6 @@ impl Claims {
 }
 
 /// The most message bytes in one answer of an elector. One more batch may come on top, and the whole answer must fit in one payload.
-fn answer_bytes(core: &Core) -> u32 {
+fn reply_bytes(core: &Core) -> u32 {
     u32::try_from(core.limits().payload_bytes_max / 2).unwrap_or(u32::MAX)
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
-use rolecast_quorum::{Receipt, Receiver};
+use rolecast_quorum::{Delivery, Receiver};
 use tokio::sync::{mpsc, oneshot};
 
 use super::agent::AgentCommand;
@@ -21,7 +21,7 @@ const WAITING_BYTES_MAX: usize = 4 << 20;
 /// Takes a role up, with every totally ordered message that is sent after this returns.
 ///
 /// If no elector reports the first position in time, the role begins with what was ordered since, as soon as one does.
-pub(super) async fn take_up(
+pub(super) async fn register_with_feed(
     core: &Core,
     role: RoleName,
     replay: u32,
@@ -31,7 +31,7 @@ pub(super) async fn take_up(
     let agent = &core.electors().agent;
     let patience = match core.electors().seats().is_empty() {
         true => Duration::ZERO,
-        false => begun_within + core.electors().pace.slack,
+        false => begun_within + core.electors().timing.slack,
     };
     // The timeout below runs on the runtime's clock, which may differ from the node's.
     let held_from = core.clock().now_with_sleep() + patience * 3 / 4;
@@ -89,7 +89,7 @@ impl OrderedWindow for WaitingBytes {
         let before = self.bytes.fetch_sub(bytes, Ordering::AcqRel);
         if before >= WAITING_BYTES_MAX && before - bytes < WAITING_BYTES_MAX {
             // A closed node fetches nothing.
-            let _ = self.agent.send(AgentCommand::Room(self.role.clone()));
+            let _ = self.agent.send(AgentCommand::Resume(self.role.clone()));
         }
     }
 }
@@ -112,7 +112,7 @@ impl Feed {
 struct Held {
     feed: Option<Feed>,
     /// Messages that arrived before the inbox existed.
-    early: VecDeque<Receipt>,
+    early: VecDeque<Delivery>,
     /// Notified when the role's first position is known.
     begun: Option<oneshot::Sender<()>>,
 }
@@ -169,8 +169,8 @@ impl Feeds {
             receiver.begin(now, role.clone(), 0, now);
         }
         let held = self.held.entry(role).or_default();
-        for receipt in std::mem::take(&mut held.early) {
-            deliver(&feed, receipt);
+        for delivery in std::mem::take(&mut held.early) {
+            deliver(&feed, delivery);
         }
         held.feed = Some(feed);
     }
@@ -189,16 +189,16 @@ impl Feeds {
     }
 
     /// The electors have something for an inbox.
-    pub(super) fn deliver(&mut self, now: Time, receiver: &mut Receiver, receipt: Receipt) {
-        let role = match &receipt {
-            Receipt::Begins(role, _) | Receipt::Missed(role, _) => role,
-            Receipt::Messages(ordered, _) => &ordered.channel,
+    pub(super) fn deliver(&mut self, now: Time, receiver: &mut Receiver, delivery: Delivery) {
+        let role = match &delivery {
+            Delivery::Begins(role, _) | Delivery::Missed(role, _) => role,
+            Delivery::Messages(ordered, _) => &ordered.channel,
         };
         let role = role.clone();
         let Some(held) = self.held.get_mut(&role) else {
             return;
         };
-        if let Receipt::Begins(..) = receipt {
+        if let Delivery::Begins(..) = delivery {
             // The caller may have gone.
             let _ = held.begun.take().map(|begun| begun.send(()));
             return;
@@ -206,10 +206,10 @@ impl Feeds {
         match &held.feed {
             // At most one answer is buffered until the inbox exists.
             None => {
-                held.early.push_back(receipt);
+                held.early.push_back(delivery);
                 receiver.set_full(now, &role, true);
             }
-            Some(feed) if deliver(feed, receipt) => {
+            Some(feed) if deliver(feed, delivery) => {
                 receiver.set_full(now, &role, feed.waiting_bytes.is_full());
             }
             Some(_) => self.end(receiver, &role),
@@ -217,7 +217,12 @@ impl Feeds {
     }
 
     /// There is room in an inbox.
-    pub(super) fn note_room(&mut self, now: Time, receiver: &mut Receiver, role: &RoleName) {
+    pub(super) fn update_backpressure(
+        &mut self,
+        now: Time,
+        receiver: &mut Receiver,
+        role: &RoleName,
+    ) {
         let feed = self.held.get(role).and_then(|held| held.feed.as_ref());
         let is_full = feed.is_some_and(|feed| feed.waiting_bytes.is_full());
         receiver.set_full(now, role, is_full);
@@ -239,14 +244,14 @@ impl Feeds {
 }
 
 /// Puts a receipt into an inbox; returns false if the inbox is gone.
-fn deliver(feed: &Feed, receipt: Receipt) -> bool {
-    match receipt {
-        Receipt::Messages(ordered, known) => {
+fn deliver(feed: &Feed, delivery: Delivery) -> bool {
+    match delivery {
+        Delivery::Messages(ordered, known) => {
             let (window, bytes) = (Arc::clone(&feed.waiting_bytes), ordered.batch.len_bytes());
             window.bytes.fetch_add(bytes, Ordering::AcqRel);
             feed.sink.deliver(ordered, known, window)
         }
-        Receipt::Missed(_, positions) => feed.sink.report_missed(positions),
-        Receipt::Begins(..) => feed.sink.is_open(),
+        Delivery::Missed(_, positions) => feed.sink.report_missed(positions),
+        Delivery::Begins(..) => feed.sink.is_open(),
     }
 }

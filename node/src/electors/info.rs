@@ -130,14 +130,14 @@ fn describe(seat: u8, node: NodeId, status: Option<Status>) -> ElectorInfo {
         || members.map(|member| member.seat).collect(),
         |health| health.seats,
     );
-    let reason = health.and_then(|health| health.hindrance.clone());
+    let reason = health.and_then(|health| health.wait_reason.clone());
     let [clients, claims, channels] = status.as_ref().map_or([0; 3], |status| status.counts);
     ElectorInfo {
         seat,
         seats: status.as_ref().map_or(0, |status| status.seats),
         node,
         state,
-        decided: status.map_or(0, |status| status.decided),
+        decided: status.map_or(0, |status| status.commit_index),
         clients,
         claims,
         channels,

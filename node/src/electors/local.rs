@@ -4,7 +4,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
-use rolecast_quorum::{Elector, Hindrance, SEATS_MAX};
+use rolecast_quorum::{Elector, SEATS_MAX, WaitReason};
 use tokio::sync::oneshot;
 
 use super::info::{ElectorState, OwnElector, state_of};
@@ -90,26 +90,26 @@ impl LocalElector {
 #[derive(Default)]
 pub(super) struct Reporter {
     /// The hindrance, the readiness and the leader that were published last.
-    published: Option<(Option<Hindrance>, bool, Option<u8>)>,
+    published: Option<(Option<WaitReason>, bool, Option<u8>)>,
     since: Time,
-    logged: Option<Hindrance>,
+    logged: Option<WaitReason>,
     /// The size of the last group in which the elector voted.
     size: usize,
 }
 
 impl Reporter {
     pub(super) fn report(&mut self, now: Time, elector: &Elector, local: &LocalElector) {
-        let (hindrance, is_ready) = (elector.hindrance(), elector.is_ready());
-        let current = (hindrance, is_ready, elector.seat().leader());
+        let (wait_reason, is_ready) = (elector.wait_reason(), elector.is_ready());
+        let current = (wait_reason, is_ready, elector.seat().leader());
         let before = self.published.replace(current);
         if before != Some(current) {
             local.lock().own = Some(OwnElector {
                 state: state_of(&elector.status()),
                 is_ready,
-                reason: hindrance.map(|why| why.to_string()),
+                reason: wait_reason.map(|why| why.to_string()),
             });
         }
-        if before.is_none_or(|(before, ..)| before != hindrance) {
+        if before.is_none_or(|(before, ..)| before != wait_reason) {
             self.since = now;
         }
         let size = elector.seat().members().len();
@@ -119,15 +119,15 @@ impl Reporter {
                 tracing::warn!(before, size, "the group of electors has shrunk");
             }
         }
-        if self.logged != hindrance {
-            self.log(now.since(self.since), elector.voter().seat, hindrance);
+        if self.logged != wait_reason {
+            self.log(now.since(self.since), elector.voter().seat, wait_reason);
         }
     }
 
-    fn log(&mut self, lasted: Duration, seat: u8, hindrance: Option<Hindrance>) {
-        match hindrance {
+    fn log(&mut self, lasted: Duration, seat: u8, wait_reason: Option<WaitReason>) {
+        match wait_reason {
             None => tracing::warn!(seat, "this elector votes with a majority"),
-            Some(why @ Hindrance::NoQuorum) if lasted >= NO_QUORUM_LOGGED_AFTER => {
+            Some(why @ WaitReason::NoQuorum) if lasted >= NO_QUORUM_LOGGED_AFTER => {
                 tracing::warn!(seat, "this elector has lost the majority: {why}");
             }
             Some(why) if lasted >= LOGGED_AFTER => {
@@ -135,7 +135,7 @@ impl Reporter {
             }
             Some(_) => return,
         }
-        self.logged = hindrance;
+        self.logged = wait_reason;
     }
 }
 

@@ -4,11 +4,11 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering as Memory};
+use std::sync::atomic::{AtomicU8, Ordering};
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, RoleName, Time};
-use rolecast_quorum::{BatchBuilder, Claimant, Outcome, Ticket};
+use rolecast_quorum::{AppendOutcome, BatchBuilder, BatchId, Claimant};
 use tokio::sync::oneshot;
 
 use crate::error::{NotSent, SendError, Unknown};
@@ -30,19 +30,19 @@ pub(crate) struct Stage(AtomicU8);
 
 const WAITING: u8 = 0;
 const SENT: u8 = 1;
-const CALLED_BACK: u8 = 2;
+const WITHDRAWN: u8 = 2;
 
 impl Stage {
     /// Withdraws the message; returns false if an elector may have it.
-    pub(crate) fn call_back(&self) -> bool {
+    pub(crate) fn withdraw(&self) -> bool {
         self.0
-            .compare_exchange(WAITING, CALLED_BACK, Memory::AcqRel, Memory::Acquire)
+            .compare_exchange(WAITING, WITHDRAWN, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
     }
 
     fn send(&self) -> bool {
         self.0
-            .compare_exchange(WAITING, SENT, Memory::AcqRel, Memory::Acquire)
+            .compare_exchange(WAITING, SENT, Ordering::AcqRel, Ordering::Acquire)
             .is_ok()
     }
 }
@@ -51,19 +51,19 @@ type Done = oneshot::Sender<Result<u64, SendError>>;
 
 /// The messages that are in flight together.
 struct Sent {
-    ticket: Ticket,
+    batch_id: BatchId,
     done: Vec<Done>,
     cost: usize,
 }
 
 /// The waiting messages, and the batch in flight.
 #[derive(Default)]
-pub(crate) struct Ordering {
+pub(crate) struct OrderQueue {
     waiting: VecDeque<Order>,
     sent: Option<Sent>,
 }
 
-impl Ordering {
+impl OrderQueue {
     pub(super) fn push(&mut self, order: Order) {
         self.waiting.push_back(order);
     }
@@ -78,7 +78,7 @@ impl Ordering {
             return 0;
         }
         let mut batch = BatchBuilder::default();
-        let (mut done, mut cost, mut called_back) = (Vec::new(), 0, 0);
+        let (mut done, mut cost, mut withdrawn) = (Vec::new(), 0, 0);
         let mut channel: Option<RoleName> = None;
         while !batch.is_full()
             && let Some(next) = self.waiting.front()
@@ -93,26 +93,30 @@ impl Ordering {
                 cost += order.cost as usize;
                 channel.get_or_insert(order.channel);
             } else {
-                called_back += order.cost as usize;
+                withdrawn += order.cost as usize;
             }
         }
         if let Some(channel) = channel {
-            let ticket = claimant.append(now, channel, batch.finish(epoch));
-            self.sent = Some(Sent { ticket, done, cost });
+            let batch_id = claimant.append(now, channel, batch.finish(epoch));
+            self.sent = Some(Sent {
+                batch_id,
+                done,
+                cost,
+            });
         }
-        called_back
+        withdrawn
     }
 
     /// Reports the outcome to the senders; returns the room that is freed.
-    pub(super) fn on_outcome(&mut self, ticket: Ticket, outcome: Outcome) -> usize {
-        let Some(sent) = self.sent.take_if(|sent| sent.ticket == ticket) else {
+    pub(super) fn on_outcome(&mut self, batch_id: BatchId, outcome: AppendOutcome) -> usize {
+        let Some(sent) = self.sent.take_if(|sent| sent.batch_id == batch_id) else {
             return 0;
         };
-        for (place, done) in (0..).zip(sent.done) {
+        for (offset, done) in (0..).zip(sent.done) {
             let result = match outcome {
-                Outcome::At(first) => Ok(first.saturating_add(place)),
-                Outcome::Refused => Err(NotSent::Full.into()),
-                Outcome::Unknown => Err(Unknown::CutOff.into()),
+                AppendOutcome::At(first) => Ok(first.saturating_add(offset)),
+                AppendOutcome::Refused => Err(NotSent::Full.into()),
+                AppendOutcome::Unknown => Err(Unknown::CutOff.into()),
             };
             // The caller may have gone.
             let _ = done.send(result);

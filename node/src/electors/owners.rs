@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_quorum::{Answer, Owned, Query};
+use rolecast_quorum::{OwnerEntry, Query, QueryReply};
 
 use super::queries::{ask_until, find_electors, statuses};
 use crate::Node;
@@ -73,9 +73,9 @@ impl Node {
         let mut owners: Vec<OwnerInfo> = Vec::new();
         loop {
             let after = owners.last().map(|owner| owner.role.clone());
-            let deadline = deadline_in(ANSWERED_WITHIN + core.electors().pace.slack);
-            let answer = ask_until(core, &Query::Owners(after.clone()), deadline).await;
-            let Some(Answer::Owners(page)) = answer else {
+            let deadline = deadline_in(ANSWERED_WITHIN + core.electors().timing.slack);
+            let reply = ask_until(core, &Query::Owners(after.clone()), deadline).await;
+            let Some(QueryReply::Owners(page)) = reply else {
                 let mut statuses = statuses(core).await.into_iter().filter_map(|(_, s)| s);
                 return Err(match statuses.any(|s| s.has_quorum && s.health.is_none()) {
                     true => OwnersError::Outdated,
@@ -96,13 +96,13 @@ impl Node {
 /// The electors keep no more claims.
 const OWNERS_MAX: usize = 65_536;
 
-fn describe(owned: Owned) -> OwnerInfo {
+fn describe(entry: OwnerEntry) -> OwnerInfo {
     OwnerInfo {
-        role: owned.grant.role,
-        node: owned.grant.client.node,
-        fence: owned.grant.fence,
-        age: Duration::from_millis(owned.age_ms),
-        lease: owned.grant.client.lease().length(),
-        waiting: owned.waiting,
+        role: entry.grant.role,
+        node: entry.grant.client.node,
+        fence: entry.grant.fence,
+        age: Duration::from_millis(entry.age_ms),
+        lease: entry.grant.client.lease().length(),
+        waiting: entry.waiting,
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rolecast_membership::RoleName;
-use rolecast_quorum::{Answer, Query, Request, Status};
+use rolecast_quorum::{Query, QueryReply, Request, Status};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::agent::ask;
@@ -41,18 +41,21 @@ pub(crate) async fn find_electors(core: &Core) -> bool {
 }
 
 /// Queries the electors in turn until one can answer.
-pub(super) async fn ask_until(core: &Core, query: &Query, deadline: Instant) -> Option<Answer> {
+pub(super) async fn ask_until(core: &Core, query: &Query, deadline: Instant) -> Option<QueryReply> {
     loop {
         for seat in core.electors().seats() {
-            let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().pace.slack));
+            let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().timing.slack));
             let request = Request {
                 query: query.clone(),
                 forward: true,
             };
             // A legacy elector forwards nothing, and the leader has its turn in this loop.
             match ask(core, seat, request, within).await {
-                None | Some(Answer::Ask(_) | Answer::NoQuorum | Answer::Later) => {}
-                answer => return answer,
+                None
+                | Some(
+                    QueryReply::NotLeader { .. } | QueryReply::NoQuorum | QueryReply::RetryLater,
+                ) => {}
+                reply => return reply,
             }
         }
         if Instant::now() + PAUSE >= deadline {
@@ -70,8 +73,8 @@ pub(crate) async fn wait_for_owner(core: &Core, role: &RoleName, deadline: Insta
     loop {
         let query = Query::Owner(role.clone());
         // Most roles are not unique, and their senders should not wait long to learn that.
-        let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().pace.slack));
-        let Some(Answer::Owner { grant, is_claimed }) = ask_until(core, &query, within).await
+        let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().timing.slack));
+        let Some(QueryReply::Owner { grant, is_claimed }) = ask_until(core, &query, within).await
         else {
             return false;
         };
@@ -95,29 +98,29 @@ pub(super) async fn ask_all(
     core: &Core,
     seats: Vec<u8>,
     query: &Query,
-) -> Vec<(u8, Option<Answer>)> {
+) -> Vec<(u8, Option<QueryReply>)> {
     let mut asked = FutureSet::new();
     for &seat in &seats {
         let (core, request) = (core.clone(), query.clone().into());
         asked.push(async move {
-            let deadline = deadline_in(SILENT_AFTER + core.electors().pace.slack);
+            let deadline = deadline_in(SILENT_AFTER + core.electors().timing.slack);
             (seat, ask(&core, seat, request, deadline).await)
         });
     }
-    let mut answers = Vec::new();
-    while answers.len() < seats.len() {
-        answers.extend(asked.next().await);
+    let mut replies = Vec::new();
+    while replies.len() < seats.len() {
+        replies.extend(asked.next().await);
     }
-    answers.sort_unstable_by_key(|(seat, _)| *seat);
-    answers
+    replies.sort_unstable_by_key(|(seat, _)| *seat);
+    replies
 }
 
 /// What the elector in each taken seat says of itself, if it answers.
 pub(super) async fn statuses(core: &Core) -> Vec<(u8, Option<Status>)> {
-    let answers = ask_all(core, core.electors().seats(), &Query::Status).await;
-    let status = |(seat, answer)| match answer {
-        Some(Answer::Status(status)) => (seat, Some(status)),
+    let replies = ask_all(core, core.electors().seats(), &Query::Status).await;
+    let status = |(seat, reply)| match reply {
+        Some(QueryReply::Status(status)) => (seat, Some(status)),
         _ => (seat, None),
     };
-    answers.into_iter().map(status).collect()
+    replies.into_iter().map(status).collect()
 }

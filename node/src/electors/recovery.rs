@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rolecast_quorum::{Answer, Query, Status};
+use rolecast_quorum::{Query, QueryReply, Status};
 use tokio::time::Instant;
 
 use super::info::{ElectorState, state_of};
@@ -70,9 +70,9 @@ impl Node {
         }
         let seats = survivors(core).await?;
         let query = Query::Recover(seats.iter().copied().collect());
-        let answers = ask_all(core, seats.clone(), &query).await;
-        let refuses = |(_, answer): &(u8, _)| *answer == Some(Answer::Recovering(false));
-        if answers.iter().all(refuses) {
+        let replies = ask_all(core, seats.clone(), &query).await;
+        let refuses = |(_, reply): &(u8, _)| *reply == Some(QueryReply::Recovering(false));
+        if replies.iter().all(refuses) {
             return Err(RecoverError::NotNeeded);
         }
         let deadline = deadline_in(PATIENCE);

@@ -6,11 +6,11 @@
 use std::time::Duration;
 
 use rolecast_protocol::Limits;
-use rolecast_quorum::{Query, SEATS_MAX, Setup};
+use rolecast_quorum::{ElectorConfig, Query, SEATS_MAX};
 use tokio::time::{sleep, timeout};
 
 use super::agent::ask;
-use super::voting::{End, Voting};
+use super::voting::{ElectorTask, End};
 use super::{Store, elector_role};
 use crate::Inbox;
 use crate::error::{RegisterError, StartError};
@@ -27,7 +27,7 @@ const HEARD_WITHIN: Duration = Duration::from_millis(500);
 const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 
 /// Fits the undecided tail of the log and the entries kept for a voter that lags a little, with a margin.
-const LETTER_BYTES_MAX: usize = 12 << 20;
+const PACKET_BYTES_MAX: usize = 12 << 20;
 
 /// Which elector a node is, and how many there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl SeatNumber {
 
     /// Whether an elector can work within these limits.
     pub(crate) fn check(self, limits: &Limits) -> Result<(), StartError> {
-        if limits.payload_bytes_max >= LETTER_BYTES_MAX {
+        if limits.payload_bytes_max >= PACKET_BYTES_MAX {
             return Ok(());
         }
         let problem = "electors send each other up to 12 MiB at once: leave `Limits::payload_bytes_max` at 16 MiB";
@@ -88,20 +88,23 @@ async fn vote(core: Core, number: SeatNumber, mut store: Option<Store>, mut seed
         let joined = timeout(JOINED_WITHIN, has_peers.wait_for(|has_peers| *has_peers));
         let has_joined = joined.await.is_ok();
         if has_joined {
-            sleep(HEARD_WITHIN + core.electors().pace.slack / 2).await;
+            sleep(HEARD_WITHIN + core.electors().timing.slack / 2).await;
         }
     }
     // The epoch exceeds that of every process that had the seat before.
     let mut started = core.epoch().0;
     while let Some((inbox, only_joins)) = take_seat(&core, number).await {
-        let setup = Setup {
+        let config = ElectorConfig {
             node: Some(core.id()),
-            pace: core.electors().pace,
+            timing: core.electors().timing,
             directory: store.as_ref().map(Store::directory),
             only_joins,
-            ..Setup::new(number.seat, number.seats, started, seed)
+            ..ElectorConfig::new(number.seat, number.seats, started, seed)
         };
-        match Voting::new(&core, setup, store.as_mut()).run(inbox).await {
+        match ElectorTask::new(&core, config, store.as_mut())
+            .run(inbox)
+            .await
+        {
             End::Closed => return,
             End::Displaced => tracing::warn!(
                 seat = number.seat,
@@ -121,7 +124,7 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
     let role = elector_role(seat);
     let channel = core.channel(Ok(role.clone()));
     let mut changes = channel.holder_changes().ok()?;
-    let (mut is_told, mut was_alive) = (false, false);
+    let (mut has_warned, mut was_alive) = (false, false);
     loop {
         let holders = channel.holders().await.ok()?;
         let Some(holder) = holders.iter().find(|holder| **holder != core.id()) else {
@@ -132,7 +135,7 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
             changes.next().await?;
             continue;
         };
-        if !is_told {
+        if !has_warned {
             tracing::warn!(
                 seat,
                 %holder,
@@ -140,11 +143,11 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
             );
             core.electors().local.wait_for_seat(*holder);
         }
-        is_told = true;
+        has_warned = true;
         tokio::select! {
             biased;
             change = changes.next() => drop(change?),
-            () = answers(core, seat), if !was_alive => was_alive = true,
+            () = responds(core, seat), if !was_alive => was_alive = true,
         }
     }
     let only_joins = was_alive && core.electors().local.has_failed(seat);
@@ -162,7 +165,7 @@ async fn take_seat(core: &Core, number: SeatNumber) -> Option<(Inbox, bool)> {
 }
 
 /// Resolves once the elector in a seat has answered.
-async fn answers(core: &Core, seat: u8) {
+async fn responds(core: &Core, seat: u8) {
     let status = || {
         ask(
             core,

@@ -4,12 +4,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use rolecast_membership::{Profile, RoleName};
-use rolecast_quorum::Pace;
+use rolecast_quorum::Timing;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::agent::AgentCommand;
-use super::feeds::take_up;
+use super::feeds::register_with_feed;
 use super::local::LocalElector;
 use super::queries::wait_for_owner;
 use super::seat_of;
@@ -19,7 +19,7 @@ use crate::node::layer::{BoxFuture, Consensus, Core, Occupancy};
 use crate::runtime::watch;
 
 /// Bytes of messages that may wait for their positions.
-const ORDER_ROOM_BYTES: usize = 8 << 20;
+const ORDER_PERMITS_BYTES: usize = 8 << 20;
 /// What such a message takes besides its payload.
 const ORDER_BYTES: usize = 64;
 /// After this long a role is taken up even if no elector has reported its first position.
@@ -28,7 +28,7 @@ const BEGUN_WITHIN: Duration = Duration::from_secs(1);
 /// This layer's state in one node.
 pub(crate) struct Electors {
     /// The timing of electors and their clients.
-    pub(super) pace: Pace,
+    pub(super) timing: Timing,
     /// What this node's elector shares with it, if it is one.
     pub(super) local: LocalElector,
     /// The channel to the task that queries the electors. It is closed when the node is.
@@ -39,7 +39,7 @@ pub(crate) struct Electors {
     seats: watch::Sender<u8>,
     /// Whether any seat was ever taken.
     were_seen: AtomicBool,
-    order_room: Semaphore,
+    order_permits: Semaphore,
 }
 
 impl Core {
@@ -53,16 +53,16 @@ impl Electors {
     pub(crate) fn new(profile: Profile) -> (Self, mpsc::UnboundedReceiver<AgentCommand>) {
         let (agent, commands) = mpsc::unbounded_channel();
         let electors = Electors {
-            pace: match profile {
-                Profile::Wan => Pace::FAR,
-                Profile::Lan | Profile::Local | Profile::Fast => Pace::NEAR,
+            timing: match profile {
+                Profile::Wan => Timing::FAR,
+                Profile::Lan | Profile::Local | Profile::Fast => Timing::NEAR,
             },
             local: LocalElector::default(),
             agent,
             claimed: tokio::sync::watch::Sender::default(),
             seats: watch::Sender::new(0),
             were_seen: AtomicBool::new(false),
-            order_room: Semaphore::new(ORDER_ROOM_BYTES),
+            order_permits: Semaphore::new(ORDER_PERMITS_BYTES),
         };
         (electors, commands)
     }
@@ -87,20 +87,20 @@ impl Electors {
     /// Reserves room for a totally ordered message, without waiting; returns its cost.
     pub(super) fn try_reserve_order(&self, payload_bytes: usize) -> Option<u32> {
         let cost = order_cost(payload_bytes);
-        self.order_room.try_acquire_many(cost).ok()?.forget();
+        self.order_permits.try_acquire_many(cost).ok()?.forget();
         Some(cost)
     }
 
     /// The same, but waits its turn; `None` if the node is closed.
     pub(super) async fn reserve_order(&self, payload_bytes: usize) -> Option<u32> {
         let cost = order_cost(payload_bytes);
-        self.order_room.acquire_many(cost).await.ok()?.forget();
+        self.order_permits.acquire_many(cost).await.ok()?.forget();
         Some(cost)
     }
 
     /// Releases room of totally ordered messages.
     pub(super) fn release_order(&self, cost: usize) {
-        self.order_room.add_permits(cost);
+        self.order_permits.add_permits(cost);
     }
 }
 
@@ -111,7 +111,7 @@ impl Consensus for Electors {
         role: RoleName,
         replay: u32,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>> {
-        Box::pin(take_up(core, role, replay, BEGUN_WITHIN))
+        Box::pin(register_with_feed(core, role, replay, BEGUN_WITHIN))
     }
 
     fn await_owner<'a>(
@@ -153,11 +153,11 @@ impl Consensus for Electors {
     }
 
     fn on_closing(&self) {
-        self.order_room.close();
+        self.order_permits.close();
     }
 }
 
 /// The room that a totally ordered message takes.
 fn order_cost(payload_bytes: usize) -> u32 {
-    (payload_bytes + ORDER_BYTES).min(ORDER_ROOM_BYTES) as u32
+    (payload_bytes + ORDER_BYTES).min(ORDER_PERMITS_BYTES) as u32
 }

@@ -18,7 +18,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use rolecast_quorum::{Directory, DirectoryId, Lease, Lineup, Memory, Voter};
+use rolecast_quorum::{Configuration, Directory, DirectoryId, DurableState, LeaseLength, Voter};
 
 use crate::error::StartError;
 use crate::node::layer::{StateDir, beside_the_runtime, read};
@@ -67,7 +67,7 @@ impl Store {
     ) -> Result<Self, StartError> {
         let fresh = Directory {
             id: DirectoryId::from_random(random),
-            stored: Memory::default(),
+            stored: DurableState::default(),
         };
         let directory = text.map_or(Some(fresh), |text| parse(&text));
         let directory = directory.ok_or_else(|| StartError::State {
@@ -84,8 +84,8 @@ impl Store {
     }
 
     /// Writes and syncs the file; gives the store back with what it holds then.
-    pub(super) async fn write(mut self, memory: Memory) -> io::Result<Store> {
-        self.directory.stored = memory;
+    pub(super) async fn write(mut self, durable: DurableState) -> io::Result<Store> {
+        self.directory.stored = durable;
         let text = render(&self.directory);
         match self.medium.clone() {
             Medium::Real(state) => {
@@ -116,13 +116,18 @@ fn render(Directory { id, stored }: &Directory) -> String {
         stored.lease.length().as_millis(),
         stored.long_client
     );
-    let group = stored.roster.group.iter().map(|lineup| ("group", lineup));
+    let group = stored.roster.group.iter().map(|config| ("group", config));
     let proposed = stored.roster.proposed.iter();
     // Writing to a string cannot fail.
-    for (key, lineup) in group.chain(proposed.map(|lineup| ("proposed", lineup))) {
-        let _ = write!(text, "{key} {} {}", lineup.founded, lineup.step);
-        for Voter { seat, number, lot } in &lineup.members {
-            let _ = write!(text, " {seat}:{number}:{lot}");
+    for (key, config) in group.chain(proposed.map(|config| ("proposed", config))) {
+        let _ = write!(text, "{key} {} {}", config.generation, config.step);
+        for Voter {
+            seat,
+            number,
+            nonce,
+        } in &config.members
+        {
+            let _ = write!(text, " {seat}:{number}:{nonce}");
         }
         text.push('\n');
     }
@@ -134,40 +139,40 @@ fn parse(text: &str) -> Option<Directory> {
     lines.next().filter(|line| *line == HEADER)?;
     lines.next_back().filter(|line| *line == "end")?;
     let mut value = |key: &str| lines.next()?.strip_prefix(key)?.strip_prefix(' ');
-    let lease = |ms: &str| Lease::new(Duration::from_millis(ms.parse().ok()?));
+    let lease = |ms: &str| LeaseLength::new(Duration::from_millis(ms.parse().ok()?));
     let id = DirectoryId::new(value("directory")?.parse().ok()?)?;
     let ceiling = value("ceiling")?.parse().ok()?;
     let (inherited, own) = value("leases-ms")?.split_once(' ')?;
-    let mut stored = Memory {
+    let mut stored = DurableState {
         ceiling,
         inherited: lease(inherited)?,
         lease: lease(own)?,
         long_client: value("long-client")?.parse().ok()?,
-        ..Memory::default()
+        ..DurableState::default()
     };
     for line in lines {
         match line.split_once(' ')? {
-            ("group", rest) => stored.roster.group = Some(parse_lineup(rest)?),
-            ("proposed", rest) => stored.roster.proposed.push(parse_lineup(rest)?),
+            ("group", rest) => stored.roster.group = Some(parse_config(rest)?),
+            ("proposed", rest) => stored.roster.proposed.push(parse_config(rest)?),
             _ => return None,
         }
     }
-    stored.is_sound().then_some(Directory { id, stored })
+    stored.is_valid().then_some(Directory { id, stored })
 }
 
-fn parse_lineup(text: &str) -> Option<Lineup> {
+fn parse_config(text: &str) -> Option<Configuration> {
     let member = |word: &str| {
         let (seat, rest) = word.split_once(':')?;
-        let (number, lot) = rest.split_once(':')?;
+        let (number, nonce) = rest.split_once(':')?;
         Some(Voter {
             seat: seat.parse().ok()?,
             number: number.parse().ok()?,
-            lot: lot.parse().ok()?,
+            nonce: nonce.parse().ok()?,
         })
     };
     let mut words = text.split(' ');
-    Some(Lineup {
-        founded: words.next()?.parse().ok()?,
+    Some(Configuration {
+        generation: words.next()?.parse().ok()?,
         step: words.next()?.parse().ok()?,
         members: words.map(member).collect::<Option<_>>()?,
     })

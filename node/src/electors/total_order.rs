@@ -163,7 +163,7 @@ impl<'a> OrderedMulticast<'a> {
             None => send.await,
             Some(timeout) => {
                 let sent = core.timeout_at(deadline_in(timeout), send).await;
-                sent.unwrap_or_else(|| match stage.call_back() {
+                sent.unwrap_or_else(|| match stage.withdraw() {
                     true => Err(NotSent::TimedOut.into()),
                     false => Err(Unknown::TimedOut.into()),
                 })
@@ -188,7 +188,7 @@ async fn send_if_possible(
         biased;
         sent = &mut sent => return sent,
         found = find_electors(core) => {
-            if !found && stage.call_back() {
+            if !found && stage.withdraw() {
                 return Err(NotSent::NoElectors.into());
             }
         }
@@ -222,7 +222,7 @@ async fn send(
     {
         return Err(NotSent::Closed(closed()).into());
     }
-    position.await.unwrap_or_else(|_| match stage.call_back() {
+    position.await.unwrap_or_else(|_| match stage.withdraw() {
         true => Err(NotSent::Closed(closed()).into()),
         false => Err(Unknown::Closed(closed()).into()),
     })

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_core::Stream;
 use rolecast_membership::{NodeId, Place, RoleName, RoleNameError, Time};
-use rolecast_quorum::Lease as LeaseLength;
+use rolecast_quorum::LeaseLength;
 use tokio::sync::{mpsc, oneshot};
 
 use super::agent::{AgentCommand, Claim};
@@ -176,7 +176,7 @@ async fn claim_with(
     lease: LeaseLength,
     outlasts_node: bool,
 ) -> Result<UniqueRole, RegisterError> {
-    let events = Arc::new(Ownerships::default());
+    let events = Arc::new(LeaseEvents::default());
     let (done, claimed) = oneshot::channel();
     let (granted, is_granted) = oneshot::channel();
     let command = AgentCommand::Claim {
@@ -204,7 +204,7 @@ async fn claim_with(
         return Ok(unique);
     }
     // Without a majority the claim waits like any other, and a later refusal is logged.
-    let deadline = deadline_in(GRANTED_WITHIN + core.electors().pace.slack);
+    let deadline = deadline_in(GRANTED_WITHIN + core.electors().timing.slack);
     match core.timeout_at(deadline, is_granted).await {
         Some(Ok(false)) => Err(RegisterError::LeaseRefused),
         _ => Ok(unique),
@@ -264,7 +264,7 @@ pub struct UniqueRole {
     /// The name under which the electors know the role.
     claimed: RoleName,
     role: RoleName,
-    events: Arc<Ownerships>,
+    events: Arc<LeaseEvents>,
 }
 
 impl UniqueRole {
@@ -295,7 +295,7 @@ impl UniqueRole {
         };
         // A closed node has given everything up.
         if core.electors().agent.send(command).is_ok() {
-            let deadline = deadline_in(RELEASED_WITHIN + core.electors().pace.slack);
+            let deadline = deadline_in(RELEASED_WITHIN + core.electors().timing.slack);
             let _ = core.timeout_at(deadline, released).await;
         }
     }
@@ -378,7 +378,7 @@ pub enum Ownership {
 /// # }
 /// ```
 pub struct Owner {
-    owned: Arc<Owned>,
+    owned: Arc<OwnerState>,
 }
 
 impl fmt::Debug for Owner {
@@ -390,8 +390,8 @@ impl fmt::Debug for Owner {
     }
 }
 
-impl From<Arc<Owned>> for Owner {
-    fn from(owned: Arc<Owned>) -> Self {
+impl From<Arc<OwnerState>> for Owner {
+    fn from(owned: Arc<OwnerState>) -> Self {
         Owner { owned }
     }
 }
@@ -481,7 +481,7 @@ pub enum LostReason {
 }
 
 /// The state of a role that this node owns.
-pub(crate) struct Owned {
+pub(crate) struct OwnerState {
     core: Core,
     role: RoleName,
     fence: u64,
@@ -490,9 +490,9 @@ pub(crate) struct Owned {
     inbox: Mutex<Option<Inbox>>,
 }
 
-impl Owned {
+impl OwnerState {
     pub(crate) fn new(core: &Core, inbox: Inbox, fence: u64, lease: Arc<Lease>) -> Self {
-        Owned {
+        OwnerState {
             core: core.clone(),
             role: inbox.role().clone(),
             fence,
@@ -566,7 +566,7 @@ impl InboxLease for Lease {
 
 /// The last change that a program has not seen.
 #[derive(Debug, Default)]
-pub(crate) struct Ownerships {
+pub(crate) struct LeaseEvents {
     state: Mutex<Pending>,
 }
 
@@ -577,7 +577,7 @@ struct Pending {
     program: Option<Waker>,
 }
 
-impl Ownerships {
+impl LeaseEvents {
     pub(crate) fn push(&self, event: Ownership) {
         let before = self.change(|pending| pending.last.replace(event));
         // An inbox that the program did not take is dropped outside the lock.

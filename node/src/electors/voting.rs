@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::{May, NodeId, Time};
 use rolecast_quorum::{
-    Action, Answer, Elector, LISTEN_FOR, Mail, Memory, Output, Query, QueryId, Request, SEATS_MAX,
-    Setup, Status,
+    Action, DurableState, Elector, ElectorConfig, LISTEN_FOR, Output, PeerMessage, Query, QueryId,
+    QueryReply, Request, SEATS_MAX, Status,
 };
 use tokio::sync::oneshot;
 use tokio::time::{sleep, sleep_until, timeout};
@@ -24,9 +24,9 @@ use crate::runtime::{decode, encode, watch};
 use crate::{Channel, Inbox, InboxItem, Responder};
 
 /// The timeout of a letter, after which it is useless.
-const LETTERS_WITHIN: Duration = Duration::from_secs(2);
+const PACKET_WITHIN: Duration = Duration::from_secs(2);
 /// The most packets of letters in flight to one seat. Further letters are dropped, and the protocol repeats them.
-const LETTERS_MAX: usize = 64;
+const PACKETS_MAX: usize = 64;
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
 /// The timeout of a query to another elector.
@@ -55,8 +55,8 @@ pub(super) enum End {
 /// Something that the task has waited for.
 enum Finished {
     /// A packet of letters to this seat has arrived, or never will.
-    Letters(u8),
-    Forwarded(QueryId, Option<Answer>),
+    Packet(u8),
+    Forwarded(QueryId, Option<QueryReply>),
     /// What another holder of this seat says of itself.
     Compared(NodeId, Option<Box<Status>>),
 }
@@ -73,36 +73,36 @@ enum Leaving {
 }
 
 /// One process in one seat.
-pub(super) struct Voting<'a> {
+pub(super) struct ElectorTask<'a> {
     core: Core,
     own: Channel,
     elector: Elector,
     store: Option<&'a mut Store>,
     /// The write in flight, which resolves to what it was to write.
-    writing: FutureSet<(Memory, io::Result<Store>)>,
+    writing: FutureSet<(DurableState, io::Result<Store>)>,
     has_write_failed: bool,
     is_writing: bool,
     /// The channels to all seats, by their numbers.
     seats: Vec<Channel>,
-    askers: BTreeMap<QueryId, Responder>,
+    responders: BTreeMap<QueryId, Responder>,
     queries: u64,
     /// The group size of the last warning about a mismatch with this node's configuration.
     other_size: usize,
     in_flight: FutureSet<Finished>,
-    to_seat: [usize; SEATS_MAX as usize + 1],
+    packets_in_flight: [usize; SEATS_MAX as usize + 1],
     /// The other holders of the seat that are being asked.
     rivals: Vec<NodeId>,
     leaving: Leaving,
     reporter: Reporter,
 }
 
-impl<'a> Voting<'a> {
-    pub(super) fn new(core: &Core, setup: Setup, store: Option<&'a mut Store>) -> Self {
+impl<'a> ElectorTask<'a> {
+    pub(super) fn new(core: &Core, config: ElectorConfig, store: Option<&'a mut Store>) -> Self {
         let to = |seat| core.channel(Ok(elector_role(seat)));
-        let own = to(setup.seat);
-        let mut elector = Elector::new(core.clock().now_with_sleep(), setup);
+        let own = to(config.seat);
+        let mut elector = Elector::new(core.clock().now_with_sleep(), config);
         elector.set_taken(core.electors().seats().into_iter().collect());
-        Voting {
+        ElectorTask {
             core: core.clone(),
             own,
             elector,
@@ -111,11 +111,11 @@ impl<'a> Voting<'a> {
             has_write_failed: false,
             is_writing: false,
             seats: (0..=SEATS_MAX).map(to).collect(),
-            askers: BTreeMap::new(),
+            responders: BTreeMap::new(),
             queries: 0,
             other_size: 0,
             in_flight: FutureSet::new(),
-            to_seat: [0; SEATS_MAX as usize + 1],
+            packets_in_flight: [0; SEATS_MAX as usize + 1],
             rivals: Vec::new(),
             leaving: Leaving::No,
             reporter: Reporter::default(),
@@ -126,7 +126,7 @@ impl<'a> Voting<'a> {
     pub(super) async fn run(mut self, inbox: Inbox) -> End {
         let _shutdown_guard = self.core.delay_shutdown();
         let end = self.vote(inbox).await;
-        self.askers.clear();
+        self.responders.clear();
         self.resume_shutdown();
         // The next elector with this directory writes the same draft file.
         if self.is_writing
@@ -180,11 +180,11 @@ impl<'a> Voting<'a> {
             let now = self.core.clock().now_with_sleep();
             self.elector.handle_timeout(now);
             for item in items.drain(..) {
-                self.take(item);
+                self.on_item(item);
             }
             self.carry_out();
             self.compare_sizes();
-            self.follow_leaving(now);
+            self.advance_leaving(now);
             self.reporter
                 .report(now, &self.elector, &self.core.electors().local);
         }
@@ -192,11 +192,11 @@ impl<'a> Voting<'a> {
 
     async fn on_finished(&mut self, finished: Finished) -> Option<End> {
         match finished {
-            Finished::Letters(seat) => self.to_seat[usize::from(seat)] -= 1,
-            Finished::Forwarded(id, answer) => self.elector.handle_forwarded(id, answer),
+            Finished::Packet(seat) => self.packets_in_flight[usize::from(seat)] -= 1,
+            Finished::Forwarded(id, reply) => self.elector.handle_forwarded(id, reply),
             Finished::Compared(rival, status) => {
                 self.rivals.retain(|asked| *asked != rival);
-                if status.is_some_and(|status| self.gives_way(rival, &status)) {
+                if status.is_some_and(|status| self.yields_to(rival, &status)) {
                     return Some(End::Displaced);
                 }
                 self.ask_rivals(COMPARE_AFTER).await;
@@ -214,14 +214,14 @@ impl<'a> Voting<'a> {
             self.rivals.push(rival);
             let (own, within) = (
                 self.own.clone(),
-                ANSWERED_WITHIN + self.core.electors().pace.slack,
+                ANSWERED_WITHIN + self.core.electors().timing.slack,
             );
             self.in_flight.push(async move {
                 sleep(after).await;
                 let request = own.request(encode(&Request::from(Query::Status)));
                 let reply = request.to(rival).timeout(within).await;
                 let status = match reply.ok().and_then(|reply| decode(&reply.payload)) {
-                    Some(Answer::Status(status)) => Some(Box::new(status)),
+                    Some(QueryReply::Status(status)) => Some(Box::new(status)),
                     _ => None,
                 };
                 Finished::Compared(rival, status)
@@ -230,36 +230,36 @@ impl<'a> Voting<'a> {
     }
 
     /// Whether another holder keeps the seat: a member of a working group does, then a member of any group, then the smaller id.
-    fn gives_way(&self, rival: NodeId, theirs: &Status) -> bool {
+    fn yields_to(&self, rival: NodeId, theirs: &Status) -> bool {
         let ours = self.elector.status();
         let precedence = |status: &Status| status.health.as_ref()?.precedence;
         let rank = |status: &Status, id| (status.has_quorum, precedence(status), Reverse(id));
         // A legacy elector goes by the ids alone.
-        let gives_way = match theirs.health {
+        let yields = match theirs.health {
             Some(_) => rank(theirs, rival) > rank(&ours, self.core.id()),
             None => rival < self.core.id(),
         };
         let groups = precedence(&ours).zip(precedence(theirs));
         let are_two = groups.is_some_and(|(ours, theirs)| !ours.is_related_to(theirs));
         if are_two && ours.has_quorum && theirs.has_quorum {
-            report_rival(ours.voter.seat, gives_way);
+            report_rival(ours.voter.seat, yields);
         }
-        gives_way
+        yields
     }
 
-    fn write(&mut self, memory: Memory, after: Duration) {
+    fn write(&mut self, durable: DurableState, after: Duration) {
         if let Some(store) = self.store.as_deref().cloned() {
             self.is_writing = true;
             self.writing.push(async move {
                 if !after.is_zero() {
                     sleep(after).await;
                 }
-                (memory.clone(), store.write(memory).await)
+                (durable.clone(), store.write(durable).await)
             });
         }
     }
 
-    fn on_written(&mut self, (memory, result): (Memory, io::Result<Store>)) {
+    fn on_written(&mut self, (durable, result): (DurableState, io::Result<Store>)) {
         self.is_writing = false;
         let had_failed = std::mem::replace(&mut self.has_write_failed, result.is_err());
         match (result, &mut self.store) {
@@ -273,7 +273,7 @@ impl<'a> Voting<'a> {
                 if !had_failed {
                     report_failed_write(&error);
                 }
-                self.write(memory, REWRITE_AFTER);
+                self.write(durable, REWRITE_AFTER);
             }
         }
     }
@@ -285,14 +285,14 @@ impl<'a> Voting<'a> {
     }
 
     /// A group shrinks only with the votes of a majority, so a seat that it is to lose stays for a moment when its node shuts down.
-    fn follow_leaving(&mut self, now: Time) {
+    fn advance_leaving(&mut self, now: Time) {
         let seat = self.elector.seat();
         match &self.leaving {
             Leaving::No if seat.may_be_shrunk_away() => {
                 self.leaving = Leaving::Deferrable(self.core.electors().local.defer_shutdown());
             }
             Leaving::Until(until, _) => {
-                let is_sent = !self.is_writing && self.to_seat[1] == 0;
+                let is_sent = !self.is_writing && self.packets_in_flight[1] == 0;
                 let is_out = seat.group().is_none() && is_sent;
                 if is_out || now >= *until {
                     self.resume_shutdown();
@@ -330,7 +330,7 @@ impl<'a> Voting<'a> {
         self.other_size = size;
     }
 
-    fn take(&mut self, item: InboxItem) {
+    fn on_item(&mut self, item: InboxItem) {
         let InboxItem::Message(message) = item else {
             return;
         };
@@ -338,9 +338,9 @@ impl<'a> Voting<'a> {
         let may = self.core.rights_of(message.origin());
         let (payload, responder) = message.into_parts();
         let Some(responder) = responder else {
-            let mail: Option<Vec<Mail>> = decode(&payload).filter(|_| may.is_all());
-            for mail in mail.into_iter().flatten() {
-                self.elector.handle_mail(now, mail);
+            let messages: Option<Vec<PeerMessage>> = decode(&payload).filter(|_| may.is_all());
+            for message in messages.into_iter().flatten() {
+                self.elector.handle_message(now, message);
             }
             return;
         };
@@ -349,60 +349,60 @@ impl<'a> Voting<'a> {
         if let Some(request) = request {
             self.queries += 1;
             let id = QueryId(self.queries);
-            self.askers.insert(id, responder);
+            self.responders.insert(id, responder);
             self.elector.handle_query(now, id, request);
         }
     }
 
     fn carry_out(&mut self) {
-        let mut mail: BTreeMap<u8, Vec<Mail>> = BTreeMap::new();
+        let mut packets: BTreeMap<u8, Vec<PeerMessage>> = BTreeMap::new();
         while let Some(output) = self.elector.poll_output() {
             match output {
-                Output::Send(seat, sent) => mail.entry(seat).or_default().push(sent),
-                Output::Answer(id, mut answer) => {
-                    if let Answer::Status(Status {
+                Output::Send(seat, sent) => packets.entry(seat).or_default().push(sent),
+                Output::Reply(id, mut reply) => {
+                    if let QueryReply::Status(Status {
                         health: Some(health),
                         ..
-                    }) = &mut answer
+                    }) = &mut reply
                         && self.has_write_failed
                     {
-                        health.hindrance = Some(CANNOT_WRITE.to_owned());
+                        health.wait_reason = Some(CANNOT_WRITE.to_owned());
                     }
-                    if let Some(responder) = self.askers.remove(&id) {
+                    if let Some(responder) = self.responders.remove(&id) {
                         // A client that gets no answer repeats its query.
-                        let _ = responder.send_reply(encode(&answer));
+                        let _ = responder.send_reply(encode(&reply));
                     }
                 }
                 Output::Forward(id, seat, query) => self.forward(id, seat, query),
-                Output::Store(memory) => self.write(memory, Duration::ZERO),
+                Output::Store(durable) => self.write(durable, Duration::ZERO),
                 Output::Rival(rival) => report_rival(self.elector.voter().seat, rival.prevails),
             }
         }
-        for (seat, mail) in mail {
-            self.send(seat, encode(&mail));
+        for (seat, messages) in packets {
+            self.send(seat, encode(&messages));
         }
     }
 
     fn forward(&mut self, id: QueryId, leader: u8, query: Query) {
         let core = self.core.clone();
         self.in_flight.push(async move {
-            let deadline = deadline_in(LISTEN_FOR + ANSWERED_WITHIN + core.electors().pace.slack);
+            let deadline = deadline_in(LISTEN_FOR + ANSWERED_WITHIN + core.electors().timing.slack);
             Finished::Forwarded(id, ask(&core, leader, query.into(), deadline).await)
         });
     }
 
-    fn send(&mut self, seat: u8, letters: Bytes) {
-        let place = usize::from(seat);
-        if self.to_seat[place] >= LETTERS_MAX {
+    fn send(&mut self, seat: u8, packet: Bytes) {
+        let index = usize::from(seat);
+        if self.packets_in_flight[index] >= PACKETS_MAX {
             return;
         }
-        self.to_seat[place] += 1;
-        let channel = self.seats[place].clone();
-        let within = LETTERS_WITHIN + self.core.electors().pace.slack;
+        self.packets_in_flight[index] += 1;
+        let channel = self.seats[index].clone();
+        let within = PACKET_WITHIN + self.core.electors().timing.slack;
         self.in_flight.push(async move {
             // The protocol repeats lost letters.
-            let _ = channel.anycast(letters).timeout(within).await;
-            Finished::Letters(seat)
+            let _ = channel.anycast(packet).timeout(within).await;
+            Finished::Packet(seat)
         });
     }
 }
@@ -423,13 +423,13 @@ impl Leaving {
 /// Whether a process with this restriction may ask that.
 fn allows(may: &May, query: &Query) -> bool {
     match query {
-        Query::Do { action, .. } => match action {
+        Query::Execute { action, .. } => match action {
             Action::Claim(role) | Action::Release(role) => may.hold(role),
             Action::Append { channel, .. } => may.send_to(channel),
         },
         Query::Listen(listen) => listen.channels.iter().all(|(role, _)| may.hold(role)),
         Query::Recover(_) => may.is_all(),
-        Query::Begin { .. }
+        Query::Register { .. }
         | Query::Renew(_)
         | Query::Owner(_)
         | Query::Owners(_)

@@ -42,7 +42,7 @@ impl Moment {
 /// What a member tells a newcomer about the past.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Ages {
-    founded: u64,
+    generation: u64,
     /// How many milliseconds ago earlier foundings had ended, if there were any.
     origin_ms: Option<u64>,
     /// Fences, and how many milliseconds ago they were given.
@@ -52,7 +52,7 @@ pub struct Ages {
 /// The times of one founding.
 #[derive(Debug, Default)]
 pub(crate) struct Timestamps {
-    founded: u64,
+    generation: u64,
     /// By when earlier foundings had ordered their last message, if there were any.
     origin: Option<Moment>,
     /// When each fence was given. Fences that are out of use are pruned.
@@ -61,10 +61,10 @@ pub(crate) struct Timestamps {
 
 impl Timestamps {
     /// Begins with another founding, unless it is about that one.
-    pub(crate) fn follow(&mut self, founded: u64, origin: Option<Moment>) {
-        if self.founded != founded {
+    pub(crate) fn set_generation(&mut self, generation: u64, origin: Option<Moment>) {
+        if self.generation != generation {
             *self = Timestamps {
-                founded,
+                generation,
                 origin,
                 granted: BTreeMap::new(),
             };
@@ -94,14 +94,14 @@ impl Timestamps {
     pub(crate) fn ages(&self, now: Time) -> Ages {
         let grants = self.granted.iter();
         Ages {
-            founded: self.founded,
+            generation: self.generation,
             origin_ms: self.origin.map(|origin| origin.least_age_ms(now)),
             grants: grants.map(|(fence, at)| (*fence, at.age_ms(now))).collect(),
         }
     }
 
     pub(crate) fn learn(&mut self, now: Time, ages: Ages) {
-        if ages.founded != self.founded {
+        if ages.generation != self.generation {
             return;
         }
         self.origin = (self.origin).min(ages.origin_ms.map(|ms| Moment::before(now, ms)));

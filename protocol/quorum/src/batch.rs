@@ -34,7 +34,7 @@ impl Batch {
     /// Whether the batch holds as many messages as it claims, and none that is too long.
     ///
     /// A batch from a peer is checked with this before it is used.
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         let mut messages = self.messages();
         let mut count = 0_u32;
         for message in messages.by_ref() {
@@ -121,13 +121,13 @@ mod tests {
     #[test]
     fn messages_come_out_as_they_went_in() {
         let batch = batch(&["one", "", "three"]);
-        assert!(batch.is_sound());
+        assert!(batch.is_valid());
         let messages: Vec<Bytes> = batch.messages().collect();
         assert_eq!(messages, ["one", "", "three"]);
     }
 
     #[test]
-    fn a_batch_that_says_something_else_than_it_holds_is_unsound() {
+    fn a_batch_with_a_wrong_count_or_length_is_invalid() {
         let good = batch(&["one", "two"]);
         let short = Batch {
             bytes: good.bytes.slice(..good.bytes.len() - 1),
@@ -142,8 +142,8 @@ mod tests {
             bytes: Bytes::new(),
             ..good
         };
-        for unsound in [short, more, none] {
-            assert!(!unsound.is_sound(), "{unsound:?}");
+        for invalid in [short, more, none] {
+            assert!(!invalid.is_valid(), "{invalid:?}");
         }
     }
 }

@@ -13,14 +13,14 @@ use crate::voter::Seats;
 /// The approximate size of one piece.
 const PIECE_BYTES: usize = 4 << 20;
 /// How many beats to wait for an answer at first, and at most: on a slow link, repeated queries would only delay it.
-const PATIENCE_BEATS: u8 = 10;
-const PATIENCE_BEATS_MAX: u8 = 160;
+const PATIENCE_TICKS: u8 = 10;
+const PATIENCE_TICKS_MAX: u8 = 160;
 
 /// What electors say to each other about kept messages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Recall {
+pub struct CatchUp {
     /// The founding to which both electors must belong.
-    founded: u64,
+    generation: u64,
     /// The number of the first batch that the asking elector has.
     before: u64,
     /// The batches before it; `None` in a query.
@@ -29,88 +29,88 @@ pub struct Recall {
 
 /// An elector that lacks what came before.
 #[derive(Debug)]
-pub(crate) struct Recalling {
+pub(crate) struct CatchUpProgress {
     /// The members that it has not asked yet, by their seats; the last one is asked.
-    whom: Vec<u8>,
-    silent_beats: u8,
-    patience_beats: u8,
+    sources: Vec<u8>,
+    silent_ticks: u8,
+    patience_ticks: u8,
 }
 
-impl Recalling {
-    pub(crate) fn new(whom: Vec<u8>) -> Self {
-        Recalling {
-            whom,
-            silent_beats: 0,
-            patience_beats: PATIENCE_BEATS,
+impl CatchUpProgress {
+    pub(crate) fn new(sources: Vec<u8>) -> Self {
+        CatchUpProgress {
+            sources,
+            silent_ticks: 0,
+            patience_ticks: PATIENCE_TICKS,
         }
     }
 
     /// Whether no member is left to ask.
     pub(crate) fn is_over(&self) -> bool {
-        self.whom.is_empty()
+        self.sources.is_empty()
     }
 
     /// Handles a beat; returns the next query and its destination, if one is due.
     ///
-    /// A member is asked until it answers, however slowly, or is not `in_reach`.
-    pub(crate) fn beat(
+    /// A member is asked until it answers, however slowly, or is not `reachable`.
+    pub(crate) fn tick(
         &mut self,
-        founded: u64,
+        generation: u64,
         history: &History,
-        in_reach: Seats,
-    ) -> Option<(u8, Recall)> {
-        let is_late = self.silent_beats >= self.patience_beats;
+        reachable: Seats,
+    ) -> Option<(u8, CatchUp)> {
+        let is_late = self.silent_ticks >= self.patience_ticks;
         if is_late {
-            match self.whom.pop_if(|seat| !in_reach.contains(*seat)) {
-                Some(_) => self.patience_beats = PATIENCE_BEATS,
+            match self.sources.pop_if(|seat| !reachable.contains(*seat)) {
+                Some(_) => self.patience_ticks = PATIENCE_TICKS,
                 None => {
-                    self.patience_beats = self
-                        .patience_beats
+                    self.patience_ticks = self
+                        .patience_ticks
                         .saturating_mul(2)
-                        .min(PATIENCE_BEATS_MAX);
+                        .min(PATIENCE_TICKS_MAX);
                 }
             }
         }
-        let asks = is_late || self.silent_beats == 0;
-        self.silent_beats = if is_late { 1 } else { self.silent_beats + 1 };
-        asks.then(|| self.query(founded, history)).flatten()
+        let asks = is_late || self.silent_ticks == 0;
+        self.silent_ticks = if is_late { 1 } else { self.silent_ticks + 1 };
+        asks.then(|| self.query(generation, history)).flatten()
     }
 
-    fn query(&self, founded: u64, history: &History) -> Option<(u8, Recall)> {
-        let query = Recall {
-            founded,
+    fn query(&self, generation: u64, history: &History) -> Option<(u8, CatchUp)> {
+        let query = CatchUp {
+            generation,
             before: history.first(),
             batches: None,
         };
-        Some((*self.whom.last()?, query))
+        Some((*self.sources.last()?, query))
     }
 
     /// A member has answered; returns the next query.
-    pub(crate) fn take(
+    pub(crate) fn on_reply(
         &mut self,
         from: u8,
-        answer: Recall,
+        reply: CatchUp,
         moments: &[Moment],
-        (founded, history): (u64, &mut History),
-    ) -> Option<(u8, Recall)> {
-        let is_awaited = self.whom.last() == Some(&from) && answer.before == history.first();
-        if answer.founded != founded || !is_awaited {
+        (generation, history): (u64, &mut History),
+    ) -> Option<(u8, CatchUp)> {
+        let is_awaited = self.sources.last() == Some(&from) && reply.before == history.first();
+        if reply.generation != generation || !is_awaited {
             return None;
         }
-        let batches = answer.batches.unwrap_or_default();
+        let batches = reply.batches.unwrap_or_default();
         let has_none = batches.is_empty();
-        let is_sound = batches.iter().all(|ordered| ordered.batch.is_sound());
-        if has_none || !is_sound {
-            self.whom.pop();
+        let is_valid = batches.iter().all(|ordered| ordered.batch.is_valid());
+        if has_none || !is_valid {
+            self.sources.pop();
         } else if !history.prepend(batches, moments) || history.first() == 0 {
-            self.whom.clear();
+            self.sources.clear();
         }
-        self.silent_beats = 1;
-        self.query(founded, history)
+        self.silent_ticks = 1;
+        self.query(generation, history)
     }
 }
 
-impl Recall {
+impl CatchUp {
     /// Whether it asks for something.
     pub(crate) fn is_query(&self) -> bool {
         self.batches.is_none()
@@ -123,13 +123,13 @@ impl Recall {
     }
 
     /// What an elector answers that has this history.
-    pub(crate) fn answer(&self, founded: u64, history: &History) -> Recall {
-        let batches = match founded == self.founded {
+    pub(crate) fn reply(&self, generation: u64, history: &History) -> CatchUp {
+        let batches = match generation == self.generation {
             true => history.before(self.before, PIECE_BYTES),
             false => Vec::new(),
         };
-        Recall {
-            founded: self.founded,
+        CatchUp {
+            generation: self.generation,
             before: self.before,
             batches: Some(batches),
         }

@@ -11,18 +11,18 @@ use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::batch::Batch;
 use crate::canary::planted;
-use crate::leases::{Lease, STOPS_WITHIN};
-use crate::listeners::{LISTEN_FOR, Listen, News};
-use crate::picker::{Ask, Contact, Open, pause_after};
-use crate::query::{Answer, Query};
+use crate::leases::{LeaseLength, STOPS_WITHIN};
+use crate::listeners::{LISTEN_FOR, Listen, Updates};
+use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
+use crate::query::{Query, QueryReply};
 use crate::renewals::Renewals;
-use crate::state::{Action, Client, Done, Grant};
-use crate::timing::Pace;
+use crate::state::{Action, ActionResult, Client, Grant};
+use crate::timing::Timing;
 
 /// How long past its deadline the answer to a query for grants is awaited.
 const GRACE: Duration = Duration::from_millis(400);
 /// An action that is not answered within this time is resent to another elector.
-const DONE_WITHIN: Duration = Duration::from_millis(1_000);
+const EXECUTED_WITHIN: Duration = Duration::from_millis(1_000);
 /// Without an answer from the electors for this long, the owners of roles count as unknown.
 const SILENCE_MAX: Duration = Duration::from_millis(900);
 /// A lease that was refused is asked for again after this long.
@@ -32,7 +32,7 @@ const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// An event about this process's claims and messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Change {
+pub enum ClientEvent {
     /// This process owns the role from now on.
     Owner(Grant),
     /// It does not own the role any more.
@@ -46,16 +46,16 @@ pub enum Change {
     /// Whether the electors grant the long lease that this process wants. While they do not, it owns nothing.
     LongLease(bool),
     /// What became of messages.
-    Appended(Ticket, Outcome),
+    Appended(BatchId, AppendOutcome),
 }
 
 /// Identifies a batch that was submitted to be ordered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(pub u64);
+pub struct BatchId(pub u64);
 
 /// What became of messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum AppendOutcome {
     /// They are at this position and those behind it.
     At(u64),
     /// There are too many channels with an order.
@@ -66,9 +66,9 @@ pub enum Outcome {
 
 /// What a process knows of one role that it wants.
 #[derive(Clone, Debug, Default)]
-struct Wish {
+struct ClaimState {
     /// The number of its claim, once it was sent.
-    claim: Option<u64>,
+    number: Option<u64>,
     owned: Option<Grant>,
     /// The fence of the other owner that was reported last.
     taken: Option<u64>,
@@ -78,47 +78,47 @@ struct Wish {
 #[derive(Clone, Debug)]
 struct Task {
     action: Action,
-    ticket: Option<Ticket>,
+    batch_id: Option<BatchId>,
 }
 
 /// The task in flight.
 #[derive(Clone, Debug)]
-struct Doing {
+struct InFlight {
     number: u64,
     task: Task,
-    open: Option<Open>,
+    pending: Option<PendingQuery>,
     /// When a renewal finds out whether its elector still leads, if no answer has come.
-    doubt_at: Option<Time>,
+    probe_at: Option<Time>,
     /// How often it was sent.
-    times: u32,
+    attempts: u32,
 }
 
 /// What one process wants of the electors.
 #[derive(Debug)]
 pub struct Claimant {
     node: NodeId,
-    contact: Contact,
+    picker: ElectorPicker,
     /// The lease that it wants.
-    lease: Lease,
+    lease: LeaseLength,
     /// The largest fence of which it has heard.
-    heard: u64,
+    max_fence: u64,
     /// The name that the electors gave it.
     client: Option<Client>,
     lease_until: Time,
-    wishes: BTreeMap<RoleName, Wish>,
+    claims: BTreeMap<RoleName, ClaimState>,
     /// How many of these roles it owns.
     owned: usize,
     /// No role is released before this, so that the program has stopped using those that it lost.
     release_at: Time,
     /// Claims and releases, which go before messages.
-    orders: VecDeque<Task>,
-    appends: VecDeque<Task>,
-    doing: Option<Doing>,
-    numbers: u64,
-    tickets: u64,
+    claim_tasks: VecDeque<Task>,
+    append_tasks: VecDeque<Task>,
+    in_flight: Option<InFlight>,
+    last_number: u64,
+    last_batch_id: u64,
     renewals: Renewals,
-    act_at: Time,
-    listening: Option<Open>,
+    action_at: Time,
+    listening: Option<PendingQuery>,
     listen_at: Time,
     /// Up to which fence it knows what it owns.
     fence: u64,
@@ -127,79 +127,82 @@ pub struct Claimant {
     /// Whether it had something to do when it was asked last.
     is_in_use: bool,
     /// When an elector last gave a useful answer.
-    helped_at: Time,
-    has_said_no_quorum: bool,
-    changes: VecDeque<Change>,
+    last_reply_at: Time,
+    has_reported_no_quorum: bool,
+    events: VecDeque<ClientEvent>,
 }
 
 impl Claimant {
     /// A process on this node. A node has one claimant for each lease that it wants.
-    pub fn new(node: NodeId, lease: Lease, pace: Pace) -> Self {
+    pub fn new(node: NodeId, lease: LeaseLength, timing: Timing) -> Self {
         Claimant {
             node,
-            contact: Contact::new(pace),
+            picker: ElectorPicker::new(timing),
             lease,
             owned: 0,
             release_at: Time::ZERO,
-            heard: 0,
+            max_fence: 0,
             client: None,
             lease_until: Time::ZERO,
-            wishes: BTreeMap::new(),
-            orders: VecDeque::new(),
-            appends: VecDeque::new(),
-            doing: None,
-            numbers: 0,
-            tickets: 0,
-            renewals: Renewals::new(lease, pace),
-            act_at: Time::ZERO,
+            claims: BTreeMap::new(),
+            claim_tasks: VecDeque::new(),
+            append_tasks: VecDeque::new(),
+            in_flight: None,
+            last_number: 0,
+            last_batch_id: 0,
+            renewals: Renewals::new(lease, timing),
+            action_at: Time::ZERO,
             listening: None,
             listen_at: Time::ZERO,
             fence: 0,
             wanted_until: Time::ZERO,
             is_in_use: false,
-            helped_at: Time::ZERO,
-            has_said_no_quorum: false,
-            changes: VecDeque::new(),
+            last_reply_at: Time::ZERO,
+            has_reported_no_quorum: false,
+            events: VecDeque::new(),
         }
     }
 
     /// Says which seats are taken.
     pub fn set_seats(&mut self, now: Time, seats: &[u8]) {
-        self.contact.set_seats(seats);
+        self.picker.set_seats(seats);
         self.handle_timeout(now);
     }
 
     /// The largest fence of which the process has heard.
-    pub fn heard(&self) -> u64 {
-        self.heard
+    pub fn max_fence(&self) -> u64 {
+        self.max_fence
     }
 
     /// The process has heard of this fence.
-    pub fn hear(&mut self, number: u64) {
-        self.heard = self.heard.max(number);
+    pub fn observe_fence(&mut self, number: u64) {
+        self.max_fence = self.max_fence.max(number);
     }
 
     /// Wants to own a role.
     pub fn claim(&mut self, now: Time, role: RoleName) {
-        if !self.wishes.contains_key(&role) {
+        if !self.claims.contains_key(&role) {
             self.wake(now);
-            self.order(Action::Claim(role.clone()));
-            self.wishes.insert(role, Wish::default());
+            self.enqueue(Action::Claim(role.clone()));
+            self.claims.insert(role, ClaimState::default());
             self.handle_timeout(now);
         }
     }
 
     /// Releases a role, or withdraws its claim. The program has stopped acting as its owner.
     pub fn release(&mut self, now: Time, role: &RoleName) {
-        if let Some(wish) = self.wishes.remove(role) {
-            self.owned -= usize::from(wish.owned.is_some());
+        if let Some(claim) = self.claims.remove(role) {
+            self.owned -= usize::from(claim.owned.is_some());
             self.wake(now);
             let claim = Action::Claim(role.clone());
-            let unsent = self.orders.iter().rposition(|task| task.action == claim);
+            let unsent = self
+                .claim_tasks
+                .iter()
+                .rposition(|task| task.action == claim);
             match unsent {
                 // No elector has heard of it, and a later claim is another one.
-                Some(place) => drop(self.orders.remove(place)),
-                None => self.order(Action::Release(role.clone())),
+                Some(index) => drop(self.claim_tasks.remove(index)),
+                None => self.enqueue(Action::Release(role.clone())),
             }
             self.handle_timeout(now);
         }
@@ -213,47 +216,48 @@ impl Claimant {
 
     /// Whether an elector would take messages at this moment, as far as is known.
     pub fn is_ready(&self) -> bool {
-        self.client.is_some() && self.contact.electors() > 0
+        self.client.is_some() && self.picker.electors() > 0
     }
 
     /// Submits a batch to a channel's order. Batches are ordered as they are submitted.
-    pub fn append(&mut self, now: Time, channel: RoleName, batch: Batch) -> Ticket {
+    pub fn append(&mut self, now: Time, channel: RoleName, batch: Batch) -> BatchId {
         self.wake(now);
-        self.tickets += 1;
-        let ticket = Ticket(self.tickets);
-        self.appends.push_back(Task {
+        self.last_batch_id += 1;
+        let batch_id = BatchId(self.last_batch_id);
+        self.append_tasks.push_back(Task {
             action: Action::Append { channel, batch },
-            ticket: Some(ticket),
+            batch_id: Some(batch_id),
         });
         self.handle_timeout(now);
-        ticket
+        batch_id
     }
 
     /// Withdraws a batch that has not been sent to any elector; returns whether it did.
-    pub fn take_back(&mut self, ticket: Ticket) -> bool {
-        let before = self.appends.len();
-        self.appends.retain(|task| task.ticket != Some(ticket));
-        self.appends.len() < before
+    pub fn take_back(&mut self, batch_id: BatchId) -> bool {
+        let before = self.append_tasks.len();
+        self.append_tasks
+            .retain(|task| task.batch_id != Some(batch_id));
+        self.append_tasks.len() < before
     }
 
     /// Whether the owners of the roles for which the process waits are unknown.
     pub fn has_no_quorum(&self) -> bool {
-        self.has_said_no_quorum
+        self.has_reported_no_quorum
     }
 
     /// Whether the electors have given it a name, and so the lease that it wants or a longer one.
-    pub fn has_begun(&self) -> bool {
+    pub fn is_registered(&self) -> bool {
         self.client.is_some()
     }
 
     /// Whether all that it wanted is done.
     pub fn is_done(&self) -> bool {
-        self.orders.is_empty() && self.appends.is_empty() && self.doing.is_none()
+        self.claim_tasks.is_empty() && self.append_tasks.is_empty() && self.in_flight.is_none()
     }
 
     /// Which fence a role has that this process owns at this moment.
     pub fn fence(&self, now: Time, role: &RoleName) -> Option<u64> {
-        let owned = self.wishes.get(role)?.owned.as_ref();
+        let owned = self.claims.get(role)?.owned.as_ref();
         owned
             .filter(|_| now < self.lease_until)
             .map(|grant| grant.fence)
@@ -265,13 +269,13 @@ impl Claimant {
     }
 
     /// What to ask next.
-    pub fn poll_ask(&mut self) -> Option<Ask> {
-        self.contact.poll_ask()
+    pub fn poll_query(&mut self) -> Option<OutgoingQuery> {
+        self.picker.poll_query()
     }
 
     /// What has happened.
-    pub fn poll_change(&mut self) -> Option<Change> {
-        self.changes.pop_front()
+    pub fn poll_event(&mut self) -> Option<ClientEvent> {
+        self.events.pop_front()
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
@@ -280,19 +284,22 @@ impl Claimant {
             return None;
         }
         let lease = self.owns_any().then_some(self.lease_until);
-        let silence = self.may_say_no_quorum();
+        let silence = self.may_report_no_quorum();
         let silence = silence.then(|| self.silent_at());
-        if self.contact.electors() == 0 {
+        if self.picker.electors() == 0 {
             return Time::first_of([lease, silence]);
         }
         let renewal = self.renewals.due();
-        let doing = self.doing.as_ref();
-        let action =
-            doing.and_then(|doing| doing.open.map(|open| doing.doubt_at.unwrap_or(open.due)));
+        let in_flight = self.in_flight.as_ref();
+        let action = in_flight.and_then(|in_flight| {
+            in_flight
+                .pending
+                .map(|pending| in_flight.probe_at.unwrap_or(pending.due))
+        });
         let may_act = self.client.is_some() && !self.is_done();
         let action = action.or(may_act.then(|| self.next_action_at()));
         let listens = self.client.is_some() && self.waits_for_any();
-        let listening = self.listening.map_or(self.listen_at, |open| open.due);
+        let listening = self.listening.map_or(self.listen_at, |pending| pending.due);
         let listening = listens.then_some(listening);
         Time::first_of([Some(renewal), action, listening, lease, silence])
     }
@@ -300,35 +307,38 @@ impl Claimant {
     /// Handles timeouts. Call this before any action as an owner.
     pub fn handle_timeout(&mut self, now: Time) {
         if now >= self.lease_until {
-            self.on_lapsed();
+            self.on_lease_expired();
         }
-        let wants = !self.wishes.is_empty() || !self.is_done();
+        let wants = !self.claims.is_empty() || !self.is_done();
         self.is_in_use = wants || now < self.wanted_until;
         if !self.is_in_use {
             self.client = None;
             return;
         }
-        if self.may_say_no_quorum() && now >= self.silent_at() {
-            self.say_no_quorum();
+        if self.may_report_no_quorum() && now >= self.silent_at() {
+            self.report_no_quorum();
         }
-        if let Some(doing) = &mut self.doing
-            && doing.doubt_at.take_if(|at| now >= *at).is_some()
+        if let Some(in_flight) = &mut self.in_flight
+            && in_flight.probe_at.take_if(|at| now >= *at).is_some()
         {
-            self.renewals.hurry(now);
+            self.renewals.send_by(now);
         }
         while let Some(seat) = self.renewals.poll_overdue(now) {
-            self.contact.on_silence(now, seat);
+            self.picker.on_timeout(now, seat);
         }
-        let doing = self.doing.as_mut().map(|doing| &mut doing.open);
-        for open in doing.into_iter().chain([&mut self.listening]) {
-            if let Some(late) = open.filter(|open| now >= open.due) {
-                *open = None;
-                self.contact.on_silence(now, late.seat);
+        let in_flight = self
+            .in_flight
+            .as_mut()
+            .map(|in_flight| &mut in_flight.pending);
+        for pending in in_flight.into_iter().chain([&mut self.listening]) {
+            if let Some(late) = pending.filter(|pending| now >= pending.due) {
+                *pending = None;
+                self.picker.on_timeout(now, late.seat);
             }
         }
-        if self.contact.electors() > 0 {
+        if self.picker.electors() > 0 {
             self.renew(now);
-            self.act(now);
+            self.send_action(now);
             self.listen(now);
         }
     }
@@ -337,66 +347,70 @@ impl Claimant {
         if self.renewals.is_due(now) {
             let query = match self.client {
                 Some(client) => Query::Renew(client),
-                None => Query::Begin {
+                None => Query::Register {
                     node: self.node,
-                    heard: self.heard,
+                    max_fence: self.max_fence,
                     lease: self.lease,
                 },
             };
-            let open = self.contact.ask(now, query, self.renewals.timeout());
-            self.renewals.on_sent(open, self.client.is_some());
+            let pending = self.picker.ask(now, query, self.renewals.timeout());
+            self.renewals.on_sent(pending, self.client.is_some());
         }
     }
 
     fn next_action_at(&self) -> Time {
-        match self.doing.is_none() && !self.orders.is_empty() {
-            true => self.act_at.max(self.release_at),
-            false => self.act_at,
+        match self.in_flight.is_none() && !self.claim_tasks.is_empty() {
+            true => self.action_at.max(self.release_at),
+            false => self.action_at,
         }
     }
 
     /// Asks for the next thing to be done, or again for the current one.
-    fn act(&mut self, now: Time) {
+    fn send_action(&mut self, now: Time) {
         let Some(client) = self.client.filter(|_| now >= self.next_action_at()) else {
             return;
         };
-        if self.doing.is_none() {
-            let next = self.orders.pop_front();
-            let Some(task) = next.or_else(|| self.appends.pop_front()) else {
+        if self.in_flight.is_none() {
+            let next = self.claim_tasks.pop_front();
+            let Some(task) = next.or_else(|| self.append_tasks.pop_front()) else {
                 return;
             };
-            self.numbers += 1;
+            self.last_number += 1;
             if let Action::Claim(role) = &task.action
-                && let Some(wish) = self.wishes.get_mut(role)
+                && let Some(claim) = self.claims.get_mut(role)
             {
-                wish.claim = Some(self.numbers);
+                claim.number = Some(self.last_number);
             }
-            self.doing = Some(Doing {
-                number: self.numbers,
+            self.in_flight = Some(InFlight {
+                number: self.last_number,
                 task,
-                open: None,
-                doubt_at: None,
-                times: 0,
+                pending: None,
+                probe_at: None,
+                attempts: 0,
             });
         }
-        if let Some(doing) = self.doing.as_mut().filter(|doing| doing.open.is_none()) {
-            let query = Query::Do {
+        if let Some(in_flight) = self
+            .in_flight
+            .as_mut()
+            .filter(|in_flight| in_flight.pending.is_none())
+        {
+            let query = Query::Execute {
                 client,
-                number: doing.number,
-                action: doing.task.action.clone(),
+                number: in_flight.number,
+                action: in_flight.task.action.clone(),
             };
-            doing.times += 1;
-            let patience = self.renewals.patience();
-            let within = DONE_WITHIN + patience + self.contact.slack();
-            doing.open = Some(self.contact.ask(now, query, within));
-            doing.doubt_at = Some(now + patience);
+            in_flight.attempts += 1;
+            let hedge_delay = self.renewals.hedge_delay();
+            let within = EXECUTED_WITHIN + hedge_delay + self.picker.slack();
+            in_flight.pending = Some(self.picker.ask(now, query, within));
+            in_flight.probe_at = Some(now + hedge_delay);
         }
     }
 
     /// Asks to be told as soon as one of the awaited roles is granted.
     fn listen(&mut self, now: Time) {
-        let is_open = self.listening.is_some() || now < self.listen_at;
-        if self.client.is_none() || is_open || !self.waits_for_any() {
+        let is_pending = self.listening.is_some() || now < self.listen_at;
+        if self.client.is_none() || is_pending || !self.waits_for_any() {
             return;
         }
         let query = Query::Listen(Listen {
@@ -407,165 +421,175 @@ impl Claimant {
             channels: Vec::new(),
             overdue_ms: BTreeMap::new(),
         });
-        let within = LISTEN_FOR + GRACE + self.contact.slack();
-        self.listening = Some(self.contact.ask(now, query, within));
+        let within = LISTEN_FOR + GRACE + self.picker.slack();
+        self.listening = Some(self.picker.ask(now, query, within));
     }
 
     /// Handles an elector's answer; `None` if the elector was unreachable.
-    pub fn handle_answer(&mut self, now: Time, id: u64, answer: Option<Answer>) {
+    pub fn handle_reply(&mut self, now: Time, id: u64, reply: Option<QueryReply>) {
         if now >= self.lease_until {
-            self.on_lapsed();
+            self.on_lease_expired();
         }
-        let doing = self.doing.as_ref().and_then(|doing| doing.open);
+        let in_flight = self
+            .in_flight
+            .as_ref()
+            .and_then(|in_flight| in_flight.pending);
         if self.renewals.has(id) {
-            self.on_renewal_answer(now, id, answer);
-        } else if let Some(open) = doing.filter(|open| open.id == id) {
-            match answer {
-                Some(Answer::Done(Done::Unknown)) => {
+            self.on_renewal_reply(now, id, reply);
+        } else if let Some(pending) = in_flight.filter(|pending| pending.id == id) {
+            match reply {
+                Some(QueryReply::Executed(ActionResult::Unknown)) => {
                     // An action that was sent only once and refused was not done.
-                    let refused = self.doing.take_if(|doing| doing.times == 1);
-                    let refused = refused.map(|doing| doing.task);
-                    self.begin_anew();
-                    let message = refused.filter(|task| task.ticket.is_some());
+                    let refused = self.in_flight.take_if(|in_flight| in_flight.attempts == 1);
+                    let refused = refused.map(|in_flight| in_flight.task);
+                    self.start_over();
+                    let message = refused.filter(|task| task.batch_id.is_some());
                     message
                         .into_iter()
-                        .for_each(|task| self.appends.push_front(task));
+                        .for_each(|task| self.append_tasks.push_front(task));
                 }
-                Some(Answer::Done(done)) => {
-                    self.note_help(now);
-                    self.on_done(now, done);
+                Some(QueryReply::Executed(result)) => {
+                    self.note_reply(now);
+                    self.on_executed(now, result);
                 }
-                answer => {
-                    if let Some(doing) = &mut self.doing {
-                        doing.open = None;
+                reply => {
+                    if let Some(in_flight) = &mut self.in_flight {
+                        in_flight.pending = None;
                     }
-                    self.act_at = now + pause_after(answer.as_ref());
-                    self.look_elsewhere(now, open.seat, answer.as_ref());
+                    self.action_at = now + pause_after(reply.as_ref());
+                    self.retry_elsewhere(now, pending.seat, reply.as_ref());
                 }
             }
-        } else if let Some(open) = self.listening.filter(|open| open.id == id) {
+        } else if let Some(pending) = self.listening.filter(|pending| pending.id == id) {
             self.listening = None;
-            match answer {
-                Some(Answer::News(news)) => self.on_news(now, news),
-                answer => {
-                    self.listen_at = now + pause_after(answer.as_ref());
-                    self.look_elsewhere(now, open.seat, answer.as_ref());
+            match reply {
+                Some(QueryReply::Updates(updates)) => self.on_updates(now, updates),
+                reply => {
+                    self.listen_at = now + pause_after(reply.as_ref());
+                    self.retry_elsewhere(now, pending.seat, reply.as_ref());
                 }
             }
         }
         self.handle_timeout(now);
     }
 
-    fn on_renewal_answer(&mut self, now: Time, id: u64, answer: Option<Answer>) {
-        match answer {
-            Some(Answer::Begun(client)) => {
+    fn on_renewal_reply(&mut self, now: Time, id: u64, reply: Option<QueryReply>) {
+        match reply {
+            Some(QueryReply::Registered(client)) => {
                 let seat = self.renewals.on_success(now, id).1;
-                seat.into_iter().for_each(|seat| self.contact.turn_to(seat));
-                self.on_begun(now, client);
+                seat.into_iter()
+                    .for_each(|seat| self.picker.switch_to(seat));
+                self.on_registered(now, client);
             }
-            Some(Answer::Renewed { owned, ahead }) if self.client.is_some() => {
+            Some(QueryReply::Renewed { owned, ahead }) if self.client.is_some() => {
                 let (sent, seat) = self.renewals.on_success(now, id);
                 self.on_renewed(now, sent, (owned, ahead));
                 // The electors that have this process's other queries may be unresponsive too.
-                seat.into_iter().for_each(|seat| self.ask_where(now, seat));
+                seat.into_iter().for_each(|seat| self.switch_to(now, seat));
             }
-            Some(Answer::Gone) => self.begin_anew(),
-            answer => {
-                let retry_at = now + pause_after(answer.as_ref());
+            Some(QueryReply::Expired) => self.start_over(),
+            reply => {
+                let retry_at = now + pause_after(reply.as_ref());
                 if let Some(seat) = self.renewals.on_failure(id, retry_at) {
-                    self.look_elsewhere(now, seat, answer.as_ref());
+                    self.retry_elsewhere(now, seat, reply.as_ref());
                 }
             }
         }
     }
 
-    fn on_begun(&mut self, now: Time, client: Client) {
-        self.note_help(now);
+    fn on_registered(&mut self, now: Time, client: Client) {
+        self.note_reply(now);
         // A longer lease at the electors than here only delays the next owner.
         let is_granted = client.lease() >= self.lease;
         if self.lease.is_long() {
-            self.changes.push_back(Change::LongLease(is_granted));
+            self.events.push_back(ClientEvent::LongLease(is_granted));
         }
         self.client = is_granted.then_some(client);
         self.renewals
             .start_over(if is_granted { now } else { now + REFUSED_FOR });
     }
 
-    fn on_news(&mut self, now: Time, news: News) {
-        self.fence = self.fence.max(news.fence);
+    fn on_updates(&mut self, now: Time, updates: Updates) {
+        self.fence = self.fence.max(updates.fence);
         if now < self.lease_until {
-            news.grants.into_iter().for_each(|grant| self.own(grant));
+            updates
+                .grants
+                .into_iter()
+                .for_each(|grant| self.on_granted(grant));
         } else {
             // They come again with the next renewal.
-            self.renewals.hurry(now);
+            self.renewals.send_by(now);
         }
     }
 
     fn on_renewed(&mut self, now: Time, sent: Time, (owned, ahead): (Vec<Grant>, Vec<Grant>)) {
-        self.note_help(now);
+        self.note_reply(now);
         self.lease_until = self.lease_until.max(sent + self.lease.length());
         if now < self.lease_until {
-            owned.into_iter().for_each(|grant| self.own(grant));
+            owned.into_iter().for_each(|grant| self.on_granted(grant));
         }
         for grant in ahead {
-            self.hear(grant.fence);
-            let wish = self.wishes.get_mut(&grant.role);
-            let wish = wish.filter(|wish| wish.owned.is_none() && wish.taken != Some(grant.fence));
-            if let Some(wish) = wish {
-                wish.taken = Some(grant.fence);
-                self.changes.push_back(Change::Taken(grant));
+            self.observe_fence(grant.fence);
+            let claim = self.claims.get_mut(&grant.role);
+            let claim =
+                claim.filter(|claim| claim.owned.is_none() && claim.taken != Some(grant.fence));
+            if let Some(claim) = claim {
+                claim.taken = Some(grant.fence);
+                self.events.push_back(ClientEvent::Taken(grant));
             }
         }
     }
 
     /// Owns a role if it was granted to the current claim.
-    fn own(&mut self, grant: Grant) {
-        self.hear(grant.fence);
-        let wish = self.wishes.get_mut(&grant.role);
-        let wish = wish.filter(|wish| wish.claim == Some(grant.claim) && wish.owned.is_none());
-        if let Some(wish) = wish.filter(|_| Some(grant.client) == self.client) {
+    fn on_granted(&mut self, grant: Grant) {
+        self.observe_fence(grant.fence);
+        let claim = self.claims.get_mut(&grant.role);
+        let claim =
+            claim.filter(|claim| claim.number == Some(grant.claim) && claim.owned.is_none());
+        if let Some(claim) = claim.filter(|_| Some(grant.client) == self.client) {
             self.owned += 1;
-            wish.owned = Some(grant.clone());
-            wish.taken = None;
-            self.changes.push_back(Change::Owner(grant));
+            claim.owned = Some(grant.clone());
+            claim.taken = None;
+            self.events.push_back(ClientEvent::Owner(grant));
         }
     }
 
-    fn on_done(&mut self, now: Time, done: Done) {
-        let Some(Doing { task, .. }) = self.doing.take() else {
+    fn on_executed(&mut self, now: Time, result: ActionResult) {
+        let Some(InFlight { task, .. }) = self.in_flight.take() else {
             return;
         };
-        match (task.action, task.ticket) {
-            (Action::Claim(role), _) if done == Done::Full => {
-                let refused = self.wishes.remove_entry(&role);
-                self.owned -= (refused.iter().filter(|(_, wish)| wish.owned.is_some())).count();
-                self.changes
-                    .extend(refused.map(|(role, _)| Change::Refused(role)));
+        match (task.action, task.batch_id) {
+            (Action::Claim(role), _) if result == ActionResult::Full => {
+                let refused = self.claims.remove_entry(&role);
+                self.owned -= (refused.iter().filter(|(_, claim)| claim.owned.is_some())).count();
+                self.events
+                    .extend(refused.map(|(role, _)| ClientEvent::Refused(role)));
             }
             // The renewal says who owns them.
-            (Action::Claim(_), _) if self.orders.is_empty() => self.renewals.hurry(now),
-            (_, Some(ticket)) => {
-                let outcome = match done {
-                    Done::Appended { first } => Outcome::At(first),
-                    _ => Outcome::Refused,
+            (Action::Claim(_), _) if self.claim_tasks.is_empty() => self.renewals.send_by(now),
+            (_, Some(batch_id)) => {
+                let outcome = match result {
+                    ActionResult::Appended { first } => AppendOutcome::At(first),
+                    _ => AppendOutcome::Refused,
                 };
-                self.changes.push_back(Change::Appended(ticket, outcome));
+                self.events
+                    .push_back(ClientEvent::Appended(batch_id, outcome));
             }
             _ => {}
         }
     }
 
     /// The lease has ended. Each role that it covered is claimed again, so that its next grant has a new fence.
-    fn on_lapsed(&mut self) {
+    fn on_lease_expired(&mut self) {
         let lost = self.lose_all();
         if lost.is_empty() || planted!(FenceReused) {
             return;
         }
         self.release_at = self.lease_until + STOPS_WITHIN;
         for role in lost {
-            self.order(Action::Release(role.clone()));
-            self.order(Action::Claim(role.clone()));
-            self.wishes.insert(role, Wish::default());
+            self.enqueue(Action::Release(role.clone()));
+            self.enqueue(Action::Claim(role.clone()));
+            self.claims.insert(role, ClaimState::default());
         }
     }
 
@@ -574,10 +598,10 @@ impl Claimant {
         if mem::take(&mut self.owned) == 0 {
             return Vec::new();
         }
-        let wishes = self.wishes.values_mut();
-        let lost: Vec<Grant> = wishes.filter_map(|wish| wish.owned.take()).collect();
+        let claims = self.claims.values_mut();
+        let lost: Vec<Grant> = claims.filter_map(|claim| claim.owned.take()).collect();
         let roles = lost.iter().map(|grant| grant.role.clone()).collect();
-        self.changes.extend(lost.into_iter().map(Change::Lost));
+        self.events.extend(lost.into_iter().map(ClientEvent::Lost));
         roles
     }
 
@@ -586,23 +610,25 @@ impl Claimant {
     }
 
     fn waits_for_any(&self) -> bool {
-        self.owned < self.wishes.len()
+        self.owned < self.claims.len()
     }
 
     /// It wants something, possibly after a long time.
     fn wake(&mut self, now: Time) {
-        if self.wishes.is_empty() {
-            self.helped_at = now;
+        if self.claims.is_empty() {
+            self.last_reply_at = now;
         }
         self.wanted_until = now + IDLE_MAX;
     }
 
     /// Notes a useful answer.
-    fn note_help(&mut self, now: Time) {
-        self.helped_at = now;
-        if mem::take(&mut self.has_said_no_quorum) {
+    fn note_reply(&mut self, now: Time) {
+        self.last_reply_at = now;
+        if mem::take(&mut self.has_reported_no_quorum) {
             // The owners of the roles have to be reported again.
-            self.wishes.values_mut().for_each(|wish| wish.taken = None);
+            self.claims
+                .values_mut()
+                .for_each(|claim| claim.taken = None);
         }
     }
 
@@ -614,66 +640,68 @@ impl Claimant {
         } else {
             Duration::ZERO
         };
-        self.helped_at + SILENCE_MAX + self.contact.slack() + pause
+        self.last_reply_at + SILENCE_MAX + self.picker.slack() + pause
     }
 
-    fn may_say_no_quorum(&self) -> bool {
-        !self.has_said_no_quorum && self.waits_for_any()
+    fn may_report_no_quorum(&self) -> bool {
+        !self.has_reported_no_quorum && self.waits_for_any()
     }
 
-    fn say_no_quorum(&mut self) {
-        self.has_said_no_quorum = true;
-        self.changes.push_back(Change::NoQuorum);
+    fn report_no_quorum(&mut self) {
+        self.has_reported_no_quorum = true;
+        self.events.push_back(ClientEvent::NoQuorum);
     }
 
     /// The electors have expired this client, so it submits everything again under another name.
-    fn begin_anew(&mut self) {
+    fn start_over(&mut self) {
         self.lose_all();
         self.client = None;
         self.lease_until = Time::ZERO;
         self.renewals.start_over(Time::ZERO);
-        self.act_at = Time::ZERO;
+        self.action_at = Time::ZERO;
         self.listening = None;
-        self.orders.clear();
-        self.numbers = 0;
-        if let Some(doing) = self.doing.take()
-            && let Some(ticket) = doing.task.ticket
+        self.claim_tasks.clear();
+        self.last_number = 0;
+        if let Some(in_flight) = self.in_flight.take()
+            && let Some(batch_id) = in_flight.task.batch_id
         {
-            let unknown = Change::Appended(ticket, Outcome::Unknown);
-            self.changes.push_back(unknown);
+            let unknown = ClientEvent::Appended(batch_id, AppendOutcome::Unknown);
+            self.events.push_back(unknown);
         }
-        let roles: Vec<RoleName> = self.wishes.keys().cloned().collect();
+        let roles: Vec<RoleName> = self.claims.keys().cloned().collect();
         for role in roles {
-            self.order(Action::Claim(role.clone()));
-            self.wishes.insert(role, Wish::default());
+            self.enqueue(Action::Claim(role.clone()));
+            self.claims.insert(role, ClaimState::default());
         }
     }
 
-    fn order(&mut self, action: Action) {
-        self.orders.push_back(Task {
+    fn enqueue(&mut self, action: Action) {
+        self.claim_tasks.push_back(Task {
             action,
-            ticket: None,
+            batch_id: None,
         });
     }
 
     /// Turns to the leader, or to the next elector.
-    fn look_elsewhere(&mut self, now: Time, seat: u8, answer: Option<&Answer>) {
-        match answer {
-            Some(answer) => self.contact.heed(seat, answer),
-            None => self.contact.on_silence(now, seat),
+    fn retry_elsewhere(&mut self, now: Time, seat: u8, reply: Option<&QueryReply>) {
+        match reply {
+            Some(reply) => self.picker.follow_redirect(seat, reply),
+            None => self.picker.on_timeout(now, seat),
         }
     }
 
     /// Turns to an elector that has answered, and resends the queries that are pending at others.
-    fn ask_where(&mut self, now: Time, seat: u8) {
-        self.contact.turn_to(seat);
-        if let Some(doing) = &mut self.doing
-            && doing.open.is_some_and(|open| open.seat != seat)
+    fn switch_to(&mut self, now: Time, seat: u8) {
+        self.picker.switch_to(seat);
+        if let Some(in_flight) = &mut self.in_flight
+            && in_flight
+                .pending
+                .is_some_and(|pending| pending.seat != seat)
         {
-            doing.open = None;
-            self.act_at = now;
+            in_flight.pending = None;
+            self.action_at = now;
         }
-        if self.listening.is_some_and(|open| open.seat != seat) {
+        if self.listening.is_some_and(|pending| pending.seat != seat) {
             self.listening = None;
         }
     }

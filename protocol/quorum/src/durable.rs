@@ -11,9 +11,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::leases::Lease;
-use crate::machine::Machine;
-use crate::voter::{DirectoryId, Founding, GroupId, SEATS_MAX, Voter};
+use crate::leases::LeaseLength;
+use crate::machine::StateMachine;
+use crate::voter::{DirectoryId, Generation, GroupId, SEATS_MAX, Voter};
 
 /// How far the stored ceiling is ahead: 65,536 fences, or 134 million positions in a channel.
 const RESERVE: u64 = 1 << 16;
@@ -24,43 +24,49 @@ const PROPOSED_MAX: usize = 16;
 
 /// What the next founding has to respect of a state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Footprint {
+pub struct Watermarks {
     /// The next founding needs a larger number than this.
     pub number: u64,
     /// The longest lease of any client, and at least the default.
-    pub lease: Lease,
+    pub lease: LeaseLength,
     /// The ordinal of the last client that has a long lease.
     pub long_client: u64,
 }
 
 /// The members of one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lineup {
+pub struct Configuration {
     /// The number of its founding.
-    pub founded: u64,
+    pub generation: u64,
     /// How many groups of that founding there were before.
     pub step: u64,
     /// Its members.
     pub members: Vec<Voter>,
 }
 
-impl Lineup {
+impl Configuration {
     pub(crate) fn of(group: GroupId, members: &[Voter]) -> Self {
-        Lineup {
-            founded: group.founding.number,
+        Configuration {
+            generation: group.generation.number,
             step: group.step,
             members: members.to_vec(),
         }
     }
 
     /// The first group of these founders.
-    fn founded_by(members: &[Voter]) -> Self {
-        let founding = Founding::of(members);
-        Lineup::of(GroupId { founding, step: 0 }, members)
+    fn bootstrapped_by(members: &[Voter]) -> Self {
+        let generation = Generation::of(members);
+        Configuration::of(
+            GroupId {
+                generation,
+                step: 0,
+            },
+            members,
+        )
     }
 
     /// Whether it has members, in distinct seats that exist.
-    pub(crate) fn is_sound(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let mut seats = self.members.iter().map(|member| member.seat);
         !self.members.is_empty()
             && seats.clone().is_sorted_by(|one, next| one < next)
@@ -69,14 +75,14 @@ impl Lineup {
 
     /// A later group has a higher rank.
     fn rank(&self) -> (u64, u64) {
-        (self.founded, self.step)
+        (self.generation, self.step)
     }
 
     /// Whether both have the same directories in the same seats, so that only processes differ.
     pub(crate) fn has_directories_of(&self, members: &[Voter]) -> bool {
-        let place = |member: &Voter| (member.seat, member.directory());
-        let theirs = members.iter().map(place);
-        self.members.iter().map(place).eq(theirs)
+        let identity = |member: &Voter| (member.seat, member.directory());
+        let theirs = members.iter().map(identity);
+        self.members.iter().map(identity).eq(theirs)
     }
 
     /// How many of its members are known to be gone if these voters are in no group.
@@ -102,108 +108,108 @@ pub(crate) fn has_directory(voters: &[Voter], id: DirectoryId) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     /// The last group that is known to have existed.
-    pub group: Option<Lineup>,
+    pub group: Option<Configuration>,
     /// Later groups that were proposed, and may have come about.
-    pub proposed: Vec<Lineup>,
+    pub proposed: Vec<Configuration>,
 }
 
 impl Roster {
-    pub(crate) fn of(group: Lineup) -> Self {
+    pub(crate) fn of(group: Configuration) -> Self {
         Roster {
             group: Some(group),
             proposed: Vec::new(),
         }
     }
 
-    pub(crate) fn lineups(&self) -> impl Iterator<Item = &Lineup> {
+    pub(crate) fn configs(&self) -> impl Iterator<Item = &Configuration> {
         self.group.iter().chain(&self.proposed)
     }
 
     /// Notes that a group may come about.
-    pub(crate) fn propose(&mut self, lineup: Lineup) {
-        let is_past = (self.group.as_ref()).is_some_and(|group| group.rank() >= lineup.rank());
-        if is_past || self.has_proposed(&lineup) {
+    pub(crate) fn propose(&mut self, config: Configuration) {
+        let is_past = (self.group.as_ref()).is_some_and(|group| group.rank() >= config.rank());
+        if is_past || self.has_proposed(&config) {
             return;
         }
         self.proposed
-            .retain(|known| !known.has_directories_of(&lineup.members));
+            .retain(|known| !known.has_directories_of(&config.members));
         if self.proposed.len() >= PROPOSED_MAX {
             self.proposed.remove(0);
         }
-        self.proposed.push(lineup);
+        self.proposed.push(config);
     }
 
-    fn has_proposed(&self, lineup: &Lineup) -> bool {
+    fn has_proposed(&self, config: &Configuration) -> bool {
         let mut known = self.proposed.iter();
         known
-            .any(|known| known.rank() >= lineup.rank() && known.has_directories_of(&lineup.members))
+            .any(|known| known.rank() >= config.rank() && known.has_directories_of(&config.members))
     }
 
     /// Adds what another elector knows.
     fn merge(&mut self, other: &Roster) {
-        let rank = |roster: &Roster| roster.group.as_ref().map(Lineup::rank);
+        let rank = |roster: &Roster| roster.group.as_ref().map(Configuration::rank);
         if rank(other) > rank(self) {
             self.group.clone_from(&other.group);
             let rank = rank(self);
-            self.proposed.retain(|lineup| Some(lineup.rank()) > rank);
+            self.proposed.retain(|config| Some(config.rank()) > rank);
         }
-        for lineup in &other.proposed {
-            self.propose(lineup.clone());
+        for config in &other.proposed {
+            self.propose(config.clone());
         }
     }
 
     /// Whether this roster names all directories on which the groups of another one rest.
     pub(crate) fn covers(&self, other: &Roster) -> bool {
-        let is_named = |group: &Lineup| {
-            let mut known = self.lineups();
+        let is_named = |group: &Configuration| {
+            let mut known = self.configs();
             known.any(|known| known.has_directories_of(&group.members))
         };
         let mut proposed = other.proposed.iter();
-        other.group.iter().all(is_named) && proposed.all(|lineup| self.has_proposed(lineup))
+        other.group.iter().all(is_named) && proposed.all(|config| self.has_proposed(config))
     }
 }
 
 /// All that an elector remembers beyond its group.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Memory {
+pub struct DurableState {
     /// The groups that may exist.
     pub roster: Roster,
     /// The next founding needs a larger number than this.
     pub ceiling: u64,
     /// The longest lease of earlier foundings, until it has run out.
-    pub inherited: Lease,
+    pub inherited: LeaseLength,
     /// The longest lease of the last group.
-    pub lease: Lease,
+    pub lease: LeaseLength,
     /// `lease` accounts for the clients up to this ordinal.
     pub long_client: u64,
 }
 
-impl Memory {
+impl DurableState {
     /// Whether its lists and numbers are within the limits. A peer or a file may hold anything.
-    pub fn is_sound(&self) -> bool {
+    pub fn is_valid(&self) -> bool {
         self.roster.proposed.len() <= PROPOSED_MAX
-            && self.roster.lineups().all(Lineup::is_sound)
+            && self.roster.configs().all(Configuration::is_valid)
             && self.ceiling <= 2 * NUMBER_MAX
     }
 
     /// Follows the state of this elector's group.
     ///
     /// Only a ceiling that is stored stays ahead: the numbers of electors without a directory follow the wall clock, and must not overtake it.
-    pub(crate) fn follow(&mut self, machine: &impl Machine, is_stored: bool) {
-        let state = machine.footprint();
+    pub(crate) fn update_from(&mut self, machine: &impl StateMachine, is_stored: bool) {
+        let state = machine.watermarks();
         let reserve = if is_stored { RESERVE } else { 0 };
         if state.number + reserve / 2 > self.ceiling {
             self.ceiling = state.number + reserve;
         }
         if machine.is_open() {
-            self.inherited = Lease::DEFAULT;
+            self.inherited = LeaseLength::DEFAULT;
         }
         self.lease = state.lease;
         self.long_client = self.long_client.max(state.long_client);
     }
 
     /// Adds what another elector knows.
-    pub(crate) fn merge(&mut self, other: &Memory) {
+    pub(crate) fn merge(&mut self, other: &DurableState) {
         self.roster.merge(&other.roster);
         self.ceiling = self.ceiling.max(other.ceiling);
         self.inherited = self.inherited.max(other.inherited);
@@ -211,8 +217,9 @@ impl Memory {
     }
 
     /// Notes that this elector founds a group with these voters.
-    pub(crate) fn found(&mut self, founders: &[Voter]) {
-        self.roster.propose(Lineup::founded_by(founders));
+    pub(crate) fn note_bootstrap(&mut self, founders: &[Voter]) {
+        self.roster
+            .propose(Configuration::bootstrapped_by(founders));
         self.inherited = self.inherited.max(self.lease);
     }
 
@@ -227,9 +234,12 @@ impl Memory {
     }
 
     /// The last founding that this elector knows of, with the ceiling.
-    pub(crate) fn past(&self) -> Option<Past> {
-        let (founded, ceiling) = (self.roster.group.as_ref()?.founded, self.ceiling);
-        Some(Past { founded, ceiling })
+    pub(crate) fn past(&self) -> Option<PastGeneration> {
+        let (generation, ceiling) = (self.roster.group.as_ref()?.generation, self.ceiling);
+        Some(PastGeneration {
+            generation,
+            ceiling,
+        })
     }
 
     pub(crate) fn reserved(&self) -> Reserved {
@@ -242,8 +252,8 @@ impl Memory {
 
 /// A founding in which an elector once was, and a ceiling for its numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Past {
-    pub(crate) founded: u64,
+pub(crate) struct PastGeneration {
+    pub(crate) generation: u64,
     pub(crate) ceiling: u64,
 }
 

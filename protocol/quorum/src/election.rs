@@ -6,16 +6,18 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::replica::LogIndex;
+
 /// A voter that is silent for this many beats is unreachable.
-pub(crate) const SILENT_BEATS: u8 = 4;
+pub(crate) const SILENT_TICKS: u8 = 4;
 /// How many beats a candidate, or a leader that has just won, has to find followers.
-const TRIAL_BEATS: u8 = 8;
+const GRACE_TICKS: u8 = 8;
 
 /// The number of an attempt to lead; of two attempts the larger one wins.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
-pub struct Ballot {
+pub struct Term {
     /// Rises with every attempt. Zero if there was none.
     pub number: u64,
     /// The candidate's index in its group.
@@ -27,18 +29,18 @@ pub struct Ballot {
 #[cfg_attr(test, derive(Hash))]
 pub struct Heartbeat {
     /// The largest ballot that it has promised to follow.
-    pub promised: Ballot,
+    pub term: Term,
     /// Whether it hears the voter that leads in this ballot.
     pub hears_leader: bool,
     /// Whether it leads with a majority behind it, or follows a voter that does.
-    pub is_content: bool,
+    pub has_live_leader: bool,
     /// The end of the entries that it knows to be decided.
-    pub decided: u64,
+    pub commit_index: LogIndex,
 }
 
 /// What a voter is in its current ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Office {
+pub(crate) enum RoleKind {
     Follower,
     Candidate,
     Leader,
@@ -46,165 +48,173 @@ pub(crate) enum Office {
 
 /// What one voter knows of the others' leadership.
 #[cfg_attr(test, derive(Clone, Debug, PartialEq, Eq, Hash))]
-pub(crate) struct Leadership {
+pub(crate) struct Election {
     me: usize,
     quorum: usize,
-    heard: Vec<Heard>,
+    peers: Vec<Peer>,
     /// For how many beats no voter in reach has known of a working leader.
-    leaderless_beats: u8,
+    leaderless_ticks: u8,
     /// After how many such beats this voter tries to lead.
-    patience_beats: u8,
-    trial_beats: u8,
-    /// What this voter said at the last beat: see [`Heartbeat::is_content`].
-    is_content: bool,
+    timeout_ticks: u8,
+    grace_ticks: u8,
+    /// What this voter said at the last beat: see [`Heartbeat::has_live_leader`].
+    has_live_leader: bool,
 }
 
 /// The last heartbeat of a voter, and how long ago it came.
 #[derive(Clone, Copy)]
 #[cfg_attr(test, derive(Debug, PartialEq, Eq, Hash))]
-struct Heard {
-    beats_ago: u8,
-    said: Heartbeat,
+struct Peer {
+    ticks_ago: u8,
+    heartbeat: Heartbeat,
     /// What it knew to be decided at the heartbeat before.
-    decided_before: u64,
+    previous_commit: LogIndex,
 }
 
-impl Heard {
-    fn is_in_reach(&self) -> bool {
-        self.beats_ago < SILENT_BEATS
+impl Peer {
+    fn is_reachable(&self) -> bool {
+        self.ticks_ago < SILENT_TICKS
     }
 }
 
-impl Leadership {
+impl Election {
     pub(crate) fn new(me: usize, voters: usize, quorum: usize) -> Self {
-        let silent = Heard {
-            beats_ago: SILENT_BEATS,
-            said: Heartbeat::default(),
-            decided_before: 0,
+        let silent = Peer {
+            ticks_ago: SILENT_TICKS,
+            heartbeat: Heartbeat::default(),
+            previous_commit: 0,
         };
-        Leadership {
+        Election {
             me,
             quorum,
-            heard: vec![silent; voters],
-            leaderless_beats: 0,
+            peers: vec![silent; voters],
+            leaderless_ticks: 0,
             // The first voters try first, so that a new group has its leader soon.
-            patience_beats: 1 + me as u8,
-            trial_beats: 0,
-            is_content: false,
+            timeout_ticks: 1 + me as u8,
+            grace_ticks: 0,
+            has_live_leader: false,
         }
     }
 
-    pub(crate) fn on_heartbeat(&mut self, from: usize, said: Heartbeat) {
-        self.heard[from] = Heard {
-            beats_ago: 0,
-            said,
-            decided_before: self.heard[from].said.decided,
+    pub(crate) fn on_heartbeat(&mut self, from: usize, heartbeat: Heartbeat) {
+        self.peers[from] = Peer {
+            ticks_ago: 0,
+            heartbeat,
+            previous_commit: self.peers[from].heartbeat.commit_index,
         };
     }
 
     /// A voter has promised a larger ballot than this one knew.
-    pub(crate) fn on_refused(&mut self, from: usize, promised: Ballot) {
-        let said = &mut self.heard[from].said;
-        said.promised = said.promised.max(promised);
+    pub(crate) fn on_stale_term(&mut self, from: usize, term: Term) {
+        let heartbeat = &mut self.peers[from].heartbeat;
+        heartbeat.term = heartbeat.term.max(term);
     }
 
     /// Whether a majority of voters is in reach, this one included.
     pub(crate) fn reaches_quorum(&self) -> bool {
-        let others = self.heard.iter().enumerate();
-        let others = others.filter(|(voter, heard)| *voter != self.me && heard.is_in_reach());
+        let others = self.peers.iter().enumerate();
+        let others = others.filter(|(voter, peer)| *voter != self.me && peer.is_reachable());
         1 + others.count() >= self.quorum
     }
 
-    pub(crate) fn is_content(&self) -> bool {
-        self.is_content
+    pub(crate) fn has_live_leader(&self) -> bool {
+        self.has_live_leader
     }
 
     /// Counts the silence of the voters in reach from here on.
-    pub(crate) fn renew_patience(&mut self) {
-        for heard in self.heard.iter_mut().filter(|heard| heard.is_in_reach()) {
-            heard.beats_ago = 0;
+    pub(crate) fn reset_timeouts(&mut self) {
+        for peer in self.peers.iter_mut().filter(|peer| peer.is_reachable()) {
+            peer.ticks_ago = 0;
         }
     }
 
     /// The largest ballot of which this voter has heard.
-    pub(crate) fn highest_ballot(&self) -> u64 {
-        let heard = self.heard.iter().map(|heard| heard.said.promised.number);
-        heard.max().unwrap_or(0)
+    pub(crate) fn highest_term(&self) -> u64 {
+        let terms = self.peers.iter().map(|peer| peer.heartbeat.term.number);
+        terms.max().unwrap_or(0)
     }
 
     /// This voter begins to campaign.
-    pub(crate) fn begin_trial(&mut self) {
-        self.trial_beats = TRIAL_BEATS;
+    pub(crate) fn on_campaign(&mut self) {
+        self.grace_ticks = GRACE_TICKS;
     }
 
     /// One beat of the clock: what to tell the others, and whether to try to lead.
     ///
-    /// `lot` is a random number that spreads simultaneous campaigns.
-    pub(crate) fn beat(&mut self, promised: Ballot, office: Office, lot: u64) -> (Heartbeat, bool) {
-        for heard in &mut self.heard {
-            heard.beats_ago = heard.beats_ago.saturating_add(1);
+    /// `random` is a random number that spreads simultaneous campaigns.
+    pub(crate) fn tick(
+        &mut self,
+        term: Term,
+        role_kind: RoleKind,
+        random: u64,
+    ) -> (Heartbeat, bool) {
+        for peer in &mut self.peers {
+            peer.ticks_ago = peer.ticks_ago.saturating_add(1);
         }
-        self.trial_beats = self.trial_beats.saturating_sub(1);
+        self.grace_ticks = self.grace_ticks.saturating_sub(1);
         let own = Heartbeat {
-            promised,
+            term,
             hears_leader: true,
-            is_content: false,
-            decided: 0,
+            has_live_leader: false,
+            commit_index: 0,
         };
         self.on_heartbeat(self.me, own);
 
-        let leader = self.heard[promised.voter];
-        let hears_leader = self.hears_leader(promised);
+        let leader = self.peers[term.voter];
+        let hears_leader = self.hears_leader(term);
         let reaches_quorum = self.reaches_quorum();
-        let has_time = reaches_quorum && self.trial_beats > 0;
-        let is_content = match office {
-            Office::Follower => hears_leader && leader.said.is_content,
-            Office::Candidate => has_time,
-            Office::Leader => has_time || reaches_quorum && self.is_followed(promised),
+        let is_in_grace = reaches_quorum && self.grace_ticks > 0;
+        let has_live_leader = match role_kind {
+            RoleKind::Follower => hears_leader && leader.heartbeat.has_live_leader,
+            RoleKind::Candidate => is_in_grace,
+            RoleKind::Leader => is_in_grace || reaches_quorum && self.is_followed(term),
         };
-        self.is_content = is_content;
-        let in_reach = self.heard.iter().filter(|heard| heard.is_in_reach());
-        let is_led = is_content || in_reach.into_iter().any(|heard| heard.said.is_content);
-        self.leaderless_beats = match is_led || !reaches_quorum {
+        self.has_live_leader = has_live_leader;
+        let reachable = self.peers.iter().filter(|peer| peer.is_reachable());
+        let has_leader = has_live_leader
+            || reachable
+                .into_iter()
+                .any(|peer| peer.heartbeat.has_live_leader);
+        self.leaderless_ticks = match has_leader || !reaches_quorum {
             true => 0,
-            false => self.leaderless_beats.saturating_add(1),
+            false => self.leaderless_ticks.saturating_add(1),
         };
-        let tries = self.leaderless_beats > self.patience_beats;
-        if tries {
-            self.leaderless_beats = 0;
-            self.patience_beats = 1 + (lot % (2 * self.heard.len() as u64)) as u8;
+        let should_campaign = self.leaderless_ticks > self.timeout_ticks;
+        if should_campaign {
+            self.leaderless_ticks = 0;
+            self.timeout_ticks = 1 + (random % (2 * self.peers.len() as u64)) as u8;
         }
         let heartbeat = Heartbeat {
-            promised,
+            term,
             hears_leader,
-            is_content,
-            decided: 0,
+            has_live_leader,
+            commit_index: 0,
         };
-        (heartbeat, tries)
+        (heartbeat, should_campaign)
     }
 
     /// Whether a voter that knows so much to be decided hears the leader of this ballot, and has missed nothing that it said.
-    pub(crate) fn is_up_to_date(&self, promised: Ballot, decided: u64) -> bool {
+    pub(crate) fn is_up_to_date(&self, term: Term, commit_index: LogIndex) -> bool {
         // The leader's last heartbeat may have overtaken its entries.
-        self.hears_leader(promised) && decided >= self.heard[promised.voter].decided_before
+        self.hears_leader(term) && commit_index >= self.peers[term.voter].previous_commit
     }
 
     /// Whether this voter hears the one that leads in this ballot.
-    pub(crate) fn hears_leader(&self, promised: Ballot) -> bool {
-        let leader = self.heard[promised.voter];
-        promised.number > 0 && leader.is_in_reach() && leader.said.promised == promised
+    pub(crate) fn hears_leader(&self, term: Term) -> bool {
+        let leader = self.peers[term.voter];
+        term.number > 0 && leader.is_reachable() && leader.heartbeat.term == term
     }
 
     /// Whether a majority hears the leader of this ballot, which is this voter.
-    fn is_followed(&self, promised: Ballot) -> bool {
-        let voters = 0..self.heard.len();
-        let followers = voters.filter(|voter| self.is_follower(*voter, promised));
+    fn is_followed(&self, term: Term) -> bool {
+        let voters = 0..self.peers.len();
+        let followers = voters.filter(|voter| self.is_follower(*voter, term));
         followers.count() >= self.quorum
     }
 
     /// Whether a voter hears the leader of this ballot.
-    pub(crate) fn is_follower(&self, voter: usize, promised: Ballot) -> bool {
-        let heard = self.heard[voter];
-        heard.is_in_reach() && heard.said.hears_leader && heard.said.promised == promised
+    pub(crate) fn is_follower(&self, voter: usize, term: Term) -> bool {
+        let peer = self.peers[voter];
+        peer.is_reachable() && peer.heartbeat.hears_leader && peer.heartbeat.term == term
     }
 }

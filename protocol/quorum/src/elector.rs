@@ -18,19 +18,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::ages::{Ages, Moment, Timestamps};
 use crate::canary::planted;
-use crate::catch_up::Recall;
-use crate::durable::Memory;
+use crate::catch_up::CatchUp;
+use crate::durable::DurableState;
 use crate::feed::Feed;
-use crate::leases::{Lease, Leases};
+use crate::leases::{LeaseLength, Leases};
 use crate::listeners::Listen;
-use crate::machine::Machine as _;
-use crate::query::{Answer, Owned, Query, Request};
+use crate::machine::StateMachine as _;
+use crate::query::{OwnerEntry, Query, QueryReply, Request};
 use crate::replica::Replica;
-use crate::seat::{Directory, Letter, Rival, Seat};
+use crate::seat::{Directory, Envelope, Rival, Seat};
 use crate::state::{
-    Action, Client, Command, Done, Effect, Grant, Ordered, State, number_of_position,
+    Action, ActionResult, Client, Command, Effect, Grant, Ordered, State, number_of_position,
 };
-use crate::timing::Pace;
+use crate::timing::Timing;
 use crate::voter::{GroupId, Voter};
 
 /// The most pending queries.
@@ -50,13 +50,13 @@ pub struct QueryId(pub u64);
 
 /// What an elector sends to another one. A legacy elector is sent the first two variants only.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub enum Mail {
+pub enum PeerMessage {
     /// A message of the consensus protocol.
-    Letter(Box<Letter<State>>),
+    Consensus(Box<Envelope<State>>),
     /// A transfer of kept messages, with the seat of the sender.
-    Recall(u8, Recall),
+    CatchUp(u8, CatchUp),
     /// The same, with the age of each batch in milliseconds.
-    AgedRecall(u8, Recall, Vec<u64>),
+    CatchUpWithAges(u8, CatchUp, Vec<u64>),
     /// What a newcomer needs to know of the past.
     Ages(Ages),
 }
@@ -65,20 +65,20 @@ pub enum Mail {
 #[derive(Debug)]
 pub enum Output {
     /// Send this to a seat.
-    Send(u8, Mail),
+    Send(u8, PeerMessage),
     /// Answer a query.
-    Answer(QueryId, Answer),
+    Reply(QueryId, QueryReply),
     /// Ask the elector in this seat, and report the result with [`Elector::handle_forwarded`].
     Forward(QueryId, u8, Query),
     /// Write this to the state directory, sync it, and call [`Elector::handle_stored`].
-    Store(Memory),
+    Store(DurableState),
     /// Tell the operator that two groups have met.
     Rival(Rival),
 }
 
 /// What a process brings to its seat.
 #[derive(Clone, Debug)]
-pub struct Setup {
+pub struct ElectorConfig {
     /// Which seat, from 1.
     pub seat: u8,
     /// How many seats it was told that there are.
@@ -90,23 +90,23 @@ pub struct Setup {
     /// Its node.
     pub node: Option<NodeId>,
     /// Its timing.
-    pub pace: Pace,
+    pub timing: Timing,
     /// Its state directory.
     pub directory: Option<Directory>,
     /// Another process had the seat and may only be cut off, so this one founds no group before it has joined one.
     pub only_joins: bool,
 }
 
-impl Setup {
+impl ElectorConfig {
     /// A process without a state directory, near the other electors.
     pub fn new(seat: u8, seats: u8, number: u64, seed: u64) -> Self {
-        Setup {
+        ElectorConfig {
             seat,
             seats,
             number,
             seed,
             node: None,
-            pace: Pace::NEAR,
+            timing: Timing::NEAR,
             directory: None,
             only_joins: false,
         }
@@ -115,26 +115,26 @@ impl Setup {
 
 /// Matches the effect of a command to its query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Ticket {
+enum ProposalId {
     /// The random number of a process that becomes a client.
-    Join(u64),
+    Register(u64),
     /// A client, and the sequence number of its action.
-    Do(Client, u64),
+    Execute(Client, u64),
 }
 
 /// What an elector can answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Service {
     /// Only redirections.
-    Redirects,
+    Redirect,
     /// What comes next in a channel: see [`Replica::is_informed`].
-    Tells,
+    FollowerReads,
     /// Everything.
-    Leads,
+    Leader,
 }
 
 /// A query that is answered once the leadership is confirmed.
-struct Confirming {
+struct PendingRead {
     since: Time,
     round: u64,
     id: QueryId,
@@ -145,9 +145,9 @@ struct Confirming {
 pub struct Elector {
     seat: Seat<State>,
     node: Option<NodeId>,
-    pace: Pace,
+    timing: Timing,
     /// When the last beat was; `None` if the next one is due at once.
-    beaten_at: Option<Time>,
+    last_tick_at: Option<Time>,
     /// When this elector was last called.
     now: Time,
     /// Its group when it was last called.
@@ -155,13 +155,13 @@ pub struct Elector {
     /// Since when this process has been in no group.
     free_since: Time,
     leases: Leases,
-    confirming: VecDeque<Confirming>,
+    pending_reads: VecDeque<PendingRead>,
     /// Queries whose commands are not decided yet.
-    deciding: BTreeMap<Ticket, QueryId>,
+    proposals: BTreeMap<ProposalId, QueryId>,
     /// Queries that were forwarded, with the seat of the leader and their size in bytes.
     forwarded: BTreeMap<QueryId, (u8, usize)>,
     /// Queries about this elector, which wait until its group has woken up.
-    inquiries: Vec<(QueryId, Query)>,
+    status_queries: Vec<(QueryId, Query)>,
     feed: Feed,
     timestamps: Timestamps,
     /// What this elector could answer when something happened last.
@@ -172,31 +172,31 @@ pub struct Elector {
 
 impl Elector {
     /// A process that has just taken a seat. Its clock has started with the process.
-    pub fn new(now: Time, setup: Setup) -> Self {
-        let mut rng = ChaCha8Rng::seed_from_u64(setup.seed);
-        let mut seat = Seat::new(setup.seat, setup.seats, setup.number, rng.random());
-        if let Some(directory) = setup.directory {
+    pub fn new(now: Time, config: ElectorConfig) -> Self {
+        let mut rng = ChaCha8Rng::seed_from_u64(config.seed);
+        let mut seat = Seat::new(config.seat, config.seats, config.number, rng.random());
+        if let Some(directory) = config.directory {
             seat.use_directory(directory);
         }
-        if setup.only_joins {
+        if config.only_joins {
             seat.only_join();
         }
         Elector {
             seat,
-            node: setup.node,
-            pace: setup.pace,
-            beaten_at: None,
+            node: config.node,
+            timing: config.timing,
+            last_tick_at: None,
             now,
             group: None,
             free_since: Time::ZERO,
             leases: Leases::default(),
-            confirming: VecDeque::new(),
-            deciding: BTreeMap::new(),
+            pending_reads: VecDeque::new(),
+            proposals: BTreeMap::new(),
             forwarded: BTreeMap::new(),
-            inquiries: Vec::new(),
+            status_queries: Vec::new(),
             feed: Feed::default(),
             timestamps: Timestamps::default(),
-            service: Service::Redirects,
+            service: Service::Redirect,
             rng,
             outputs: VecDeque::new(),
         }
@@ -214,11 +214,11 @@ impl Elector {
 
     /// A client asks something. Every query gets one answer.
     pub fn handle_query(&mut self, now: Time, id: QueryId, request: Request) {
-        self.follow(now);
+        self.advance(now);
         let Request { query, forward } = request;
         let refusal = match &query {
             Query::Status | Query::Recover(_) => None,
-            Query::Listen(listen) if self.tells_as_follower(listen) => None,
+            Query::Listen(listen) if self.serves_as_follower(listen) => None,
             _ => self.redirect(),
         };
         if refusal.is_some() {
@@ -226,140 +226,155 @@ impl Elector {
             self.seat.wake();
         }
         match refusal {
-            _ if !self.has_room(&query) => self.answer(id, Answer::Later),
-            Some(Answer::Ask(leader)) if forward => self.forward(id, leader, query),
-            Some(answer) => self.answer(id, answer),
-            None if self.has_to_wait(now, &query) => self.answer(id, Answer::Later),
+            _ if !self.can_accept(&query) => self.reply(id, QueryReply::RetryLater),
+            Some(QueryReply::NotLeader { leader }) if forward => self.forward(id, leader, query),
+            Some(reply) => self.reply(id, reply),
+            None if self.must_throttle(now, &query) => self.reply(id, QueryReply::RetryLater),
             None => self.serve(now, id, query),
         }
-        self.follow(now);
+        self.advance(now);
     }
 
     fn serve(&mut self, now: Time, id: QueryId, query: Query) {
         match query {
             Query::Status | Query::Recover(_) => {
                 self.seat.wake();
-                self.inquiries.push((id, query));
+                self.status_queries.push((id, query));
             }
-            Query::Begin { node, heard, lease } => {
-                let lot = self.rng.random();
-                let join = match self.grants(lease) {
-                    true => Command::JoinWithLease {
+            Query::Register {
+                node,
+                max_fence,
+                lease,
+            } => {
+                let nonce = self.rng.random();
+                let join = match self.can_grant(lease) {
+                    true => Command::RegisterWithLease {
                         node,
-                        lot,
-                        heard,
+                        nonce,
+                        max_fence,
                         lease,
                     },
-                    false => Command::Join { node, lot, heard },
+                    false => Command::Register {
+                        node,
+                        nonce,
+                        max_fence,
+                    },
                 };
-                self.append(id, Ticket::Join(lot), join);
+                self.propose(id, ProposalId::Register(nonce), join);
             }
             // Of two foundings, only the one that can decide something is the current one.
-            Query::Listen(listen) if self.is_of_another_founding(&listen) => {
-                self.confirm(now, id, Query::Listen(listen));
+            Query::Listen(listen) if self.is_of_another_generation(&listen) => {
+                self.confirm_leadership(now, id, Query::Listen(listen));
             }
             Query::Listen(listen) => {
                 if let Some(earlier) = self.feed.listeners.push(now, id, listen) {
-                    self.answer(earlier, Answer::Later);
+                    self.reply(earlier, QueryReply::RetryLater);
                 }
-                self.tell(now, id, false);
+                self.notify_listener(now, id, false);
             }
-            Query::Do {
+            Query::Execute {
                 client,
                 number,
                 action,
             } => {
-                let command = Command::Do {
+                let command = Command::Execute {
                     client,
                     number,
                     action,
                 };
-                self.append(id, Ticket::Do(client, number), command);
+                self.propose(id, ProposalId::Execute(client, number), command);
             }
-            Query::Renew(_) | Query::Owner(_) | Query::Owners(_) => self.confirm(now, id, query),
+            Query::Renew(_) | Query::Owner(_) | Query::Owners(_) => {
+                self.confirm_leadership(now, id, query);
+            }
         }
     }
 
-    fn append(&mut self, id: QueryId, ticket: Ticket, command: Command) {
+    fn propose(&mut self, id: QueryId, proposal: ProposalId, command: Command) {
         // The effect may follow at once, where one elector decides alone.
-        if let Some(earlier) = self.deciding.insert(ticket, id) {
+        if let Some(earlier) = self.proposals.insert(proposal, id) {
             // The query was repeated, and the repetition gets the real answer.
-            self.answer(earlier, Answer::Later);
+            self.reply(earlier, QueryReply::RetryLater);
         }
         if self.seat.append([command]) == 0 {
-            self.deciding.remove(&ticket);
-            self.answer(id, Answer::Later);
+            self.proposals.remove(&proposal);
+            self.reply(id, QueryReply::RetryLater);
         }
     }
 
     /// Another seat has sent something.
-    pub fn handle_mail(&mut self, now: Time, mail: Mail) {
-        match mail {
-            Mail::Letter(letter) => self.seat.handle(*letter),
-            Mail::Recall(from, recall) => self.on_recall(now, from, recall, &[]),
-            Mail::AgedRecall(from, recall, ages_ms) => self.on_recall(now, from, recall, &ages_ms),
-            Mail::Ages(ages) => self.timestamps.learn(now, ages),
+    pub fn handle_message(&mut self, now: Time, message: PeerMessage) {
+        match message {
+            PeerMessage::Consensus(envelope) => self.seat.handle(*envelope),
+            PeerMessage::CatchUp(from, catch_up) => self.on_catch_up(now, from, catch_up, &[]),
+            PeerMessage::CatchUpWithAges(from, catch_up, ages_ms) => {
+                self.on_catch_up(now, from, catch_up, &ages_ms);
+            }
+            PeerMessage::Ages(ages) => self.timestamps.learn(now, ages),
         }
-        self.follow(now);
+        self.advance(now);
     }
 
     /// Passes on the seat's effects, letters and writes.
-    fn follow(&mut self, now: Time) {
+    fn advance(&mut self, now: Time) {
         self.now = now;
         let effects = self.seat.take_effects();
-        self.follow_group(now);
+        self.detect_group_change(now);
         let mut awaited = BTreeSet::new();
         for effect in effects {
             self.on_effect(now, effect, &mut awaited);
         }
-        self.look_for_holes(now);
-        let ballot = self.seat.replica().and_then(Replica::leads_in);
-        self.leases.look(now, self.group.zip(ballot));
-        self.answer_confirmed(now);
-        self.send_letters(now);
+        self.detect_gap(now);
+        let term = self.seat.replica().and_then(Replica::leader_term);
+        self.leases.update(now, self.group.zip(term));
+        self.reply_to_confirmed_reads(now);
+        self.send_envelopes(now);
         for id in awaited {
-            self.tell(now, id, false);
+            self.notify_listener(now, id, false);
         }
         self.outputs
             .extend(self.seat.poll_store().map(Output::Store));
         self.outputs
             .extend(self.seat.take_rival().map(Output::Rival));
-        self.answer_inquiries();
-        self.recall_forwarded();
+        self.reply_to_status_queries();
+        self.abort_forwarded();
         let service = self.service();
         if mem::replace(&mut self.service, service) != service {
             // Clients ask again, and are redirected.
-            let answer = self.redirect().unwrap_or(Answer::Later);
-            self.give_up_queries(&answer);
+            let reply = self.redirect().unwrap_or(QueryReply::RetryLater);
+            self.abort_queries(&reply);
         }
     }
 
-    fn send_letters(&mut self, now: Time) {
-        for (seat, letter) in self.seat.take_letters() {
-            let newcomer = letter.admits(seat).filter(|voter| !voter.is_legacy());
-            let ages = newcomer.map(|_| Mail::Ages(self.timestamps.ages(now)));
-            let mail = [Mail::Letter(Box::new(letter))].into_iter().chain(ages);
+    fn send_envelopes(&mut self, now: Time) {
+        for (seat, envelope) in self.seat.take_envelopes() {
+            let newcomer = envelope.admits(seat).filter(|voter| !voter.is_legacy());
+            let ages = newcomer.map(|_| PeerMessage::Ages(self.timestamps.ages(now)));
+            let message = [PeerMessage::Consensus(Box::new(envelope))]
+                .into_iter()
+                .chain(ages);
             self.outputs
-                .extend(mail.map(|mail| Output::Send(seat, mail)));
+                .extend(message.map(|message| Output::Send(seat, message)));
         }
     }
 
     /// Answers the query that caused an effect, and collects the listeners that wait for it.
     fn on_effect(&mut self, now: Time, effect: Effect, awaited: &mut BTreeSet<QueryId>) {
         let Effect {
-            joined,
-            answer,
+            registered,
+            reply,
             grants,
             ordered,
         } = effect;
-        let begun = joined.map(|(lot, client)| (Ticket::Join(lot), Answer::Begun(client)));
-        let done = answer.map(|(client, number, done)| {
-            let ticket = Ticket::Do(client, number);
-            (ticket, Answer::Done(done))
+        let registration = registered
+            .map(|(nonce, client)| (ProposalId::Register(nonce), QueryReply::Registered(client)));
+        let result = reply.map(|(client, number, result)| {
+            let proposal = ProposalId::Execute(client, number);
+            (proposal, QueryReply::Executed(result))
         });
-        for (ticket, answer) in begun.into_iter().chain(done) {
-            if let Some(id) = self.deciding.remove(&ticket) {
-                self.answer(id, answer);
+        for (proposal, reply) in registration.into_iter().chain(result) {
+            if let Some(id) = self.proposals.remove(&proposal) {
+                self.reply(id, reply);
             }
         }
         for grant in grants {
@@ -373,80 +388,80 @@ impl Elector {
     }
 
     /// Tells a listener what is new, if there is something or it has waited long enough.
-    fn tell(&mut self, now: Time, id: QueryId, is_due: bool) {
+    fn notify_listener(&mut self, now: Time, id: QueryId, is_due: bool) {
         let Some(listen) = self.feed.listeners.get(id) else {
             return;
         };
         let state = self.seat.replica().map(Replica::state);
-        let may_tell = self.service == Service::Leads || self.tells_as_follower(listen);
+        let may_serve = self.service == Service::Leader || self.serves_as_follower(listen);
         let origin = self.origin_for(listen);
-        let news = state.filter(|_| may_tell);
-        let news = news.and_then(|state| self.feed.news(now, state, origin, listen));
-        let answer = match news {
-            Some(news) if news.is_empty() && !is_due => return,
-            Some(mut news) => {
+        let updates = state.filter(|_| may_serve);
+        let updates = updates.and_then(|state| self.feed.updates(now, state, origin, listen));
+        let reply = match updates {
+            Some(updates) if updates.is_empty() && !is_due => return,
+            Some(mut updates) => {
                 let (listener, is_claimant) = (listen.listener, listen.client.is_some());
-                let is_near = self.feed.note_told(now, listener, &news);
-                if is_near && !is_claimant {
-                    news.sooner = self.sooner_for(listener.0);
+                let is_caught_up = self.feed.note_sent(now, listener, &updates);
+                if is_caught_up && !is_claimant {
+                    updates.sooner = self.sooner_for(listener.0);
                 }
-                Answer::News(news)
+                QueryReply::Updates(updates)
             }
-            None => self.redirect().unwrap_or(Answer::Later),
+            None => self.redirect().unwrap_or(QueryReply::RetryLater),
         };
         self.feed.listeners.remove(id);
-        self.answer(id, answer);
+        self.reply(id, reply);
     }
 
     /// Asks a majority whether this voter still leads, and keeps the query until then.
-    fn confirm(&mut self, now: Time, id: QueryId, query: Query) {
+    fn confirm_leadership(&mut self, now: Time, id: QueryId, query: Query) {
         if let Query::Renew(client) = query
             && !self.leases.renew(now, client)
         {
-            return self.answer(id, Answer::Gone);
+            return self.reply(id, QueryReply::Expired);
         }
         match self.seat.confirm() {
-            Some(round) => self.confirming.push_back(Confirming {
+            Some(round) => self.pending_reads.push_back(PendingRead {
                 since: now,
                 round,
                 id,
                 query,
             }),
-            None => self.answer(id, Answer::Later),
+            None => self.reply(id, QueryReply::RetryLater),
         }
     }
 
-    fn answer_confirmed(&mut self, now: Time) {
+    fn reply_to_confirmed_reads(&mut self, now: Time) {
         let confirmed = match planted!(RenewedAlone) {
             true => u64::MAX,
-            false if self.confirming.is_empty() => return,
+            false if self.pending_reads.is_empty() => return,
             false => self.seat.replica().map_or(0, Replica::confirmed),
         };
         while self
-            .confirming
+            .pending_reads
             .front()
             .is_some_and(|next| next.round <= confirmed)
-            && let Some(next) = self.confirming.pop_front()
+            && let Some(next) = self.pending_reads.pop_front()
         {
-            let answer = self.read(now, &next.query);
-            self.answer(next.id, answer.unwrap_or(Answer::Later));
+            let reply = self.read(now, &next.query);
+            self.reply(next.id, reply.unwrap_or(QueryReply::RetryLater));
         }
     }
 
     /// Answers a query from the decided state.
-    fn read(&mut self, now: Time, query: &Query) -> Option<Answer> {
+    fn read(&mut self, now: Time, query: &Query) -> Option<QueryReply> {
         let reserved = self.seat.reserved();
         let state = self.seat.replica()?.state();
         let is_reserved = |grant: &&Grant| grant.fence <= reserved.ceiling;
         Some(match query {
-            Query::Renew(client) if !state.knows(*client) => Answer::Gone,
+            Query::Renew(client) if !state.knows(*client) => QueryReply::Expired,
             Query::Renew(client)
                 if client.lease().is_long() && client.ordinal() > reserved.long_client =>
             {
                 return None;
             }
             // A stalled disk delays further grants, and ends no lease.
-            Query::Renew(client) => Answer::Renewed {
+            Query::Renew(client) => QueryReply::Renewed {
                 owned: state
                     .owned_by(*client)
                     .filter(is_reserved)
@@ -458,30 +473,32 @@ impl Elector {
                     .cloned()
                     .collect(),
             },
-            Query::Owner(role) => Answer::Owner {
+            Query::Owner(role) => QueryReply::Owner {
                 grant: state.owner(role).filter(is_reserved).cloned(),
                 is_claimed: state.is_claimed(role),
             },
             Query::Owners(after) => {
                 let owners = state.owners_after(after.as_ref());
                 let owners = owners.filter(|(grant, _)| is_reserved(grant));
-                let owned = owners.take(OWNERS_MAX).map(|(grant, waiting)| Owned {
+                let owned = owners.take(OWNERS_MAX).map(|(grant, waiting)| OwnerEntry {
                     grant: grant.clone(),
                     age_ms: self.timestamps.age_ms(now, grant.fence),
                     waiting,
                 });
-                Answer::Owners(owned.collect())
+                QueryReply::Owners(owned.collect())
             }
             Query::Listen(listen) => {
                 let ahead = listen.ahead_of(state);
                 if !ahead.is_empty() {
-                    self.seat.append([Command::Hear(ahead)]);
+                    self.seat.append([Command::RaisePositions(ahead)]);
                     return None;
                 }
-                Answer::News(
-                    self.feed
-                        .news(now, state, self.origin_for(listen), listen)?,
-                )
+                QueryReply::Updates(self.feed.updates(
+                    now,
+                    state,
+                    self.origin_for(listen),
+                    listen,
+                )?)
             }
             // They wait for something else.
             _ => return None,
@@ -489,13 +506,13 @@ impl Elector {
     }
 
     /// Answers a query. No number leaves before a majority has stored a ceiling above it: until then, the client asks again.
-    fn answer(&mut self, id: QueryId, answer: Answer) {
+    fn reply(&mut self, id: QueryId, reply: QueryReply) {
         let exceeds = |number: u64| number > self.seat.reserved().ceiling;
-        let answer = match highest_number(&answer).is_some_and(exceeds) {
-            true => Answer::Later,
-            false => answer,
+        let reply = match highest_number(&reply).is_some_and(exceeds) {
+            true => QueryReply::RetryLater,
+            false => reply,
         };
-        self.outputs.push_back(Output::Answer(id, answer));
+        self.outputs.push_back(Output::Reply(id, reply));
     }
 
     /// What is to be done next.
@@ -504,74 +521,90 @@ impl Elector {
     }
 
     /// What a voter answers that does not lead.
-    fn redirect(&self) -> Option<Answer> {
+    fn redirect(&self) -> Option<QueryReply> {
         let Some(replica) = self
             .seat
             .replica()
             .filter(|replica| replica.reaches_quorum())
         else {
-            return Some(Answer::NoQuorum);
+            return Some(QueryReply::NoQuorum);
         };
         // A young group may have been founded by mistake beside one that has clients.
         if !replica.state().is_open() && self.seat.suspects_rival() {
-            return Some(Answer::NoQuorum);
+            return Some(QueryReply::NoQuorum);
         }
         if !replica.is_leader() {
             let leader = self.seat.leader().filter(|seat| *seat != self.voter().seat);
-            return Some(leader.map_or(Answer::Later, Answer::Ask));
+            return Some(
+                leader.map_or(QueryReply::RetryLater, |leader| QueryReply::NotLeader {
+                    leader,
+                }),
+            );
         }
-        self.seat.is_roster_unsynced().then_some(Answer::Later)
+        self.seat
+            .is_roster_unsynced()
+            .then_some(QueryReply::RetryLater)
     }
 
     fn service(&self) -> Service {
         match (self.redirect(), self.seat.replica()) {
-            (None, _) => Service::Leads,
-            (Some(Answer::Ask(_)), Some(replica)) if replica.is_informed() => Service::Tells,
-            _ => Service::Redirects,
+            (None, _) => Service::Leader,
+            (Some(QueryReply::NotLeader { .. }), Some(replica)) if replica.is_informed() => {
+                Service::FollowerReads
+            }
+            _ => Service::Redirect,
         }
     }
 
     /// Whether a query is well-formed, and there is room for it to wait.
-    fn has_room(&self, query: &Query) -> bool {
-        let waiting = self.confirming.len()
-            + self.deciding.len()
-            + self.inquiries.len()
+    fn can_accept(&self, query: &Query) -> bool {
+        let waiting = self.pending_reads.len()
+            + self.proposals.len()
+            + self.status_queries.len()
             + self.feed.listeners.len();
         let is_taken = match query {
             Query::Listen(listen) => self.feed.listeners.has_room(listen.channels.len()),
-            Query::Do {
+            Query::Execute {
                 action: Action::Append { batch, .. },
                 ..
-            } => batch.is_sound(),
+            } => batch.is_valid(),
             _ => true,
         };
         is_taken && waiting < QUERIES_MAX
     }
 
     /// Whether messages would come faster than clients can get them, or a client's name is not reserved yet.
-    fn has_to_wait(&mut self, now: Time, query: &Query) -> bool {
+    fn must_throttle(&mut self, now: Time, query: &Query) -> bool {
         match query {
-            Query::Do {
+            Query::Execute {
                 action: Action::Append { .. },
                 ..
             } => self.feed.is_behind(now),
-            Query::Begin { .. } => {
-                let joined = self.seat.replica().map(|replica| replica.state().joined());
-                joined >= Some(self.seat.reserved().ceiling)
+            Query::Register { .. } => {
+                let registered = self
+                    .seat
+                    .replica()
+                    .map(|replica| replica.state().registered());
+                registered >= Some(self.seat.reserved().ceiling)
             }
             _ => false,
         }
     }
 
     /// Whether a client gets a lease other than the default: all members have to understand it, and to remember a long one.
-    fn grants(&self, lease: Lease) -> bool {
+    fn can_grant(&self, lease: LeaseLength) -> bool {
         let is_understood = !self.seat.members().iter().any(|member| member.is_legacy());
-        lease != Lease::DEFAULT && is_understood && (!lease.is_long() || self.seat.all_remember())
+        lease != LeaseLength::DEFAULT
+            && is_understood
+            && (!lease.is_long() || self.seat.all_have_directories())
     }
 
-    fn is_of_another_founding(&self, listen: &Listen) -> bool {
-        let founded = self.seat.replica().map(|replica| replica.state().founded());
-        founded.is_some_and(|founded| !listen.is_of(founded))
+    fn is_of_another_generation(&self, listen: &Listen) -> bool {
+        let generation = self
+            .seat
+            .replica()
+            .map(|replica| replica.state().generation());
+        generation.is_some_and(|generation| !listen.is_of(generation))
     }
 
     /// By when the earlier foundings ended that a listener may have missed. One that ended before this process began had no message for a holder in this process.
@@ -584,20 +617,20 @@ impl Elector {
     /// As the leader, the follower that can serve this node's listeners sooner. The nodes are spread over the followers.
     fn sooner_for(&self, node: NodeId) -> Option<u8> {
         let seats = self.seat.informed_seats();
-        let lot = usize::from(node.as_bytes()[0]);
-        seats.get(lot % seats.len().max(1)).copied()
+        let hash = usize::from(node.as_bytes()[0]);
+        seats.get(hash % seats.len().max(1)).copied()
     }
 
     /// Whether this voter follows, and has all that a client wants to hear of.
-    fn tells_as_follower(&self, listen: &Listen) -> bool {
+    fn serves_as_follower(&self, listen: &Listen) -> bool {
         let state = self.seat.replica().map(Replica::state);
         let has_all = state.is_some_and(|state| self.feed.has_all(state, listen));
-        self.service == Service::Tells && has_all
+        self.service == Service::FollowerReads && has_all
     }
 
     fn forward(&mut self, id: QueryId, leader: u8, query: Query) {
         let bytes = match &query {
-            Query::Do {
+            Query::Execute {
                 action: Action::Append { batch, .. },
                 ..
             } => QUERY_BYTES + batch.len_bytes(),
@@ -613,9 +646,9 @@ impl Elector {
         };
         if !self.seat.replica().is_some_and(Replica::hears_leader) {
             // The client tries the next follower.
-            self.answer(id, Answer::NoQuorum);
+            self.reply(id, QueryReply::NoQuorum);
         } else if in_flight > room {
-            self.answer(id, Answer::Later);
+            self.reply(id, QueryReply::RetryLater);
         } else {
             self.forwarded.insert(id, (leader, bytes));
             self.outputs.push_back(Output::Forward(id, leader, query));
@@ -623,53 +656,53 @@ impl Elector {
     }
 
     /// The leader has answered a forwarded query; `None` if it was unreachable.
-    pub fn handle_forwarded(&mut self, id: QueryId, answer: Option<Answer>) {
+    pub fn handle_forwarded(&mut self, id: QueryId, reply: Option<QueryReply>) {
         if self.forwarded.remove(&id).is_some() {
-            let answer = answer.filter(|answer| !matches!(answer, Answer::Ask(_)));
-            let answer = answer.unwrap_or(Answer::Later);
-            self.outputs.push_back(Output::Answer(id, answer));
+            let reply = reply.filter(|reply| !matches!(reply, QueryReply::NotLeader { .. }));
+            let reply = reply.unwrap_or(QueryReply::RetryLater);
+            self.outputs.push_back(Output::Reply(id, reply));
         }
     }
 
     /// Gives up the queries that were forwarded to a former leader.
-    fn recall_forwarded(&mut self) {
+    fn abort_forwarded(&mut self) {
         let leader = self.seat.leader();
         let oldest = self.forwarded.values().next();
         if oldest.is_some_and(|(seat, _)| Some(*seat) != leader) {
             for id in mem::take(&mut self.forwarded).into_keys() {
-                self.answer(id, Answer::Later);
+                self.reply(id, QueryReply::RetryLater);
             }
         }
     }
 
-    fn give_up_confirming(&mut self, answer: &Answer) {
-        for confirming in mem::take(&mut self.confirming) {
-            self.answer(confirming.id, answer.clone());
+    fn abort_reads(&mut self, reply: &QueryReply) {
+        for read in mem::take(&mut self.pending_reads) {
+            self.reply(read.id, reply.clone());
         }
     }
 
     /// Answers all pending queries, because this voter has stopped leading.
-    fn give_up_queries(&mut self, answer: &Answer) {
-        self.give_up_confirming(answer);
-        let deciding = mem::take(&mut self.deciding).into_values();
-        for id in deciding.chain(self.feed.listeners.ids()) {
+    fn abort_queries(&mut self, reply: &QueryReply) {
+        self.abort_reads(reply);
+        let proposals = mem::take(&mut self.proposals).into_values();
+        for id in proposals.chain(self.feed.listeners.ids()) {
             self.feed.listeners.remove(id);
-            self.answer(id, answer.clone());
+            self.reply(id, reply.clone());
         }
     }
 }
 
 /// The number that the next founding has to exceed because of this answer.
-fn highest_number(answer: &Answer) -> Option<u64> {
-    match answer {
-        Answer::Begun(client) => Some(client.ordinal()),
-        Answer::Done(Done::Appended { first }) => {
+fn highest_number(reply: &QueryReply) -> Option<u64> {
+    match reply {
+        QueryReply::Registered(client) => Some(client.ordinal()),
+        QueryReply::Executed(ActionResult::Appended { first }) => {
             Some(number_of_position(first.saturating_add(BATCH_MESSAGES_MAX)))
         }
-        Answer::News(news) => {
-            let begins = news.begins.iter().map(|(_, position)| *position);
-            let positions = begins.chain(news.messages.iter().map(Ordered::next));
-            let fences = news.grants.iter().map(|grant| grant.fence);
+        QueryReply::Updates(updates) => {
+            let begins = updates.begins.iter().map(|(_, position)| *position);
+            let positions = begins.chain(updates.messages.iter().map(Ordered::next));
+            let fences = updates.grants.iter().map(|grant| grant.fence);
             positions.map(number_of_position).chain(fences).max()
         }
         _ => None,
@@ -687,38 +720,38 @@ mod tests {
     use crate::listeners::Since;
 
     /// Asks the only elector something, and gives its answer if there is one.
-    fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<Answer> {
+    fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<QueryReply> {
         elector.handle_query(now, QueryId(id), query.into());
-        let mut answers = std::iter::from_fn(|| elector.poll_output());
-        answers.find_map(|output| match output {
-            Output::Answer(QueryId(of), answer) if of == id => Some(answer),
+        let mut replies = std::iter::from_fn(|| elector.poll_output());
+        replies.find_map(|output| match output {
+            Output::Reply(QueryId(of), reply) if of == id => Some(reply),
             _ => None,
         })
     }
 
     #[test]
-    fn senders_wait_for_who_listens_and_is_far_behind() {
+    fn senders_wait_for_a_listener_that_is_far_behind() {
         let node = NodeId::from_bytes([1; 32]);
         let ledger = RoleName::new("ledger").expect("it is a name");
         let mut now = Time::from_micros(1);
-        let mut elector = Elector::new(now, Setup::new(1, 1, 1, 1));
+        let mut elector = Elector::new(now, ElectorConfig::new(1, 1, 1, 1));
         for _ in 0..20 {
-            now = now + Pace::NEAR.beat;
+            now = now + Timing::NEAR.tick;
             elector.handle_timeout(now);
         }
-        let begin = Query::Begin {
+        let begin = Query::Register {
             node,
-            heard: 0,
-            lease: Lease::DEFAULT,
+            max_fence: 0,
+            lease: LeaseLength::DEFAULT,
         };
-        let Some(Answer::Begun(client)) = ask(&mut elector, now, 1, begin) else {
+        let Some(QueryReply::Registered(client)) = ask(&mut elector, now, 1, begin) else {
             panic!("it leads alone");
         };
         let append = |number| {
             let mut batch = BatchBuilder::default();
             batch.push(&vec![0; 1 << 20]);
             let (channel, batch) = (ledger.clone(), batch.finish(Epoch(1)));
-            Query::Do {
+            Query::Execute {
                 client,
                 number,
                 action: Action::Append { channel, batch },
@@ -734,31 +767,32 @@ mod tests {
                 channels: vec![(
                     ledger.clone(),
                     Since::Position {
-                        founded: 1,
+                        generation: 1,
                         position,
                     },
                 )],
             })
         };
         for number in 1..=40 {
-            let answer = ask(&mut elector, now, 100 + number, append(number));
-            assert!(matches!(answer, Some(Answer::Done(_))), "{answer:?}");
+            let reply = ask(&mut elector, now, 100 + number, append(number));
+            assert!(matches!(reply, Some(QueryReply::Executed(_))), "{reply:?}");
         }
         let mut position = 0;
         let mut waits = Vec::new();
         for id in 200..210 {
-            let Some(Answer::News(news)) = ask(&mut elector, now, id, listen(position)) else {
+            let Some(QueryReply::Updates(updates)) = ask(&mut elector, now, id, listen(position))
+            else {
                 panic!("there are messages left");
             };
-            position = news.messages.last().map_or(position, Ordered::next);
-            waits.push(elector.has_to_wait(now, &append(41)));
+            position = updates.messages.last().map_or(position, Ordered::next);
+            waits.push(elector.must_throttle(now, &append(41)));
         }
         // Four messages at a time: no more than 24 MiB are left after the fifth answer.
         let first = waits.iter().position(|waits| !waits);
         assert_eq!(first, Some(4), "{waits:?}");
         // Senders do not wait for a listener that stops asking.
         ask(&mut elector, now, 300, listen(0));
-        assert!(elector.has_to_wait(now, &append(41)));
-        assert!(!elector.has_to_wait(now + Duration::from_millis(500), &append(41)));
+        assert!(elector.must_throttle(now, &append(41)));
+        assert!(!elector.must_throttle(now + Duration::from_millis(500), &append(41)));
     }
 }

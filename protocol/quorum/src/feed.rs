@@ -7,9 +7,9 @@ use rolecast_membership::{NodeId, RoleName, Time};
 
 use crate::ages::Moment;
 use crate::canary::planted;
-use crate::catch_up::{Recall, Recalling};
+use crate::catch_up::{CatchUp, CatchUpProgress};
 use crate::history::History;
-use crate::listeners::{Listen, Listeners, News, Since};
+use crate::listeners::{Listen, Listeners, Since, Updates};
 use crate::state::{Ordered, State, first_position};
 use crate::voter::Seats;
 
@@ -18,21 +18,21 @@ const BEHIND_BYTES_MAX: usize = 24 << 20;
 /// Senders do not wait for a listener that has been silent for this long.
 const BEHIND_FOR: Duration = Duration::from_millis(500);
 /// A client that lags by this much gets its messages from the leader, which makes senders wait for it.
-const TOLD_BY_FOLLOWER_BYTES_MAX: usize = 8 << 20;
+const FOLLOWER_LAG_BYTES_MAX: usize = 8 << 20;
 /// A client that lags by at most this much may ask a follower.
 const NEAR_BYTES_MAX: usize = 1 << 20;
 /// An answer of this many bytes takes no further messages.
-const NEWS_BYTES_FULL: usize = 4 << 20;
+const UPDATES_BYTES_FULL: usize = 4 << 20;
 
 /// The clients that listen to one elector, and what it can tell them.
 #[derive(Debug, Default)]
 pub(crate) struct Feed {
     pub(crate) listeners: Listeners,
     /// The number of the founding to which the history belongs.
-    founded: u64,
+    generation: u64,
     history: History,
     /// If this elector lacks messages that others may have.
-    recalling: Option<Recalling>,
+    catching_up: Option<CatchUpProgress>,
     /// When clients that are far behind were told something last.
     behind: BTreeMap<(NodeId, u8), Time>,
 }
@@ -45,52 +45,54 @@ impl Feed {
 
     /// Notices if this elector has not seen all that was put in order, which the electors in the other seats may have.
     ///
-    /// `ordered` is the number of the next batch of the founding with the number `founded`.
-    pub(crate) fn look_for_holes(
+    /// `ordered` is the number of the next batch of the founding with the number `generation`.
+    pub(crate) fn detect_gap(
         &mut self,
         now: Time,
-        (founded, ordered): (u64, u64),
+        (generation, ordered): (u64, u64),
         others: impl Iterator<Item = u8>,
     ) {
-        if self.history.next() != ordered || self.founded != founded {
-            self.founded = founded;
+        if self.history.next() != ordered || self.generation != generation {
+            self.generation = generation;
             self.history.begin(Moment::of(now), ordered);
-            let recalling = Recalling::new(others.collect());
-            self.recalling = (ordered > 0).then_some(recalling);
+            let catching_up = CatchUpProgress::new(others.collect());
+            self.catching_up = (ordered > 0).then_some(catching_up);
         }
     }
 
     /// Whether this elector is fetching messages from the others.
-    pub(crate) fn is_recalling(&self) -> bool {
-        self.recalling.is_some()
+    pub(crate) fn is_catching_up(&self) -> bool {
+        self.catching_up.is_some()
     }
 
     /// One beat of the clock: whom to ask for messages that this elector lacks.
-    pub(crate) fn beat(&mut self, in_reach: Seats) -> Option<(u8, Recall)> {
-        let recalling = self.recalling.as_mut()?;
-        let asked = recalling.beat(self.founded, &self.history, in_reach);
-        self.recalling.take_if(|recalling| recalling.is_over());
+    pub(crate) fn tick(&mut self, reachable: Seats) -> Option<(u8, CatchUp)> {
+        let catching_up = self.catching_up.as_mut()?;
+        let asked = catching_up.tick(self.generation, &self.history, reachable);
+        self.catching_up
+            .take_if(|catching_up| catching_up.is_over());
         asked
     }
 
     /// Answers another elector's query for messages, with the age of each batch in milliseconds.
-    pub(crate) fn recall(&self, now: Time, query: &Recall) -> (Recall, Vec<u64>) {
-        let answer = query.answer(self.founded, &self.history);
-        let moments = answer.moments(&self.history);
+    pub(crate) fn serve_catch_up(&self, now: Time, query: &CatchUp) -> (CatchUp, Vec<u64>) {
+        let reply = query.reply(self.generation, &self.history);
+        let moments = reply.moments(&self.history);
         let ages_ms = moments.map(|moment| moment.least_age_ms(now)).collect();
-        (answer, ages_ms)
+        (reply, ages_ms)
     }
 
     /// Takes another elector's messages; returns the next query and its destination.
-    pub(crate) fn on_recalled(
+    pub(crate) fn on_catch_up_reply(
         &mut self,
         from: u8,
-        answer: Recall,
+        reply: CatchUp,
         moments: &[Moment],
-    ) -> Option<(u8, Recall)> {
-        let recalling = self.recalling.as_mut()?;
-        let next = recalling.take(from, answer, moments, (self.founded, &mut self.history));
-        self.recalling.take_if(|recalling| recalling.is_over());
+    ) -> Option<(u8, CatchUp)> {
+        let catching_up = self.catching_up.as_mut()?;
+        let next = catching_up.on_reply(from, reply, moments, (self.generation, &mut self.history));
+        self.catching_up
+            .take_if(|catching_up| catching_up.is_over());
         next
     }
 
@@ -101,8 +103,13 @@ impl Feed {
     }
 
     /// Notes how far behind a client is that is told these news; returns whether it is near the end.
-    pub(crate) fn note_told(&mut self, now: Time, listener: (NodeId, u8), news: &News) -> bool {
-        let left = news.messages.iter();
+    pub(crate) fn note_sent(
+        &mut self,
+        now: Time,
+        listener: (NodeId, u8),
+        updates: &Updates,
+    ) -> bool {
+        let left = updates.messages.iter();
         let left = left.map(|ordered| self.history.bytes_since(&ordered.channel, ordered.next()));
         let left = left.max().unwrap_or(0);
         match left > BEHIND_BYTES_MAX {
@@ -116,38 +123,41 @@ impl Feed {
     pub(crate) fn has_all(&self, state: &State, listen: &Listen) -> bool {
         let mut behind = 0;
         let has = |(channel, since): &(RoleName, Since)| match since {
-            Since::Position { founded, position } => {
+            Since::Position {
+                generation,
+                position,
+            } => {
                 behind += self.history.bytes_since(channel, *position);
                 let next = state.next_position(channel);
                 let has_all = self.history.has_all_since(channel, *position, next);
-                *founded == state.founded() && has_all
+                *generation == state.generation() && has_all
             }
             // Where a channel begins is for the leader to say.
             Since::Back(_) => false,
         };
         let has_all = listen.channels.iter().all(has);
-        listen.client.is_none() && has_all && behind <= TOLD_BY_FOLLOWER_BYTES_MAX
+        listen.client.is_none() && has_all && behind <= FOLLOWER_LAG_BYTES_MAX
     }
 
     /// What a client does not know yet; `None` if this elector is about to get messages that it lacks.
-    pub(crate) fn news(
+    pub(crate) fn updates(
         &self,
         now: Time,
         state: &State,
         origin: Option<Moment>,
         listen: &Listen,
-    ) -> Option<News> {
-        let mut news = News {
+    ) -> Option<Updates> {
+        let mut updates = Updates {
             fence: state.last_fence(),
-            founded: state.founded(),
-            ..News::default()
+            generation: state.generation(),
+            ..Updates::default()
         };
         if let Some(client) = listen.client
-            && news.fence > listen.fence
+            && updates.fence > listen.fence
         {
             let owned = state.owned_by(client);
             let granted = owned.filter(|grant| grant.fence > listen.fence);
-            news.grants = granted.cloned().collect();
+            updates.grants = granted.cloned().collect();
         }
         let mut bytes = 0;
         for (index, (channel, since)) in (0..).zip(&listen.channels) {
@@ -156,7 +166,10 @@ impl Feed {
             let overdue_ms = overdue_ms.filter(|_| !planted!(LateHolderSkips));
             let held_since = overdue_ms.map(|ms| Moment::no_later_than(now, *ms));
             let wanted = match since {
-                Since::Position { founded, position } if *founded == state.founded() => *position,
+                Since::Position {
+                    generation,
+                    position,
+                } if *generation == state.generation() => *position,
                 // Of an earlier founding: the position in between says that something may be lost.
                 Since::Position { position, .. } => next.min(position.saturating_add(1)),
                 Since::Back(messages) => {
@@ -166,7 +179,7 @@ impl Feed {
             };
             let lacks_held = held_since.is_some_and(|at| self.history.lacks_any_since(at));
             let has_all = self.history.has_all_since(channel, wanted, next) && !lacks_held;
-            if !has_all && self.recalling.is_some() {
+            if !has_all && self.catching_up.is_some() {
                 return None;
             }
             let oldest = self.history.since(channel, wanted).next();
@@ -175,27 +188,28 @@ impl Feed {
                 None => wanted.max(next),
             };
             let known = Since::Position {
-                founded: state.founded(),
+                generation: state.generation(),
                 position: begin,
             };
             if *since != known {
-                news.begins.push((channel.clone(), begin));
+                updates.begins.push((channel.clone(), begin));
             }
             let lost_from = match held_since.is_some_and(|at| Some(at) <= origin) {
                 true => Some(0),
-                false => lacks_held.then(|| first_position(state.founded())),
+                false => lacks_held.then(|| first_position(state.generation())),
             };
             let lost_from = lost_from.filter(|from| *from < begin);
-            news.missed
+            updates
+                .missed
                 .extend(lost_from.map(|from| (channel.clone(), from)));
             for ordered in self.history.since(channel, begin) {
-                if bytes >= NEWS_BYTES_FULL.min(listen.bytes_max as usize) {
+                if bytes >= UPDATES_BYTES_FULL.min(listen.bytes_max as usize) {
                     break;
                 }
                 bytes += ordered.batch.len_bytes();
-                news.messages.push(ordered.clone());
+                updates.messages.push(ordered.clone());
             }
         }
-        Some(news)
+        Some(updates)
     }
 }

@@ -80,7 +80,7 @@ impl History {
 
     /// The last batches before this one, of about so many bytes.
     pub(crate) fn before(&self, number: u64, bytes_max: usize) -> Vec<Ordered> {
-        let end = self.place(number);
+        let end = self.offset(number);
         if end > self.batches.len() {
             return Vec::new();
         }
@@ -150,7 +150,7 @@ impl History {
 
     /// A moment by which a kept batch had been ordered.
     pub(crate) fn moment_of(&self, number: u64) -> Moment {
-        self.moments[self.place(number)]
+        self.moments[self.offset(number)]
     }
 
     /// How much memory the messages of a channel take from a position on.
@@ -159,11 +159,11 @@ impl History {
     }
 
     fn batch(&self, number: u64) -> &Ordered {
-        &self.batches[self.place(number)]
+        &self.batches[self.offset(number)]
     }
 
     /// Where the batch with this number lies.
-    fn place(&self, number: u64) -> usize {
+    fn offset(&self, number: u64) -> usize {
         number.wrapping_sub(self.first) as usize
     }
 }

@@ -8,7 +8,7 @@ use stateright::{Checker as _, Model, Property};
 
 #[cfg(feature = "canaries")]
 use crate::canary::{Canary, plant};
-use crate::machine::{Entry, Machine};
+use crate::machine::{Entry, StateMachine};
 use crate::replica::{Message, Replica};
 
 const VOTERS: usize = 3;
@@ -18,11 +18,11 @@ const AGREEMENT: &str = "all decide the same";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Journal(Vec<char>);
 
-impl Machine for Journal {
+impl StateMachine for Journal {
     type Command = char;
     type Effect = ();
 
-    fn found(_: u64) -> Self {
+    fn bootstrap(_: u64) -> Self {
         Journal::default()
     }
 
@@ -71,14 +71,14 @@ impl World {
         self.voters[voter].forget_counters();
         for (to, mut message) in self.voters[voter].take_messages() {
             // Two worlds that differ only in these numbers are equivalent.
-            if let Message::Accept { round, .. } | Message::Accepted { round, .. } = &mut message {
+            if let Message::Append { round, .. } | Message::AppendOk { round, .. } = &mut message {
                 *round = 0;
             }
             self.in_flight.push((voter, to, message));
         }
         let voters = &self.voters;
         self.in_flight
-            .retain(|(from, to, message)| !voters[*to].is_past(*from, message));
+            .retain(|(from, to, message)| !voters[*to].is_obsolete(*from, message));
         self.in_flight
             .sort_by_cached_key(|sent| format!("{sent:?}"));
         self.in_flight.dedup();
@@ -135,8 +135,8 @@ impl Model for Case {
                 next.voters[voter].append([Entry::Command(command)]);
                 voter
             }
-            Action::Deliver(place) => {
-                let (from, to, message) = next.in_flight.remove(place);
+            Action::Deliver(index) => {
+                let (from, to, message) = next.in_flight.remove(index);
                 next.voters[to].handle(from, message);
                 to
             }
@@ -151,7 +151,7 @@ impl Model for Case {
             Property::sometimes(
                 "something is decided under a second leader",
                 |_, world: &World| {
-                    world.campaigns > 1 && world.voters.iter().any(|voter| voter.decided() > 1)
+                    world.campaigns > 1 && world.voters.iter().any(|voter| voter.commit_index() > 1)
                 },
             ),
         ]

@@ -11,31 +11,31 @@ use rolecast_membership::Time;
 use serde::{Deserialize, Serialize};
 
 use crate::canary::planted;
-use crate::election::Ballot;
+use crate::election::Term;
 use crate::state::Client;
 use crate::voter::GroupId;
 
 /// How long a client owns its roles after it sent a renewal that was confirmed, in steps of 250 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(from = "u8", into = "u8")]
-pub struct Lease(u8);
+pub struct LeaseLength(u8);
 
 const STEP: Duration = Duration::from_millis(250);
 /// After the end of a lease, no other client gets its roles for this long.
 pub(crate) const STOPS_WITHIN: Duration = Duration::from_millis(250);
 
-impl Lease {
+impl LeaseLength {
     /// One second.
-    pub const MIN: Lease = Lease(4);
+    pub const MIN: LeaseLength = LeaseLength(4);
     /// Two seconds, which every elector waits out without having to remember anything.
-    pub const DEFAULT: Lease = Lease(8);
+    pub const DEFAULT: LeaseLength = LeaseLength(8);
     /// One minute.
-    pub const MAX: Lease = Lease(240);
+    pub const MAX: LeaseLength = LeaseLength(240);
 
     /// The longest lease that is no longer than this; `None` outside the limits.
     pub fn new(length: Duration) -> Option<Self> {
-        let is_valid = (Lease::MIN.length()..=Lease::MAX.length()).contains(&length);
-        is_valid.then(|| Lease((length.as_millis() / STEP.as_millis()) as u8))
+        let is_valid = (LeaseLength::MIN.length()..=LeaseLength::MAX.length()).contains(&length);
+        is_valid.then(|| LeaseLength((length.as_millis() / STEP.as_millis()) as u8))
     }
 
     /// How long it lasts.
@@ -45,7 +45,7 @@ impl Lease {
 
     /// Whether electors have to remember it across a restart.
     pub fn is_long(self) -> bool {
-        self > Lease::DEFAULT
+        self > LeaseLength::DEFAULT
     }
 
     /// How long after its last renewal a client with this lease is expired.
@@ -56,48 +56,52 @@ impl Lease {
     /// Zero is the default, which is what the clients of legacy electors have.
     pub(crate) fn from_byte(byte: u8) -> Self {
         match byte {
-            0 => Lease::DEFAULT,
-            steps => Lease(steps).clamp(Lease::MIN, Lease::MAX),
+            0 => LeaseLength::DEFAULT,
+            steps => LeaseLength(steps).clamp(LeaseLength::MIN, LeaseLength::MAX),
         }
     }
 
     pub(crate) fn to_byte(self) -> u8 {
-        if self == Lease::DEFAULT { 0 } else { self.0 }
+        if self == LeaseLength::DEFAULT {
+            0
+        } else {
+            self.0
+        }
     }
 }
 
-impl Default for Lease {
+impl Default for LeaseLength {
     fn default() -> Self {
-        Lease::DEFAULT
+        LeaseLength::DEFAULT
     }
 }
 
-impl From<u8> for Lease {
+impl From<u8> for LeaseLength {
     fn from(byte: u8) -> Self {
-        Lease::from_byte(byte)
+        LeaseLength::from_byte(byte)
     }
 }
 
-impl From<Lease> for u8 {
-    fn from(lease: Lease) -> u8 {
+impl From<LeaseLength> for u8 {
+    fn from(lease: LeaseLength) -> u8 {
         lease.to_byte()
     }
 }
 
 /// A leader with clients reads its clock this often, and takes a longer gap than the second for a pause.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const CHECK_EVERY: Duration = Duration::from_millis(100);
 const GAP_MAX: Duration = Duration::from_millis(200);
 
 /// Which leadership it is: of which group, in which ballot.
-pub(crate) type Term = (GroupId, Ballot);
+pub(crate) type Leadership = (GroupId, Term);
 
 /// When each client expires, as one leader knows.
 #[derive(Default)]
 pub(crate) struct Leases {
-    term: Option<Term>,
+    leadership: Option<Leadership>,
     /// When the term began.
     since: Time,
-    looked_at: Time,
+    updated_at: Time,
     expires: BTreeMap<Client, Time>,
     /// No client expires before this.
     due: Option<Time>,
@@ -109,38 +113,40 @@ impl Leases {
     /// Notes in which term this voter leads, if it does.
     ///
     /// An earlier leader may have renewed leases just before: a new one gives all clients their full time.
-    pub(crate) fn look(&mut self, now: Time, term: Option<Term>) {
-        if self.term != term {
+    pub(crate) fn update(&mut self, now: Time, leadership: Option<Leadership>) {
+        if self.leadership != leadership {
             *self = Leases {
-                term,
+                leadership,
                 since: now,
-                looked_at: now,
+                updated_at: now,
                 ..Leases::default()
             };
         }
-        let gap = now.since(mem::replace(&mut self.looked_at, now));
+        let gap = now.since(mem::replace(&mut self.updated_at, now));
         // The leader was paused and may have missed renewals, or its clock has jumped: that time does not count.
         if gap > GAP_MAX {
-            let shift = |at: &mut Time| *at = *at + gap.saturating_sub(LOOK_EVERY);
+            let shift = |at: &mut Time| *at = *at + gap.saturating_sub(CHECK_EVERY);
             let times = self.expires.values_mut().chain(&mut self.due);
             times.chain([&mut self.since]).for_each(shift);
         }
     }
 
     /// Whether every lease up to this length has run out that an earlier leader may have given.
-    pub(crate) fn are_settled(&self, now: Time, longest: Lease) -> bool {
-        self.term.is_some() && now >= self.settled_at(longest)
+    pub(crate) fn are_settled(&self, now: Time, longest: LeaseLength) -> bool {
+        self.leadership.is_some() && now >= self.settled_at(longest)
     }
 
     /// When that is.
-    pub(crate) fn settled_at(&self, longest: Lease) -> Time {
+    pub(crate) fn settled_at(&self, longest: LeaseLength) -> Time {
         self.since + longest.expiry()
     }
 
     /// When to look again, if there are clients or the leader `waits` for [`are_settled`](Self::are_settled).
     pub(crate) fn due(&self, waits: bool) -> Option<Time> {
-        let look = self.looked_at + LOOK_EVERY;
-        self.due.map(|due| due.min(look)).or(waits.then_some(look))
+        let check_at = self.updated_at + CHECK_EVERY;
+        self.due
+            .map(|due| due.min(check_at))
+            .or(waits.then_some(check_at))
     }
 
     /// A client has renewed its lease; returns false if it comes too late.
@@ -198,10 +204,13 @@ mod tests {
             (60_000, Some(60_000)),
             (60_001, None),
         ] {
-            let lease = Lease::new(Duration::from_millis(ms));
-            assert_eq!(lease.map(Lease::length), granted.map(Duration::from_millis));
+            let lease = LeaseLength::new(Duration::from_millis(ms));
+            assert_eq!(
+                lease.map(LeaseLength::length),
+                granted.map(Duration::from_millis)
+            );
             if let Some(lease) = lease {
-                assert_eq!(Lease::from_byte(lease.to_byte()), lease);
+                assert_eq!(LeaseLength::from_byte(lease.to_byte()), lease);
                 assert!(lease.expiry() >= (lease.length() + STOPS_WITHIN) * 6 / 5);
             }
         }

@@ -1,6 +1,6 @@
 //! Clients that wait until there is something to tell them: messages in an order, or a role that is theirs.
 //!
-//! A client asks with [`Listen`] and gets [`News`], at once if there are some and otherwise as soon as there are.
+//! A client asks with [`Listen`] and gets [`Updates`], at once if there are some and otherwise as soon as there are.
 //! So the client takes no more than it has room for, names its own resume position, and finds the next leader by asking.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,17 +38,21 @@ pub struct Listen {
 
 impl Listen {
     /// Whether this founding gave all positions that the client names.
-    pub(crate) fn is_of(&self, founding: u64) -> bool {
+    pub(crate) fn is_of(&self, current: u64) -> bool {
         let mut since = self.channels.iter().map(|(_, since)| since);
-        since.all(|since| !matches!(since, Since::Position { founded, .. } if *founded != founding))
+        since.all(
+            |since| !matches!(since, Since::Position { generation, .. } if *generation != current),
+        )
     }
 
     /// The channels in which a client is at least as far as the electors, who were founded anew since; with the positions behind its own.
     pub(crate) fn ahead_of(&self, state: &State) -> Vec<(RoleName, u64)> {
         let ahead = |(channel, since): &(RoleName, Since)| match since {
-            Since::Position { founded, position }
-                if *founded != state.founded()
-                    && (state.next_position(channel)..POSITION_MAX).contains(position) =>
+            Since::Position {
+                generation,
+                position,
+            } if *generation != state.generation()
+                && (state.next_position(channel)..POSITION_MAX).contains(position) =>
             {
                 Some((channel.clone(), position + 1))
             }
@@ -64,7 +68,7 @@ pub enum Since {
     /// This position, which a founding gave.
     Position {
         /// The number of the founding.
-        founded: u64,
+        generation: u64,
         /// The position.
         position: u64,
     },
@@ -74,13 +78,13 @@ pub enum Since {
 
 /// What a client hears.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct News {
+pub struct Updates {
     /// Up to which fence the grants are complete.
     pub fence: u64,
     /// Roles that the client owns, with larger fences than the one that it named.
     pub grants: Vec<Grant>,
     /// The number of the founding that gave the positions.
-    pub founded: u64,
+    pub generation: u64,
     /// Where it begins in the channels for which it asked so, or goes on in those whose positions are of an earlier founding.
     pub begins: Vec<(RoleName, u64)>,
     /// The seat of an elector that can tell sooner what comes next.
@@ -92,7 +96,7 @@ pub struct News {
     pub missed: BTreeMap<RoleName, u64>,
 }
 
-impl News {
+impl Updates {
     pub(crate) fn is_empty(&self) -> bool {
         self.grants.is_empty() && self.begins.is_empty() && self.messages.is_empty()
     }

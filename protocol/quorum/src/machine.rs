@@ -3,13 +3,13 @@
 use std::fmt::Debug;
 use std::hash::Hash;
 
-use crate::durable::Footprint;
+use crate::durable::Watermarks;
 use crate::voter::Voter;
 
 /// A deterministic state that every voter brings forward with the same commands in the same order.
 ///
 /// It is small, because it travels whole to a voter that is too far behind.
-pub trait Machine: Clone + Debug {
+pub trait StateMachine: Clone + Debug {
     /// What the log holds.
     type Command: Clone + Debug + Eq + Hash;
     /// What follows from a command for the world outside.
@@ -18,7 +18,7 @@ pub trait Machine: Clone + Debug {
     /// The state with which a founding begins.
     ///
     /// `number` is larger than that of every earlier founding.
-    fn found(number: u64) -> Self;
+    fn bootstrap(number: u64) -> Self;
 
     /// Applies the next decided command.
     fn apply(&mut self, command: &Self::Command) -> Self::Effect;
@@ -27,8 +27,8 @@ pub trait Machine: Clone + Debug {
     fn bytes(command: &Self::Command) -> usize;
 
     /// What the next founding has to respect of this state.
-    fn footprint(&self) -> Footprint {
-        Footprint::default()
+    fn watermarks(&self) -> Watermarks {
+        Watermarks::default()
     }
 
     /// Whether the leases of earlier foundings have run out.
@@ -44,5 +44,5 @@ pub enum Entry<C> {
     /// A command to the state machine.
     Command(C),
     /// The log ends here, and goes on among these voters.
-    Next(Vec<Voter>),
+    Reconfigure(Vec<Voter>),
 }

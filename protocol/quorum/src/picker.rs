@@ -8,23 +8,23 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 
-use crate::query::{Answer, Query, Request};
-use crate::timing::Pace;
+use crate::query::{Query, QueryReply, Request};
+use crate::timing::Timing;
 
 /// For how long queries are forwarded after an elector was silent.
-const DETOUR: Duration = Duration::from_secs(5);
+const FORWARD_FOR: Duration = Duration::from_secs(5);
 
 /// How long to wait before the next attempt when this one has not led to anything.
-pub(crate) fn pause_after(answer: Option<&Answer>) -> Duration {
-    match answer {
-        Some(Answer::Ask(_)) => Duration::from_millis(2),
+pub(crate) fn pause_after(reply: Option<&QueryReply>) -> Duration {
+    match reply {
+        Some(QueryReply::NotLeader { .. }) => Duration::from_millis(2),
         _ => Duration::from_millis(50),
     }
 }
 
 /// A query to the elector in a seat. The answer is handed in with the same number.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ask {
+pub struct OutgoingQuery {
     /// The id of the query.
     pub id: u64,
     /// The elector to ask.
@@ -37,7 +37,7 @@ pub struct Ask {
 
 /// A pending query.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Open {
+pub(crate) struct PendingQuery {
     pub(crate) id: u64,
     pub(crate) seat: u8,
     pub(crate) sent: Time,
@@ -47,40 +47,40 @@ pub(crate) struct Open {
 
 /// The electors as one process sees them.
 #[derive(Debug)]
-pub(crate) struct Contact {
-    pace: Pace,
+pub(crate) struct ElectorPicker {
+    timing: Timing,
     /// Until when followers are asked to forward.
-    detour_until: Time,
+    forward_until: Time,
     /// The seats that are taken.
     seats: Vec<u8>,
     /// The elector to ask.
     seat: u8,
-    ids: u64,
-    asks: VecDeque<Ask>,
+    last_id: u64,
+    outgoing: VecDeque<OutgoingQuery>,
 }
 
-impl Contact {
-    pub(crate) fn new(pace: Pace) -> Self {
-        Contact {
-            pace,
-            detour_until: Time::ZERO,
+impl ElectorPicker {
+    pub(crate) fn new(timing: Timing) -> Self {
+        ElectorPicker {
+            timing,
+            forward_until: Time::ZERO,
             seats: Vec::new(),
             seat: 0,
-            ids: 0,
-            asks: VecDeque::new(),
+            last_id: 0,
+            outgoing: VecDeque::new(),
         }
     }
 
     /// How much longer an answer may take than in one data centre.
     pub(crate) fn slack(&self) -> Duration {
-        self.pace.slack
+        self.timing.slack
     }
 
     /// Says which seats are taken.
     pub(crate) fn set_seats(&mut self, seats: &[u8]) {
         self.seats = seats.to_vec();
         if !self.seats.contains(&self.seat) {
-            self.go_on();
+            self.try_next();
         }
     }
 
@@ -89,17 +89,17 @@ impl Contact {
         self.seats.len()
     }
 
-    pub(crate) fn ask(&mut self, now: Time, query: Query, within: Duration) -> Open {
-        self.ids += 1;
-        let (id, seat) = (self.ids, self.seat);
-        let forward = now < self.detour_until;
-        self.asks.push_back(Ask {
+    pub(crate) fn ask(&mut self, now: Time, query: Query, within: Duration) -> PendingQuery {
+        self.last_id += 1;
+        let (id, seat) = (self.last_id, self.seat);
+        let forward = now < self.forward_until;
+        self.outgoing.push_back(OutgoingQuery {
             id,
             seat,
             request: Request { query, forward },
             within,
         });
-        Open {
+        PendingQuery {
             id,
             seat,
             sent: now,
@@ -107,40 +107,40 @@ impl Contact {
         }
     }
 
-    pub(crate) fn poll_ask(&mut self) -> Option<Ask> {
-        self.asks.pop_front()
+    pub(crate) fn poll_query(&mut self) -> Option<OutgoingQuery> {
+        self.outgoing.pop_front()
     }
 
     /// This elector does not answer.
-    pub(crate) fn on_silence(&mut self, now: Time, seat: u8) {
-        self.detour_until = now + DETOUR;
-        self.give_up(seat);
+    pub(crate) fn on_timeout(&mut self, now: Time, seat: u8) {
+        self.forward_until = now + FORWARD_FOR;
+        self.leave_seat(seat);
     }
 
-    fn give_up(&mut self, seat: u8) {
+    fn leave_seat(&mut self, seat: u8) {
         // Another query may have led elsewhere.
         if self.seat == seat {
-            self.go_on();
+            self.try_next();
         }
     }
 
     /// Goes to the leader if an answer names it, and to the next elector if this one reaches no others.
-    pub(crate) fn heed(&mut self, seat: u8, answer: &Answer) {
-        match answer {
-            Answer::Ask(leader) if self.seats.contains(leader) => self.seat = *leader,
-            Answer::NoQuorum => self.give_up(seat),
+    pub(crate) fn follow_redirect(&mut self, seat: u8, reply: &QueryReply) {
+        match reply {
+            QueryReply::NotLeader { leader } if self.seats.contains(leader) => self.seat = *leader,
+            QueryReply::NoQuorum => self.leave_seat(seat),
             _ => {}
         }
     }
 
     /// Turns to this elector.
-    pub(crate) fn turn_to(&mut self, seat: u8) {
+    pub(crate) fn switch_to(&mut self, seat: u8) {
         if self.seats.contains(&seat) {
             self.seat = seat;
         }
     }
 
-    fn go_on(&mut self) {
+    fn try_next(&mut self) {
         let later = self.seats.iter().find(|seat| **seat > self.seat);
         self.seat = later.or(self.seats.first()).copied().unwrap_or(0);
     }

@@ -6,10 +6,11 @@
 use rolecast_membership::{NodeId, RoleName};
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::leases::Lease;
-use crate::listeners::{Listen, News};
+use crate::leases::LeaseLength;
+use crate::listeners::{Listen, Updates};
+use crate::replica::LogIndex;
 use crate::seat::Precedence;
-use crate::state::{Action, Client, Done, Grant};
+use crate::state::{Action, ActionResult, Client, Grant};
 use crate::voter::{Seats, Voter};
 
 /// Reads a field that a legacy peer leaves out.
@@ -43,22 +44,22 @@ impl From<Query> for Request {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
     /// To become a client.
-    Begin {
+    Register {
         /// The node of the process.
         node: NodeId,
         /// The largest fence of which it has heard.
-        heard: u64,
+        max_fence: u64,
         /// The lease that it wants. The name of the client says which one it has got.
         #[serde(deserialize_with = "or_default")]
-        lease: Lease,
+        lease: LeaseLength,
     },
     /// To keep its lease.
     Renew(Client),
     /// To have something done.
-    Do {
+    Execute {
         /// The client.
         client: Client,
-        /// The client's sequence number for this action, from 1: see [`Command::Do`](crate::Command::Do).
+        /// The client's sequence number for this action, from 1: see [`Command::Execute`](crate::Command::Execute).
         number: u64,
         /// The action.
         action: Action,
@@ -77,9 +78,9 @@ pub enum Query {
 
 /// What an elector answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum QueryReply {
     /// The name of the new client, which renews its lease from now on.
-    Begun(Client),
+    Registered(Client),
     /// The lease goes on.
     Renewed {
         /// The roles that the client owns.
@@ -88,9 +89,9 @@ pub enum Answer {
         ahead: Vec<Grant>,
     },
     /// The client is not known: its lease has run out, and it starts over under another name.
-    Gone,
+    Expired,
     /// What became of the action.
-    Done(Done),
+    Executed(ActionResult),
     /// Who owns the role.
     Owner {
         /// The owner, if there is one.
@@ -99,17 +100,20 @@ pub enum Answer {
         is_claimed: bool,
     },
     /// What is new; `None` if there was none for a while.
-    News(News),
+    Updates(Updates),
     /// What this elector knows.
     Status(Status),
-    /// Ask the elector in this seat.
-    Ask(u8),
+    /// This elector is a follower.
+    NotLeader {
+        /// The seat of the leader.
+        leader: u8,
+    },
     /// No majority of the electors is in reach. What the client wanted may still be done: it asks again with the same number.
     NoQuorum,
     /// The electors are choosing a leader, or have no room: ask again in a moment.
-    Later,
+    RetryLater,
     /// Some owners; none if there are no more.
-    Owners(Vec<Owned>),
+    Owners(Vec<OwnerEntry>),
     /// Whether the elector is recovering. It is not if it knows of a working majority.
     Recovering(bool),
 }
@@ -128,7 +132,7 @@ pub struct Status {
     /// Whether it reaches a majority of the group.
     pub has_quorum: bool,
     /// How many entries of the log are decided.
-    pub decided: u64,
+    pub commit_index: LogIndex,
     /// How many clients there are, claims to roles, and channels with an order.
     pub counts: [usize; 3],
     /// How it is doing.
@@ -144,12 +148,12 @@ pub struct Health {
     /// The seats of its group.
     pub seats: Seats,
     /// Why it is no full member of a working group.
-    pub hindrance: Option<String>,
+    pub wait_reason: Option<String>,
 }
 
 /// A role and its owner.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owned {
+pub struct OwnerEntry {
     /// The role, its owner and the fence.
     pub grant: Grant,
     /// For how long it has been owned, in milliseconds.

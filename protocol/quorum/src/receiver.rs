@@ -12,11 +12,11 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
-use crate::listeners::{LISTEN_FOR, Listen, News, Since};
-use crate::picker::{Ask, Contact, Open, pause_after};
-use crate::query::{Answer, Query};
+use crate::listeners::{LISTEN_FOR, Listen, Since, Updates};
+use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
+use crate::query::{Query, QueryReply};
 use crate::state::Ordered;
-use crate::timing::Pace;
+use crate::timing::Timing;
 
 /// How long past its deadline an elector's answer is awaited.
 const GRACE: Duration = Duration::from_millis(500);
@@ -30,7 +30,7 @@ const POSITION_MAX: u64 = 1 << 62;
 
 /// What a process gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Receipt {
+pub enum Delivery {
     /// A channel begins here.
     Begins(RoleName, u64),
     /// The next messages of a channel, and how many of the first ones to skip.
@@ -46,7 +46,7 @@ struct Progress {
     /// From when on the program may hold the role, whether or not the channel has begun.
     held_from: Time,
     /// When its last messages came, if it is busy.
-    heard: Option<Time>,
+    last_message_at: Option<Time>,
     /// The process has no room for more.
     is_full: bool,
 }
@@ -56,7 +56,7 @@ struct Progress {
 /// The query for busy channels is repeated often, and so does not list the quiet ones.
 #[derive(Clone, Copy, Debug, Default)]
 struct Listening {
-    open: Option<Open>,
+    pending: Option<PendingQuery>,
     ask_at: Time,
     /// The open query asks for enough earlier messages if its answer comes by this time.
     covers_until: Time,
@@ -68,48 +68,48 @@ pub struct Receiver {
     node: NodeId,
     /// How much it takes at once, about.
     bytes_max: u32,
-    contact: Contact,
+    picker: ElectorPicker,
     channels: BTreeMap<RoleName, Progress>,
     /// For quiet channels, and for busy ones.
     listening: [Listening; 2],
     /// How long the answer is expected to take that says where a channel begins.
     transit: Duration,
-    receipts: VecDeque<Receipt>,
+    deliveries: VecDeque<Delivery>,
 }
 
 impl Receiver {
     /// A process on this node that takes about so many bytes of messages at once.
-    pub fn new(node: NodeId, bytes_max: u32, pace: Pace) -> Self {
+    pub fn new(node: NodeId, bytes_max: u32, timing: Timing) -> Self {
         Receiver {
             node,
             bytes_max,
-            contact: Contact::new(pace),
+            picker: ElectorPicker::new(timing),
             transit: TRANSIT_MIN,
             channels: BTreeMap::new(),
             listening: [Listening::default(); 2],
-            receipts: VecDeque::new(),
+            deliveries: VecDeque::new(),
         }
     }
 
     /// Says which seats are taken.
     pub fn set_seats(&mut self, now: Time, seats: &[u8]) {
-        self.contact.set_seats(seats);
+        self.picker.set_seats(seats);
         self.handle_timeout(now);
     }
 
     /// Begins to receive a channel, with so many of its last messages.
     ///
-    /// Every message that is sent after [`Receipt::Begins`], or after `held_from` if that is earlier, is received or reported as missed.
+    /// Every message that is sent after [`Delivery::Begins`], or after `held_from` if that is earlier, is received or reported as missed.
     /// Call [`handle_timeout`](Self::handle_timeout) next.
     pub fn begin(&mut self, now: Time, channel: RoleName, back: u32, held_from: Time) {
         let progress = Progress {
             since: Since::Back(back),
             held_from,
-            heard: None,
+            last_message_at: None,
             is_full: false,
         };
         self.channels.insert(channel, progress);
-        self.ask_anew(now, false);
+        self.restart_query(now, false);
     }
 
     /// Receives a channel no longer.
@@ -123,30 +123,34 @@ impl Receiver {
             && progress.is_full != is_full
         {
             progress.is_full = is_full;
-            let is_busy = progress.heard.is_some();
+            let is_busy = progress.last_message_at.is_some();
             if !is_full {
-                self.ask_anew(now, is_busy);
+                self.restart_query(now, is_busy);
                 self.handle_timeout(now);
             }
         }
     }
 
     /// What to ask next.
-    pub fn poll_ask(&mut self) -> Option<Ask> {
-        self.contact.poll_ask()
+    pub fn poll_query(&mut self) -> Option<OutgoingQuery> {
+        self.picker.poll_query()
     }
 
     /// What has come.
-    pub fn poll_receipt(&mut self) -> Option<Receipt> {
-        self.receipts.pop_front()
+    pub fn poll_delivery(&mut self) -> Option<Delivery> {
+        self.deliveries.pop_front()
     }
 
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub fn poll_timeout(&self) -> Option<Time> {
-        if self.channels.is_empty() || self.contact.electors() == 0 {
+        if self.channels.is_empty() || self.picker.electors() == 0 {
             return None;
         }
-        let due = |listening: &Listening| listening.open.map_or(listening.ask_at, |open| open.due);
+        let due = |listening: &Listening| {
+            listening
+                .pending
+                .map_or(listening.ask_at, |pending| pending.due)
+        };
         self.listening.iter().map(due).min()
     }
 
@@ -155,17 +159,17 @@ impl Receiver {
         let mut falls_quiet = false;
         for progress in self.channels.values_mut() {
             if progress
-                .heard
-                .is_some_and(|heard| now.since(heard) >= QUIET_AFTER)
+                .last_message_at
+                .is_some_and(|last_message_at| now.since(last_message_at) >= QUIET_AFTER)
             {
-                progress.heard = None;
+                progress.last_message_at = None;
                 falls_quiet = true;
             }
         }
         if falls_quiet {
-            self.ask_anew(now, false);
+            self.restart_query(now, false);
         }
-        if self.contact.electors() > 0 {
+        if self.picker.electors() > 0 {
             self.listen(now, false);
             self.listen(now, true);
         }
@@ -174,15 +178,15 @@ impl Receiver {
     /// Asks for what is new in all busy channels, or in all others.
     fn listen(&mut self, now: Time, busy: bool) {
         let listening = &mut self.listening[usize::from(busy)];
-        if let Some(open) = listening.open.filter(|open| now >= open.due) {
-            self.contact.on_silence(now, open.seat);
-            listening.open = None;
+        if let Some(pending) = listening.pending.filter(|pending| now >= pending.due) {
+            self.picker.on_timeout(now, pending.seat);
+            listening.pending = None;
         }
-        if listening.open.is_some() || now < listening.ask_at {
+        if listening.pending.is_some() || now < listening.ask_at {
             return;
         }
         let wanted = self.channels.iter().filter(|(_, progress)| {
-            let is_busy = progress.heard.is_some();
+            let is_busy = progress.last_message_at.is_some();
             is_busy == busy && !progress.is_full
         });
         listening.covers_until = now + self.transit;
@@ -207,40 +211,40 @@ impl Receiver {
                 channels,
                 overdue_ms,
             });
-            let within = LISTEN_FOR + GRACE + self.contact.slack();
-            listening.open = Some(self.contact.ask(now, query, within));
+            let within = LISTEN_FOR + GRACE + self.picker.slack();
+            listening.pending = Some(self.picker.ask(now, query, within));
         }
     }
 
     /// Handles an elector's answer; `None` if the elector was unreachable.
-    pub fn handle_answer(&mut self, now: Time, id: u64, answer: Option<Answer>) {
+    pub fn handle_reply(&mut self, now: Time, id: u64, reply: Option<QueryReply>) {
         for listening in &mut self.listening {
-            let Some(open) = listening.open.filter(|open| open.id == id) else {
+            let Some(pending) = listening.pending.filter(|pending| pending.id == id) else {
                 continue;
             };
-            listening.open = None;
-            listening.ask_at = now + pause_after(answer.as_ref());
-            match &answer {
-                Some(Answer::News(_)) => listening.ask_at = now,
-                Some(answer) => self.contact.heed(open.seat, answer),
-                None => self.contact.on_silence(now, open.seat),
+            listening.pending = None;
+            listening.ask_at = now + pause_after(reply.as_ref());
+            match &reply {
+                Some(QueryReply::Updates(_)) => listening.ask_at = now,
+                Some(reply) => self.picker.follow_redirect(pending.seat, reply),
+                None => self.picker.on_timeout(now, pending.seat),
             }
-            if let Some(Answer::News(news)) = answer {
+            if let Some(QueryReply::Updates(updates)) = reply {
                 let covers_until = listening.covers_until;
-                self.on_begins(now, open.sent, covers_until, &news);
-                self.on_messages(now, news);
+                self.on_begins(now, pending.sent, covers_until, &updates);
+                self.on_messages(now, updates);
             }
             break;
         }
         self.handle_timeout(now);
     }
 
-    fn on_begins(&mut self, now: Time, sent: Time, covers_until: Time, news: &News) {
-        for (channel, position) in &news.begins {
+    fn on_begins(&mut self, now: Time, sent: Time, covers_until: Time, updates: &Updates) {
+        for (channel, position) in &updates.begins {
             let Some(progress) = self.channels.get_mut(channel) else {
                 continue;
             };
-            let (founded, position) = (news.founded, *position);
+            let (generation, position) = (updates.generation, *position);
             // The answer to the other query may have taken the channel further.
             if matches!(progress.since, Since::Position { position: next, .. } if next > position) {
                 continue;
@@ -252,32 +256,37 @@ impl Receiver {
                     continue;
                 }
             }
-            let next =
-                match mem::replace(&mut progress.since, Since::Position { founded, position }) {
-                    Since::Position { position: next, .. } => next,
-                    Since::Back(_) => {
-                        let first = news
-                            .missed
-                            .get(channel)
-                            .map_or(position, |from| position.min(*from));
-                        let begins = Receipt::Begins(channel.clone(), first);
-                        self.receipts.push_back(begins);
-                        first
-                    }
-                };
+            let next = match mem::replace(
+                &mut progress.since,
+                Since::Position {
+                    generation,
+                    position,
+                },
+            ) {
+                Since::Position { position: next, .. } => next,
+                Since::Back(_) => {
+                    let first = updates
+                        .missed
+                        .get(channel)
+                        .map_or(position, |from| position.min(*from));
+                    let begins = Delivery::Begins(channel.clone(), first);
+                    self.deliveries.push_back(begins);
+                    first
+                }
+            };
             // What is not kept any more, or was decided last in an earlier founding.
             if next < position {
-                let missed = Receipt::Missed(channel.clone(), next..position);
-                self.receipts.push_back(missed);
+                let missed = Delivery::Missed(channel.clone(), next..position);
+                self.deliveries.push_back(missed);
             }
         }
     }
 
-    fn on_messages(&mut self, now: Time, news: News) {
-        let founded = news.founded;
-        let sooner = news.sooner.into_iter();
-        sooner.for_each(|seat| self.contact.turn_to(seat));
-        for ordered in news.messages {
+    fn on_messages(&mut self, now: Time, updates: Updates) {
+        let generation = updates.generation;
+        let sooner = updates.sooner.into_iter();
+        sooner.for_each(|seat| self.picker.switch_to(seat));
+        for ordered in updates.messages {
             let Some(progress) = self.channels.get_mut(&ordered.channel) else {
                 continue;
             };
@@ -285,31 +294,32 @@ impl Receiver {
                 continue;
             };
             // An answer to an earlier query may say again what is known, and a peer may say anything.
-            let makes_sense = ordered.batch.is_sound() && ordered.first < POSITION_MAX;
-            if ordered.next() <= next || !makes_sense {
+            let is_valid = ordered.batch.is_valid() && ordered.first < POSITION_MAX;
+            if ordered.next() <= next || !is_valid {
                 continue;
             }
             if ordered.first > next {
-                let missed = Receipt::Missed(ordered.channel.clone(), next..ordered.first);
-                self.receipts.push_back(missed);
+                let missed = Delivery::Missed(ordered.channel.clone(), next..ordered.first);
+                self.deliveries.push_back(missed);
             }
             progress.since = Since::Position {
-                founded,
+                generation,
                 position: ordered.next(),
             };
-            let was_quiet = progress.heard.replace(now).is_none();
+            let was_quiet = progress.last_message_at.replace(now).is_none();
             let known = next.saturating_sub(ordered.first) as u32;
-            self.receipts.push_back(Receipt::Messages(ordered, known));
+            self.deliveries
+                .push_back(Delivery::Messages(ordered, known));
             if was_quiet {
-                self.ask_anew(now, true);
+                self.restart_query(now, true);
             }
         }
     }
 
     /// Replaces the query for the busy or the quiet channels, because that set has changed.
-    fn ask_anew(&mut self, now: Time, busy: bool) {
+    fn restart_query(&mut self, now: Time, busy: bool) {
         self.listening[usize::from(busy)] = Listening {
-            open: None,
+            pending: None,
             ask_at: now,
             covers_until: now,
         };

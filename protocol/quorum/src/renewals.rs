@@ -7,23 +7,23 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 
-use crate::leases::Lease;
-use crate::picker::Open;
-use crate::timing::Pace;
+use crate::leases::LeaseLength;
+use crate::picker::PendingQuery;
+use crate::timing::Timing;
 
 /// The longest time between two renewals: they also tell a client who owns the roles for which it waits.
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// A renewal is overdue this long after the usual time for an answer.
 const MARGIN: Duration = Duration::from_millis(100);
 /// The usual time for an answer, until one has come.
-const FIRST_GUESS: Duration = Duration::from_millis(250);
+const INITIAL_LATENCY: Duration = Duration::from_millis(250);
 /// How long an answer is awaited.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A renewal in flight, or a request to become a client.
 #[derive(Clone, Copy, Debug)]
 struct Renewal {
-    open: Open,
+    pending: PendingQuery,
     stage: Stage,
 }
 
@@ -34,7 +34,7 @@ enum Stage {
     /// It was hedged.
     Overdue,
     /// Another elector has answered first.
-    Outrun,
+    Superseded,
 }
 
 #[derive(Debug)]
@@ -44,17 +44,17 @@ pub(crate) struct Renewals {
     in_flight: Vec<Renewal>,
     next_at: Time,
     /// How long an answer takes: it rises with a slow one at once, and falls gradually.
-    usual: Duration,
+    latency: Duration,
 }
 
 impl Renewals {
-    pub(crate) fn new(lease: Lease, pace: Pace) -> Self {
+    pub(crate) fn new(lease: LeaseLength, timing: Timing) -> Self {
         Renewals {
             interval: INTERVAL_MAX.min(lease.length() / 4),
-            timeout: TIMEOUT + pace.slack,
+            timeout: TIMEOUT + timing.slack,
             in_flight: Vec::new(),
             next_at: Time::ZERO,
-            usual: FIRST_GUESS + pace.slack / 3,
+            latency: INITIAL_LATENCY + timing.slack / 3,
         }
     }
 
@@ -64,8 +64,8 @@ impl Renewals {
     }
 
     /// After how long an answer is overdue.
-    pub(crate) fn patience(&self) -> Duration {
-        self.usual * 5 / 4 + MARGIN
+    pub(crate) fn hedge_delay(&self) -> Duration {
+        self.latency * 5 / 4 + MARGIN
     }
 
     /// When the next renewal is to be sent, or one in flight is overdue.
@@ -75,7 +75,7 @@ impl Renewals {
             .iter()
             .filter_map(|renewal| match renewal.stage {
                 Stage::Awaited(until) => Some(until),
-                Stage::Overdue | Stage::Outrun => None,
+                Stage::Overdue | Stage::Superseded => None,
             });
         overdue.fold(self.next_at, Time::min)
     }
@@ -85,7 +85,7 @@ impl Renewals {
     }
 
     /// Has the next renewal sent at once.
-    pub(crate) fn hurry(&mut self, now: Time) {
+    pub(crate) fn send_by(&mut self, now: Time) {
         self.next_at = self.next_at.min(now);
     }
 
@@ -96,14 +96,14 @@ impl Renewals {
     }
 
     /// A query is sent. Only renewals are sent at intervals: each request for a name makes a client.
-    pub(crate) fn on_sent(&mut self, open: Open, is_renewal: bool) {
+    pub(crate) fn on_sent(&mut self, pending: PendingQuery, is_renewal: bool) {
         let is_overdue = |renewal: &&Renewal| renewal.stage == Stage::Overdue;
         // Electors that are slow from overload are not flooded.
         let backoff = 1 + self.in_flight.iter().filter(is_overdue).count() as u32 / 3;
-        let patience = self.timeout.min(self.patience() * backoff);
-        let stage = Stage::Awaited(open.sent + patience);
-        self.in_flight.push(Renewal { open, stage });
-        self.next_at = open.sent
+        let hedge_delay = self.timeout.min(self.hedge_delay() * backoff);
+        let stage = Stage::Awaited(pending.sent + hedge_delay);
+        self.in_flight.push(Renewal { pending, stage });
+        self.next_at = pending.sent
             + if is_renewal {
                 self.interval
             } else {
@@ -116,56 +116,58 @@ impl Renewals {
         let is_late =
             |renewal: &&mut Renewal| matches!(renewal.stage, Stage::Awaited(until) if now >= until);
         let Some(late) = self.in_flight.iter_mut().find(is_late) else {
-            self.in_flight.retain(|renewal| now < renewal.open.due);
+            self.in_flight.retain(|renewal| now < renewal.pending.due);
             return None;
         };
-        let seat = late.open.seat;
+        let seat = late.pending.seat;
         // One hedge stands for all that this elector has not answered.
         for renewal in &mut self.in_flight {
-            if renewal.open.seat == seat && renewal.stage != Stage::Outrun {
+            if renewal.pending.seat == seat && renewal.stage != Stage::Superseded {
                 renewal.stage = Stage::Overdue;
             }
         }
-        self.hurry(now);
+        self.send_by(now);
         Some(seat)
     }
 
     pub(crate) fn has(&self, id: u64) -> bool {
-        self.in_flight.iter().any(|renewal| renewal.open.id == id)
+        self.in_flight
+            .iter()
+            .any(|renewal| renewal.pending.id == id)
     }
 
     fn take(&mut self, id: u64) -> Option<Renewal> {
-        let index = self.in_flight.iter().position(|r| r.open.id == id)?;
+        let index = self.in_flight.iter().position(|r| r.pending.id == id)?;
         Some(self.in_flight.remove(index))
     }
 
     /// A query has succeeded. Returns when it was sent, and the seat of its elector unless another one was faster.
     pub(crate) fn on_success(&mut self, now: Time, id: u64) -> (Time, Option<u8>) {
-        let Some(Renewal { open, stage }) = self.take(id) else {
+        let Some(Renewal { pending, stage }) = self.take(id) else {
             return (Time::ZERO, None);
         };
-        if stage == Stage::Outrun {
-            return (open.sent, None);
+        if stage == Stage::Superseded {
+            return (pending.sent, None);
         }
-        let took = now.since(open.sent);
-        self.usual = took.max((self.usual + took) / 2);
-        self.in_flight.retain(|other| other.open.id > id);
-        let awaited = Stage::Awaited(now + self.patience());
+        let took = now.since(pending.sent);
+        self.latency = took.max((self.latency + took) / 2);
+        self.in_flight.retain(|other| other.pending.id > id);
+        let awaited = Stage::Awaited(now + self.hedge_delay());
         for other in &mut self.in_flight {
-            other.stage = match other.open.seat == open.seat {
+            other.stage = match other.pending.seat == pending.seat {
                 true => awaited,
-                false => Stage::Outrun,
+                false => Stage::Superseded,
             };
         }
-        (open.sent, Some(open.seat))
+        (pending.sent, Some(pending.seat))
     }
 
     /// A query has failed. Returns the seat of its elector, unless the client has turned to another one already.
     pub(crate) fn on_failure(&mut self, id: u64, retry_at: Time) -> Option<u8> {
         let renewal = self.take(id)?;
         matches!(renewal.stage, Stage::Awaited(_)).then(|| {
-            self.hurry(retry_at);
-            renewal.open.seat
+            self.send_by(retry_at);
+            renewal.pending.seat
         })
     }
 }

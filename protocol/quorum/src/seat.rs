@@ -4,7 +4,7 @@
 //! That is how a restarted process gets its vote back, and how a group changes its size.
 //! Reconfiguration by closing one log and opening the next is that of Stoppable Paxos (Lamport, Malkhi and Zhou).
 //!
-//! A group in which nothing happens *rests*: its driver calls [`Seat::beat`] rarely.
+//! A group in which nothing happens *rests*: its driver calls [`Seat::tick`] rarely.
 //! A voter that has work, or misses a peer, wakes up, and its hellos wake the others.
 //!
 //! | file | contents |
@@ -26,22 +26,22 @@ use rand::{RngExt as _, SeedableRng as _};
 use serde::{Deserialize, Serialize};
 
 use self::bootstrap::Recovery;
-use self::peers::{Bond, Peers, Presence, Standing};
+use self::peers::{Affiliation, PeerStatus, Peers, Presence};
 pub use self::storage::Directory;
 use crate::canary::planted;
-use crate::durable::{Lineup, Memory, Past, Roster};
-use crate::machine::{Entry, Machine};
-use crate::replica::{Message, Replica};
-use crate::voter::{Founding, GroupId, SEATS_MAX, Seats, Voter};
-use crate::wait_reason::Hindrance;
+use crate::durable::{Configuration, DurableState, PastGeneration, Roster};
+use crate::machine::{Entry, StateMachine};
+use crate::replica::{LogIndex, Message, Replica};
+use crate::voter::{Generation, GroupId, SEATS_MAX, Seats, Voter};
+use crate::wait_reason::WaitReason;
 
 /// A voter stays awake for this many beats after the last reason to.
-const AWAKE_BEATS: u8 = 20;
+const AWAKE_TICKS: u8 = 20;
 /// A member that has lacked a quorum for this many beats gives way to a group that has one.
-const OUTLIVED_BEATS: u16 = 20;
+const OUTLIVED_TICKS: u16 = 20;
 /// A voter that hears no other waits this many beats before it believes that no group exists, and longer if it remembers one.
-const ALONE_BEATS: u16 = 60;
-const ALONE_WITH_ROSTER_BEATS: u16 = 200;
+const ALONE_TICKS: u16 = 60;
+const ALONE_WITH_ROSTER_TICKS: u16 = 200;
 /// The most letters that wait for the state directory. The protocol repeats those that are dropped.
 const HELD_MAX: usize = 64;
 
@@ -51,13 +51,13 @@ const HELD_MAX: usize = 64;
     serialize = "M: Serialize, M::Command: Serialize",
     deserialize = "M: Deserialize<'de>, M::Command: Deserialize<'de>"
 ))]
-pub struct Letter<M: Machine> {
+pub struct Envelope<M: StateMachine> {
     /// Who sends it.
     from: Voter,
     body: Body<M>,
 }
 
-impl<M: Machine> Letter<M> {
+impl<M: StateMachine> Envelope<M> {
     /// The voter in this seat that the letter brings into a group, if it does.
     pub(crate) fn admits(&self, seat: u8) -> Option<Voter> {
         match &self.body {
@@ -72,22 +72,22 @@ impl<M: Machine> Letter<M> {
     serialize = "M: Serialize, M::Command: Serialize",
     deserialize = "M: Deserialize<'de>, M::Command: Deserialize<'de>"
 ))]
-enum Body<M: Machine> {
+enum Body<M: StateMachine> {
     /// Said with every beat to a seat that is silent, or has a legacy voter.
     Hello(Presence),
     /// Between voters of one group.
-    Vote(GroupId, Message<M>),
+    Replica(GroupId, Message<M>),
     /// A group that the receiver is a member of has begun.
     Join {
         group: GroupId,
         members: Vec<Voter>,
-        decided: u64,
+        commit_index: LogIndex,
         state: M,
     },
     /// This group has taken the place of the receiver's, which is not a member of it.
     Dismiss(GroupId),
     /// Said with every beat to all other seats.
-    Greeting(Presence, Box<Standing>),
+    HelloWithStatus(Presence, Box<PeerStatus>),
 }
 
 /// Two groups that both had a majority have met.
@@ -103,57 +103,57 @@ pub struct Rival {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Precedence {
     size: usize,
-    founding: Founding,
+    generation: Generation,
 }
 
 impl Precedence {
     /// Whether both belong to the same founding.
     pub fn is_related_to(self, other: Precedence) -> bool {
-        self.founding == other.founding
+        self.generation == other.generation
     }
 }
 
 /// The group in which a voter votes.
-struct Group<M: Machine> {
+struct Group<M: StateMachine> {
     id: GroupId,
     members: Vec<Voter>,
     replica: Replica<M>,
 }
 
-enum State<M: Machine> {
+enum Phase<M: StateMachine> {
     Free,
-    Founds(Vec<Voter>),
-    Votes(Box<Group<M>>),
+    Bootstrapping(Vec<Voter>),
+    Member(Box<Group<M>>),
 }
 
 /// The process in one seat.
-pub struct Seat<M: Machine> {
+pub struct Seat<M: StateMachine> {
     me: Voter,
     seats: u8,
-    founds: bool,
-    state: State<M>,
+    may_bootstrap: bool,
+    phase: Phase<M>,
     /// For how many beats it has been in this state without a quorum.
-    waited_beats: u16,
-    awake_beats: u8,
+    waited_ticks: u16,
+    awake_ticks: u8,
     is_leaving: bool,
     recovery: Option<Recovery>,
     /// Whether it knew of any group before it entered its current one.
     may_have_predecessor: bool,
     peers: Peers,
-    memory: Memory,
-    past: Option<Past>,
+    durable: DurableState,
+    past: Option<PastGeneration>,
     directory: Option<Directory>,
     /// The write in flight.
-    storing: Option<Memory>,
+    storing: Option<DurableState>,
     /// The last rival group that was reported.
-    known_rival: Option<Founding>,
+    known_rival: Option<Generation>,
     rival: Option<Rival>,
-    letters: Vec<(u8, Letter<M>)>,
+    envelopes: Vec<(u8, Envelope<M>)>,
     effects: Vec<M::Effect>,
     rng: ChaCha8Rng,
 }
 
-impl<M: Machine> Seat<M> {
+impl<M: StateMachine> Seat<M> {
     /// A process without a state directory that has just taken a seat: `seat` of `seats`, from 1.
     ///
     /// `number` is larger than that of every process that had this seat before; the wall clock's milliseconds serve.
@@ -167,21 +167,21 @@ impl<M: Machine> Seat<M> {
         Seat {
             me,
             seats,
-            founds: true,
-            state: State::Free,
-            waited_beats: 0,
-            awake_beats: AWAKE_BEATS,
+            may_bootstrap: true,
+            phase: Phase::Free,
+            waited_ticks: 0,
+            awake_ticks: AWAKE_TICKS,
             is_leaving: false,
             recovery: None,
             may_have_predecessor: false,
             peers: Peers::new(),
-            memory: Memory::default(),
+            durable: DurableState::default(),
             past: None,
             directory: None,
             storing: None,
             known_rival: None,
             rival: None,
-            letters: Vec::new(),
+            envelopes: Vec::new(),
             effects: Vec::new(),
             rng,
         }
@@ -189,15 +189,15 @@ impl<M: Machine> Seat<M> {
 
     /// Gives the process its state directory, before its first beat.
     pub(crate) fn use_directory(&mut self, directory: Directory) {
-        self.memory = directory.stored.clone();
-        self.past = self.memory.past();
+        self.durable = directory.stored.clone();
+        self.past = self.durable.past();
         self.directory = Some(directory);
-        self.rename();
+        self.renew_identity();
     }
 
     /// Forbids founding a group until this voter has been a member of one.
     pub(crate) fn only_join(&mut self) {
-        self.founds = false;
+        self.may_bootstrap = false;
     }
 
     /// Says which seats are held by nodes of the mesh.
@@ -218,8 +218,8 @@ impl<M: Machine> Seat<M> {
 
     /// The group in which it votes, with the members.
     pub fn group(&self) -> Option<(GroupId, &[Voter])> {
-        match &self.state {
-            State::Votes(group) => Some((group.id, &group.members)),
+        match &self.phase {
+            Phase::Member(group) => Some((group.id, &group.members)),
             _ => None,
         }
     }
@@ -235,8 +235,8 @@ impl<M: Machine> Seat<M> {
 
     /// Its part in that group.
     pub fn replica(&self) -> Option<&Replica<M>> {
-        match &self.state {
-            State::Votes(group) => Some(&group.replica),
+        match &self.phase {
+            Phase::Member(group) => Some(&group.replica),
             _ => None,
         }
     }
@@ -249,8 +249,8 @@ impl<M: Machine> Seat<M> {
     /// The precedence of its group.
     pub(crate) fn precedence(&self) -> Option<Precedence> {
         let (id, members) = self.group()?;
-        let (size, founding) = (members.len(), id.founding);
-        Some(Precedence { size, founding })
+        let (size, generation) = (members.len(), id.generation);
+        Some(Precedence { size, generation })
     }
 
     /// Whether another founding may have come before that of its group.
@@ -272,41 +272,41 @@ impl<M: Machine> Seat<M> {
     }
 
     /// The other members that are in reach.
-    pub(crate) fn members_in_reach(&self) -> impl Iterator<Item = Voter> {
-        let near = self.peers.near().map(|peer| peer.voter);
-        near.filter(|voter| self.is_member(*voter))
+    pub(crate) fn reachable_members(&self) -> impl Iterator<Item = Voter> {
+        let reachable = self.peers.reachable().map(|peer| peer.voter);
+        reachable.filter(|voter| self.is_member(*voter))
     }
 
     /// Whether a node outside its group holds a seat, and may belong to another group.
     pub(crate) fn suspects_rival(&self) -> bool {
         let is_ours = |seat| self.members().iter().any(|member| member.seat == seat);
         let is_free = |seat| {
-            let peer = self.peers.near_in(seat);
-            peer.is_some_and(|peer| peer.said.bond == Bond::Free)
+            let peer = self.peers.reachable_in(seat);
+            peer.is_some_and(|peer| peer.presence.affiliation == Affiliation::Free)
         };
         let mut taken = self.peers.taken.iter();
         taken.any(|seat| !is_ours(seat) && !is_free(seat))
     }
 
     /// What keeps this voter from being a full member of a working group.
-    pub(crate) fn hindrance(&self) -> Option<Hindrance> {
-        match &self.state {
-            State::Votes(_) if !self.has_quorum() => Some(Hindrance::NoQuorum),
-            _ if self.is_roster_unsynced() => Some(Hindrance::Storing),
-            State::Free => Some(self.founders().err().unwrap_or(Hindrance::Founding)),
-            State::Founds(_) => Some(Hindrance::Founding),
-            State::Votes(group) => (!group.replica.is_led()).then_some(Hindrance::Electing),
+    pub(crate) fn wait_reason(&self) -> Option<WaitReason> {
+        match &self.phase {
+            Phase::Member(_) if !self.has_quorum() => Some(WaitReason::NoQuorum),
+            _ if self.is_roster_unsynced() => Some(WaitReason::Storing),
+            Phase::Free => Some(self.founders().err().unwrap_or(WaitReason::Bootstrapping)),
+            Phase::Bootstrapping(_) => Some(WaitReason::Bootstrapping),
+            Phase::Member(group) => (!group.replica.has_leader()).then_some(WaitReason::Electing),
         }
     }
 
     /// Whether it has waited long enough to have heard of any group that exists.
-    pub(crate) fn has_looked_around(&self) -> bool {
-        let beats = match self.memory.roster.group {
-            Some(_) => ALONE_WITH_ROSTER_BEATS,
-            None => ALONE_BEATS,
+    pub(crate) fn has_finished_discovery(&self) -> bool {
+        let ticks = match self.durable.roster.group {
+            Some(_) => ALONE_WITH_ROSTER_TICKS,
+            None => ALONE_TICKS,
         };
-        let has_company = self.peers.near().next().is_some();
-        self.peers.silent().is_empty() && (has_company || self.waited_beats > beats)
+        let has_company = self.peers.reachable().next().is_some();
+        self.peers.silent().is_empty() && (has_company || self.waited_ticks > ticks)
     }
 
     /// Whether what it knows of its peers was heard since it last rested.
@@ -316,37 +316,37 @@ impl<M: Machine> Seat<M> {
 
     /// Whether the next beat can wait.
     pub(crate) fn is_resting(&self) -> bool {
-        self.awake_beats == 0
+        self.awake_ticks == 0
     }
 
     /// Has the group beat at its full pace for a while.
     pub(crate) fn wake(&mut self) {
-        self.stay_awake(AWAKE_BEATS);
+        self.stay_awake(AWAKE_TICKS);
     }
 
-    fn stay_awake(&mut self, beats: u8) {
-        if self.is_resting() && beats > 0 {
-            self.peers.renew_patience();
-            if let State::Votes(group) = &mut self.state {
-                group.replica.renew_patience();
+    fn stay_awake(&mut self, ticks: u8) {
+        if self.is_resting() && ticks > 0 {
+            self.peers.reset_timeouts();
+            if let Phase::Member(group) = &mut self.phase {
+                group.replica.reset_timeouts();
             }
         }
-        self.awake_beats = self.awake_beats.max(beats.min(AWAKE_BEATS));
+        self.awake_ticks = self.awake_ticks.max(ticks.min(AWAKE_TICKS));
     }
 
     /// Whether the group works, and nothing is in flight.
     fn may_rest(&self) -> bool {
         let is_drained = self.replica().is_some_and(Replica::is_drained);
-        is_drained && self.hindrance().is_none() && !self.peers.is_any_overdue()
+        is_drained && self.wait_reason().is_none() && !self.peers.is_any_overdue()
     }
 
     /// What is to be sent to which seat.
-    pub fn take_letters(&mut self) -> Vec<(u8, Letter<M>)> {
+    pub fn take_envelopes(&mut self) -> Vec<(u8, Envelope<M>)> {
         if self.is_roster_unsynced() {
-            self.letters.truncate(HELD_MAX);
+            self.envelopes.truncate(HELD_MAX);
             return Vec::new();
         }
-        mem::take(&mut self.letters)
+        mem::take(&mut self.envelopes)
     }
 
     /// What followed from the commands that were decided, in their order.
@@ -363,7 +363,7 @@ impl<M: Machine> Seat<M> {
 
     /// Appends commands if this voter leads and has room; returns how many it took.
     pub fn append(&mut self, commands: impl IntoIterator<Item = M::Command>) -> usize {
-        let State::Votes(group) = &mut self.state else {
+        let Phase::Member(group) = &mut self.phase else {
             return 0;
         };
         let taken = group
@@ -372,117 +372,117 @@ impl<M: Machine> Seat<M> {
         if taken > 0 {
             self.wake();
         }
-        self.follow_replica();
+        self.advance();
         taken
     }
 
     /// Asks the group whether this voter leads still: [`Replica::confirm`].
     pub fn confirm(&mut self) -> Option<u64> {
-        let State::Votes(group) = &mut self.state else {
+        let Phase::Member(group) = &mut self.phase else {
             return None;
         };
         let round = group.replica.confirm();
-        self.follow_replica();
+        self.advance();
         round
     }
 
     /// One beat of the clock.
-    pub fn beat(&mut self) {
-        self.peers.beat();
-        self.waited_beats = match self.has_quorum() {
+    pub fn tick(&mut self) {
+        self.peers.tick();
+        self.waited_ticks = match self.has_quorum() {
             true => 0,
-            false => self.waited_beats.saturating_add(1),
+            false => self.waited_ticks.saturating_add(1),
         };
-        self.leave_if_hopeless();
-        self.found();
+        self.leave_if_stuck();
+        self.try_bootstrap();
         self.remember_state();
-        let lot = self.rng.random();
-        if let State::Votes(group) = &mut self.state {
-            group.replica.beat(lot);
+        let nonce = self.rng.random();
+        if let Phase::Member(group) = &mut self.phase {
+            group.replica.tick(nonce);
         }
         match self.may_rest() {
-            true => self.awake_beats = self.awake_beats.saturating_sub(1),
+            true => self.awake_ticks = self.awake_ticks.saturating_sub(1),
             false => self.wake(),
         }
         for seat in 1..=SEATS_MAX {
             let is_known = self.peers.last_in(seat).is_some() || self.peers.taken.contains(seat);
             if seat != self.me.seat && (seat <= self.seats || is_known) {
-                self.greet(seat);
+                self.send_hello(seat);
             }
         }
-        self.renew_members();
-        self.follow_replica();
+        self.maybe_reconfigure();
+        self.advance();
     }
 
-    fn greet(&mut self, seat: u8) {
-        let bond = match &self.state {
-            State::Free => Bond::Free,
-            State::Founds(members) => Bond::Founds(members.clone()),
-            State::Votes(group) => Bond::Votes(group.id),
+    fn send_hello(&mut self, seat: u8) {
+        let affiliation = match &self.phase {
+            Phase::Free => Affiliation::Free,
+            Phase::Bootstrapping(members) => Affiliation::Bootstrapping(members.clone()),
+            Phase::Member(group) => Affiliation::Member(group.id),
         };
         let presence = Presence {
             seats: self.seats,
-            bond,
-            founds: self.founds,
+            affiliation,
+            may_bootstrap: self.may_bootstrap,
         };
-        let peer = self.peers.near_in(seat);
+        let peer = self.peers.reachable_in(seat);
         if peer.is_none_or(|peer| peer.voter.is_legacy()) {
             return self.send(seat, Body::Hello(presence));
         }
-        let standing = Standing {
-            memory: self.memory.clone(),
+        let status = PeerStatus {
+            durable: self.durable.clone(),
             reserved: self.own_reserve(),
             past: self.past,
             has_quorum: self.has_quorum(),
             is_leaving: self.is_leaving,
             recovers_with: self.recovery.map(|recovery| recovery.seats),
-            awake_beats: self.awake_beats,
+            awake_ticks: self.awake_ticks,
         };
-        self.send(seat, Body::Greeting(presence, Box::new(standing)));
+        self.send(seat, Body::HelloWithStatus(presence, Box::new(status)));
     }
 
     /// What another seat sent.
-    pub fn handle(&mut self, letter: Letter<M>) {
-        let Letter { from, body } = letter;
+    pub fn handle(&mut self, envelope: Envelope<M>) {
+        let Envelope { from, body } = envelope;
         if from.seat == self.me.seat || !(1..=SEATS_MAX).contains(&from.seat) {
             return;
         }
         if !self.is_member(from) {
             self.wake();
         }
-        let members = match &self.state {
-            State::Votes(group) => &group.members[..],
+        let members = match &self.phase {
+            Phase::Member(group) => &group.members[..],
             _ => &[],
         };
-        let is_occupant = self.peers.see(from, members);
+        let is_occupant = self.peers.observe(from, members);
         match body {
             Body::Hello(presence) => self.on_hello(from, is_occupant, &presence, None),
-            Body::Greeting(presence, standing) if standing.memory.is_sound() => {
-                self.on_hello(from, is_occupant, &presence, Some(&standing));
+            Body::HelloWithStatus(presence, status) if status.durable.is_valid() => {
+                self.on_hello(from, is_occupant, &presence, Some(&status));
             }
-            Body::Vote(id, message) if is_occupant => self.on_vote(from, id, message),
+            Body::Replica(id, message) if is_occupant => self.on_replica_message(from, id, message),
             Body::Join {
                 group,
                 members,
-                decided,
+                commit_index,
                 state,
             } if is_occupant && self.may_join(group, &members) => {
-                self.enter(group, members, decided, state);
+                self.enter(group, members, commit_index, state);
             }
             Body::Dismiss(successor) if is_occupant && self.is_replaced_by(successor) => {
                 self.become_free();
             }
             _ => {}
         }
-        self.follow_replica();
+        self.advance();
     }
 
     fn is_replaced_by(&self, successor: GroupId) -> bool {
-        match &self.state {
-            State::Free => false,
+        match &self.phase {
+            Phase::Free => false,
             // Its group has begun, and goes on without it.
-            State::Founds(members) => Founding::of(members) == successor.founding,
-            State::Votes(own) => is_before(own.id, successor),
+            Phase::Bootstrapping(members) => Generation::of(members) == successor.generation,
+            Phase::Member(own) => is_before(own.id, successor),
         }
     }
 
@@ -491,31 +491,31 @@ impl<M: Machine> Seat<M> {
         from: Voter,
         is_occupant: bool,
         presence: &Presence,
-        standing: Option<&Standing>,
+        status: Option<&PeerStatus>,
     ) {
         // A voter that sends no standing does not rest, or does not hear this one.
-        self.stay_awake(standing.map_or(AWAKE_BEATS, |said| said.awake_beats.saturating_sub(1)));
+        self.stay_awake(status.map_or(AWAKE_TICKS, |status| status.awake_ticks.saturating_sub(1)));
         if is_occupant {
-            self.peers.on_hello(from, presence, standing);
+            self.peers.on_hello(from, presence, status);
         }
-        if let Some(standing) = standing {
-            self.learn(&standing.memory);
+        if let Some(status) = status {
+            self.merge_durable(&status.durable);
         }
-        let theirs = match &presence.bond {
-            Bond::Votes(group) => Some(*group),
+        let theirs = match &presence.affiliation {
+            Affiliation::Member(group) => Some(*group),
             _ => None,
         };
-        match (&self.state, theirs) {
-            (State::Votes(own), Some(theirs)) if own.id.founding != theirs.founding => {
-                self.meet(from, theirs.founding, presence.seats, standing);
+        match (&self.phase, theirs) {
+            (Phase::Member(own), Some(theirs)) if own.id.generation != theirs.generation => {
+                self.on_rival(from, theirs.generation, presence.seats, status);
             }
-            (State::Votes(own), _)
+            (Phase::Member(own), _)
                 if is_occupant && theirs.is_none_or(|theirs| is_before(theirs, own.id)) =>
             {
-                self.tell_of_group(from);
+                self.send_membership(from);
             }
             // Every member has bound itself, or there would be no such group.
-            (State::Founds(members), Some(theirs)) if theirs == first_group(members) => {
+            (Phase::Bootstrapping(members), Some(theirs)) if theirs == first_group(members) => {
                 self.enter_first(members.clone());
             }
             _ => {}
@@ -523,11 +523,11 @@ impl<M: Machine> Seat<M> {
     }
 
     /// Takes over what a peer remembers, as far as this voter's own group does not know better.
-    fn learn(&mut self, theirs: &Memory) {
-        match &self.state {
-            State::Free => self.memory.merge(theirs),
-            State::Founds(_) | State::Votes(_) if self.is_before_opening() => {
-                self.memory.inherited = self.memory.inherited.max(theirs.inherited);
+    fn merge_durable(&mut self, theirs: &DurableState) {
+        match &self.phase {
+            Phase::Free => self.durable.merge(theirs),
+            Phase::Bootstrapping(_) | Phase::Member(_) if self.is_before_opening() => {
+                self.durable.inherited = self.durable.inherited.max(theirs.inherited);
             }
             _ => {}
         }
@@ -539,10 +539,16 @@ impl<M: Machine> Seat<M> {
     }
 
     /// A voter of another founding is heard. This one gives way if only the other group works, or both do and the other has precedence.
-    fn meet(&mut self, from: Voter, founding: Founding, seats: u8, standing: Option<&Standing>) {
-        let size = match standing {
-            Some(standing) if standing.has_quorum => {
-                let group = standing.memory.roster.group.as_ref();
+    fn on_rival(
+        &mut self,
+        from: Voter,
+        generation: Generation,
+        seats: u8,
+        status: Option<&PeerStatus>,
+    ) {
+        let size = match status {
+            Some(status) if status.has_quorum => {
+                let group = status.durable.roster.group.as_ref();
                 group.map_or(0, |group| group.members.len())
             }
             // A legacy voter does not say whether its group works, and never gives way.
@@ -550,107 +556,107 @@ impl<M: Machine> Seat<M> {
             _ => return,
         };
         let prevails = match self.has_quorum() {
-            true => Some(Precedence { size, founding }) > self.precedence(),
-            false => self.waited_beats > OUTLIVED_BEATS,
+            true => Some(Precedence { size, generation }) > self.precedence(),
+            false => self.waited_ticks > OUTLIVED_TICKS,
         };
-        if self.has_quorum() && self.known_rival.replace(founding) != Some(founding) {
+        if self.has_quorum() && self.known_rival.replace(generation) != Some(generation) {
             let seat = from.seat;
             self.rival = Some(Rival { seat, prevails });
         }
         if prevails {
             // The other group reports the meeting too.
-            self.greet(from.seat);
+            self.send_hello(from.seat);
             self.become_free();
-            if let Some(standing) = standing {
-                self.memory.roster = standing.memory.roster.clone();
+            if let Some(status) = status {
+                self.durable.roster = status.durable.roster.clone();
             }
         }
     }
 
-    fn on_vote(&mut self, from: Voter, id: GroupId, message: Message<M>) {
-        let State::Votes(group) = &mut self.state else {
+    fn on_replica_message(&mut self, from: Voter, id: GroupId, message: Message<M>) {
+        let Phase::Member(group) = &mut self.phase else {
             return;
         };
         if id == group.id {
-            let place = group.members.iter().position(|member| *member == from);
-            if let Some(place) = place {
-                group.replica.handle(place, message);
+            let index = group.members.iter().position(|member| *member == from);
+            if let Some(index) = index {
+                group.replica.handle(index, message);
             }
         } else if is_before(id, group.id) {
-            self.tell_of_group(from);
+            self.send_membership(from);
         }
     }
 
     /// Tells a voter that is not in this group whether it is a member.
-    fn tell_of_group(&mut self, to: Voter) {
-        let State::Votes(group) = &self.state else {
+    fn send_membership(&mut self, to: Voter) {
+        let Phase::Member(group) = &self.phase else {
             return;
         };
-        let told = match group.members.contains(&to) {
+        let body = match group.members.contains(&to) {
             true => Body::Join {
                 group: group.id,
                 members: group.members.clone(),
-                decided: group.replica.decided(),
+                commit_index: group.replica.commit_index(),
                 state: group.replica.state().clone(),
             },
             false => Body::Dismiss(group.id),
         };
-        self.send(to.seat, told);
+        self.send(to.seat, body);
     }
 
     /// Whether a group names this voter, and comes after the one in which it is.
     fn may_join(&self, group: GroupId, members: &[Voter]) -> bool {
         members.contains(&self.me)
-            && Lineup::of(group, members).is_sound()
-            && match &self.state {
-                State::Free => true,
-                State::Founds(members) => Founding::of(members) == group.founding,
-                State::Votes(own) => is_before(own.id, group),
+            && Configuration::of(group, members).is_valid()
+            && match &self.phase {
+                Phase::Free => true,
+                Phase::Bootstrapping(members) => Generation::of(members) == group.generation,
+                Phase::Member(own) => is_before(own.id, group),
             }
     }
 
     /// Enters a group that goes on from this state, or leaves if the group does not name this voter.
-    fn enter(&mut self, id: GroupId, members: Vec<Voter>, decided: u64, state: M) {
-        self.may_have_predecessor = self.memory.roster.group.is_some();
-        self.memory.roster = Roster::of(Lineup::of(id, &members));
+    fn enter(&mut self, id: GroupId, members: Vec<Voter>, commit_index: LogIndex, state: M) {
+        self.may_have_predecessor = self.durable.roster.group.is_some();
+        self.durable.roster = Roster::of(Configuration::of(id, &members));
         let has_directory = self.directory.is_some();
-        self.memory.follow(&state, has_directory);
-        let Some(place) = members.iter().position(|member| *member == self.me) else {
+        self.durable.update_from(&state, has_directory);
+        let Some(index) = members.iter().position(|member| *member == self.me) else {
             return self.become_free();
         };
-        let replica = Replica::new(place, members.len(), decided, state);
-        self.state = State::Votes(Box::new(Group {
+        let replica = Replica::new(index, members.len(), commit_index, state);
+        self.phase = Phase::Member(Box::new(Group {
             id,
             members,
             replica,
         }));
-        self.founds = true;
+        self.may_bootstrap = true;
         self.recovery = None;
-        self.waited_beats = 0;
+        self.waited_ticks = 0;
         self.wake();
     }
 
     fn enter_first(&mut self, members: Vec<Voter>) {
         let id = first_group(&members);
-        self.enter(id, members, 0, M::found(id.founding.number));
+        self.enter(id, members, 0, M::bootstrap(id.generation.number));
     }
 
     /// Leaves a group or a founding, and goes on under another name.
     fn become_free(&mut self) {
         self.remember_state();
         if self.group().is_some() {
-            self.past = self.memory.past();
+            self.past = self.durable.past();
         }
-        self.state = State::Free;
-        self.waited_beats = 0;
+        self.phase = Phase::Free;
+        self.waited_ticks = 0;
         self.wake();
         if !planted!(ChangedMindKeepsName) {
-            self.rename();
+            self.renew_identity();
         }
     }
 
     /// Takes a name above its former ones and above the ceiling.
-    fn rename(&mut self) {
+    fn renew_identity(&mut self) {
         let directory = self.directory.as_ref().map(|directory| directory.id);
         // Two processes that start from the same backup have the same ceiling.
         let apart = directory.map_or(0, |_| self.rng.random_range(0..1_024));
@@ -660,9 +666,9 @@ impl<M: Machine> Seat<M> {
     }
 
     /// Passes on what the replica says, and goes on in the next group once this one is closed.
-    fn follow_replica(&mut self) {
+    fn advance(&mut self) {
         self.remember_proposal();
-        let State::Votes(group) = &mut self.state else {
+        let Phase::Member(group) = &mut self.phase else {
             return;
         };
         let effects = group.replica.take_effects();
@@ -674,64 +680,64 @@ impl<M: Machine> Seat<M> {
         let successor = group.replica.log().successor().map(<[Voter]>::to_vec);
         for (to, message) in messages {
             if !members[to].is_vacant() {
-                self.send(members[to].seat, Body::Vote(id, message));
+                self.send(members[to].seat, Body::Replica(id, message));
             }
         }
         if let Some(next) = successor {
-            self.succeed(id, next);
+            self.enter_successor(id, next);
         }
     }
 
     /// Goes on in the group that follows this one, and tells its members.
-    fn succeed(&mut self, before: GroupId, next: Vec<Voter>) {
-        let State::Votes(group) = &self.state else {
+    fn enter_successor(&mut self, before: GroupId, next: Vec<Voter>) {
+        let Phase::Member(group) = &self.phase else {
             return;
         };
         let id = GroupId {
             step: before.step.saturating_add(1),
             ..before
         };
-        if !Lineup::of(id, &next).is_sound() {
+        if !Configuration::of(id, &next).is_valid() {
             return self.become_free();
         }
         let has_led = group.replica.is_leader();
-        let (decided, state) = (group.replica.decided(), group.replica.state().clone());
+        let (commit_index, state) = (group.replica.commit_index(), group.replica.state().clone());
         for member in &next {
             if *member != self.me && !member.is_vacant() {
                 let join = Body::Join {
                     group: id,
                     members: next.clone(),
-                    decided,
+                    commit_index,
                     state: state.clone(),
                 };
                 self.send(member.seat, join);
             }
         }
-        self.enter(id, next, decided, state);
+        self.enter(id, next, commit_index, state);
         // Leases run on meanwhile, so the former leader does not wait for an election timeout.
-        if let State::Votes(group) = &mut self.state
+        if let Phase::Member(group) = &mut self.phase
             && has_led
         {
             group.replica.campaign();
-            self.follow_replica();
+            self.advance();
         }
     }
 
     fn send(&mut self, seat: u8, body: Body<M>) {
         let from = self.me;
-        self.letters.push((seat, Letter { from, body }));
+        self.envelopes.push((seat, Envelope { from, body }));
     }
 }
 
 /// The first group of a founding.
 fn first_group(members: &[Voter]) -> GroupId {
     GroupId {
-        founding: Founding::of(members),
+        generation: Generation::of(members),
         step: 0,
     }
 }
 
 /// Whether a group comes before another one of the same founding.
 fn is_before(one: GroupId, other: GroupId) -> bool {
-    one.founding == other.founding && one.step < other.step
+    one.generation == other.generation && one.step < other.step
 }

@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::batch::Batch;
 use crate::canary::planted;
-use crate::durable::{Footprint, NUMBER_MAX};
-use crate::leases::Lease;
-use crate::machine::Machine;
+use crate::durable::{NUMBER_MAX, Watermarks};
+use crate::leases::LeaseLength;
+use crate::machine::StateMachine;
 
 /// The most clients at one time.
 const CLIENTS_MAX: usize = 16_384;
@@ -20,7 +20,7 @@ const CLAIMS_MAX: usize = 65_536;
 /// The most ordered channels.
 const CHANNELS_MAX: usize = 16_384;
 /// A fence that a process reports is ignored if it is this far above the founding's: a hundred years of milliseconds.
-const HEARD_MAX: u64 = 1 << 42;
+const FENCE_JUMP_MAX: u64 = 1 << 42;
 /// No founding begins at a larger position, and none goes on above one of which it has heard.
 pub(crate) const POSITION_MAX: u64 = 1 << 60;
 /// At up to this many messages per millisecond in a channel, the positions of the next founding are above those of this one.
@@ -49,8 +49,8 @@ impl Client {
     }
 
     /// The lease that the electors have granted it.
-    pub fn lease(self) -> Lease {
-        Lease::from_byte((self.number >> LEASE_SHIFT) as u8)
+    pub fn lease(self) -> LeaseLength {
+        LeaseLength::from_byte((self.number >> LEASE_SHIFT) as u8)
     }
 }
 
@@ -62,8 +62,8 @@ pub(crate) fn number_of_position(position: u64) -> u64 {
 /// The position of the first message of every channel in a founding.
 ///
 /// It is above all positions of earlier foundings, unless electors without state directories had their clocks set back: then holders say how far they are.
-pub(crate) fn first_position(founded: u64) -> u64 {
-    founded
+pub(crate) fn first_position(generation: u64) -> u64 {
+    generation
         .saturating_mul(POSITIONS_PER_NUMBER)
         .min(POSITION_MAX)
 }
@@ -72,22 +72,22 @@ pub(crate) fn first_position(founded: u64) -> u64 {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub enum Command {
     /// A process on this node becomes a client.
-    Join {
+    Register {
         /// Its node.
         node: NodeId,
         /// A random number, drawn by the elector that was asked.
-        lot: u64,
+        nonce: u64,
         /// The largest fence of which the process has heard, in earlier foundings too.
-        heard: u64,
+        max_fence: u64,
     },
     /// Messages of these channels have had positions below these in earlier foundings.
-    Hear(Vec<(RoleName, u64)>),
+    RaisePositions(Vec<(RoleName, u64)>),
     /// The lease of a client has run out.
     Expire(Client),
     /// All leases of earlier foundings have run out.
     Open,
     /// A client wants something.
-    Do {
+    Execute {
         /// The client.
         client: Client,
         /// The client's sequence number for this action, from 1. A client has one action in flight at a time, and may repeat it.
@@ -95,16 +95,16 @@ pub enum Command {
         /// The action.
         action: Action,
     },
-    /// As [`Join`](Self::Join), with a lease other than the default. No legacy voter may be in the group.
-    JoinWithLease {
+    /// As [`Register`](Self::Register), with a lease other than the default. No legacy voter may be in the group.
+    RegisterWithLease {
         /// Its node.
         node: NodeId,
         /// A random number, drawn by the elector that was asked.
-        lot: u64,
+        nonce: u64,
         /// The largest fence of which the process has heard.
-        heard: u64,
+        max_fence: u64,
         /// Its lease.
-        lease: Lease,
+        lease: LeaseLength,
     },
 }
 
@@ -126,7 +126,7 @@ pub enum Action {
 
 /// What became of what a client wanted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
-pub enum Done {
+pub enum ActionResult {
     /// The claim waits or has been granted.
     Claimed,
     /// The client neither owns the role nor waits for it.
@@ -146,9 +146,9 @@ pub enum Done {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Effect {
     /// Who has become a client, with the lot of the command.
-    pub joined: Option<(u64, Client)>,
+    pub registered: Option<(u64, Client)>,
     /// Which client gets which answer to what.
-    pub answer: Option<(Client, u64, Done)>,
+    pub reply: Option<(Client, u64, ActionResult)>,
     /// Who owns a role from now on.
     pub grants: Vec<Grant>,
     /// What has come into the order of a channel.
@@ -156,10 +156,10 @@ pub struct Effect {
 }
 
 impl Effect {
-    fn of(answer: Option<(Client, u64, Done)>) -> Self {
+    fn of(reply: Option<(Client, u64, ActionResult)>) -> Self {
         Effect {
-            joined: None,
-            answer,
+            registered: None,
+            reply,
             grants: Vec::new(),
             ordered: None,
         }
@@ -212,10 +212,10 @@ impl Ordered {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct State {
     /// The number of the founding.
-    founded: u64,
+    generation: u64,
     /// The number of the last client.
-    joined: u64,
-    clients: BTreeMap<Client, Last>,
+    registered: u64,
+    clients: BTreeMap<Client, LastAction>,
     owners: Owners,
     /// The position of the next message of each channel that has one, or had one in an earlier founding.
     channels: BTreeMap<RoleName, u64>,
@@ -225,19 +225,19 @@ pub struct State {
 
 /// The last thing that a client wanted, and what became of it.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-struct Last {
+struct LastAction {
     number: u64,
-    done: Done,
+    result: ActionResult,
 }
 
-impl Machine for State {
+impl StateMachine for State {
     type Command = Command;
     type Effect = Effect;
 
-    fn found(number: u64) -> Self {
+    fn bootstrap(number: u64) -> Self {
         State {
-            founded: number,
-            joined: number,
+            generation: number,
+            registered: number,
             clients: BTreeMap::new(),
             owners: Owners::new(number),
             channels: BTreeMap::new(),
@@ -247,16 +247,20 @@ impl Machine for State {
 
     fn apply(&mut self, command: &Command) -> Effect {
         match command {
-            Command::Join { node, lot, heard } => self.join(*node, *lot, *heard, Lease::DEFAULT),
-            Command::JoinWithLease {
+            Command::Register {
                 node,
-                lot,
-                heard,
+                nonce,
+                max_fence,
+            } => self.register(*node, *nonce, *max_fence, LeaseLength::DEFAULT),
+            Command::RegisterWithLease {
+                node,
+                nonce,
+                max_fence,
                 lease,
-            } => self.join(*node, *lot, *heard, *lease),
-            Command::Hear(positions) => {
+            } => self.register(*node, *nonce, *max_fence, *lease),
+            Command::RaisePositions(positions) => {
                 for (channel, position) in positions {
-                    self.hear(channel, *position);
+                    self.raise_position(channel, *position);
                 }
                 Effect::of(None)
             }
@@ -265,34 +269,34 @@ impl Machine for State {
                 Effect::granting(self.owners.remove(*client))
             }
             Command::Open => Effect::granting(self.owners.open()),
-            Command::Do {
+            Command::Execute {
                 client,
                 number,
                 action,
-            } => self.perform(*client, *number, action),
+            } => self.execute(*client, *number, action),
         }
     }
 
     fn bytes(command: &Command) -> usize {
         match command {
-            Command::Do {
+            Command::Execute {
                 action: Action::Append { batch, .. },
                 ..
             } => 64 + batch.len_bytes(),
-            Command::Hear(positions) => 64 * positions.len(),
+            Command::RaisePositions(positions) => 64 * positions.len(),
             _ => 64,
         }
     }
 
-    fn footprint(&self) -> Footprint {
+    fn watermarks(&self) -> Watermarks {
         let position = self.channels.values().max().copied().unwrap_or(0);
-        let number = number_of_position(position).max(self.joined);
+        let number = number_of_position(position).max(self.registered);
         // Clients sort by their leases first.
         let long = self.clients.keys().rev();
         let long = long.take_while(|client| client.lease().is_long());
-        Footprint {
+        Watermarks {
             number: number.max(self.last_fence()).min(NUMBER_MAX),
-            lease: (long.clone().next()).map_or(Lease::DEFAULT, |client| client.lease()),
+            lease: (long.clone().next()).map_or(LeaseLength::DEFAULT, |client| client.lease()),
             long_client: long.map(|client| client.ordinal()).max().unwrap_or(0),
         }
     }
@@ -324,8 +328,8 @@ impl State {
     }
 
     /// The number of the founding.
-    pub fn founded(&self) -> u64 {
-        self.founded
+    pub fn generation(&self) -> u64 {
+        self.generation
     }
 
     /// How many pieces have come into the orders of all channels.
@@ -336,11 +340,11 @@ impl State {
     /// The position that the next message of a channel gets.
     pub fn next_position(&self, channel: &RoleName) -> u64 {
         let next = self.channels.get(channel).copied();
-        next.unwrap_or_else(|| first_position(self.founded))
+        next.unwrap_or_else(|| first_position(self.generation))
     }
 
     /// Goes on with a channel above a position that it had in an earlier founding.
-    fn hear(&mut self, channel: &RoleName, position: u64) {
+    fn raise_position(&mut self, channel: &RoleName, position: u64) {
         let next = self.next_position(channel).max(position.min(POSITION_MAX));
         if self.channels.len() < CHANNELS_MAX || self.channels.contains_key(channel) {
             self.channels.insert(channel.clone(), next);
@@ -372,13 +376,13 @@ impl State {
     }
 
     /// Whether fences would go on above this one, if a process reported it.
-    pub(crate) fn is_lifted_by(&self, fence: u64) -> bool {
-        fence > self.last_fence() && fence < self.founded.saturating_add(HEARD_MAX)
+    pub(crate) fn is_raised_by(&self, fence: u64) -> bool {
+        fence > self.last_fence() && fence < self.generation.saturating_add(FENCE_JUMP_MAX)
     }
 
     /// The ordinal of the last client.
-    pub(crate) fn joined(&self) -> u64 {
-        self.joined
+    pub(crate) fn registered(&self) -> u64 {
+        self.registered
     }
 
     /// The owners of the roles after this one in the order of their names, each with the number of claims that wait.
@@ -389,66 +393,73 @@ impl State {
         self.owners.after(role)
     }
 
-    fn join(&mut self, node: NodeId, lot: u64, heard: u64, lease: Lease) -> Effect {
+    fn register(&mut self, node: NodeId, nonce: u64, max_fence: u64, lease: LeaseLength) -> Effect {
         Effect {
-            joined: self.admit(node, heard, lease).map(|client| (lot, client)),
+            registered: self
+                .admit(node, max_fence, lease)
+                .map(|client| (nonce, client)),
             ..Effect::of(None)
         }
     }
 
-    fn admit(&mut self, node: NodeId, heard: u64, lease: Lease) -> Option<Client> {
-        if heard < self.founded.saturating_add(HEARD_MAX) {
-            self.owners.go_above(heard);
+    fn admit(&mut self, node: NodeId, max_fence: u64, lease: LeaseLength) -> Option<Client> {
+        if max_fence < self.generation.saturating_add(FENCE_JUMP_MAX) {
+            self.owners.raise_fence(max_fence);
         }
         if self.clients.len() >= CLIENTS_MAX {
             return None;
         }
-        self.joined = self.joined.saturating_add(1);
+        self.registered = self.registered.saturating_add(1);
         let client = Client {
-            number: self.joined | u64::from(lease.to_byte()) << LEASE_SHIFT,
+            number: self.registered | u64::from(lease.to_byte()) << LEASE_SHIFT,
             node,
         };
-        let last = Last {
+        let last = LastAction {
             number: 0,
-            done: Done::Released,
+            result: ActionResult::Released,
         };
         self.clients.insert(client, last);
         Some(client)
     }
 
     /// Does what a client wants, once.
-    fn perform(&mut self, client: Client, number: u64, action: &Action) -> Effect {
-        let answer = |done| Some((client, number, done));
+    fn execute(&mut self, client: Client, number: u64, action: &Action) -> Effect {
+        let reply = |result| Some((client, number, result));
         let Some(last) = self.clients.get(&client).copied() else {
-            return Effect::of(answer(Done::Unknown));
+            return Effect::of(reply(ActionResult::Unknown));
         };
         if number <= last.number && !planted!(RepeatCounts) {
             // Only the last action is repeated; the client already has the answers to earlier ones.
-            return Effect::of(answer(last.done).filter(|_| number == last.number));
+            return Effect::of(reply(last.result).filter(|_| number == last.number));
         }
-        let (done, grant, ordered) = match action {
+        let (result, grant, ordered) = match action {
             Action::Claim(role) => {
                 let (has_room, grant) = self.owners.claim((client, number), role);
-                let done = match has_room {
-                    true => Done::Claimed,
-                    false => Done::Full,
+                let result = match has_room {
+                    true => ActionResult::Claimed,
+                    false => ActionResult::Full,
                 };
-                (done, grant, None)
+                (result, grant, None)
             }
-            Action::Release(role) => (Done::Released, self.owners.release(client, role), None),
+            Action::Release(role) => (
+                ActionResult::Released,
+                self.owners.release(client, role),
+                None,
+            ),
             Action::Append { channel, batch } => {
                 let ordered = self.order(client, channel, batch);
                 let first = ordered.as_ref().map(|ordered| ordered.first);
-                let done = first.map_or(Done::Full, |first| Done::Appended { first });
-                (done, None, ordered)
+                let result =
+                    first.map_or(ActionResult::Full, |first| ActionResult::Appended { first });
+                (result, None, ordered)
             }
         };
-        self.clients.insert(client, Last { number, done });
+        self.clients.insert(client, LastAction { number, result });
         Effect {
-            answer: answer(done),
+            reply: reply(result),
             grants: Vec::from_iter(grant),
             ordered,
-            joined: None,
+            registered: None,
         }
     }
 
@@ -519,7 +530,7 @@ impl Owners {
     }
 
     /// Fences go on after this number if they are not above it already.
-    fn go_above(&mut self, fence: u64) {
+    fn raise_fence(&mut self, fence: u64) {
         if !planted!(FenceStartsOver) {
             self.fence = self.fence.max(fence);
         }
@@ -672,23 +683,23 @@ mod tests {
 
     /// A state with a client that has begun.
     fn with_client() -> (State, Client) {
-        let mut state = State::found(7);
+        let mut state = State::bootstrap(7);
         let node = NodeId::from_bytes([1; 32]);
-        let join = Command::Join {
+        let register = Command::Register {
             node,
-            lot: 3,
-            heard: 0,
+            nonce: 3,
+            max_fence: 0,
         };
-        let joined = state.apply(&join).joined;
-        let (lot, client) = joined.expect("there is room");
-        assert_eq!(lot, 3);
+        let registered = state.apply(&register).registered;
+        let (nonce, client) = registered.expect("there is room");
+        assert_eq!(nonce, 3);
         (state, client)
     }
 
     #[test]
-    fn what_is_repeated_counts_once() {
+    fn a_repeated_action_is_applied_once() {
         let (mut state, client) = with_client();
-        let append = |number, messages: &[&'static str]| Command::Do {
+        let append = |number, messages: &[&'static str]| Command::Execute {
             client,
             number,
             action: Action::Append {
@@ -698,11 +709,11 @@ mod tests {
         };
         let first = state.apply(&append(1, &["a", "b"]));
         assert_eq!(
-            first.answer,
-            Some((client, 1, Done::Appended { first: FIRST }))
+            first.reply,
+            Some((client, 1, ActionResult::Appended { first: FIRST }))
         );
         let again = state.apply(&append(1, &["a", "b"]));
-        assert_eq!(again.answer, first.answer);
+        assert_eq!(again.reply, first.reply);
         assert_eq!(again.ordered, None);
         let next = state.apply(&append(2, &["c"]));
         let next = next.ordered.expect("it is another one");
@@ -711,37 +722,37 @@ mod tests {
     }
 
     #[test]
-    fn what_was_heard_of_earlier_foundings_counts() {
+    fn fences_and_positions_rise_above_those_of_earlier_generations() {
         let (mut state, _) = with_client();
-        let join = |heard| Command::Join {
+        let register = |max_fence| Command::Register {
             node: NodeId::from_bytes([2; 32]),
-            lot: 1,
-            heard,
+            nonce: 1,
+            max_fence,
         };
-        state.apply(&join(1_000));
-        state.apply(&join(u64::MAX));
+        state.apply(&register(1_000));
+        state.apply(&register(u64::MAX));
         assert_eq!(state.last_fence(), 1_000);
 
         let ledger = name("ledger");
-        for (heard, next) in [(3, FIRST), (50_000, 50_000), (40_000, 50_000)] {
-            state.apply(&Command::Hear(vec![(ledger.clone(), heard)]));
-            assert_eq!(state.next_position(&ledger), next, "after {heard}");
+        for (reported, next) in [(3, FIRST), (50_000, 50_000), (40_000, 50_000)] {
+            state.apply(&Command::RaisePositions(vec![(ledger.clone(), reported)]));
+            assert_eq!(state.next_position(&ledger), next, "after {reported}");
         }
         assert_eq!(state.next_position(&name("other")), FIRST);
     }
 
     #[test]
-    fn a_role_goes_to_who_has_waited_longest() {
+    fn a_role_goes_to_the_client_that_has_waited_longest() {
         let (mut state, first) = with_client();
         let node = NodeId::from_bytes([2; 32]);
-        let join = Command::Join {
+        let register = Command::Register {
             node,
-            lot: 4,
-            heard: 0,
+            nonce: 4,
+            max_fence: 0,
         };
-        let joined = state.apply(&join).joined;
-        let (_, second) = joined.expect("there is room");
-        let act = |client, number, action| Command::Do {
+        let registered = state.apply(&register).registered;
+        let (_, second) = registered.expect("there is room");
+        let act = |client, number, action| Command::Execute {
             client,
             number,
             action,
@@ -759,7 +770,7 @@ mod tests {
         state.apply(&Command::Expire(second));
         assert_eq!(state.owner(&name("db")), None);
         let late = state.apply(&act(second, 2, claim()));
-        assert_eq!(late.answer, Some((second, 2, Done::Unknown)));
+        assert_eq!(late.reply, Some((second, 2, ActionResult::Unknown)));
     }
 
     #[cfg(feature = "canaries")]
@@ -767,7 +778,7 @@ mod tests {
     fn a_repeat_that_counts_again_is_found() {
         use crate::canary::{Canary, plant};
         plant(Some(Canary::RepeatCounts));
-        let held = std::panic::catch_unwind(what_is_repeated_counts_once);
+        let held = std::panic::catch_unwind(a_repeated_action_is_applied_once);
         plant(None);
         assert!(held.is_err());
     }

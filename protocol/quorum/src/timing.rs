@@ -4,22 +4,22 @@ use std::time::Duration;
 
 /// The timing for one kind of network. All electors of a mesh should have the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pace {
+pub struct Timing {
     /// The time between two beats of an elector that is awake. Four beats have to exceed a round trip.
-    pub beat: Duration,
+    pub tick: Duration,
     /// What clients add to their timeouts. A forwarded query takes three round trips.
     pub slack: Duration,
 }
 
-impl Pace {
+impl Timing {
     /// For round trips of up to 150 ms.
-    pub const NEAR: Pace = Pace {
-        beat: Duration::from_millis(50),
+    pub const NEAR: Timing = Timing {
+        tick: Duration::from_millis(50),
         slack: Duration::ZERO,
     };
     /// For round trips of up to 400 ms.
-    pub const FAR: Pace = Pace {
-        beat: Duration::from_millis(150),
+    pub const FAR: Timing = Timing {
+        tick: Duration::from_millis(150),
         slack: Duration::from_millis(1_500),
     };
 }

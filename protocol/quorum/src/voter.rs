@@ -18,7 +18,7 @@ pub struct Voter {
     ///
     /// Its upper bits tell the voter's release and its state directory.
     /// The log names the members of a group by `Voter` alone, in a format that release `49012fe` reads too.
-    pub lot: u64,
+    pub nonce: u64,
 }
 
 /// The id of an elector's state directory.
@@ -27,7 +27,7 @@ pub struct Voter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirectoryId(u32);
 
-/// The upper 23 bits of `Voter::lot` in every release after `49012fe`, which draws all bits at random.
+/// The upper 23 bits of `Voter::nonce` in every release after `49012fe`, which draws all bits at random.
 const RELEASE_MARK: u64 = 0x2e_52b8;
 const RELEASE_SHIFT: u32 = 41;
 const HAS_DIRECTORY: u64 = 1 << 40;
@@ -65,8 +65,12 @@ impl Voter {
             }
             None => random % HAS_DIRECTORY,
         };
-        let lot = RELEASE_MARK << RELEASE_SHIFT | low;
-        Voter { seat, number, lot }
+        let nonce = RELEASE_MARK << RELEASE_SHIFT | low;
+        Voter {
+            seat,
+            number,
+            nonce,
+        }
     }
 
     /// Stands for a member that was absent when its group was founded. It never votes.
@@ -80,13 +84,13 @@ impl Voter {
 
     /// Whether the voter is of release `49012fe`, which must not be sent the messages that were added later.
     pub fn is_legacy(self) -> bool {
-        self.lot >> RELEASE_SHIFT != RELEASE_MARK
+        self.nonce >> RELEASE_SHIFT != RELEASE_MARK
     }
 
     /// The state directory in which the voter stores what it has to remember.
     pub fn directory(self) -> Option<DirectoryId> {
-        let id = (self.lot >> DIRECTORY_SHIFT) as u32 & DIRECTORY_MAX;
-        (!self.is_legacy() && self.lot & HAS_DIRECTORY != 0).then_some(DirectoryId(id))
+        let id = (self.nonce >> DIRECTORY_SHIFT) as u32 & DIRECTORY_MAX;
+        (!self.is_legacy() && self.nonce & HAS_DIRECTORY != 0).then_some(DirectoryId(id))
     }
 }
 
@@ -123,28 +127,28 @@ impl FromIterator<u8> for Seats {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupId {
     /// Which founding this group descends from.
-    pub founding: Founding,
+    pub generation: Generation,
     /// How many groups of this founding there were before.
     pub step: u64,
 }
 
 /// A founding is named after all its members, because one of them may have been asked to found another group that never came about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Founding {
+pub struct Generation {
     /// The largest number of its members.
     pub number: u64,
     /// The lots of all its members, added up.
-    pub lots: u64,
+    pub nonces: u64,
 }
 
-impl Founding {
+impl Generation {
     /// The founding by these voters.
     pub(crate) fn of(voters: &[Voter]) -> Self {
         let number = voters.iter().map(|voter| voter.number).max();
-        let lots = voters.iter().map(|voter| voter.lot);
-        Founding {
+        let nonces = voters.iter().map(|voter| voter.nonce);
+        Generation {
             number: number.unwrap_or(0),
-            lots: lots.fold(0, u64::wrapping_add),
+            nonces: nonces.fold(0, u64::wrapping_add),
         }
     }
 }

@@ -6,7 +6,7 @@ use crate::voter::Seats;
 
 /// What keeps an elector from being a full member of a working group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Hindrance {
+pub enum WaitReason {
     /// These seats are taken, and it does not know yet what their electors do.
     Unheard(Seats),
     /// No group exists, and these seats are empty.
@@ -30,7 +30,7 @@ pub enum Hindrance {
     /// Another node had its seat, and may be cut off instead of dead.
     SeatWasTaken,
     /// It is founding a group with the others.
-    Founding,
+    Bootstrapping,
     /// It waits for the other electors that were told to recover.
     Recovering,
     /// A group exists, and has not admitted it yet.
@@ -51,69 +51,69 @@ pub enum Hindrance {
     NoQuorum,
 }
 
-impl Hindrance {
+impl WaitReason {
     /// Whether the elector waits for further electors to be started, and no group counts on it.
     pub(crate) fn awaits_others(self) -> bool {
         matches!(
             self,
-            Hindrance::EmptySeats(_) | Hindrance::FormerMajority { .. } | Hindrance::Surplus(_)
+            WaitReason::EmptySeats(_) | WaitReason::FormerMajority { .. } | WaitReason::Surplus(_)
         )
     }
 }
 
 const RECOVER: &str = "if they are gone for good, run `rolecast electors recover`";
 
-impl fmt::Display for Hindrance {
+impl fmt::Display for WaitReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match *self {
-            Hindrance::Unheard(seats) => write!(
+            WaitReason::Unheard(seats) => write!(
                 f,
                 "there is no word yet from {}, which may be in a working group",
                 Named(seats)
             ),
-            Hindrance::EmptySeats(seats) => write!(
+            WaitReason::EmptySeats(seats) => write!(
                 f,
                 "a first group needs all seats, and this elector sees no node in {}",
                 Named(seats)
             ),
-            Hindrance::OtherSize { seat, seats } => write!(
+            WaitReason::OtherSize { seat, seats } => write!(
                 f,
                 "the elector in seat {seat} was started as {seat}/{seats}: a new group needs the same number of seats on all electors"
             ),
-            Hindrance::Unwilling(seat) => {
+            WaitReason::Unwilling(seat) => {
                 write!(f, "the elector in seat {seat} cannot found a group yet")
             }
-            Hindrance::FormerMajority { back, of } => write!(
+            WaitReason::FormerMajority { back, of } => write!(
                 f,
                 "the former group may still be working, since too few of its electors are back ({back} of {of}): start the others with their state directories or, {RECOVER}"
             ),
-            Hindrance::SeatWasTaken => f.write_str(
+            WaitReason::SeatWasTaken => f.write_str(
                 "another node had this seat and may only be cut off, so this one founds no group: if that node is gone for good, restart this one or run `rolecast electors recover`",
             ),
-            Hindrance::Founding => f.write_str("the electors are founding a group"),
-            Hindrance::Recovering => {
+            WaitReason::Bootstrapping => f.write_str("the electors are founding a group"),
+            WaitReason::Recovering => {
                 f.write_str("it waits for the other electors that were told to recover")
             }
-            Hindrance::Joining => f.write_str("the running electors have not admitted it yet"),
-            Hindrance::Surplus(size) => write!(
+            WaitReason::Joining => f.write_str("the running electors have not admitted it yet"),
+            WaitReason::Surplus(size) => write!(
                 f,
                 "the running group of {size} does not have this seat: it grows when all its members were started with the same number of seats, and all seats are taken"
             ),
-            Hindrance::GroupWithoutQuorum => write!(
+            WaitReason::GroupWithoutQuorum => write!(
                 f,
                 "a group exists that has no majority to admit it, and its missing members may only be cut off: bring them back with their state directories or, {RECOVER}"
             ),
-            Hindrance::NeedsDirectory => f.write_str(
+            WaitReason::NeedsDirectory => f.write_str(
                 "leases of more than 2 s are in use, which every elector has to remember: start all electors with a state directory",
             ),
-            Hindrance::Storing => {
+            WaitReason::Storing => {
                 f.write_str("it has not written its group to the state directory yet")
             }
-            Hindrance::CatchingUp => {
+            WaitReason::CatchingUp => {
                 f.write_str("it is copying the ordered messages that the other electors keep")
             }
-            Hindrance::Electing => f.write_str("the electors are electing a leader"),
-            Hindrance::NoQuorum => write!(
+            WaitReason::Electing => f.write_str("the electors are electing a leader"),
+            WaitReason::NoQuorum => write!(
                 f,
                 "it reaches no majority of the electors, so no role is granted and no message is ordered: bring the others back or, {RECOVER}"
             ),

@@ -6,22 +6,22 @@ use std::time::Duration;
 use rand::RngExt as _;
 use rolecast_membership::{NodeId, Time};
 
-use super::{Elector, Mail, Output};
+use super::{Elector, Output, PeerMessage};
 use crate::ages::Moment;
 use crate::canary::planted;
-use crate::catch_up::Recall;
-use crate::leases::Lease;
-use crate::machine::Machine as _;
-use crate::query::{Answer, Health, Query, Status};
+use crate::catch_up::CatchUp;
+use crate::leases::LeaseLength;
+use crate::machine::StateMachine as _;
+use crate::query::{Health, Query, QueryReply, Status};
 use crate::replica::Replica;
 use crate::state::Command;
 use crate::voter::{SEATS_MAX, Seats};
-use crate::wait_reason::Hindrance;
+use crate::wait_reason::WaitReason;
 
 /// The time between two beats of a group that rests.
-const RESTING_BEAT: Duration = Duration::from_millis(1_500);
+const RESTING_TICK: Duration = Duration::from_millis(1_500);
 /// A leader wakes its group if a confirmation takes this many beats.
-const UNCONFIRMED_BEATS: u32 = 3;
+const UNCONFIRMED_TICKS: u32 = 3;
 
 impl Elector {
     /// When [`handle_timeout`](Self::handle_timeout) is due.
@@ -34,7 +34,7 @@ impl Elector {
         let due = others
             .into_iter()
             .flatten()
-            .fold(self.next_beat(), Time::min);
+            .fold(self.next_tick(), Time::min);
         due.max(self.now)
     }
 
@@ -43,51 +43,54 @@ impl Elector {
         if now < self.poll_timeout() {
             return;
         }
-        self.follow(now);
+        self.advance(now);
         if self.unconfirmed_at().is_some_and(|at| now >= at) {
             self.seat.wake();
         }
-        if now >= self.next_beat() {
-            self.beat(now);
+        if now >= self.next_tick() {
+            self.tick(now);
         }
         self.expire_clients(now);
-        self.follow(now);
+        self.advance(now);
         for id in self.feed.listeners.due(now) {
-            self.tell(now, id, true);
+            self.notify_listener(now, id, true);
         }
     }
 
-    fn beat(&mut self, now: Time) {
-        self.beaten_at = Some(now);
+    fn tick(&mut self, now: Time) {
+        self.last_tick_at = Some(now);
         let state = self.seat.replica().map(Replica::state);
         state
             .into_iter()
             .for_each(|state| self.timestamps.prune(state));
-        if self.feed.is_recalling() {
+        if self.feed.is_catching_up() {
             self.seat.wake();
         }
-        self.seat.beat();
-        self.lift_fences();
-        self.follow(now);
+        self.seat.tick();
+        self.raise_fences();
+        self.advance(now);
         if self.group.is_some() {
-            let in_reach = self.seat.members_in_reach().map(|member| member.seat);
-            let query = self.feed.beat(in_reach.collect());
-            self.send_recall(query);
+            let reachable = self.seat.reachable_members().map(|member| member.seat);
+            let query = self.feed.tick(reachable.collect());
+            self.send_catch_up(query);
         }
     }
 
-    fn next_beat(&self) -> Time {
+    fn next_tick(&self) -> Time {
         let pause = match self.seat.is_resting() {
-            true => RESTING_BEAT,
-            false => self.pace.beat,
+            true => RESTING_TICK,
+            false => self.timing.tick,
         };
-        self.beaten_at.map_or(Time::ZERO, |at| at + pause)
+        self.last_tick_at.map_or(Time::ZERO, |at| at + pause)
     }
 
     /// When a resting leader begins to doubt that its followers are there.
     fn unconfirmed_at(&self) -> Option<Time> {
-        let oldest = self.confirming.front().filter(|_| self.seat.is_resting())?;
-        Some(oldest.since + self.pace.beat * UNCONFIRMED_BEATS)
+        let oldest = self
+            .pending_reads
+            .front()
+            .filter(|_| self.seat.is_resting())?;
+        Some(oldest.since + self.timing.tick * UNCONFIRMED_TICKS)
     }
 
     /// As the leader, expires the clients whose leases have run out, and begins to grant roles once all earlier leases have.
@@ -98,8 +101,8 @@ impl Elector {
         let state = replica.state();
         let gone = self.leases.expired(now, state.clients());
         let longest = match planted!(LongLeaseForgotten) {
-            true => Lease::DEFAULT,
-            false => self.seat.memory().inherited,
+            true => LeaseLength::DEFAULT,
+            false => self.seat.durable().inherited,
         };
         let opens = !state.is_open() && self.leases.are_settled(now, longest);
         let commands = gone.iter().copied().map(Command::Expire);
@@ -119,22 +122,26 @@ impl Elector {
     }
 
     /// As the leader, has fences go on above those of a founding that this group's founders did not know of.
-    fn lift_fences(&mut self) {
+    fn raise_fences(&mut self) {
         let replica = self.seat.replica().filter(|replica| replica.is_drained());
-        if let Some((replica, heard)) = replica.zip(self.seat.foreign_ceiling())
-            && replica.state().is_lifted_by(heard)
+        if let Some((replica, max_fence)) = replica.zip(self.seat.foreign_ceiling())
+            && replica.state().is_raised_by(max_fence)
             && !planted!(FenceStartsOver)
         {
             // It reports the fence as a client would, which every release understands. That client expires unused.
-            let (node, lot) = (NodeId::from_bytes([0; 32]), self.rng.random());
-            self.seat.append([Command::Join { node, lot, heard }]);
+            let (node, nonce) = (NodeId::from_bytes([0; 32]), self.rng.random());
+            self.seat.append([Command::Register {
+                node,
+                nonce,
+                max_fence,
+            }]);
         }
     }
 
     /// The last [`Output::Store`] is synced.
     pub fn handle_stored(&mut self, now: Time) {
         self.seat.handle_stored();
-        self.follow(now);
+        self.advance(now);
     }
 
     /// Says which seats are held by nodes of the mesh.
@@ -148,31 +155,32 @@ impl Elector {
     }
 
     /// Notices that the seat has entered or left a group.
-    pub(super) fn follow_group(&mut self, now: Time) {
+    pub(super) fn detect_group_change(&mut self, now: Time) {
         let group = self.seat.group().map(|(group, _)| group);
         let before = mem::replace(&mut self.group, group);
         if before == group {
             return;
         }
         // Confirmations count within one group.
-        self.give_up_confirming(&Answer::Later);
+        self.abort_reads(&QueryReply::RetryLater);
         let Some(group) = group else {
             self.free_since = now;
             return;
         };
         // The members learn from its heartbeats that they reach each other.
-        self.beaten_at = None;
+        self.last_tick_at = None;
         // A single elector knows when its former group ended. Of several, any one may have been the last to stop.
         let is_alone = self.seat.members().len() == 1 && self.seat.seats() == 1;
         let ended_by = Moment::of(if is_alone { self.free_since } else { now });
         let origin = self.seat.may_have_predecessor().then_some(ended_by);
-        self.timestamps.follow(group.founding.number, origin);
+        self.timestamps
+            .set_generation(group.generation.number, origin);
         if before.is_none() {
-            self.look_for_holes(now);
+            self.detect_gap(now);
         }
     }
 
-    pub(super) fn look_for_holes(&mut self, now: Time) {
+    pub(super) fn detect_gap(&mut self, now: Time) {
         let Some(state) = self.seat.replica().map(Replica::state) else {
             return;
         };
@@ -182,53 +190,57 @@ impl Elector {
             .filter(|member| !member.is_vacant())
             .map(|member| member.seat);
         self.feed
-            .look_for_holes(now, (state.founded(), state.ordered()), others);
+            .detect_gap(now, (state.generation(), state.ordered()), others);
     }
 
     /// Another elector asks for messages that this one keeps, or has them.
-    pub(super) fn on_recall(&mut self, now: Time, from: u8, recall: Recall, ages_ms: &[u64]) {
+    pub(super) fn on_catch_up(&mut self, now: Time, from: u8, catch_up: CatchUp, ages_ms: &[u64]) {
         if self.group.is_none() || !(1..=SEATS_MAX).contains(&from) {
             return;
         }
-        if !recall.is_query() {
+        if !catch_up.is_query() {
             let moments: Vec<Moment> = ages_ms.iter().map(|ms| Moment::before(now, *ms)).collect();
-            let next = self.feed.on_recalled(from, recall, &moments);
-            return self.send_recall(next);
+            let next = self.feed.on_catch_up_reply(from, catch_up, &moments);
+            return self.send_catch_up(next);
         }
-        let (own, (answer, ages_ms)) = (self.voter().seat, self.feed.recall(now, &recall));
+        let (own, (reply, ages_ms)) = (self.voter().seat, self.feed.serve_catch_up(now, &catch_up));
         let mut members = self.seat.members().iter();
-        let mail = match members.any(|member| member.seat == from && !member.is_legacy()) {
-            true => Mail::AgedRecall(own, answer, ages_ms),
-            false => Mail::Recall(own, answer),
+        let message = match members.any(|member| member.seat == from && !member.is_legacy()) {
+            true => PeerMessage::CatchUpWithAges(own, reply, ages_ms),
+            false => PeerMessage::CatchUp(own, reply),
         };
-        self.outputs.push_back(Output::Send(from, mail));
+        self.outputs.push_back(Output::Send(from, message));
     }
 
-    fn send_recall(&mut self, recall: Option<(u8, Recall)>) {
+    fn send_catch_up(&mut self, catch_up: Option<(u8, CatchUp)>) {
         let own = self.voter().seat;
-        let sent = recall.map(|(to, recall)| Output::Send(to, Mail::Recall(own, recall)));
+        let sent =
+            catch_up.map(|(to, catch_up)| Output::Send(to, PeerMessage::CatchUp(own, catch_up)));
         self.outputs.extend(sent);
     }
 
     /// What keeps this elector from being a full member of a working group.
-    pub fn hindrance(&self) -> Option<Hindrance> {
-        let is_catching_up = self.group.is_some() && self.feed.is_recalling();
-        match self.seat.hindrance() {
-            None | Some(Hindrance::Electing) if is_catching_up => Some(Hindrance::CatchingUp),
-            hindrance => hindrance,
+    pub fn wait_reason(&self) -> Option<WaitReason> {
+        let is_catching_up = self.group.is_some() && self.feed.is_catching_up();
+        match self.seat.wait_reason() {
+            None | Some(WaitReason::Electing) if is_catching_up => Some(WaitReason::CatchingUp),
+            wait_reason => wait_reason,
         }
     }
 
     /// Whether an orchestrator may go on to the next elector: this one is a full member, or no group counts on it until further seats are taken.
     pub fn is_ready(&self) -> bool {
-        self.hindrance()
-            .is_none_or(|why| why.awaits_others() && self.seat.has_looked_around())
+        self.wait_reason()
+            .is_none_or(|why| why.awaits_others() && self.seat.has_finished_discovery())
     }
 
     /// What this elector knows of itself and the others.
     pub fn status(&self) -> Status {
-        let (replica, hindrance) = (self.seat.replica(), self.hindrance());
-        let is_full_member = !matches!(hindrance, Some(Hindrance::CatchingUp | Hindrance::Storing));
+        let (replica, wait_reason) = (self.seat.replica(), self.wait_reason());
+        let is_full_member = !matches!(
+            wait_reason,
+            Some(WaitReason::CatchingUp | WaitReason::Storing)
+        );
         let members = if is_full_member {
             self.seat.members()
         } else {
@@ -240,7 +252,7 @@ impl Elector {
             members: members.to_vec(),
             leader: self.seat.leader(),
             has_quorum: self.seat.has_quorum(),
-            decided: replica.map_or(0, Replica::decided),
+            commit_index: replica.map_or(0, Replica::commit_index),
             counts: replica.map_or([0; 3], |replica| replica.state().counts()),
             health: Some(Health {
                 precedence: self.seat.precedence(),
@@ -250,14 +262,14 @@ impl Elector {
                     .iter()
                     .map(|member| member.seat)
                     .collect(),
-                hindrance: (hindrance.map(|why| why.to_string())).or_else(|| self.why_closed()),
+                wait_reason: (wait_reason.map(|why| why.to_string())).or_else(|| self.why_closed()),
             }),
         }
     }
 
     /// As the leader of a new group, says for how long it waits out a long lease.
     fn why_closed(&self) -> Option<String> {
-        let longest = self.seat.memory().inherited;
+        let longest = self.seat.durable().inherited;
         (self.is_waiting_to_open() && longest.is_long()).then(|| {
             let left = self.leases.settled_at(longest).since(self.now).as_secs() + 1;
             format!("this new group grants no role for another {left} s, until the longest lease of the former group has run out")
@@ -265,16 +277,16 @@ impl Elector {
     }
 
     /// Answers the queries about this elector, once its view of the others is current.
-    pub(super) fn answer_inquiries(&mut self) {
-        if self.inquiries.is_empty() || !self.seat.is_current() {
+    pub(super) fn reply_to_status_queries(&mut self) {
+        if self.status_queries.is_empty() || !self.seat.is_current() {
             return;
         }
-        for (id, query) in mem::take(&mut self.inquiries) {
-            let answer = match query {
-                Query::Recover(seats) => Answer::Recovering(self.seat.recover(seats)),
-                _ => Answer::Status(self.status()),
+        for (id, query) in mem::take(&mut self.status_queries) {
+            let reply = match query {
+                Query::Recover(seats) => QueryReply::Recovering(self.seat.recover(seats)),
+                _ => QueryReply::Status(self.status()),
             };
-            self.answer(id, answer);
+            self.reply(id, reply);
         }
     }
 }

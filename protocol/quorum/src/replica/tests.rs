@@ -3,42 +3,47 @@
 use super::*;
 use crate::Voter;
 
-impl<M: Machine> Replica<M> {
+impl<M: StateMachine> Replica<M> {
     /// Whether this message from another voter can change nothing about entries any more, here or anywhere.
-    pub(crate) fn is_past(&self, from: usize, message: &Message<M>) -> bool {
+    pub(crate) fn is_obsolete(&self, from: usize, message: &Message<M>) -> bool {
         match message {
-            Message::Heartbeat(_) | Message::Refused { .. } => true,
-            Message::Prepare { ballot, .. } => *ballot < self.promised,
-            Message::Promise { ballot, .. } => {
-                *ballot != self.promised || !matches!(self.part, Part::Campaigns(_))
+            Message::Heartbeat(_) | Message::StaleTerm { .. } => true,
+            Message::RequestVote { term, .. } => *term < self.term,
+            Message::Vote { term, .. } => {
+                *term != self.term || !matches!(self.role, RaftRole::Candidate(_))
             }
             // What a follower has it has acknowledged once.
-            Message::Accept {
-                ballot,
-                decided,
+            Message::Append {
+                term,
+                commit_index,
                 entries,
                 ..
             } => {
-                let is_known = self.accepted == *ballot && entries.end() <= self.log.end();
-                *ballot < self.promised || is_known && *decided <= self.log.decided()
+                let is_known =
+                    self.log_term == *term && entries.last_index() <= self.log.last_index();
+                *term < self.term || is_known && *commit_index <= self.log.commit_index()
             }
-            Message::Accepted { ballot, end, .. } => match &self.part {
-                Part::Leads(lead) => *ballot != self.promised || *end <= lead.followers[from].acked,
+            Message::AppendOk {
+                term, last_index, ..
+            } => match &self.role {
+                RaftRole::Leader(leader) => {
+                    *term != self.term || *last_index <= leader.followers[from].match_index
+                }
                 _ => true,
             },
-            Message::Resend { ballot, .. } => *ballot != self.promised || !self.is_leader(),
+            Message::AppendRejected { term, .. } => *term != self.term || !self.is_leader(),
         }
     }
 
     /// Forgets what says nothing about entries: how often this voter has spoken, and what its followers were told of decisions.
     pub(crate) fn forget_counters(&mut self) {
-        if let Part::Leads(lead) = &mut self.part {
-            lead.round = 0;
-            for follower in &mut lead.followers {
-                *follower = Follower {
-                    acked: follower.acked,
-                    sent: follower.sent,
-                    ..Follower::default()
+        if let RaftRole::Leader(leader) = &mut self.role {
+            leader.round = 0;
+            for follower in &mut leader.followers {
+                *follower = Progress {
+                    match_index: follower.match_index,
+                    sent_index: follower.sent_index,
+                    ..Progress::default()
                 };
             }
         }
@@ -49,11 +54,11 @@ impl<M: Machine> Replica<M> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Journal(Vec<char>);
 
-impl Machine for Journal {
+impl StateMachine for Journal {
     type Command = char;
     type Effect = char;
 
-    fn found(_: u64) -> Self {
+    fn bootstrap(_: u64) -> Self {
         Journal::default()
     }
 
@@ -77,17 +82,17 @@ impl Group {
     }
 
     /// Takes what a voter says to these, and loses the rest.
-    fn said_to(&mut self, from: usize, to: &[usize]) -> Vec<(usize, Message<Journal>)> {
+    fn sent_to(&mut self, from: usize, to: &[usize]) -> Vec<(usize, Message<Journal>)> {
         let messages = self.0[from].take_messages().into_iter();
         messages.filter(|(voter, _)| to.contains(voter)).collect()
     }
 
     /// Delivers a voter's messages to these voters, and their answers to it.
-    fn talk(&mut self, from: usize, to: &[usize]) {
-        for (voter, message) in self.said_to(from, to) {
+    fn exchange(&mut self, from: usize, to: &[usize]) {
+        for (voter, message) in self.sent_to(from, to) {
             self.0[voter].handle(from, message);
-            for (_, answer) in self.said_to(voter, &[from]) {
-                self.0[from].handle(voter, answer);
+            for (_, reply) in self.sent_to(voter, &[from]) {
+                self.0[from].handle(voter, reply);
             }
         }
     }
@@ -95,11 +100,11 @@ impl Group {
     /// Has a voter lead with the votes of these, who hear nothing more of it.
     fn elect(&mut self, leader: usize, others: &[usize]) {
         for other in others {
-            let promised = self.0[*other].promised;
-            self.0[leader].leadership.on_refused(*other, promised);
+            let term = self.0[*other].term;
+            self.0[leader].election.on_stale_term(*other, term);
         }
         self.0[leader].campaign();
-        self.talk(leader, others);
+        self.exchange(leader, others);
         assert!(self.0[leader].is_leader());
         self.0[leader].take_messages();
     }
@@ -110,27 +115,27 @@ impl Group {
 }
 
 #[test]
-fn a_majority_decides() {
+fn a_majority_commits() {
     let mut group = Group::of(3);
     group.elect(0, &[1]);
     assert_eq!(group.append(0, 'a'), 1);
-    assert_eq!(group.0[0].decided(), 0);
-    group.talk(0, &[1]);
+    assert_eq!(group.0[0].commit_index(), 0);
+    group.exchange(0, &[1]);
     assert_eq!(group.0[0].state().0, ['a']);
     assert_eq!(group.0[0].take_effects(), [(0, 'a')]);
     assert_eq!(group.append(1, 'b'), 0, "only the leader appends");
 }
 
 #[test]
-fn an_acknowledgement_counts_in_its_own_ballot_only() {
+fn an_acknowledgement_counts_in_its_own_term_only() {
     let mut group = Group::of(5);
     group.elect(0, &[1, 2]);
     group.append(0, 'a');
-    let to_second = group.said_to(0, &[1]);
+    let to_second = group.sent_to(0, &[1]);
     for (voter, message) in to_second {
         group.0[voter].handle(0, message);
     }
-    let late = group.said_to(1, &[0]);
+    let late = group.sent_to(1, &[0]);
     assert!(!late.is_empty());
 
     // Others who know nothing of it lead, and write something else in its place.
@@ -138,16 +143,16 @@ fn an_acknowledgement_counts_in_its_own_ballot_only() {
     group.append(2, 'b');
     group.0[2].take_messages();
     group.elect(0, &[2, 3]);
-    group.0[0].send(2);
+    group.0[0].send_append(2);
     // The first answer asks for what was lost.
-    group.talk(0, &[2]);
-    group.talk(0, &[2]);
-    assert_eq!(group.0[2].accepted, group.0[0].promised);
+    group.exchange(0, &[2]);
+    group.exchange(0, &[2]);
+    assert_eq!(group.0[2].log_term, group.0[0].term);
     for (_, message) in late {
         group.0[0].handle(1, message);
     }
     assert_eq!(
-        group.0[0].decided(),
+        group.0[0].commit_index(),
         0,
         "two of five have it in this ballot"
     );
@@ -160,17 +165,17 @@ fn nothing_follows_the_entry_that_closes_a_log() {
     let voter = |seat| Voter {
         seat,
         number: 1,
-        lot: 1,
+        nonce: 1,
     };
     let next = vec![voter(1), voter(2), voter(3)];
-    assert_eq!(group.0[0].append([Entry::Next(next.clone())]), 1);
+    assert_eq!(group.0[0].append([Entry::Reconfigure(next.clone())]), 1);
     assert_eq!(group.append(0, 'a'), 0);
-    group.talk(0, &[1]);
+    group.exchange(0, &[1]);
     assert_eq!(group.0[0].log().successor(), Some(&next[..]));
 }
 
 #[test]
-fn a_leader_knows_whether_it_leads_still() {
+fn a_deposed_leader_cannot_confirm_its_leadership() {
     let mut group = Group::of(3);
     group.elect(0, &[1]);
     let round = group.0[0].confirm().expect("it leads");
@@ -178,7 +183,7 @@ fn a_leader_knows_whether_it_leads_still() {
     group.elect(2, &[1]);
     // It asks again, and the second voter follows another one.
     group.0[0].confirm();
-    group.talk(0, &[1]);
+    group.exchange(0, &[1]);
     assert!(group.0[0].confirmed() < round);
     assert!(!group.0[0].is_leader());
 }
@@ -190,7 +195,7 @@ fn planted_bugs_that_random_seeds_miss_are_found() {
     let tests: [(Canary, fn()); 2] = [
         (
             Canary::StaleAcknowledgement,
-            an_acknowledgement_counts_in_its_own_ballot_only,
+            an_acknowledgement_counts_in_its_own_term_only,
         ),
         (
             Canary::AppendAfterClose,

@@ -9,206 +9,215 @@
 //! 2. **A majority of the roster** is back with its state directories. The other seats stay vacant until they are taken.
 //! 3. **An operator** says that the majority is gone for good.
 
-use super::peers::{Bond, Peer};
-use super::{Seat, State};
+use super::peers::{Affiliation, Peer};
+use super::{Phase, Seat};
 use crate::canary::planted;
 use crate::durable::has_directory;
-use crate::machine::Machine;
-use crate::voter::{DirectoryId, Founding, Seats, Voter};
-use crate::wait_reason::Hindrance;
+use crate::machine::StateMachine;
+use crate::voter::{DirectoryId, Generation, Seats, Voter};
+use crate::wait_reason::WaitReason;
 
 /// A majority waits this many beats for the remaining seats before it founds a group without them.
-const STRAGGLER_BEATS: u16 = 40;
+const STRAGGLER_TICKS: u16 = 40;
 /// A founding that has not come about after this many beats is abandoned, and a group without a quorum may be.
-const STALLED_BEATS: u16 = 100;
+const STALLED_TICKS: u16 = 100;
 /// An operator's order to recover lapses after this many beats.
-const RECOVERY_BEATS: u16 = 300;
+const RECOVERY_TICKS: u16 = 300;
 
 /// An operator's order to found a group without the former majority.
 #[derive(Clone, Copy)]
 pub(super) struct Recovery {
     pub(super) seats: Seats,
-    beats_left: u16,
+    ticks_left: u16,
 }
 
-impl<M: Machine> Seat<M> {
+impl<M: StateMachine> Seat<M> {
     /// Founds a group with the processes in these seats, whatever groups they remember. Returns false if a majority is in reach, so that there is nothing to recover.
     pub(crate) fn recover(&mut self, seats: Seats) -> bool {
         if self.has_quorum() || self.hears_quorum() || !seats.contains(self.me.seat) {
             return false;
         }
         if self.recovery.is_none_or(|known| known.seats != seats) {
-            self.memory.skip_ahead();
+            self.durable.skip_ahead();
             self.become_free();
         }
-        let beats_left = RECOVERY_BEATS;
-        self.recovery = Some(Recovery { seats, beats_left });
+        let ticks_left = RECOVERY_TICKS;
+        self.recovery = Some(Recovery { seats, ticks_left });
         self.wake();
         true
     }
 
     /// Whether a peer in reach votes in a group that has its majority.
     fn hears_quorum(&self) -> bool {
-        let mut standings = self.peers.near().filter_map(|peer| peer.standing.as_ref());
-        standings.any(|standing| standing.has_quorum)
+        let mut statuses = self
+            .peers
+            .reachable()
+            .filter_map(|peer| peer.status.as_ref());
+        statuses.any(|status| status.has_quorum)
     }
 
     /// Leaves a founding that cannot come about, and a group that can decide nothing any more.
-    pub(super) fn leave_if_hopeless(&mut self) {
+    pub(super) fn leave_if_stuck(&mut self) {
         self.recovery = self.recovery.and_then(|recovery| {
-            let beats_left = recovery.beats_left.checked_sub(1)?;
+            let ticks_left = recovery.ticks_left.checked_sub(1)?;
             Some(Recovery {
-                beats_left,
+                ticks_left,
                 ..recovery
             })
         });
-        let is_stalled = self.waited_beats > STALLED_BEATS;
-        let is_hopeless = match &self.state {
-            State::Free => false,
-            State::Founds(members) => {
+        let is_stalled = self.waited_ticks > STALLED_TICKS;
+        let is_stuck = match &self.phase {
+            Phase::Free => false,
+            Phase::Bootstrapping(members) => {
                 let mut others = members.iter().filter(|member| !member.is_vacant());
                 is_stalled || others.any(|member| self.has_defected(*member, members))
             }
-            State::Votes(group) => {
+            Phase::Member(group) => {
                 let members = group.members.iter();
                 let left = members.filter(|member| !self.peers.is_gone(**member));
                 left.count() <= group.members.len() / 2 || is_stalled && self.could_start_over()
             }
         };
-        if is_hopeless {
+        if is_stuck {
             self.become_free();
         }
     }
 
     /// Whether a voter will never found a group with these founders.
     fn has_defected(&self, voter: Voter, founders: &[Voter]) -> bool {
-        let is_elsewhere = |peer: &Peer| match &peer.said.bond {
-            Bond::Free => false,
-            Bond::Founds(theirs) => theirs != founders,
-            Bond::Votes(group) => group.founding != Founding::of(founders),
+        let is_elsewhere = |peer: &Peer| match &peer.presence.affiliation {
+            Affiliation::Free => false,
+            Affiliation::Bootstrapping(theirs) => theirs != founders,
+            Affiliation::Member(group) => group.generation != Generation::of(founders),
         };
         self.peers.is_displaced(voter) || self.peers.get(voter).is_some_and(is_elsewhere)
     }
 
     /// Whether the processes in reach are a majority of the roster, and the mesh has declared all other electors failed.
     fn could_start_over(&self) -> bool {
-        let near = self.peers.near().map(|peer| peer.voter);
-        let voters: Vec<Voter> = near.chain([self.me]).collect();
+        let reachable = self.peers.reachable().map(|peer| peer.voter);
+        let voters: Vec<Voter> = reachable.chain([self.me]).collect();
         self.peers.silent().is_empty() && self.check_roster(&voters, false).is_ok()
     }
 
     /// Binds itself to the other founders, and begins their group once all are bound.
-    pub(super) fn found(&mut self) {
-        match &self.state {
-            State::Votes(_) => {}
-            State::Founds(members) => {
+    pub(super) fn try_bootstrap(&mut self) {
+        match &self.phase {
+            Phase::Member(_) => {}
+            Phase::Bootstrapping(members) => {
                 if members.iter().all(|member| self.is_bound(*member, members)) {
                     self.enter_first(members.clone());
                 }
             }
-            State::Free => match self.founders() {
-                Ok(all) if Founding::of(&all).number > self.ceiling() => {
-                    self.memory.found(&all);
-                    self.state = State::Founds(all);
-                    self.waited_beats = 0;
+            Phase::Free => match self.founders() {
+                Ok(all) if Generation::of(&all).number > self.ceiling() => {
+                    self.durable.note_bootstrap(&all);
+                    self.phase = Phase::Bootstrapping(all);
+                    self.waited_ticks = 0;
                 }
                 // Another elector has told it of higher fences than any founder's name exceeds.
-                Ok(_) => self.rename(),
+                Ok(_) => self.renew_identity(),
                 Err(_) => {}
             },
         }
     }
 
     fn is_bound(&self, voter: Voter, members: &[Voter]) -> bool {
-        let bond = self.peers.get(voter).map(|peer| &peer.said.bond);
-        let has_said_so = matches!(bond, Some(Bond::Founds(theirs)) if theirs == members);
-        voter == self.me || voter.is_vacant() || has_said_so
+        let affiliation = self.peers.get(voter).map(|peer| &peer.presence.affiliation);
+        let has_announced =
+            matches!(affiliation, Some(Affiliation::Bootstrapping(theirs)) if theirs == members);
+        voter == self.me || voter.is_vacant() || has_announced
     }
 
     /// With whom this free voter may found a group, or why it may not.
-    pub(super) fn founders(&self) -> Result<Vec<Voter>, Hindrance> {
+    pub(super) fn founders(&self) -> Result<Vec<Voter>, WaitReason> {
         if let Some(recovery) = self.recovery.filter(|_| !self.hears_quorum()) {
             return self.recovering_founders(recovery.seats);
         }
-        if let Some(hindrance) = self.living_group() {
-            return Err(hindrance);
+        if let Some(wait_reason) = self.living_group() {
+            return Err(wait_reason);
         }
-        if !self.peers.near().all(Peer::is_introduced) {
-            return Err(Hindrance::Unheard(self.peers.taken));
+        if !self.peers.reachable().all(Peer::is_introduced) {
+            return Err(WaitReason::Unheard(self.peers.taken));
         }
-        if !self.founds {
-            return Err(Hindrance::SeatWasTaken);
+        if !self.may_bootstrap {
+            return Err(WaitReason::SeatWasTaken);
         }
-        let hindrance = match self.all_seats() {
+        let wait_reason = match self.all_seats() {
             Ok(all) => return Ok(all),
-            Err(hindrance) => hindrance,
+            Err(wait_reason) => wait_reason,
         };
         // A peer that is bound has waited already.
-        let is_bound = |peer: &Peer| matches!(peer.said.bond, Bond::Founds(_));
-        let has_waited = self.waited_beats > STRAGGLER_BEATS || self.peers.near().any(is_bound);
+        let is_bound =
+            |peer: &Peer| matches!(peer.presence.affiliation, Affiliation::Bootstrapping(_));
+        let has_waited =
+            self.waited_ticks > STRAGGLER_TICKS || self.peers.reachable().any(is_bound);
         let majority = self.stored_majority().filter(|_| has_waited);
-        majority.ok_or(hindrance)
+        majority.ok_or(wait_reason)
     }
 
     /// Why this voter is not in the group of which it hears, if it hears of one.
-    fn living_group(&self) -> Option<Hindrance> {
-        let votes = |peer: &&Peer| matches!(peer.said.bond, Bond::Votes(_));
-        let peer = self.peers.near().find(votes)?;
-        let Some(standing) = &peer.standing else {
-            return Some(Hindrance::Joining);
+    fn living_group(&self) -> Option<WaitReason> {
+        let votes = |peer: &&Peer| matches!(peer.presence.affiliation, Affiliation::Member(_));
+        let peer = self.peers.reachable().find(votes)?;
+        let Some(status) = &peer.status else {
+            return Some(WaitReason::Joining);
         };
-        let group = standing.memory.roster.group.as_ref();
+        let group = status.durable.roster.group.as_ref();
         let members = group.map_or(&[][..], |group| &group.members);
         let has_seat = members.iter().any(|member| member.seat == self.me.seat);
         Some(if !self.hears_quorum() {
-            Hindrance::GroupWithoutQuorum
+            WaitReason::GroupWithoutQuorum
         } else if !has_seat {
-            Hindrance::Surplus(members.len())
-        } else if standing.memory.has_long_lease() && self.directory.is_none() {
-            Hindrance::NeedsDirectory
+            WaitReason::Surplus(members.len())
+        } else if status.durable.has_long_lease() && self.directory.is_none() {
+            WaitReason::NeedsDirectory
         } else {
-            Hindrance::Joining
+            WaitReason::Joining
         })
     }
 
     /// The voters in all seats.
-    fn all_seats(&self) -> Result<Vec<Voter>, Hindrance> {
+    fn all_seats(&self) -> Result<Vec<Voter>, WaitReason> {
         let in_seat = |seat| self.voter_in(seat);
         let present: Vec<Voter> = (1..=self.seats).filter_map(in_seat).collect();
         self.check_roster(&present, true)?;
         // A silent node that holds a seat may be in a group.
         let silent = self.peers.silent();
         if !silent.is_empty() {
-            return Err(Hindrance::Unheard(silent));
+            return Err(WaitReason::Unheard(silent));
         }
         let empty: Seats = (1..=self.seats)
             .filter(|seat| in_seat(*seat).is_none())
             .collect();
         if !empty.is_empty() {
-            return Err(Hindrance::EmptySeats(empty));
+            return Err(WaitReason::EmptySeats(empty));
         }
-        for peer in (1..=self.seats).filter_map(|seat| self.peers.near_in(seat)) {
-            let (seat, seats) = (peer.voter.seat, peer.said.seats);
+        for peer in (1..=self.seats).filter_map(|seat| self.peers.reachable_in(seat)) {
+            let (seat, seats) = (peer.voter.seat, peer.presence.seats);
             if seats != self.seats {
-                return Err(Hindrance::OtherSize { seat, seats });
+                return Err(WaitReason::OtherSize { seat, seats });
             }
             if !is_willing(peer, &present) {
-                return Err(Hindrance::Unwilling(seat));
+                return Err(WaitReason::Unwilling(seat));
             }
         }
-        let is_forgetful = present.iter().any(|voter| voter.directory().is_none());
-        match is_forgetful && self.memory.has_long_lease() {
-            true => Err(Hindrance::NeedsDirectory),
+        let lacks_directory = present.iter().any(|voter| voter.directory().is_none());
+        match lacks_directory && self.durable.has_long_lease() {
+            true => Err(WaitReason::NeedsDirectory),
             false => Ok(present),
         }
     }
 
     /// The members of the last group, with vacancies for those that are not back.
     fn stored_majority(&self) -> Option<Vec<Voter>> {
-        let last = self.memory.roster.group.as_ref()?;
+        let last = self.durable.roster.group.as_ref()?;
         let may_found = |voter: &Voter| {
-            let founds = self.peers.get(*voter).is_none_or(|peer| peer.said.founds);
-            founds && voter.directory().is_some()
+            let may_bootstrap = self
+                .peers
+                .get(*voter)
+                .is_none_or(|peer| peer.presence.may_bootstrap);
+            may_bootstrap && voter.directory().is_some()
         };
         let seated = last.members.iter();
         let seated = seated.filter_map(|member| self.voter_in(member.seat));
@@ -236,29 +245,29 @@ impl<M: Machine> Seat<M> {
     }
 
     /// The voters in the seats that the operator has named, once all have the same order.
-    fn recovering_founders(&self, seats: Seats) -> Result<Vec<Voter>, Hindrance> {
+    fn recovering_founders(&self, seats: Seats) -> Result<Vec<Voter>, WaitReason> {
         let all: Option<Vec<Voter>> = seats.iter().map(|seat| self.voter_in(seat)).collect();
-        let all = all.ok_or(Hindrance::Recovering)?;
+        let all = all.ok_or(WaitReason::Recovering)?;
         let agrees = |peer: &Peer| {
-            let order = peer.standing.as_ref().and_then(|said| said.recovers_with);
+            let order = peer.status.as_ref().and_then(|status| status.recovers_with);
             order == Some(seats) && is_free_for(peer, &all)
         };
         let mut peers = all.iter().filter_map(|voter| self.peers.get(*voter));
         match peers.all(agrees) {
             true => Ok(all),
-            false => Err(Hindrance::Recovering),
+            false => Err(WaitReason::Recovering),
         }
     }
 
     /// Whether these voters succeed a majority of every group that may exist.
-    fn check_roster(&self, voters: &[Voter], trusts_seats: bool) -> Result<(), Hindrance> {
-        for lineup in self.memory.roster.lineups() {
+    fn check_roster(&self, voters: &[Voter], trusts_seats: bool) -> Result<(), WaitReason> {
+        for config in self.durable.roster.configs() {
             let (back, of) = (
-                lineup.succeeded_by(voters, trusts_seats),
-                lineup.members.len(),
+                config.succeeded_by(voters, trusts_seats),
+                config.members.len(),
             );
             if back <= of / 2 && !planted!(RosterIgnored) {
-                return Err(Hindrance::FormerMajority { back, of });
+                return Err(WaitReason::FormerMajority { back, of });
             }
         }
         Ok(())
@@ -268,19 +277,19 @@ impl<M: Machine> Seat<M> {
     fn voter_in(&self, seat: u8) -> Option<Voter> {
         match seat == self.me.seat {
             true => Some(self.me),
-            false => self.peers.near_in(seat).map(|peer| peer.voter),
+            false => self.peers.reachable_in(seat).map(|peer| peer.voter),
         }
     }
 }
 
 fn is_willing(peer: &Peer, founders: &[Voter]) -> bool {
-    peer.said.founds && is_free_for(peer, founders)
+    peer.presence.may_bootstrap && is_free_for(peer, founders)
 }
 
 fn is_free_for(peer: &Peer, founders: &[Voter]) -> bool {
-    match &peer.said.bond {
-        Bond::Free => true,
-        Bond::Founds(theirs) => theirs == founders,
-        Bond::Votes(_) => false,
+    match &peer.presence.affiliation {
+        Affiliation::Free => true,
+        Affiliation::Bootstrapping(theirs) => theirs == founders,
+        Affiliation::Member(_) => false,
     }
 }

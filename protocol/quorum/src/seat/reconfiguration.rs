@@ -1,16 +1,19 @@
 //! Which members the leader proposes for the next group.
 
-use super::peers::Bond;
-use super::{Seat, State};
+use super::peers::Affiliation;
+use super::{Phase, Seat};
 use crate::canary::planted;
-use crate::machine::{Entry, Machine};
+use crate::machine::{Entry, StateMachine};
 use crate::voter::Voter;
 
-impl<M: Machine> Seat<M> {
+impl<M: StateMachine> Seat<M> {
     /// Whether the group may need this voter's vote to shrink, because a member was told of too few seats to include this one.
     pub fn may_be_shrunk_away(&self) -> bool {
-        let mut members = self.peers.near().filter(|peer| self.is_member(peer.voter));
-        self.has_quorum() && members.any(|peer| peer.said.seats < self.me.seat)
+        let mut members = self
+            .peers
+            .reachable()
+            .filter(|peer| self.is_member(peer.voter));
+        self.has_quorum() && members.any(|peer| peer.presence.seats < self.me.seat)
     }
 
     /// Tells the others that this node is about to shut down, so that its number of seats stops counting.
@@ -20,8 +23,8 @@ impl<M: Machine> Seat<M> {
     }
 
     /// As the leader, closes the group if its members have to change: one has restarted, or all want another number of seats.
-    pub(super) fn renew_members(&mut self) {
-        let State::Votes(group) = &self.state else {
+    pub(super) fn maybe_reconfigure(&mut self) {
+        let Phase::Member(group) = &self.phase else {
             return;
         };
         let replica = &group.replica;
@@ -34,11 +37,11 @@ impl<M: Machine> Seat<M> {
             return;
         };
         let id = group.id;
-        if let State::Votes(group) = &mut self.state {
-            group.replica.append([Entry::Next(next.clone())]);
+        if let Phase::Member(group) = &mut self.phase {
+            group.replica.append([Entry::Reconfigure(next.clone())]);
         }
         if planted!(NextGroupTooEarly) {
-            self.succeed(id, next);
+            self.enter_successor(id, next);
         }
     }
 
@@ -57,30 +60,34 @@ impl<M: Machine> Seat<M> {
     }
 
     fn reaches_majority_of(&self, voters: &[Voter]) -> bool {
-        let is_near = |voter: &&Voter| {
-            **voter == self.me || self.peers.near().any(|peer| peer.voter == **voter)
+        let is_reachable = |voter: &&Voter| {
+            **voter == self.me || self.peers.reachable().any(|peer| peer.voter == **voter)
         };
-        voters.iter().filter(is_near).count() > voters.len() / 2
+        voters.iter().filter(is_reachable).count() > voters.len() / 2
     }
 
     /// The process in a seat, if it waits to be admitted and may be.
     fn newcomer_in(&self, seat: u8) -> Option<Voter> {
-        let peer = self.peers.near_in(seat)?;
+        let peer = self.peers.reachable_in(seat)?;
         // An undecided entry may grant a long lease, unless the group has a member without a directory already.
         let is_drained = self.replica().is_some_and(|replica| replica.is_drained());
-        let may_forget = !self.memory.has_long_lease() && (is_drained || !self.all_remember());
+        let may_forget =
+            !self.durable.has_long_lease() && (is_drained || !self.all_have_directories());
         let is_fit = peer.voter.directory().is_some() || may_forget;
-        (peer.said.bond == Bond::Free && peer.is_introduced() && is_fit).then_some(peer.voter)
+        (peer.presence.affiliation == Affiliation::Free && peer.is_introduced() && is_fit)
+            .then_some(peer.voter)
     }
 
     /// The number of seats that all members in reach were told, except for those that are leaving a seat beyond it.
     fn agreed_seats(&self, members: &[Voter]) -> Option<u8> {
-        let peers = self.peers.near();
+        let peers = self.peers.reachable();
         let peers = peers.filter(|peer| members.contains(&peer.voter));
-        let told = peers.map(|peer| (peer.voter.seat, peer.said.seats, peer.is_leaving()));
-        let mut told = told.chain([(self.me.seat, self.seats, self.is_leaving)]);
-        let fewest = told.clone().map(|(_, seats, _)| seats).min()?;
-        let agree = told.all(|(seat, seats, leaves)| seats == fewest || leaves && seat > fewest);
+        let configured =
+            peers.map(|peer| (peer.voter.seat, peer.presence.seats, peer.is_leaving()));
+        let mut configured = configured.chain([(self.me.seat, self.seats, self.is_leaving)]);
+        let fewest = configured.clone().map(|(_, seats, _)| seats).min()?;
+        let agree =
+            configured.all(|(seat, seats, leaves)| seats == fewest || leaves && seat > fewest);
         (agree && fewest > 0).then_some(fewest)
     }
 }

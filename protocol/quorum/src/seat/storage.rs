@@ -3,10 +3,10 @@
 //! A voter sends nothing while its directory lacks a change of members that it has agreed to.
 //! Fences, positions and long leases wait until a majority of the members has reserved them.
 
-use super::{Seat, State};
+use super::{Phase, Seat};
 use crate::canary::planted;
-use crate::durable::{Lineup, Memory, Reserved};
-use crate::machine::Machine;
+use crate::durable::{Configuration, DurableState, Reserved};
+use crate::machine::StateMachine;
 use crate::voter::{DirectoryId, GroupId, Voter};
 
 /// An elector's state directory.
@@ -15,17 +15,17 @@ pub struct Directory {
     /// Its id.
     pub id: DirectoryId,
     /// What it holds.
-    pub stored: Memory,
+    pub stored: DurableState,
 }
 
-impl<M: Machine> Seat<M> {
+impl<M: StateMachine> Seat<M> {
     /// What to write to the state directory and sync, if it differs from what is there. One write is in flight at a time.
-    pub(crate) fn poll_store(&mut self) -> Option<Memory> {
+    pub(crate) fn poll_store(&mut self) -> Option<DurableState> {
         let directory = self.directory.as_ref()?;
-        if self.storing.is_some() || directory.stored == self.memory {
+        if self.storing.is_some() || directory.stored == self.durable {
             return None;
         }
-        self.storing = Some(self.memory.clone());
+        self.storing = Some(self.durable.clone());
         self.storing.clone()
     }
 
@@ -39,7 +39,7 @@ impl<M: Machine> Seat<M> {
 
     /// Whether the directory lacks members that this voter knows of.
     pub(crate) fn is_roster_unsynced(&self) -> bool {
-        let lacks = |directory: &Directory| !directory.stored.roster.covers(&self.memory.roster);
+        let lacks = |directory: &Directory| !directory.stored.roster.covers(&self.durable.roster);
         self.directory.as_ref().is_some_and(lacks) && !planted!(RosterStoredLate)
     }
 
@@ -58,11 +58,11 @@ impl<M: Machine> Seat<M> {
             if member.directory().is_none() && !member.is_vacant() {
                 return Reserved::UNLIMITED;
             }
-            let standing = self
+            let status = self
                 .peers
                 .get(*member)
-                .and_then(|peer| peer.standing.as_ref());
-            standing.map_or_else(Reserved::default, |standing| standing.reserved)
+                .and_then(|peer| peer.status.as_ref());
+            status.map_or_else(Reserved::default, |status| status.reserved)
         };
         let members = self.members();
         let by_majority = |field: fn(Reserved) -> u64| {
@@ -82,56 +82,56 @@ impl<M: Machine> Seat<M> {
     ///
     /// It lies below this group's numbers, unless the founders did not know of it: two groups have met, or a directory was restored.
     pub(crate) fn foreign_ceiling(&self) -> Option<u64> {
-        let founded = self.group()?.0.founding.number;
+        let generation = self.group()?.0.generation.number;
         let pasts = self
             .peers
-            .near()
-            .filter_map(|peer| peer.standing.as_ref()?.past);
+            .reachable()
+            .filter_map(|peer| peer.status.as_ref()?.past);
         let foreign = pasts
             .chain(self.past)
-            .filter(|past| past.founded != founded);
+            .filter(|past| past.generation != generation);
         foreign.map(|past| past.ceiling).max()
     }
 
     /// Whether every member has a state directory.
-    pub(crate) fn all_remember(&self) -> bool {
+    pub(crate) fn all_have_directories(&self) -> bool {
         let mut members = self.members().iter();
         members.all(|member| member.directory().is_some())
     }
 
     /// What this voter remembers.
-    pub(crate) fn memory(&self) -> &Memory {
-        &self.memory
+    pub(crate) fn durable(&self) -> &DurableState {
+        &self.durable
     }
 
     /// Above which number a founding has to be.
     pub(super) fn ceiling(&self) -> u64 {
         match planted!(CeilingIgnored) {
             true => 0,
-            false => self.memory.ceiling,
+            false => self.durable.ceiling,
         }
     }
 
     /// Raises the ceiling and the longest lease as the group's state requires.
     pub(super) fn remember_state(&mut self) {
-        if let State::Votes(group) = &self.state {
+        if let Phase::Member(group) = &self.phase {
             let state = group.replica.state();
-            self.memory.follow(state, self.directory.is_some());
+            self.durable.update_from(state, self.directory.is_some());
         }
     }
 
     /// Notes the successor that the log proposes, unless only processes change.
     pub(super) fn remember_proposal(&mut self) {
-        let State::Votes(group) = &self.state else {
+        let Phase::Member(group) = &self.phase else {
             return;
         };
         let Some(next) = group.replica.log().proposed() else {
             return;
         };
         let step = group.id.step.saturating_add(1);
-        let next = Lineup::of(GroupId { step, ..group.id }, next);
-        if next.is_sound() && !next.has_directories_of(&group.members) {
-            self.memory.roster.propose(next);
+        let next = Configuration::of(GroupId { step, ..group.id }, next);
+        if next.is_valid() && !next.has_directories_of(&group.members) {
+            self.durable.roster.propose(next);
         }
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::canary::{Canary, plant};
 use rolecast_quorum::{
-    Action, Answer, BatchBuilder, Client, Directory, DirectoryId, Done, Elector, Hindrance, Lease,
-    Mail, Memory, Output, Query, QueryId, Setup,
+    Action, ActionResult, BatchBuilder, Client, Directory, DirectoryId, DurableState, Elector,
+    ElectorConfig, LeaseLength, Output, PeerMessage, Query, QueryId, QueryReply, WaitReason,
 };
 
 struct Trio {
@@ -15,7 +15,7 @@ struct Trio {
     has_write: [bool; 3],
     /// The disks of these electors write nothing.
     is_stalled: [bool; 3],
-    loses_recalls: bool,
+    loses_catch_ups: bool,
     started: u64,
     queries: u64,
 }
@@ -27,7 +27,7 @@ impl Trio {
             electors: Vec::new(),
             has_write: [false; 3],
             is_stalled: [false; 3],
-            loses_recalls: false,
+            loses_catch_ups: false,
             started: 0,
             queries: 0,
         };
@@ -43,73 +43,87 @@ impl Trio {
         self.started += 1;
         let directory = Some(Directory {
             id: DirectoryId::from_random(self.started),
-            stored: Memory::default(),
+            stored: DurableState::default(),
         });
-        let setup = Setup::new(seat, 3, self.now.as_micros(), self.started);
-        Elector::new(self.now, Setup { directory, ..setup })
+        let config = ElectorConfig::new(seat, 3, self.now.as_micros(), self.started);
+        Elector::new(
+            self.now,
+            ElectorConfig {
+                directory,
+                ..config
+            },
+        )
     }
 
     /// Lets time pass; returns the answers.
-    fn pass(&mut self, ms: u64) -> Vec<Answer> {
-        let mut answers = Vec::new();
+    fn pass(&mut self, ms: u64) -> Vec<QueryReply> {
+        let mut replies = Vec::new();
         for _ in 0..ms / 10 {
             self.now = self.now + Duration::from_millis(10);
-            for place in 0..3 {
-                self.electors[place].handle_timeout(self.now);
-                if !self.is_stalled[place] && std::mem::take(&mut self.has_write[place]) {
-                    self.electors[place].handle_stored(self.now);
+            for index in 0..3 {
+                self.electors[index].handle_timeout(self.now);
+                if !self.is_stalled[index] && std::mem::take(&mut self.has_write[index]) {
+                    self.electors[index].handle_stored(self.now);
                 }
-                while let Some(output) = self.electors[place].poll_output() {
+                while let Some(output) = self.electors[index].poll_output() {
                     match output {
-                        Output::Send(_, Mail::AgedRecall(..)) if self.loses_recalls => {}
-                        Output::Send(seat, mail) => {
-                            self.electors[usize::from(seat) - 1].handle_mail(self.now, mail);
+                        Output::Send(_, PeerMessage::CatchUpWithAges(..))
+                            if self.loses_catch_ups => {}
+                        Output::Send(seat, message) => {
+                            self.electors[usize::from(seat) - 1].handle_message(self.now, message);
                         }
-                        Output::Answer(_, answer) => answers.push(answer),
-                        Output::Store(_) => self.has_write[place] = true,
+                        Output::Reply(_, reply) => replies.push(reply),
+                        Output::Store(_) => self.has_write[index] = true,
                         Output::Forward(..) | Output::Rival(_) => panic!("{output:?}"),
                     }
                 }
             }
         }
-        answers
+        replies
     }
 
-    fn ask(&mut self, query: Query) -> Answer {
+    fn ask(&mut self, query: Query) -> QueryReply {
         let leader = usize::from(self.electors[0].seat().leader().unwrap()) - 1;
         self.queries += 1;
         self.electors[leader].handle_query(self.now, QueryId(self.queries), query.into());
         self.pass(200).pop().unwrap()
     }
 
-    fn begin(&mut self, heard: u64) -> Answer {
-        let (node, lease) = (NodeId::from_bytes([1; 32]), Lease::DEFAULT);
-        self.ask(Query::Begin { node, heard, lease })
+    fn begin(&mut self, max_fence: u64) -> QueryReply {
+        let (node, lease) = (NodeId::from_bytes([1; 32]), LeaseLength::DEFAULT);
+        self.ask(Query::Register {
+            node,
+            max_fence,
+            lease,
+        })
     }
 
     fn client(&mut self) -> Client {
         match self.begin(0) {
-            Answer::Begun(client) => client,
-            answer => panic!("{answer:?}"),
+            QueryReply::Registered(client) => client,
+            reply => panic!("{reply:?}"),
         }
     }
 
     fn act(&mut self, client: Client, number: u64, action: Action) {
-        let answer = self.ask(Query::Do {
+        let reply = self.ask(Query::Execute {
             client,
             number,
             action,
         });
         assert!(
-            matches!(answer, Answer::Done(Done::Claimed | Done::Appended { .. })),
-            "{answer:?}"
+            matches!(
+                reply,
+                QueryReply::Executed(ActionResult::Claimed | ActionResult::Appended { .. })
+            ),
+            "{reply:?}"
         );
     }
 
     fn owned_by(&mut self, client: Client) -> usize {
         match self.ask(Query::Renew(client)) {
-            Answer::Renewed { owned, .. } => owned.len(),
-            answer => panic!("{answer:?}"),
+            QueryReply::Renewed { owned, .. } => owned.len(),
+            reply => panic!("{reply:?}"),
         }
     }
 }
@@ -161,12 +175,12 @@ fn a_newcomer_is_not_ready_before_it_has_the_history_however_long_that_takes() {
     batch.push(b"kept");
     let (channel, batch) = (name("ledger"), batch.finish(Epoch(1)));
     trio.act(client, 1, Action::Append { channel, batch });
-    trio.loses_recalls = true;
+    trio.loses_catch_ups = true;
     trio.electors[2] = trio.with_empty_directory(3);
     trio.pass(10_000);
-    assert_eq!(trio.electors[2].hindrance(), Some(Hindrance::CatchingUp));
+    assert_eq!(trio.electors[2].wait_reason(), Some(WaitReason::CatchingUp));
     assert!(!trio.electors[2].is_ready() && trio.electors[2].status().members.is_empty());
-    trio.loses_recalls = false;
+    trio.loses_catch_ups = false;
     trio.pass(10_000);
     assert!(trio.electors[2].is_ready());
 }

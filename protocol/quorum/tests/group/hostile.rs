@@ -4,8 +4,8 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
-    Answer, BatchBuilder, Claimant, Directory, DirectoryId, Elector, Lease, Mail, Memory, Output,
-    Pace, QueryId, Receiver, Request, Setup,
+    BatchBuilder, Claimant, Directory, DirectoryId, DurableState, Elector, ElectorConfig,
+    LeaseLength, Output, PeerMessage, QueryId, QueryReply, Receiver, Request, Timing,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -16,11 +16,11 @@ const SEATS: u8 = 3;
 fn spoil<T: Serialize + DeserializeOwned>(rng: &mut ChaCha8Rng, value: &T) -> Option<T> {
     let mut bytes = postcard::to_stdvec(value).expect("it can be written");
     for _ in 0..rng.random_range(1..4) {
-        let place = rng.random_range(0..bytes.len());
-        bytes[place] = match rng.random_range(0..3) {
+        let index = rng.random_range(0..bytes.len());
+        bytes[index] = match rng.random_range(0..3) {
             0 => 0xff,
             1 => rng.random(),
-            _ => bytes[place].wrapping_add(1),
+            _ => bytes[index].wrapping_add(1),
         };
     }
     postcard::from_bytes(&bytes).ok()
@@ -40,19 +40,19 @@ impl Mesh {
         let node = NodeId::from_bytes([1; 32]);
         let now = Time::from_micros(1_000);
         let elector = |seat: u8| {
-            let mut setup = Setup::new(seat, SEATS, 1, seed + u64::from(seat));
-            setup.directory = seed.is_multiple_of(2).then(|| Directory {
+            let mut config = ElectorConfig::new(seat, SEATS, 1, seed + u64::from(seat));
+            config.directory = seed.is_multiple_of(2).then(|| Directory {
                 id: DirectoryId::from_random(u64::from(seat)),
-                stored: Memory::default(),
+                stored: DurableState::default(),
             });
-            Elector::new(now, setup)
+            Elector::new(now, config)
         };
         let mut mesh = Mesh {
             rng: ChaCha8Rng::seed_from_u64(seed),
             now,
             electors: (1..=SEATS).map(elector).collect(),
-            claimant: Claimant::new(node, Lease::MIN, Pace::NEAR),
-            receiver: Receiver::new(node, 1_000, Pace::NEAR),
+            claimant: Claimant::new(node, LeaseLength::MIN, Timing::NEAR),
+            receiver: Receiver::new(node, 1_000, Timing::NEAR),
             spoilt: 0,
         };
         mesh.claimant.set_seats(now, &[1, 2, 3]);
@@ -75,9 +75,9 @@ impl Mesh {
         if self.rng.random_range(0..4) == 0 {
             self.claimant.append(now, ledger, batch.finish(Epoch(1)));
         }
-        let asks = std::iter::from_fn(|| self.claimant.poll_ask()).map(|ask| (0, ask));
+        let asks = std::iter::from_fn(|| self.claimant.poll_query()).map(|ask| (0, ask));
         let mut asks: Vec<_> = asks.collect();
-        asks.extend(std::iter::from_fn(|| self.receiver.poll_ask()).map(|ask| (1, ask)));
+        asks.extend(std::iter::from_fn(|| self.receiver.poll_query()).map(|ask| (1, ask)));
         for (part, ask) in asks {
             let Some(elector) = self.electors.get_mut(usize::from(ask.seat).wrapping_sub(1)) else {
                 continue;
@@ -88,44 +88,44 @@ impl Mesh {
             }
             elector.handle_query(now, QueryId(ask.id * 2 + part), ask.request);
         }
-        let mut mails: Vec<(u8, Mail)> = Vec::new();
-        let mut answers: Vec<(u64, Answer)> = Vec::new();
+        let mut messages: Vec<(u8, PeerMessage)> = Vec::new();
+        let mut replies: Vec<(u64, QueryReply)> = Vec::new();
         for elector in &mut self.electors {
             elector.handle_timeout(now);
             while let Some(output) = elector.poll_output() {
                 match output {
-                    Output::Send(seat, mail) => mails.push((seat, mail)),
-                    Output::Answer(QueryId(id), answer) => answers.push((id, answer)),
+                    Output::Send(seat, message) => messages.push((seat, message)),
+                    Output::Reply(QueryId(id), reply) => replies.push((id, reply)),
                     Output::Forward(id, ..) => elector.handle_forwarded(id, None),
                     Output::Store(_) => elector.handle_stored(now),
                     Output::Rival(_) => {}
                 }
             }
         }
-        for (seat, mail) in mails {
+        for (seat, message) in messages {
             let Some(elector) = self.electors.get_mut(usize::from(seat) - 1) else {
                 continue;
             };
             if self.rng.random_range(0..20) == 0
-                && let Some(mail) = spoil(&mut self.rng, &mail)
+                && let Some(message) = spoil(&mut self.rng, &message)
             {
-                elector.handle_mail(now, mail);
+                elector.handle_message(now, message);
                 self.spoilt += 1;
             }
-            elector.handle_mail(now, mail);
+            elector.handle_message(now, message);
         }
-        for (id, answer) in answers {
-            let spoilt = spoil(&mut self.rng, &answer);
+        for (id, reply) in replies {
+            let spoilt = spoil(&mut self.rng, &reply);
             let spoilt = spoilt.filter(|_| self.rng.random_range(0..10) == 0);
-            for answer in spoilt.into_iter().chain([answer]) {
+            for reply in spoilt.into_iter().chain([reply]) {
                 match id % 2 {
-                    0 => self.claimant.handle_answer(now, id / 2, Some(answer)),
-                    _ => self.receiver.handle_answer(now, id / 2, Some(answer)),
+                    0 => self.claimant.handle_reply(now, id / 2, Some(reply)),
+                    _ => self.receiver.handle_reply(now, id / 2, Some(reply)),
                 }
             }
         }
-        while self.claimant.poll_change().is_some() {}
-        while self.receiver.poll_receipt().is_some() {}
+        while self.claimant.poll_event().is_some() {}
+        while self.receiver.poll_delivery().is_some() {}
     }
 }
 

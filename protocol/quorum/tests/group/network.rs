@@ -14,7 +14,7 @@ fn sweep(seats: usize, crashes: Crashes) {
         crashes,
         ..Faults::ALL
     };
-    let (mut decided, mut foundings, mut groups) = (0, 0, 0);
+    let (mut committed, mut generations, mut groups) = (0, 0, 0);
     let seeds = crate::seeds(300);
     let count = seeds.end - seeds.start;
     for seed in seeds {
@@ -22,14 +22,14 @@ fn sweep(seats: usize, crashes: Crashes) {
         if let Err(broken) = world.run(STEPS) {
             panic!("{seats} seats, seed {seed}, {faults:?}: {broken}");
         }
-        decided += world.decided;
-        foundings += world.foundings;
+        committed += world.committed;
+        generations += world.generations;
         groups += world.groups;
     }
     println!(
-        "{seats} seats, {crashes:?}: {decided} decided, {foundings} foundings, {groups} groups"
+        "{seats} seats, {crashes:?}: {committed} decided, {generations} foundings, {groups} groups"
     );
-    assert!(decided > 200 * count, "hardly anything was decided");
+    assert!(committed > 200 * count, "hardly anything was decided");
 }
 
 #[test]

@@ -127,10 +127,10 @@ fn the_shortest_lease_has_its_next_owner_within_1_8_seconds() {
 fn idle_electors_rest() {
     let mut world = World::new(Shape::operated(3, 0), 0, 0);
     world.pass_calmly(10 * SECOND).unwrap();
-    world.mails = 0;
+    world.messages = 0;
     world.pass_calmly(60 * SECOND).unwrap();
     // A greeting and a heartbeat in each direction every 1.5 s, and a few empty entries.
-    assert!(world.mails < 60 * 10, "{} mails", world.mails);
+    assert!(world.messages < 60 * 10, "{} mails", world.messages);
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! A state that shows whether two voters applied the same commands: a hash chained over them.
 
-use rolecast_quorum::Machine;
+use rolecast_quorum::StateMachine;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Chain {
-    pub(crate) founding: u64,
+    pub(crate) generation: u64,
     pub(crate) count: u64,
     pub(crate) hash: u64,
 }
@@ -13,18 +13,18 @@ pub(crate) struct Chain {
 /// A link of the chain, as one voter has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Link {
-    pub(crate) founding: u64,
-    pub(crate) place: u64,
+    pub(crate) generation: u64,
+    pub(crate) index: u64,
     pub(crate) hash: u64,
 }
 
-impl Machine for Chain {
+impl StateMachine for Chain {
     type Command = u64;
     type Effect = Link;
 
-    fn found(number: u64) -> Self {
+    fn bootstrap(number: u64) -> Self {
         Chain {
-            founding: number,
+            generation: number,
             count: 0,
             hash: 7,
         }
@@ -36,8 +36,8 @@ impl Machine for Chain {
             .wrapping_mul(0x100_0000_01b3)
             .rotate_left(17);
         Link {
-            founding: self.founding,
-            place: self.count,
+            generation: self.generation,
+            index: self.count,
             hash: self.hash,
         }
     }

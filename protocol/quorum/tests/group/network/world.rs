@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
-use rolecast_quorum::{Letter, Seat};
+use rolecast_quorum::{Envelope, Seat};
 
 use super::chain::{Chain, Link};
 
 /// Steps between two beats of a seat.
-const BEAT_STEPS: u64 = 25;
+const TICK_STEPS: u64 = 25;
 /// Steps between two commands, on average.
 const COMMAND_STEPS: u64 = 12;
 /// Steps without faults at the end.
@@ -44,7 +44,7 @@ impl Faults {
     };
 }
 
-type Sent = (usize, Letter<Chain>);
+type Sent = (usize, Envelope<Chain>);
 
 pub(crate) struct World {
     faults: Option<Faults>,
@@ -54,14 +54,14 @@ pub(crate) struct World {
     /// Letters in flight, by when they arrive.
     in_flight: BTreeMap<(u64, u64), Sent>,
     old: Vec<Sent>,
-    letters: u64,
+    envelopes: u64,
     cut: Vec<Vec<bool>>,
     commands: u64,
     /// The hash that the first voter to come there had at each place.
     agreed: BTreeMap<(u64, u64), u64>,
-    founding: u64,
-    pub(crate) foundings: u64,
-    pub(crate) decided: u64,
+    generation: u64,
+    pub(crate) generations: u64,
+    pub(crate) committed: u64,
     pub(crate) groups: u64,
 }
 
@@ -74,16 +74,16 @@ impl World {
             seats: (0..seats).map(|_| None).collect(),
             in_flight: BTreeMap::new(),
             old: Vec::new(),
-            letters: 0,
+            envelopes: 0,
             cut: vec![vec![false; seats]; seats],
             commands: 0,
             agreed: BTreeMap::new(),
-            founding: 0,
-            foundings: 0,
-            decided: 0,
+            generation: 0,
+            generations: 0,
+            committed: 0,
             groups: 0,
         };
-        (0..seats).for_each(|place| world.start(place));
+        (0..seats).for_each(|index| world.start(index));
         world
     }
 
@@ -94,42 +94,42 @@ impl World {
         }
         self.faults = None;
         self.cut.iter_mut().for_each(|row| row.fill(false));
-        for place in 0..self.seats.len() {
-            if self.seats[place].is_none() {
-                self.start(place);
+        for index in 0..self.seats.len() {
+            if self.seats[index].is_none() {
+                self.start(index);
             }
         }
-        let before = self.decided;
+        let before = self.committed;
         for _ in 0..HEALED_STEPS {
             self.step()?;
         }
-        self.check_progress(self.decided - before)
+        self.check_progress(self.committed - before)
     }
 
     /// Most of what was proposed since everything healed is decided, and every voter has it but for what is in flight.
-    fn check_progress(&self, decided: u64) -> Result<(), String> {
-        if decided < HEALED_STEPS / COMMAND_STEPS / 2 {
-            return Err(format!("stuck: only {decided} commands were decided"));
+    fn check_progress(&self, committed: u64) -> Result<(), String> {
+        if committed < HEALED_STEPS / COMMAND_STEPS / 2 {
+            return Err(format!("stuck: only {committed} commands were decided"));
         }
-        let newest = self.agreed.range((self.founding, 0)..).count() as u64;
-        for (place, seat) in self.seats.iter().enumerate() {
+        let newest = self.agreed.range((self.generation, 0)..).count() as u64;
+        for (index, seat) in self.seats.iter().enumerate() {
             let replica = seat.as_ref().and_then(Seat::replica);
             let count = replica.map_or(0, |replica| replica.state().count);
             if count + 30 < newest {
                 let groups = self.seats.iter().flatten().map(Seat::group);
                 let groups: Vec<_> = groups.collect();
                 return Err(format!(
-                    "seat {place} has {count} commands of {newest}: {groups:?}"
+                    "seat {index} has {count} commands of {newest}: {groups:?}"
                 ));
             }
         }
         Ok(())
     }
 
-    fn start(&mut self, place: usize) {
+    fn start(&mut self, index: usize) {
         let seats = self.seats.len() as u8;
-        let seat = Seat::new(place as u8 + 1, seats, self.now, self.rng.random());
-        self.seats[place] = Some(seat);
+        let seat = Seat::new(index as u8 + 1, seats, self.now, self.rng.random());
+        self.seats[index] = Some(seat);
     }
 
     fn step(&mut self) -> Result<(), String> {
@@ -138,9 +138,9 @@ impl World {
             if entry.key().0 > self.now {
                 break;
             }
-            let (to, letter) = entry.remove();
+            let (to, envelope) = entry.remove();
             if let Some(seat) = &mut self.seats[to] {
-                seat.handle(letter);
+                seat.handle(envelope);
                 self.carry(to)?;
             }
         }
@@ -150,11 +150,11 @@ impl World {
         if self.one_in(COMMAND_STEPS as u32) {
             self.propose()?;
         }
-        if self.now.is_multiple_of(BEAT_STEPS) {
-            for place in 0..self.seats.len() {
-                if let Some(seat) = &mut self.seats[place] {
-                    seat.beat();
-                    self.carry(place)?;
+        if self.now.is_multiple_of(TICK_STEPS) {
+            for index in 0..self.seats.len() {
+                if let Some(seat) = &mut self.seats[index] {
+                    seat.tick();
+                    self.carry(index)?;
                 }
             }
         }
@@ -163,48 +163,48 @@ impl World {
 
     /// Some client asks some voter who leads, and hands its command to that one.
     fn propose(&mut self) -> Result<(), String> {
-        let place = self.below(self.seats.len());
-        let leader = self.seats[place].as_ref().and_then(Seat::leader);
-        let place = leader.map_or(place, |seat| usize::from(seat) - 1);
+        let index = self.below(self.seats.len());
+        let leader = self.seats[index].as_ref().and_then(Seat::leader);
+        let index = leader.map_or(index, |seat| usize::from(seat) - 1);
         self.commands += 1;
-        if let Some(seat) = &mut self.seats[place] {
+        if let Some(seat) = &mut self.seats[index] {
             seat.append([self.commands]);
-            self.carry(place)?;
+            self.carry(index)?;
         }
         Ok(())
     }
 
     fn break_something(&mut self, faults: Faults) {
         if self.one_in(300) {
-            self.cut_anew();
+            self.repartition();
         }
         if self.one_in(faults.repeated) && !self.old.is_empty() {
-            let place = self.below(self.old.len());
-            let letter = self.old[place].clone();
-            self.send(1, letter);
+            let index = self.below(self.old.len());
+            let envelope = self.old[index].clone();
+            self.send(1, envelope);
         }
         if faults.crashes != Crashes::None && self.one_in(200) {
             let dead = self.seats.iter().position(Option::is_none);
-            let place = match dead {
+            let index = match dead {
                 Some(dead) if faults.crashes == Crashes::Single => dead,
                 _ => self.below(self.seats.len()),
             };
-            match self.seats[place] {
-                Some(_) => self.seats[place] = None,
-                None => self.start(place),
+            match self.seats[index] {
+                Some(_) => self.seats[index] = None,
+                None => self.start(index),
             }
         }
     }
 
     /// Draws who reaches whom.
-    fn cut_anew(&mut self) {
+    fn repartition(&mut self) {
         let count = self.seats.len();
         let shape = self.below(7);
         let one = self.below(count);
         let sides: u32 = self.rng.random();
         for from in 0..count {
             for to in 0..count {
-                let around = |place: usize| (place + one) % count;
+                let around = |index: usize| (index + one) % count;
                 self.cut[from][to] = match shape {
                     0 => false,
                     1 => from == one || to == one,
@@ -221,45 +221,47 @@ impl World {
     }
 
     /// Checks what a seat has decided, and sends what it says.
-    fn carry(&mut self, place: usize) -> Result<(), String> {
-        let Some(seat) = &mut self.seats[place] else {
+    fn carry(&mut self, index: usize) -> Result<(), String> {
+        let Some(seat) = &mut self.seats[index] else {
             return Ok(());
         };
-        let (links, letters) = (seat.take_effects(), seat.take_letters());
+        let (links, envelopes) = (seat.take_effects(), seat.take_envelopes());
         let group = seat.group().map_or(0, |(group, _)| group.step);
         self.groups = self.groups.max(group + 1);
         for link in links {
-            self.check(place, link)?;
+            self.check(index, link)?;
         }
-        for (to, letter) in letters {
-            self.post(place, usize::from(to) - 1, letter);
+        for (to, envelope) in envelopes {
+            self.post(index, usize::from(to) - 1, envelope);
         }
         Ok(())
     }
 
-    fn check(&mut self, place: usize, link: Link) -> Result<(), String> {
-        let Link { founding, hash, .. } = link;
-        let is_first = !self.agreed.contains_key(&(founding, link.place));
-        if founding > self.founding {
-            self.founding = founding;
-            self.foundings += 1;
-        } else if founding < self.founding && is_first {
+    fn check(&mut self, index: usize, link: Link) -> Result<(), String> {
+        let Link {
+            generation, hash, ..
+        } = link;
+        let is_first = !self.agreed.contains_key(&(generation, link.index));
+        if generation > self.generation {
+            self.generation = generation;
+            self.generations += 1;
+        } else if generation < self.generation && is_first {
             return Err(format!(
-                "two groups: seat {place} decides {link:?} after founding {} has begun",
-                self.founding
+                "two groups: seat {index} decides {link:?} after founding {} has begun",
+                self.generation
             ));
         }
-        self.decided += u64::from(is_first);
-        let agreed = *self.agreed.entry((founding, link.place)).or_insert(hash);
+        self.committed += u64::from(is_first);
+        let agreed = *self.agreed.entry((generation, link.index)).or_insert(hash);
         match agreed == hash {
             true => Ok(()),
             false => Err(format!(
-                "fork: seat {place} has {link:?}, another one {agreed}"
+                "fork: seat {index} has {link:?}, another one {agreed}"
             )),
         }
     }
 
-    fn post(&mut self, from: usize, to: usize, letter: Letter<Chain>) {
+    fn post(&mut self, from: usize, to: usize, envelope: Envelope<Chain>) {
         if to >= self.seats.len() || self.cut[from][to] {
             return;
         }
@@ -269,26 +271,26 @@ impl World {
             }
             if self.one_in(faults.doubled) {
                 let delay = 1 + self.below(200) as u64;
-                self.send(delay, (to, letter.clone()));
+                self.send(delay, (to, envelope.clone()));
             }
             if faults.repeated > 0 && self.one_in(4) {
                 match self.old.len() < OLD_MAX {
-                    true => self.old.push((to, letter.clone())),
+                    true => self.old.push((to, envelope.clone())),
                     false => {
-                        let place = self.below(OLD_MAX);
-                        self.old[place] = (to, letter.clone());
+                        let index = self.below(OLD_MAX);
+                        self.old[index] = (to, envelope.clone());
                     }
                 }
             }
         }
         let delay = 1 + self.below(15) as u64;
-        self.send(delay, (to, letter));
+        self.send(delay, (to, envelope));
     }
 
-    fn send(&mut self, delay: u64, letter: Sent) {
-        self.letters += 1;
+    fn send(&mut self, delay: u64, envelope: Sent) {
+        self.envelopes += 1;
         self.in_flight
-            .insert((self.now + delay, self.letters), letter);
+            .insert((self.now + delay, self.envelopes), envelope);
     }
 
     fn below(&mut self, count: usize) -> usize {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use rolecast_quorum::{Outcome, Receipt};
+use rolecast_quorum::{AppendOutcome, Delivery};
 
 use super::clock::Instant;
 
@@ -52,14 +52,14 @@ impl Ledger {
     }
 
     /// A sender is told where its messages are, the first of which is this one.
-    pub(crate) fn appended(&mut self, text: u64, outcome: Outcome) -> Result<(), String> {
+    pub(crate) fn appended(&mut self, text: u64, outcome: AppendOutcome) -> Result<(), String> {
         match outcome {
-            Outcome::At(position) => {
+            AppendOutcome::At(position) => {
                 self.promised.insert(position);
                 self.place(position, text)
             }
-            Outcome::Refused => Err("there is no room for a channel".to_owned()),
-            Outcome::Unknown => Ok(()),
+            AppendOutcome::Refused => Err("there is no room for a channel".to_owned()),
+            AppendOutcome::Unknown => Ok(()),
         }
     }
 
@@ -80,10 +80,10 @@ impl Ledger {
         Ok(())
     }
 
-    pub(crate) fn received(&mut self, process: Process, receipt: Receipt) -> Result<(), String> {
+    pub(crate) fn received(&mut self, process: Process, delivery: Delivery) -> Result<(), String> {
         let next = self.next.get(&process).copied();
-        match receipt {
-            Receipt::Begins(_, position) => {
+        match delivery {
+            Delivery::Begins(_, position) => {
                 if let Some(next) = next {
                     return Err(format!(
                         "{process:?} begins anew at {position}, after {next}"
@@ -92,7 +92,7 @@ impl Ledger {
                 self.next.insert(process, position);
                 self.holders.entry(process).or_default().1 = Some(position);
             }
-            Receipt::Missed(_, positions) => {
+            Delivery::Missed(_, positions) => {
                 if next != Some(positions.start) || positions.end <= positions.start {
                     return Err(format!(
                         "{process:?} is at {next:?} and misses {positions:?}"
@@ -100,7 +100,7 @@ impl Ledger {
                 }
                 self.next.insert(process, positions.end);
             }
-            Receipt::Messages(ordered, known) => {
+            Delivery::Messages(ordered, known) => {
                 let first = ordered.first + u64::from(known);
                 if next != Some(first) {
                     return Err(format!("{process:?} is at {next:?} and gets {first}"));

@@ -9,8 +9,8 @@ use rand::rngs::ChaCha8Rng;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use rolecast_quorum::{
-    Answer, BatchBuilder, Change, Claimant, Directory, Elector, Grant, Lease, Mail, Memory, Output,
-    Pace, QueryId, Receiver, Request, Setup, Ticket,
+    BatchBuilder, BatchId, Claimant, ClientEvent, Directory, DurableState, Elector, ElectorConfig,
+    Grant, LeaseLength, Output, PeerMessage, QueryId, QueryReply, Receiver, Request, Timing,
 };
 
 use super::clock::{Clock, Instant};
@@ -53,8 +53,12 @@ impl Shape {
         }
     }
 
-    fn pace(self) -> Pace {
-        if self.is_far { Pace::FAR } else { Pace::NEAR }
+    fn timing(self) -> Timing {
+        if self.is_far {
+            Timing::FAR
+        } else {
+            Timing::NEAR
+        }
     }
 }
 
@@ -62,11 +66,11 @@ impl Shape {
 enum Event {
     /// Counts the wakes of a machine: an earlier one takes the place of a later one.
     Wake(u64),
-    Mail(Mail),
+    PeerMessage(PeerMessage),
     Query(Asker, Request),
-    Answer(Asker, Answer),
+    Reply(Asker, QueryReply),
     /// A write has reached the disk.
-    Stored(Memory),
+    Stored(DurableState),
 }
 
 /// Which machine asks with which of its processes, which part of its program, and what that calls the query.
@@ -89,7 +93,7 @@ enum Program {
 struct Process {
     claimant: Claimant,
     receiver: Receiver,
-    appended: BTreeMap<Ticket, u64>,
+    appended: BTreeMap<BatchId, u64>,
 }
 
 struct Machine {
@@ -101,7 +105,7 @@ struct Machine {
     /// By how much its wall clock is behind, in milliseconds.
     behind_ms: u64,
     clock: Clock,
-    stands_still_until: Instant,
+    paused_until: Instant,
     /// When it is woken next.
     wakes_at: Option<Instant>,
     wakes: u64,
@@ -127,7 +131,7 @@ pub(crate) struct World {
     fences: BTreeMap<RoleName, Grant>,
     pub(crate) grants: u64,
     pub(crate) losses: u64,
-    pub(crate) mails: u64,
+    pub(crate) messages: u64,
     /// How often the operator has made each mistake.
     pub(crate) mistakes: BTreeMap<&'static str, u64>,
     pub(crate) ledger: Ledger,
@@ -146,7 +150,7 @@ impl World {
             backup: None,
             behind_ms: 0,
             clock: Clock::new(rng.random_range(0..SECOND), rng.random_range(PER_MILLE)),
-            stands_still_until: 0,
+            paused_until: 0,
             wakes_at: None,
             wakes: 0,
             process: 0,
@@ -159,7 +163,7 @@ impl World {
             electors,
             spares,
             spares_ran_at: None,
-            mails: 0,
+            messages: 0,
             mistakes: BTreeMap::new(),
             events: BTreeMap::new(),
             count: 0,
@@ -170,9 +174,9 @@ impl World {
             losses: 0,
             ledger: Ledger::default(),
         };
-        for place in 0..electors {
-            world.machines[place].seat = Some((place as u8 + 1, electors as u8));
-            world.machines[place].directory = shape.is_operated.then(|| world.empty_directory());
+        for index in 0..electors {
+            world.machines[index].seat = Some((index as u8 + 1, electors as u8));
+            world.machines[index].directory = shape.is_operated.then(|| world.empty_directory());
         }
         (0..spares).for_each(|machine| world.start(machine));
         world
@@ -193,7 +197,7 @@ impl World {
         self.heals = true;
         self.connect_all();
         for machine in 0..self.spares {
-            self.machines[machine].stands_still_until = 0;
+            self.machines[machine].paused_until = 0;
             if matches!(self.machines[machine].program, Program::Dead) {
                 self.start(machine);
             }
@@ -232,7 +236,7 @@ impl World {
                         seat.seats(),
                         seat.members().len(),
                         status.counts,
-                        elector.hindrance(),
+                        elector.wait_reason(),
                     ))
                 }
                 _ => None,
@@ -248,7 +252,7 @@ impl World {
 
     /// The machine of the elector that leads.
     pub(crate) fn leader(&self) -> Option<usize> {
-        (0..self.electors).find(|place| match &self.machines[*place].program {
+        (0..self.electors).find(|index| match &self.machines[*index].program {
             Program::Elector(elector, ..) => elector.seat().leader() == Some(elector.voter().seat),
             _ => false,
         })
@@ -275,9 +279,9 @@ impl World {
             }
             let (machine, process, event) = entry.remove();
             self.now = self.now.max(at);
-            let still_until = self.machines[machine].stands_still_until;
-            if still_until > self.now {
-                self.put(still_until, machine, process, event);
+            let paused_until = self.machines[machine].paused_until;
+            if paused_until > self.now {
+                self.put(paused_until, machine, process, event);
             } else if process == self.machines[machine].process {
                 self.handle(machine, event)?;
             }
@@ -304,30 +308,30 @@ impl World {
         }
         match (program, event) {
             (Program::Elector(elector, ..), Event::Wake(_)) => elector.handle_timeout(now),
-            (Program::Elector(elector, ..), Event::Mail(mail)) => {
-                elector.handle_mail(now, mail);
+            (Program::Elector(elector, ..), Event::PeerMessage(message)) => {
+                elector.handle_message(now, message);
             }
             (Program::Elector(elector, askers, count), Event::Query(asker, query)) => {
                 *count += 1;
                 askers.insert(*count, asker);
                 elector.handle_query(now, QueryId(*count), query);
             }
-            (Program::Elector(elector, ..), Event::Answer((_, Part::Forwarder, id), answer)) => {
-                elector.handle_forwarded(QueryId(id), Some(answer));
+            (Program::Elector(elector, ..), Event::Reply((_, Part::Forwarder, id), reply)) => {
+                elector.handle_forwarded(QueryId(id), Some(reply));
             }
-            (Program::Elector(elector, ..), Event::Stored(memory)) => {
-                directory.as_mut().expect("it has one").stored = memory;
+            (Program::Elector(elector, ..), Event::Stored(durable)) => {
+                directory.as_mut().expect("it has one").stored = durable;
                 elector.handle_stored(now);
             }
             (Program::Process(process), event) => {
                 // It notices what time it is before it does anything.
                 process.claimant.handle_timeout(now);
                 process.receiver.handle_timeout(now);
-                if let Event::Answer((_, part, id), answer) = event {
-                    let answer = Some(answer);
+                if let Event::Reply((_, part, id), reply) = event {
+                    let reply = Some(reply);
                     match part {
-                        Part::Claimant => process.claimant.handle_answer(now, id, answer),
-                        Part::Receiver => process.receiver.handle_answer(now, id, answer),
+                        Part::Claimant => process.claimant.handle_reply(now, id, reply),
+                        Part::Receiver => process.receiver.handle_reply(now, id, reply),
                         Part::Forwarder => {}
                     }
                 }
@@ -340,7 +344,7 @@ impl World {
     /// Sends what a program says, and checks what it believes.
     fn carry(&mut self, machine: usize) -> Result<(), String> {
         let mut sent = Vec::new();
-        let (mut answers, mut changes, mut write) = (Vec::new(), Vec::new(), None);
+        let (mut replies, mut changes, mut write) = (Vec::new(), Vec::new(), None);
         let Machine {
             program,
             clock,
@@ -352,19 +356,19 @@ impl World {
             Program::Elector(elector, askers, _) => {
                 while let Some(output) = elector.poll_output() {
                     match output {
-                        Output::Send(seat, mail) => {
-                            self.mails += 1;
-                            sent.push((seat, Event::Mail(mail)));
+                        Output::Send(seat, message) => {
+                            self.messages += 1;
+                            sent.push((seat, Event::PeerMessage(message)));
                         }
-                        Output::Answer(QueryId(id), answer) => {
+                        Output::Reply(QueryId(id), reply) => {
                             let asker = askers.remove(&id).expect("it is answered once");
-                            answers.push((asker, answer));
+                            replies.push((asker, reply));
                         }
                         Output::Forward(QueryId(id), seat, query) => {
                             let asker = ((machine, *incarnation), Part::Forwarder, id);
                             sent.push((seat, Event::Query(asker, query.into())));
                         }
-                        Output::Store(memory) => write = Some(memory),
+                        Output::Store(durable) => write = Some(durable),
                         Output::Rival(_) => {}
                     }
                 }
@@ -376,25 +380,25 @@ impl World {
                     receiver,
                     appended,
                 } = &mut **process;
-                let claims = std::iter::from_fn(|| claimant.poll_ask());
+                let claims = std::iter::from_fn(|| claimant.poll_query());
                 let claims = claims.map(|ask| (Part::Claimant, ask));
-                let receives = std::iter::from_fn(|| receiver.poll_ask());
+                let receives = std::iter::from_fn(|| receiver.poll_query());
                 let receives = receives.map(|ask| (Part::Receiver, ask));
                 for (part, ask) in claims.chain(receives) {
                     let asker = ((machine, *incarnation), part, ask.id);
                     sent.push((ask.seat, Event::Query(asker, ask.request)));
                 }
-                while let Some(change) = claimant.poll_change() {
+                while let Some(change) = claimant.poll_event() {
                     match change {
-                        Change::Appended(ticket, outcome) => {
-                            let text = appended.remove(&ticket).expect("it is told once");
+                        ClientEvent::Appended(batch_id, outcome) => {
+                            let text = appended.remove(&batch_id).expect("it is told once");
                             self.ledger.appended(text, outcome)?;
                         }
                         change => changes.push(change),
                     }
                 }
-                while let Some(receipt) = receiver.poll_receipt() {
-                    self.ledger.received((machine, *incarnation), receipt)?;
+                while let Some(delivery) = receiver.poll_delivery() {
+                    self.ledger.received((machine, *incarnation), delivery)?;
                 }
                 let wakes = [claimant.poll_timeout(), receiver.poll_timeout()];
                 wakes.into_iter().flatten().min()
@@ -409,14 +413,14 @@ impl World {
                 self.send(machine, to, event);
             }
         }
-        for (asker, answer) in answers {
+        for (asker, reply) in replies {
             let (to, process) = asker.0;
             if self.machines[to].process == process {
-                self.send(machine, to, Event::Answer(asker, answer));
+                self.send(machine, to, Event::Reply(asker, reply));
             }
         }
-        if let Some(memory) = write {
-            self.write(machine, memory);
+        if let Some(durable) = write {
+            self.write(machine, durable);
         }
         for change in changes {
             self.check_change(change)?;
@@ -427,24 +431,24 @@ impl World {
     /// The machine in a seat that another one reaches.
     fn holder_of(&self, seat: u8, from: usize) -> Option<usize> {
         let own = usize::from(seat) - 1;
-        let places = [own, self.spares + own].into_iter();
-        let mut places = places.filter(|_| own < self.electors);
-        places.find(|place| !self.cut[from][*place])
+        let indexes = [own, self.spares + own].into_iter();
+        let mut indexes = indexes.filter(|_| own < self.electors);
+        indexes.find(|index| !self.cut[from][*index])
     }
 
     /// Writes to a machine's disk, which stalls now and then.
-    fn write(&mut self, machine: usize, memory: Memory) {
+    fn write(&mut self, machine: usize, durable: DurableState) {
         let stalls = !self.heals && self.rng.random_range(0..10) == 0;
         let delay = self
             .rng
             .random_range(MS..if stalls { 3 * SECOND } else { 20 * MS });
         let process = self.machines[machine].process;
-        self.put(self.now + delay, machine, process, Event::Stored(memory));
+        self.put(self.now + delay, machine, process, Event::Stored(durable));
     }
 
-    fn check_change(&mut self, change: Change) -> Result<(), String> {
+    fn check_change(&mut self, change: ClientEvent) -> Result<(), String> {
         match change {
-            Change::Owner(grant) => {
+            ClientEvent::Owner(grant) => {
                 self.grants += 1;
                 let before = self.fences.insert(grant.role.clone(), grant.clone());
                 match before {
@@ -454,11 +458,11 @@ impl World {
                     _ => Ok(()),
                 }
             }
-            Change::Lost(_) => {
+            ClientEvent::Lost(_) => {
                 self.losses += 1;
                 Ok(())
             }
-            Change::Refused(role) => Err(format!("there is no room for {role}")),
+            ClientEvent::Refused(role) => Err(format!("there is no room for {role}")),
             _ => Ok(()),
         }
     }
@@ -476,11 +480,11 @@ impl World {
 
     pub(crate) fn owners(&self, role: &RoleName) -> Vec<(usize, u64)> {
         let machines = self.machines.iter().enumerate();
-        let owns = machines.filter_map(|(place, machine)| match &machine.program {
+        let owns = machines.filter_map(|(index, machine)| match &machine.program {
             Program::Process(process) => {
                 let now = machine.clock.at(self.now);
                 let fence = process.claimant.fence(now, role);
-                fence.map(|fence| (place, fence))
+                fence.map(|fence| (index, fence))
             }
             _ => None,
         });
@@ -495,9 +499,9 @@ impl World {
             0 => self.kill(machine),
             1 | 2 => {
                 let length = self.rng.random_range(MS..8 * SECOND);
-                self.machines[machine].stands_still_until = self.now + length;
+                self.machines[machine].paused_until = self.now + length;
             }
-            3 => self.cut_anew(),
+            3 => self.repartition(),
             4 => self.connect_all(),
             5 => self.release(machine, role),
             6 => {
@@ -528,12 +532,12 @@ impl World {
                 batch.push(&u64::to_le_bytes(*text));
             }
             let batch = batch.finish(Epoch(1));
-            let ticket = process.claimant.append(now, name(CHANNEL), batch);
-            process.appended.insert(ticket, texts[0]);
+            let batch_id = process.claimant.append(now, name(CHANNEL), batch);
+            process.appended.insert(batch_id, texts[0]);
         });
     }
 
-    fn cut_anew(&mut self) {
+    fn repartition(&mut self) {
         self.stop_spares();
         let (one, sides): (usize, u32) = (self.rng.random_range(0..8), self.rng.random());
         let alone = self.rng.random_range(0..3) == 0;
@@ -547,33 +551,33 @@ impl World {
         }
     }
 
-    fn start(&mut self, place: usize) {
+    fn start(&mut self, index: usize) {
         let seed: u64 = self.rng.random();
-        let now = self.machines[place].clock.at(self.now);
-        let pace = self.shape.pace();
-        let machine = &self.machines[place];
+        let now = self.machines[index].clock.at(self.now);
+        let timing = self.shape.timing();
+        let machine = &self.machines[index];
         let program = match machine.seat {
             Some((seat, seats)) => {
                 let number = WALL_CLOCK_MS + self.now / MS - machine.behind_ms;
-                let setup = Setup {
-                    pace,
+                let config = ElectorConfig {
+                    timing,
                     directory: machine.directory.clone(),
-                    ..Setup::new(seat, seats, number, seed)
+                    ..ElectorConfig::new(seat, seats, number, seed)
                 };
-                Program::Elector(Box::new(Elector::new(now, setup)), BTreeMap::new(), 0)
+                Program::Elector(Box::new(Elector::new(now, config)), BTreeMap::new(), 0)
             }
             None => {
-                self.ledger.hold((place, machine.process + 1), self.now);
+                self.ledger.hold((index, machine.process + 1), self.now);
                 let seconds = if self.shape.is_operated {
-                    [1, 2, 10][place % 3]
+                    [1, 2, 10][index % 3]
                 } else {
                     2
                 };
-                let lease = Lease::new(Duration::from_secs(seconds)).expect("it is a lease");
+                let lease = LeaseLength::new(Duration::from_secs(seconds)).expect("it is a lease");
                 let seats: Vec<u8> = (1..=self.electors as u8).collect();
                 let mut process = Process {
-                    claimant: Claimant::new(node_of(place), lease, pace),
-                    receiver: Receiver::new(node_of(place), 1_000, pace),
+                    claimant: Claimant::new(node_of(index), lease, timing),
+                    receiver: Receiver::new(node_of(index), 1_000, timing),
                     appended: BTreeMap::new(),
                 };
                 process.claimant.set_seats(now, &seats);
@@ -582,21 +586,21 @@ impl World {
                 Program::Process(Box::new(process))
             }
         };
-        let machine = &mut self.machines[place];
+        let machine = &mut self.machines[index];
         machine.program = program;
         machine.process += 1;
         machine.wakes_at = None;
-        self.wake(place, self.now);
+        self.wake(index, self.now);
     }
 
     /// Wakes a machine at this time, unless it is woken before.
-    fn wake(&mut self, place: usize, at: Instant) {
-        let machine = &mut self.machines[place];
+    fn wake(&mut self, index: usize, at: Instant) {
+        let machine = &mut self.machines[index];
         if machine.wakes_at.is_none_or(|earlier| at < earlier) {
             machine.wakes_at = Some(at);
             machine.wakes += 1;
             let (process, wake) = (machine.process, Event::Wake(machine.wakes));
-            self.put(at, place, process, wake);
+            self.put(at, index, process, wake);
         }
     }
 
@@ -612,13 +616,13 @@ impl World {
         });
     }
 
-    fn at_process(&mut self, place: usize, act: impl FnOnce(&mut Process, Time, &mut Ledger)) {
-        let machine = &mut self.machines[place];
-        if machine.stands_still_until <= self.now
+    fn at_process(&mut self, index: usize, act: impl FnOnce(&mut Process, Time, &mut Ledger)) {
+        let machine = &mut self.machines[index];
+        if machine.paused_until <= self.now
             && let Program::Process(process) = &mut machine.program
         {
             act(process, machine.clock.at(self.now), &mut self.ledger);
-            self.wake(place, self.now);
+            self.wake(index, self.now);
         }
     }
 

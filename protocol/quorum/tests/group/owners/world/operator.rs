@@ -1,7 +1,7 @@
 //! An operator's mistakes. Each is made only where docs/guarantees.md says that it is tolerated.
 
 use rand::RngExt as _;
-use rolecast_quorum::{Directory, DirectoryId, Memory};
+use rolecast_quorum::{Directory, DirectoryId, DurableState};
 
 use super::{Program, SECOND, World};
 
@@ -9,7 +9,7 @@ const HOUR_MS: u64 = 3_600_000;
 
 impl World {
     pub(super) fn make_mistake(&mut self) {
-        let place = self.rng.random_range(0..self.electors);
+        let index = self.rng.random_range(0..self.electors);
         let seats = self.electors as u8;
         self.note_spares();
         // A spare replaces a directory too, until its last letter has arrived and the last write is done.
@@ -25,17 +25,17 @@ impl World {
                 "a seat restarted as one of one"
             }
             1 if is_settled => {
-                self.machines[place].directory = Some(self.empty_directory());
-                self.start(place);
+                self.machines[index].directory = Some(self.empty_directory());
+                self.start(index);
                 "an empty directory"
             }
-            2 if is_settled && self.machines[place].backup.is_some() => {
-                self.machines[place].directory = self.machines[place].backup.clone();
-                self.start(place);
+            2 if is_settled && self.machines[index].backup.is_some() => {
+                self.machines[index].directory = self.machines[index].backup.clone();
+                self.start(index);
                 "a restored directory"
             }
-            3 if self.knows_a_group(place) => {
-                self.replace_all_but(place);
+            3 if self.knows_a_group(index) => {
+                self.replace_all_but(index);
                 "seats replaced during a partition"
             }
             4 => {
@@ -50,7 +50,7 @@ impl World {
             }
             5 => {
                 (0..self.electors).for_each(|machine| self.start(machine));
-                self.kill(place);
+                self.kill(index);
                 "a power cut that one elector does not survive"
             }
             6 => {
@@ -60,7 +60,7 @@ impl World {
                 "a holder that starts amid messages"
             }
             _ => {
-                self.machines[place].backup = self.machines[place].directory.clone();
+                self.machines[index].backup = self.machines[index].directory.clone();
                 return;
             }
         };
@@ -70,7 +70,7 @@ impl World {
     pub(super) fn empty_directory(&mut self) -> Directory {
         Directory {
             id: DirectoryId::from_random(self.rng.random()),
-            stored: Memory::default(),
+            stored: DurableState::default(),
         }
     }
 
@@ -86,8 +86,8 @@ impl World {
             && directories.iter().all(|other| other.stored == *first)
     }
 
-    fn knows_a_group(&self, place: usize) -> bool {
-        let directory = self.machines[place].directory.as_ref();
+    fn knows_a_group(&self, index: usize) -> bool {
+        let directory = self.machines[index].directory.as_ref();
         directory.is_some_and(|directory| directory.stored.roster.group.is_some())
     }
 
@@ -95,21 +95,21 @@ impl World {
     fn replace_all_but(&mut self, survivor: usize) {
         self.stop_spares();
         let (electors, spares) = (self.electors, self.spares);
-        let side = |place: usize| {
-            let is_spare = place >= spares && place != spares + survivor;
-            place == survivor
+        let side = |index: usize| {
+            let is_spare = index >= spares && index != spares + survivor;
+            index == survivor
                 || is_spare
-                || (electors..spares).contains(&place) && place.is_multiple_of(2)
+                || (electors..spares).contains(&index) && index.is_multiple_of(2)
         };
         for (from, row) in self.cut.iter_mut().enumerate() {
             for (to, cut) in row.iter_mut().enumerate() {
                 *cut = side(from) != side(to);
             }
         }
-        for place in (0..electors).filter(|place| *place != survivor) {
-            self.machines[spares + place].seat = self.machines[place].seat;
-            self.machines[spares + place].directory = Some(self.empty_directory());
-            self.start(spares + place);
+        for index in (0..electors).filter(|index| *index != survivor) {
+            self.machines[spares + index].seat = self.machines[index].seat;
+            self.machines[spares + index].directory = Some(self.empty_directory());
+            self.start(spares + index);
         }
     }
 
