@@ -79,7 +79,13 @@ enum Requester {
     Receiver,
 }
 
-type Replied = (Requester, u64, Option<QueryReply>);
+/// The result of a query.
+struct Replied {
+    requester: Requester,
+    id: u64,
+    /// `None` if the elector was unreachable.
+    reply: Option<QueryReply>,
+}
 
 pub(crate) struct Agent {
     core: Core,
@@ -166,7 +172,12 @@ impl Agent {
 
     fn on_replies(&mut self, replies: Vec<Replied>) {
         let now = self.handle_timeouts();
-        for (requester, id, reply) in replies {
+        for Replied {
+            requester,
+            id,
+            reply,
+        } in replies
+        {
             match requester {
                 Requester::Claimant(lease) => self
                     .claims
@@ -204,12 +215,12 @@ impl Agent {
                 held_from,
                 begun,
             } => {
-                let receiver = (now, &mut self.receiver);
-                self.feeds.begin(receiver, (role, back), held_from, begun);
+                self.feeds
+                    .begin(now, &mut self.receiver, role, back, held_from, begun);
             }
             AgentCommand::Attach { role, feed } => {
-                let receiver = (now, &mut self.receiver);
-                self.feeds.attach(receiver, role.clone(), feed);
+                self.feeds
+                    .attach(now, &mut self.receiver, role.clone(), feed);
                 self.feeds
                     .update_backpressure(now, &mut self.receiver, &role);
             }
@@ -255,7 +266,11 @@ impl Agent {
         self.queries.push(async move {
             let deadline = deadline_in(query.within);
             let reply = ask(&core, query.seat, query.request, deadline).await;
-            (requester, query.id, reply)
+            Replied {
+                requester,
+                id: query.id,
+                reply,
+            }
         });
     }
 
@@ -334,7 +349,11 @@ impl Drop for Claim {
 }
 
 /// A role that was granted, and its inbox.
-type Registered = (RoleName, Arc<Lease>, Result<Inbox, RegisterError>);
+struct Registered {
+    role: RoleName,
+    lease: Arc<Lease>,
+    inbox: Result<Inbox, RegisterError>,
+}
 
 /// The state of a role that this node owns.
 struct HeldLease {
@@ -581,7 +600,11 @@ impl Claims {
         let core = self.core.clone();
         self.registering.push(async move {
             let inbox = register_with_feed(&core, grant.role.base(), 0, BEGUN_WITHIN).await;
-            (grant.role, lease, inbox)
+            Registered {
+                role: grant.role,
+                lease,
+                inbox,
+            }
         });
     }
 
@@ -591,7 +614,8 @@ impl Claims {
     }
 
     /// Hands the inbox of a granted role to the program. If there is no inbox, the role goes to the next claimant.
-    fn on_registered(&mut self, now: Time, (role, lease, inbox): Registered) {
+    fn on_registered(&mut self, now: Time, registered: Registered) {
+        let Registered { role, lease, inbox } = registered;
         let claim = self.claims.get_mut(&role);
         let owned = claim.and_then(|claim| Some((claim.owned.as_mut()?, &claim.events)));
         // If the role was lost meanwhile, the inbox is dropped here.

@@ -132,8 +132,10 @@ impl Feeds {
     /// A role is about to be taken up, with a replay of its last messages.
     pub(super) fn begin(
         &mut self,
-        (now, receiver): (Time, &mut Receiver),
-        (role, back): (RoleName, u32),
+        now: Time,
+        receiver: &mut Receiver,
+        role: RoleName,
+        back: u32,
         held_from: Time,
         begun: oneshot::Sender<()>,
     ) {
@@ -160,7 +162,8 @@ impl Feeds {
     /// Attaches the inbox of a role that was taken up.
     pub(super) fn attach(
         &mut self,
-        (now, receiver): (Time, &mut Receiver),
+        now: Time,
+        receiver: &mut Receiver,
         role: RoleName,
         feed: Feed,
     ) {

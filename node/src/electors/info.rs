@@ -1,7 +1,7 @@
 //! Lists the electors and their states.
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_quorum::{Seats, Status};
+use rolecast_quorum::{Counts, Seats, Status};
 
 use super::elector_role;
 use super::queries::statuses;
@@ -131,7 +131,12 @@ fn describe(seat: u8, node: NodeId, status: Option<Status>) -> ElectorInfo {
         |health| health.seats,
     );
     let reason = health.and_then(|health| health.wait_reason.clone());
-    let [clients, claims, channels] = status.as_ref().map_or([0; 3], |status| status.counts);
+    let counts = status.as_ref().map(|status| status.counts);
+    let Counts {
+        clients,
+        claims,
+        channels,
+    } = counts.unwrap_or_default();
     ElectorInfo {
         seat,
         seats: status.as_ref().map_or(0, |status| status.seats),

@@ -18,7 +18,10 @@ const NO_QUORUM_LOGGED_AFTER: Duration = Duration::from_secs(1);
 pub(super) const CANNOT_WRITE: &str = "it cannot write to its state directory, as its log shows; unless a majority can, no long lease is granted";
 
 /// A shutdown that waits for the elector: why, and with how much patience.
-pub(super) type Deferred = (ClosedReason, Duration);
+pub(super) struct Deferred {
+    pub(super) reason: ClosedReason,
+    pub(super) patience: Duration,
+}
 
 /// The state of this node's elector, for other tasks.
 #[derive(Default)]
@@ -77,7 +80,7 @@ impl LocalElector {
     /// Whether the elector takes over this shutdown, and submits it again when it is done.
     pub(crate) fn defers_shutdown(&self, reason: ClosedReason, patience: Duration) -> bool {
         let defer = self.lock().defer.take();
-        defer.is_some_and(|defer| defer.send((reason, patience)).is_ok())
+        defer.is_some_and(|defer| defer.send(Deferred { reason, patience }).is_ok())
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {

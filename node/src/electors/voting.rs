@@ -61,6 +61,13 @@ enum Finished {
     Compared(NodeId, Option<Box<Status>>),
 }
 
+/// A write to the state directory that has ended.
+struct Written {
+    /// What was to be written, for a retry.
+    durable: DurableState,
+    result: io::Result<Store>,
+}
+
 /// Whether the node's shutdown waits for the group to shrink.
 enum Leaving {
     No,
@@ -79,7 +86,7 @@ pub(super) struct ElectorTask<'a> {
     elector: Elector,
     store: Option<&'a mut Store>,
     /// The write in flight, which resolves to what it was to write.
-    writing: FutureSet<(DurableState, io::Result<Store>)>,
+    writing: FutureSet<Written>,
     has_write_failed: bool,
     is_writing: bool,
     /// The channels to all seats, by their numbers.
@@ -254,12 +261,13 @@ impl<'a> ElectorTask<'a> {
                 if !after.is_zero() {
                     sleep(after).await;
                 }
-                (durable.clone(), store.write(durable).await)
+                let result = store.write(durable.clone()).await;
+                Written { durable, result }
             });
         }
     }
 
-    fn on_written(&mut self, (durable, result): (DurableState, io::Result<Store>)) {
+    fn on_written(&mut self, Written { durable, result }: Written) {
         self.is_writing = false;
         let had_failed = std::mem::replace(&mut self.has_write_failed, result.is_err());
         match (result, &mut self.store) {
@@ -278,9 +286,9 @@ impl<'a> ElectorTask<'a> {
         }
     }
 
-    fn begin_leaving(&mut self, deferred @ (_, patience): Deferred) {
+    fn begin_leaving(&mut self, deferred: Deferred) {
         self.elector.announce_leaving();
-        let until = self.core.clock().now_with_sleep() + LEAVES_WITHIN.min(patience);
+        let until = self.core.clock().now_with_sleep() + LEAVES_WITHIN.min(deferred.patience);
         self.leaving = Leaving::Until(until, deferred);
     }
 
@@ -311,7 +319,7 @@ impl<'a> ElectorTask<'a> {
             }
             Leaving::No | Leaving::Done => None,
         };
-        if let Some((reason, patience)) = deferred {
+        if let Some(Deferred { reason, patience }) = deferred {
             self.core.shut_down(reason, patience);
         }
     }

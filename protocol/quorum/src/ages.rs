@@ -83,7 +83,7 @@ impl Timestamps {
 
     /// Forgets the fences of former owners, once they are many.
     pub(crate) fn prune(&mut self, state: &State) {
-        let [_, claims, _] = state.counts();
+        let claims = state.counts().claims;
         if self.granted.len() > 2 * claims + 64 {
             let fences = state.owners_after(None).map(|(grant, _)| grant.fence);
             let kept = fences.filter_map(|fence| Some((fence, *self.granted.get(&fence)?)));

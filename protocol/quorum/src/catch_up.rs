@@ -91,7 +91,8 @@ impl CatchUpProgress {
         from: u8,
         reply: CatchUp,
         moments: &[Moment],
-        (generation, history): (u64, &mut History),
+        generation: u64,
+        history: &mut History,
     ) -> Option<(u8, CatchUp)> {
         let is_awaited = self.sources.last() == Some(&from) && reply.before == history.first();
         if reply.generation != generation || !is_awaited {

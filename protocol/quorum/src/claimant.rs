@@ -12,7 +12,7 @@ use rolecast_membership::{NodeId, RoleName, Time};
 use crate::batch::Batch;
 use crate::canary::planted;
 use crate::leases::{LeaseLength, STOPS_WITHIN};
-use crate::listeners::{LISTEN_FOR, Listen, Updates};
+use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
 use crate::query::{Query, QueryReply};
 use crate::renewals::Renewals;
@@ -414,7 +414,10 @@ impl Claimant {
             return;
         }
         let query = Query::Listen(Listen {
-            listener: (self.node, LISTENER + self.lease.to_byte()),
+            listener: ListenerId {
+                node: self.node,
+                slot: LISTENER + self.lease.to_byte(),
+            },
             client: self.client,
             fence: self.fence,
             bytes_max: 0,
@@ -483,7 +486,7 @@ impl Claimant {
             }
             Some(QueryReply::Renewed { owned, ahead }) if self.client.is_some() => {
                 let (sent, seat) = self.renewals.on_success(now, id);
-                self.on_renewed(now, sent, (owned, ahead));
+                self.on_renewed(now, sent, owned, ahead);
                 // The electors that have this process's other queries may be unresponsive too.
                 seat.into_iter().for_each(|seat| self.switch_to(now, seat));
             }
@@ -522,7 +525,7 @@ impl Claimant {
         }
     }
 
-    fn on_renewed(&mut self, now: Time, sent: Time, (owned, ahead): (Vec<Grant>, Vec<Grant>)) {
+    fn on_renewed(&mut self, now: Time, sent: Time, owned: Vec<Grant>, ahead: Vec<Grant>) {
         self.note_reply(now);
         self.lease_until = self.lease_until.max(sent + self.lease.length());
         if now < self.lease_until {

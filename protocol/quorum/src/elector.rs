@@ -21,7 +21,7 @@ use crate::canary::planted;
 use crate::catch_up::CatchUp;
 use crate::durable::DurableState;
 use crate::feed::Feed;
-use crate::leases::{LeaseLength, Leases};
+use crate::leases::{Leadership, LeaseLength, Leases};
 use crate::listeners::Listen;
 use crate::machine::StateMachine as _;
 use crate::query::{OwnerEntry, Query, QueryReply, Request};
@@ -141,6 +141,13 @@ struct PendingRead {
     query: Query,
 }
 
+/// A query that a follower has forwarded.
+struct Forwarded {
+    /// The seat to which it was sent.
+    leader: u8,
+    bytes: usize,
+}
+
 /// One elector.
 pub struct Elector {
     seat: Seat<State>,
@@ -159,7 +166,7 @@ pub struct Elector {
     /// Queries whose commands are not decided yet.
     proposals: BTreeMap<ProposalId, QueryId>,
     /// Queries that were forwarded, with the seat of the leader and their size in bytes.
-    forwarded: BTreeMap<QueryId, (u8, usize)>,
+    forwarded: BTreeMap<QueryId, Forwarded>,
     /// Queries about this elector, which wait until its group has woken up.
     status_queries: Vec<(QueryId, Query)>,
     feed: Feed,
@@ -326,7 +333,11 @@ impl Elector {
         }
         self.detect_gap(now);
         let term = self.seat.replica().and_then(Replica::leader_term);
-        self.leases.update(now, self.group.zip(term));
+        let leadership = self
+            .group
+            .zip(term)
+            .map(|(group, term)| Leadership { group, term });
+        self.leases.update(now, leadership);
         self.reply_to_confirmed_reads(now);
         self.send_envelopes(now);
         for id in awaited {
@@ -403,7 +414,7 @@ impl Elector {
                 let (listener, is_claimant) = (listen.listener, listen.client.is_some());
                 let is_caught_up = self.feed.note_sent(now, listener, &updates);
                 if is_caught_up && !is_claimant {
-                    updates.sooner = self.sooner_for(listener.0);
+                    updates.sooner = self.sooner_for(listener.node);
                 }
                 QueryReply::Updates(updates)
             }
@@ -609,7 +620,7 @@ impl Elector {
 
     /// By when the earlier foundings ended that a listener may have missed. One that ended before this process began had no message for a holder in this process.
     fn origin_for(&self, listen: &Listen) -> Option<Moment> {
-        let is_own = self.node == Some(listen.listener.0);
+        let is_own = self.node == Some(listen.listener.node);
         let origin = self.timestamps.origin();
         origin.filter(|origin| !is_own || *origin > Moment::of(Time::ZERO))
     }
@@ -637,7 +648,7 @@ impl Elector {
             Query::Listen(listen) => QUERY_BYTES + 64 * listen.channels.len(),
             _ => QUERY_BYTES,
         };
-        let in_flight: usize = self.forwarded.values().map(|(_, bytes)| bytes).sum();
+        let in_flight: usize = self.forwarded.values().map(|query| query.bytes).sum();
         // Renewals find room when messages do not.
         let room = if bytes > QUERY_BYTES {
             FORWARDED_BYTES_MAX / 2
@@ -650,7 +661,7 @@ impl Elector {
         } else if in_flight > room {
             self.reply(id, QueryReply::RetryLater);
         } else {
-            self.forwarded.insert(id, (leader, bytes));
+            self.forwarded.insert(id, Forwarded { leader, bytes });
             self.outputs.push_back(Output::Forward(id, leader, query));
         }
     }
@@ -668,7 +679,7 @@ impl Elector {
     fn abort_forwarded(&mut self) {
         let leader = self.seat.leader();
         let oldest = self.forwarded.values().next();
-        if oldest.is_some_and(|(seat, _)| Some(*seat) != leader) {
+        if oldest.is_some_and(|query| Some(query.leader) != leader) {
             for id in mem::take(&mut self.forwarded).into_keys() {
                 self.reply(id, QueryReply::RetryLater);
             }
@@ -717,7 +728,7 @@ mod tests {
 
     use super::*;
     use crate::batch::BatchBuilder;
-    use crate::listeners::Since;
+    use crate::listeners::{ListenerId, Since};
 
     /// Asks the only elector something, and gives its answer if there is one.
     fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<QueryReply> {
@@ -759,7 +770,7 @@ mod tests {
         };
         let listen = |position| {
             Query::Listen(Listen {
-                listener: (node, 0),
+                listener: ListenerId { node, slot: 0 },
                 client: None,
                 fence: 0,
                 bytes_max: u32::MAX,

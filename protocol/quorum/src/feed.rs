@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use rolecast_membership::{NodeId, RoleName, Time};
+use rolecast_membership::{RoleName, Time};
 
 use crate::ages::Moment;
 use crate::canary::planted;
 use crate::catch_up::{CatchUp, CatchUpProgress};
 use crate::history::History;
-use crate::listeners::{Listen, Listeners, Since, Updates};
+use crate::listeners::{Listen, ListenerId, Listeners, Since, Updates};
 use crate::state::{Ordered, State, first_position};
 use crate::voter::Seats;
 
@@ -34,7 +34,7 @@ pub(crate) struct Feed {
     /// If this elector lacks messages that others may have.
     catching_up: Option<CatchUpProgress>,
     /// When clients that are far behind were told something last.
-    behind: BTreeMap<(NodeId, u8), Time>,
+    behind: BTreeMap<ListenerId, Time>,
 }
 
 impl Feed {
@@ -49,7 +49,8 @@ impl Feed {
     pub(crate) fn detect_gap(
         &mut self,
         now: Time,
-        (generation, ordered): (u64, u64),
+        generation: u64,
+        ordered: u64,
         others: impl Iterator<Item = u8>,
     ) {
         if self.history.next() != ordered || self.generation != generation {
@@ -90,7 +91,7 @@ impl Feed {
         moments: &[Moment],
     ) -> Option<(u8, CatchUp)> {
         let catching_up = self.catching_up.as_mut()?;
-        let next = catching_up.on_reply(from, reply, moments, (self.generation, &mut self.history));
+        let next = catching_up.on_reply(from, reply, moments, self.generation, &mut self.history);
         self.catching_up
             .take_if(|catching_up| catching_up.is_over());
         next
@@ -103,12 +104,7 @@ impl Feed {
     }
 
     /// Notes how far behind a client is that is told these news; returns whether it is near the end.
-    pub(crate) fn note_sent(
-        &mut self,
-        now: Time,
-        listener: (NodeId, u8),
-        updates: &Updates,
-    ) -> bool {
+    pub(crate) fn note_sent(&mut self, now: Time, listener: ListenerId, updates: &Updates) -> bool {
         let left = updates.messages.iter();
         let left = left.map(|ordered| self.history.bytes_since(&ordered.channel, ordered.next()));
         let left = left.max().unwrap_or(0);

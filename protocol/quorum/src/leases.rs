@@ -93,7 +93,11 @@ const CHECK_EVERY: Duration = Duration::from_millis(100);
 const GAP_MAX: Duration = Duration::from_millis(200);
 
 /// Which leadership it is: of which group, in which ballot.
-pub(crate) type Leadership = (GroupId, Term);
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Leadership {
+    pub(crate) group: GroupId,
+    pub(crate) term: Term,
+}
 
 /// When each client expires, as one leader knows.
 #[derive(Default)]

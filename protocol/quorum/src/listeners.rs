@@ -18,11 +18,20 @@ pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
 /// The most channels that all waiting clients listen to together.
 const CHANNELS_MAX: usize = 262_144;
 
+/// Identifies a listener across its queries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ListenerId {
+    /// The listener's node.
+    pub node: NodeId,
+    /// Distinguishes the listeners of one node.
+    pub slot: u8,
+}
+
 /// What a client wants to hear of.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listen {
     /// The node that asks, and a number for what it asks: a later query takes the place of an earlier one.
-    pub listener: (NodeId, u8),
+    pub listener: ListenerId,
     /// Who it is, if it claims roles.
     pub client: Option<Client>,
     /// Up to which fence it knows what it owns.
@@ -106,7 +115,7 @@ impl Updates {
 #[derive(Debug, Default)]
 pub(crate) struct Listeners {
     waiting: BTreeMap<QueryId, (Time, Listen)>,
-    by_listener: BTreeMap<(NodeId, u8), QueryId>,
+    by_listener: BTreeMap<ListenerId, QueryId>,
     by_channel: BTreeMap<RoleName, BTreeSet<QueryId>>,
     channels: usize,
 }

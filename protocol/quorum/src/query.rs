@@ -10,7 +10,7 @@ use crate::leases::LeaseLength;
 use crate::listeners::{Listen, Updates};
 use crate::replica::LogIndex;
 use crate::seat::Precedence;
-use crate::state::{Action, ActionResult, Client, Grant};
+use crate::state::{Action, ActionResult, Client, Counts, Grant};
 use crate::voter::{Seats, Voter};
 
 /// Reads a field that a legacy peer leaves out.
@@ -134,7 +134,7 @@ pub struct Status {
     /// How many entries of the log are decided.
     pub commit_index: LogIndex,
     /// How many clients there are, claims to roles, and channels with an order.
-    pub counts: [usize; 3],
+    pub counts: Counts,
     /// How it is doing.
     #[serde(deserialize_with = "or_default")]
     pub health: Option<Health>,

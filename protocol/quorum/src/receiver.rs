@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
-use crate::listeners::{LISTEN_FOR, Listen, Since, Updates};
+use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Since, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
 use crate::query::{Query, QueryReply};
 use crate::state::Ordered;
@@ -204,7 +204,10 @@ impl Receiver {
         listening.ask_at = now + LISTEN_FOR;
         if !channels.is_empty() {
             let query = Query::Listen(Listen {
-                listener: (self.node, u8::from(busy)),
+                listener: ListenerId {
+                    node: self.node,
+                    slot: u8::from(busy),
+                },
                 client: None,
                 fence: 0,
                 bytes_max: self.bytes_max,

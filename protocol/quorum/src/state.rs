@@ -208,6 +208,17 @@ impl Ordered {
     }
 }
 
+/// The sizes of the tables of a [`State`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Counts {
+    /// Registered clients.
+    pub clients: usize,
+    /// Claims, granted or waiting.
+    pub claims: usize,
+    /// Channels with a total order.
+    pub channels: usize,
+}
+
 /// What all decided commands have led to.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct State {
@@ -352,12 +363,12 @@ impl State {
     }
 
     /// How much there is of everything: clients, claims to roles, channels with an order.
-    pub fn counts(&self) -> [usize; 3] {
-        [
-            self.clients.len(),
-            self.owners.claims(),
-            self.channels.len(),
-        ]
+    pub fn counts(&self) -> Counts {
+        Counts {
+            clients: self.clients.len(),
+            claims: self.owners.claims(),
+            channels: self.channels.len(),
+        }
     }
 
     /// Whether a role has an owner or a waiting claim.
@@ -434,7 +445,7 @@ impl State {
         }
         let (result, grant, ordered) = match action {
             Action::Claim(role) => {
-                let (has_room, grant) = self.owners.claim((client, number), role);
+                let (has_room, grant) = self.owners.claim(client, number, role);
                 let result = match has_room {
                     true => ActionResult::Claimed,
                     false => ActionResult::Full,
@@ -591,7 +602,7 @@ impl Owners {
     }
 
     /// A client wants to own a role; returns false if there are too many claims.
-    fn claim(&mut self, (client, number): (Client, u64), role: &RoleName) -> (bool, Option<Grant>) {
+    fn claim(&mut self, client: Client, number: u64, role: &RoleName) -> (bool, Option<Grant>) {
         let is_known = self
             .roles
             .get(role)

@@ -14,7 +14,7 @@ use crate::leases::LeaseLength;
 use crate::machine::StateMachine as _;
 use crate::query::{Health, Query, QueryReply, Status};
 use crate::replica::Replica;
-use crate::state::Command;
+use crate::state::{Command, Counts};
 use crate::voter::{SEATS_MAX, Seats};
 use crate::wait_reason::WaitReason;
 
@@ -190,7 +190,7 @@ impl Elector {
             .filter(|member| !member.is_vacant())
             .map(|member| member.seat);
         self.feed
-            .detect_gap(now, (state.generation(), state.ordered()), others);
+            .detect_gap(now, state.generation(), state.ordered(), others);
     }
 
     /// Another elector asks for messages that this one keeps, or has them.
@@ -253,7 +253,7 @@ impl Elector {
             leader: self.seat.leader(),
             has_quorum: self.seat.has_quorum(),
             commit_index: replica.map_or(0, Replica::commit_index),
-            counts: replica.map_or([0; 3], |replica| replica.state().counts()),
+            counts: replica.map_or(Counts::default(), |replica| replica.state().counts()),
             health: Some(Health {
                 precedence: self.seat.precedence(),
                 seats: self
