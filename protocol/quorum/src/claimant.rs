@@ -232,14 +232,6 @@ impl Claimant {
         batch_id
     }
 
-    /// Withdraws a batch that has not been sent to any elector; returns whether it did.
-    pub fn take_back(&mut self, batch_id: BatchId) -> bool {
-        let before = self.append_tasks.len();
-        self.append_tasks
-            .retain(|task| task.batch_id != Some(batch_id));
-        self.append_tasks.len() < before
-    }
-
     /// Whether the owners of the roles for which the process waits are unknown.
     pub fn has_no_quorum(&self) -> bool {
         self.has_reported_no_quorum

@@ -270,8 +270,8 @@ impl<M: StateMachine> Replica<M> {
         self.log.state()
     }
 
-    /// What followed from the commands that were decided since the last call, with their places.
-    pub fn take_effects(&mut self) -> Vec<(u64, M::Effect)> {
+    /// What followed from the commands that were decided since the last call.
+    pub fn take_effects(&mut self) -> Vec<M::Effect> {
         self.log.take_effects()
     }
 
@@ -726,8 +726,8 @@ pub(crate) struct Log<M: StateMachine> {
     /// The place behind the last entry that is known to be decided.
     commit_index: LogIndex,
     state: M,
-    /// What followed from decided commands, with their places, until it is fetched.
-    effects: Vec<(u64, M::Effect)>,
+    /// What followed from decided commands, until it is fetched.
+    effects: Vec<M::Effect>,
 }
 
 impl<M: StateMachine> Log<M> {
@@ -756,7 +756,7 @@ impl<M: StateMachine> Log<M> {
         &self.state
     }
 
-    pub(crate) fn take_effects(&mut self) -> Vec<(u64, M::Effect)> {
+    pub(crate) fn take_effects(&mut self) -> Vec<M::Effect> {
         mem::take(&mut self.effects)
     }
 
@@ -849,7 +849,7 @@ impl<M: StateMachine> Log<M> {
             self.committed_bytes += bytes::<M>(entry);
             if let Entry::Command(command) = entry {
                 let effect = self.state.apply(command);
-                self.effects.push((self.commit_index, effect));
+                self.effects.push(effect);
             }
             self.commit_index += 1;
         }

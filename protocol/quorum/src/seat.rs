@@ -671,9 +671,7 @@ impl<M: StateMachine> Seat<M> {
         let Phase::Member(group) = &mut self.phase else {
             return;
         };
-        let effects = group.replica.take_effects();
-        self.effects
-            .extend(effects.into_iter().map(|(_, effect)| effect));
+        self.effects.extend(group.replica.take_effects());
         let id = group.id;
         let messages = group.replica.take_messages();
         let members = group.members.clone();

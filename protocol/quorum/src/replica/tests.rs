@@ -122,7 +122,7 @@ fn a_majority_commits() {
     assert_eq!(group.0[0].commit_index(), 0);
     group.exchange(0, &[1]);
     assert_eq!(group.0[0].state().0, ['a']);
-    assert_eq!(group.0[0].take_effects(), [(0, 'a')]);
+    assert_eq!(group.0[0].take_effects(), ['a']);
     assert_eq!(group.append(1, 'b'), 0, "only the leader appends");
 }
 
