@@ -2,7 +2,7 @@
 //!
 //! A few nodes are electors and vote ([`rolecast_quorum`]); all other nodes query them.
 //! An elector holds a role that is named after its seat, `rolecast:elector:2`.
-//! It receives queries as requests, and the letters of other electors as messages.
+//! It receives queries as requests, and the messages of other electors as anycasts.
 //! It sends and receives with the public API, and takes everything else from [`Core`](crate::node::layer::Core).
 //!
 //! Begin with `unique.rs` or `total_order.rs` for the API, and with `agent.rs` for the client behind both.

@@ -36,14 +36,14 @@ const COMMANDS_MAX: usize = 1_024;
 /// The longest wait of a new owner for its first position in the total order: the queried elector may have died with the previous owner.
 const BEGUN_WITHIN: Duration = Duration::from_millis(300);
 
-/// What handles ask of the agent.
+/// A command from a handle to the agent.
 pub(crate) enum AgentCommand {
-    /// Claim a role; the answer says whether it was not claimed already.
+    /// Claim a role; `done` receives false if it is claimed already.
     Claim {
         role: RoleName,
         claim: Claim,
         done: oneshot::Sender<bool>,
-        /// Told whether the electors grant the claim's lease, if that is a long one.
+        /// Receives whether the electors grant the claim's lease, if that is a long one.
         granted: oneshot::Sender<bool>,
     },
     /// Release a role, if its claim reports to these events.
@@ -56,17 +56,17 @@ pub(crate) enum AgentCommand {
     Requeue(Arc<Lease>),
     /// Put a message in total order.
     Order(Order),
-    /// A role is about to be taken up, with a replay of its last messages. The answer comes when its first position is known.
+    /// A role is about to be registered, with a replay of its last messages. `begun` fires when its first position is known.
     Begin {
         role: RoleName,
         back: u32,
-        /// From when on the program may hold the role without that answer.
+        /// From when on the program may hold the role even if `begun` has not fired.
         held_from: Time,
         begun: oneshot::Sender<()>,
     },
     /// The role has its inbox.
     Attach { role: RoleName, feed: Feed },
-    /// The role was not taken up.
+    /// The role's registration has failed.
     End(RoleName),
     /// The role's inbox has room again.
     Resume(RoleName),
@@ -114,7 +114,7 @@ impl Agent {
         }
     }
 
-    /// Works until the node is closed.
+    /// Runs until the node is closed.
     pub(crate) async fn run(mut self) {
         // Taken in advance: a node that holds no role would close before this task sees it stop.
         let _shutdown_guard = self.core.delay_shutdown();
@@ -306,7 +306,7 @@ impl Agent {
     }
 }
 
-/// Asks the elector in a seat.
+/// Sends a query to the elector in a seat, as a request to its role.
 pub(crate) async fn ask(
     core: &Core,
     seat: u8,
@@ -355,7 +355,7 @@ struct Registered {
     inbox: Result<Inbox, RegisterError>,
 }
 
-/// The state of a role that this node owns.
+/// The agent's record of a role that this node owns.
 struct HeldLease {
     lease: Arc<Lease>,
     fence: u64,
@@ -404,7 +404,7 @@ impl Claims {
         })
     }
 
-    /// The claimant for one length of lease. That for the default also submits the ordered messages.
+    /// The claimant for one length of lease. The one for the default lease also submits the ordered messages.
     fn claimant(&mut self, now: Time, lease: LeaseLength) -> &mut Claimant {
         &mut self.client(now, lease).claimant
     }
@@ -439,7 +439,7 @@ impl Claims {
         clients.find_map(|(lease, client)| Some((*lease, client.claimant.poll_query()?)))
     }
 
-    /// Whether the electors have done all that was asked of them.
+    /// Whether the electors have executed all actions.
     fn are_done(&self) -> bool {
         let mut clients = self.clients.values();
         clients.all(|client| client.claimant.is_done() || client.is_refused)
@@ -485,7 +485,7 @@ impl Claims {
         }
     }
 
-    /// Gives everything up, because the node shuts down.
+    /// Releases all roles, because the node shuts down.
     fn release_all(&mut self, now: Time) {
         for (role, mut claim) in std::mem::take(&mut self.claims) {
             let owned = claim.owned.take();
@@ -512,13 +512,13 @@ impl Claims {
         }
     }
 
-    /// Passes on what the claimants report, up to the next outcome of ordered messages, which it returns.
+    /// Handles the claimants' events up to the next outcome of ordered messages, which it returns.
     fn process_events(&mut self) -> Option<(BatchId, AppendOutcome)> {
         loop {
             let mut clients = self.clients.iter_mut();
             let next = clients.find_map(|(lease, client)| {
                 let event = client.claimant.poll_event();
-                // What was lost is ended first, or the next lease would revive it.
+                // End lost roles first, or the extended lease would revive them.
                 if !matches!(event, Some(ClientEvent::Lost(_))) {
                     let end = client.claimant.lease_until().as_micros();
                     client.lease_end.store(end, Ordering::Release);
@@ -540,7 +540,7 @@ impl Claims {
                 let owned =
                     claim.and_then(|claim| claim.owned.take_if(|owned| owned.fence == grant.fence));
                 if owned.is_some() {
-                    tracing::warn!(role = %grant.role, fence = grant.fence, "this node owns a role no longer: its lease was not renewed");
+                    tracing::warn!(role = %grant.role, fence = grant.fence, "this node has lost a role: its lease was not renewed");
                 }
                 self.end(owned, LostReason::Lease);
             }
@@ -583,7 +583,7 @@ impl Claims {
         client.is_refused = !is_granted;
     }
 
-    /// Takes up a role that the electors have granted.
+    /// Starts to register a role that the electors have granted.
     fn on_granted(&mut self, length: LeaseLength, grant: Grant) {
         let claim = self.claims.get_mut(&grant.role);
         let claim = claim.filter(|claim| claim.lease == length);
@@ -608,7 +608,7 @@ impl Claims {
         });
     }
 
-    /// The next roles that were taken up.
+    /// The next granted roles whose registration has ended.
     async fn registered(&mut self) -> Vec<Registered> {
         self.registering.next().await
     }
@@ -626,7 +626,7 @@ impl Claims {
         let inbox = match inbox {
             Ok(inbox) => inbox.leased(Arc::<Lease>::clone(&lease)),
             Err(error) => {
-                tracing::error!(%role, %error, "this node cannot take up a role that it owns, and gives it up");
+                tracing::error!(%role, %error, "this node cannot register a role that it owns, and releases it");
                 return self.release(now, &role);
             }
         };

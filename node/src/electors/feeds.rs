@@ -18,7 +18,7 @@ use crate::runtime::clock::deadline_in;
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
 
-/// Takes a role up, with every totally ordered message that is sent after this returns.
+/// Registers a role, whose inbox gets every totally ordered message that is sent after this returns.
 ///
 /// If no elector reports the first position in time, the role begins with what was ordered since, as soon as one does.
 pub(super) async fn register_with_feed(
@@ -129,7 +129,7 @@ pub(super) struct Feeds {
 const PRUNE_ABOVE_MIN: usize = 64;
 
 impl Feeds {
-    /// A role is about to be taken up, with a replay of its last messages.
+    /// Starts to follow a role that is about to be registered, with a replay of its last messages.
     pub(super) fn begin(
         &mut self,
         now: Time,
@@ -140,7 +140,7 @@ impl Feeds {
         begun: oneshot::Sender<()>,
     ) {
         self.prune(receiver);
-        // A node that holds the role already is refused, and its inbox goes on.
+        // A node that holds the role already is refused, and its inbox continues.
         if self.is_fed(&role) {
             // The caller may have gone meanwhile.
             let _ = begun.send(());
@@ -159,7 +159,7 @@ impl Feeds {
         feed.is_some_and(Feed::is_open)
     }
 
-    /// Attaches the inbox of a role that was taken up.
+    /// Attaches the inbox of a role that was registered.
     pub(super) fn attach(
         &mut self,
         now: Time,
@@ -167,7 +167,7 @@ impl Feeds {
         role: RoleName,
         feed: Feed,
     ) {
-        // Another attempt to take the role up may have failed meanwhile, and removed the entry.
+        // Another attempt to register the role may have failed meanwhile, and removed the entry.
         if !self.held.contains_key(&role) {
             receiver.begin(now, role.clone(), 0, now);
         }
@@ -178,7 +178,7 @@ impl Feeds {
         held.feed = Some(feed);
     }
 
-    /// Cancels a role that was not taken up.
+    /// Cancels a role whose registration has failed.
     pub(super) fn cancel(&mut self, receiver: &mut Receiver, role: &RoleName) {
         if !self.is_fed(role) {
             self.end(receiver, role);
@@ -191,7 +191,7 @@ impl Feeds {
         receiver.end(role);
     }
 
-    /// The electors have something for an inbox.
+    /// Passes a delivery to its inbox.
     pub(super) fn deliver(&mut self, now: Time, receiver: &mut Receiver, delivery: Delivery) {
         let role = match &delivery {
             Delivery::Begins(role, _) | Delivery::Missed(role, _) => role,
@@ -219,7 +219,7 @@ impl Feeds {
         }
     }
 
-    /// There is room in an inbox.
+    /// Pauses or resumes a role's channel, depending on whether its inbox is full.
     pub(super) fn update_backpressure(
         &mut self,
         now: Time,
@@ -246,7 +246,7 @@ impl Feeds {
     }
 }
 
-/// Puts a receipt into an inbox; returns false if the inbox is gone.
+/// Puts a delivery into an inbox; returns false if the inbox is gone.
 fn deliver(feed: &Feed, delivery: Delivery) -> bool {
     match delivery {
         Delivery::Messages(ordered, known) => {

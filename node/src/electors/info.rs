@@ -38,7 +38,7 @@ pub struct ElectorInfo {
     pub node: NodeId,
     /// The elector's state.
     pub state: ElectorState,
-    /// How many entries of the electors' log it knows to be decided.
+    /// How many entries of the electors' log it knows to be committed.
     pub decided: u64,
     /// How many processes own a role, wait for one, or have recently sent an ordered message.
     pub clients: usize,
@@ -48,7 +48,7 @@ pub struct ElectorInfo {
     pub channels: usize,
     /// The seats of the group in which it votes; none if it votes in no group.
     pub group: Vec<u8>,
-    /// Why it is no full member of a working group, and what to do about that.
+    /// Why it is not a full member of a working group, and what to do about that.
     pub reason: Option<String>,
 }
 
@@ -60,7 +60,7 @@ pub struct OwnElector {
     pub state: ElectorState,
     /// Whether it is safe to restart the next elector: this one votes and has copied what the others keep, or no group counts on it until further seats are taken.
     pub is_ready: bool,
-    /// Why it is no full member of a working group, and what to do about that.
+    /// Why it is not a full member of a working group, and what to do about that.
     pub reason: Option<String>,
 }
 
@@ -98,7 +98,7 @@ impl Node {
         electors
     }
 
-    /// The elector on this node; `None` if the node is none.
+    /// The elector on this node; `None` if the node is not an elector.
     #[must_use]
     pub fn own_elector(&self) -> Option<OwnElector> {
         let mut own = self.core().electors().local.own()?;

@@ -10,14 +10,14 @@ use tokio::sync::oneshot;
 use super::info::{ElectorState, OwnElector, state_of};
 use crate::error::ClosedReason;
 
-/// A hindrance is logged once it has lasted this long, and a lost majority sooner.
+/// A wait reason is logged once it has lasted this long, and a lost majority sooner.
 const LOGGED_AFTER: Duration = Duration::from_secs(4);
 const NO_QUORUM_LOGGED_AFTER: Duration = Duration::from_secs(1);
 
-/// What an elector says of itself while its writes fail.
+/// The reason that an elector reports while its writes fail.
 pub(super) const CANNOT_WRITE: &str = "it cannot write to its state directory, as its log shows; unless a majority can, no long lease is granted";
 
-/// A shutdown that waits for the elector: why, and with how much patience.
+/// A shutdown that waits for the elector.
 pub(super) struct Deferred {
     pub(super) reason: ClosedReason,
     pub(super) patience: Duration,
@@ -37,7 +37,7 @@ struct Inner {
 }
 
 impl LocalElector {
-    /// The node is an elector.
+    /// Marks the node as an elector.
     pub(crate) fn open(&self) {
         self.wait("it is looking for the mesh".to_owned());
     }
@@ -70,7 +70,7 @@ impl LocalElector {
         self.lock().failed[usize::from(seat)]
     }
 
-    /// Has the next shutdown go to the elector first, until the receiver is dropped.
+    /// Routes the next shutdown to the elector first, until the receiver is dropped.
     pub(super) fn defer_shutdown(&self) -> oneshot::Receiver<Deferred> {
         let (defer, deferred) = oneshot::channel();
         self.lock().defer = Some(defer);
@@ -92,7 +92,7 @@ impl LocalElector {
 /// Publishes the state of an elector, and logs what keeps it from working.
 #[derive(Default)]
 pub(super) struct Reporter {
-    /// The hindrance, the readiness and the leader that were published last.
+    /// The wait reason, the readiness and the leader that were published last.
     published: Option<(Option<WaitReason>, bool, Option<u8>)>,
     since: Time,
     logged: Option<WaitReason>,

@@ -13,14 +13,14 @@ use tokio::sync::oneshot;
 
 use crate::error::{NotSent, SendError, Unknown};
 
-/// A message that is to be put in order.
+/// A message that waits for its position.
 pub(crate) struct Order {
     pub(crate) channel: RoleName,
     pub(crate) payload: Bytes,
     /// Set if the sender may withdraw the message.
     pub(crate) stage: Option<Arc<Stage>>,
     pub(crate) done: oneshot::Sender<Result<u64, SendError>>,
-    /// The room that it takes until it has its position.
+    /// The permits that it holds until it has its position.
     pub(crate) cost: u32,
 }
 
@@ -68,7 +68,7 @@ impl OrderQueue {
         self.waiting.push_back(order);
     }
 
-    /// Sends the next messages for one channel, unless a batch is in flight or no elector would take them. Returns the room freed by withdrawn messages.
+    /// Sends the next messages for one channel, unless a batch is in flight or no elector would take them. Returns the permits of withdrawn messages.
     pub(super) fn send_next(&mut self, now: Time, claimant: &mut Claimant, epoch: Epoch) -> usize {
         if self.sent.is_some() || self.waiting.is_empty() {
             return 0;
@@ -107,7 +107,7 @@ impl OrderQueue {
         withdrawn
     }
 
-    /// Reports the outcome to the senders; returns the room that is freed.
+    /// Reports the outcome to the senders; returns the permits that are freed.
     pub(super) fn on_outcome(&mut self, batch_id: BatchId, outcome: AppendOutcome) -> usize {
         let Some(sent) = self.sent.take_if(|sent| sent.batch_id == batch_id) else {
             return 0;

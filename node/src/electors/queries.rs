@@ -15,7 +15,7 @@ use crate::runtime::future_set::FutureSet;
 const FOUND_WITHIN: Duration = Duration::from_secs(3);
 /// The timeout of a query to one elector.
 const ANSWERED_WITHIN: Duration = Duration::from_millis(500);
-/// An elector that does not answer for so long is called silent.
+/// An elector that does not answer for this long is reported as silent.
 const SILENT_AFTER: Duration = Duration::from_millis(1_000);
 /// The time between two attempts.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -49,7 +49,7 @@ pub(super) async fn ask_until(core: &Core, query: &Query, deadline: Instant) -> 
                 query: query.clone(),
                 forward: true,
             };
-            // A legacy elector forwards nothing, and the leader has its turn in this loop.
+            // A legacy elector forwards nothing, but this loop reaches the leader too.
             match ask(core, seat, request, within).await {
                 None
                 | Some(
@@ -115,7 +115,7 @@ pub(super) async fn ask_all(
     replies
 }
 
-/// What the elector in each taken seat says of itself, if it answers.
+/// The status of the elector in each taken seat, if it answers.
 pub(super) async fn statuses(core: &Core) -> Vec<(u8, Option<Status>)> {
     let replies = ask_all(core, core.electors().seats(), &Query::Status).await;
     let status = |(seat, reply)| match reply {

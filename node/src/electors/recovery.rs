@@ -1,4 +1,4 @@
-//! Founds a new group of electors when the majority of the former one is gone for good.
+//! Bootstraps a new group of electors when the majority of the former one is gone for good.
 
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ pub enum RecoverError {
 }
 
 impl Node {
-    /// Has the electors in reach found a new group without the majority of the former one, and returns their seats.
+    /// Makes the reachable electors found a new group without the majority of the former one, and returns their seats.
     ///
     /// **Call it only if the missing electors are gone for good.**
     /// If they still run beyond a partition, or come back there with their state directories, a role can have two owners.
@@ -87,7 +87,7 @@ impl Node {
     }
 }
 
-/// The seats of the electors in reach, once the mesh has declared all others failed.
+/// The seats of the reachable electors, once the mesh has declared all others failed.
 async fn survivors(core: &Core) -> Result<Vec<u8>, RecoverError> {
     let deadline = deadline_in(PATIENCE);
     loop {

@@ -26,7 +26,7 @@ const HEARD_WITHIN: Duration = Duration::from_millis(500);
 /// A living elector answers within this time.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(3);
 
-/// Fits the undecided tail of the log and the entries kept for a voter that lags a little, with a margin.
+/// Fits the uncommitted tail of the log and the entries kept for a voter that lags a little, with a margin.
 const PACKET_BYTES_MAX: usize = 12 << 20;
 
 /// Which elector a node is, and how many there are.
@@ -42,7 +42,7 @@ impl SeatNumber {
         let problem = match (seat, seats) {
             (_, seats) if seats > SEATS_MAX => "there are at most seven electors",
             (_, 0 | 2 | 4 | 6) => {
-                "the number of electors is odd: two decide nothing when one of them is gone, and four bear no more losses than three"
+                "the number of electors is odd: two decide nothing when one of them is gone, and four tolerate no more failures than three"
             }
             (seat, seats) if !(1..=seats).contains(&seat) => {
                 "seats are counted from 1 to their number"
@@ -108,7 +108,7 @@ async fn vote(core: Core, number: SeatNumber, mut store: Option<Store>, mut seed
             End::Closed => return,
             End::Displaced => tracing::warn!(
                 seat = number.seat,
-                "another node has this elector's seat: this one votes no more until that is gone"
+                "another node has this elector's seat: this one stops voting until that node is gone"
             ),
         }
         started += 1;

@@ -20,9 +20,9 @@ use crate::runtime::watch;
 
 /// Bytes of messages that may wait for their positions.
 const ORDER_PERMITS_BYTES: usize = 8 << 20;
-/// What such a message takes besides its payload.
+/// The memory overhead of such a message.
 const ORDER_BYTES: usize = 64;
-/// After this long a role is taken up even if no elector has reported its first position.
+/// After this long a role is registered even if no elector has reported its first position.
 const BEGUN_WITHIN: Duration = Duration::from_secs(1);
 
 /// This layer's state in one node.
@@ -84,7 +84,7 @@ impl Electors {
         self.were_seen.load(Ordering::Acquire)
     }
 
-    /// Reserves room for a totally ordered message, without waiting; returns its cost.
+    /// Reserves permits for a totally ordered message, without waiting; returns their number.
     pub(super) fn try_reserve_order(&self, payload_bytes: usize) -> Option<u32> {
         let cost = order_cost(payload_bytes);
         self.order_permits.try_acquire_many(cost).ok()?.forget();
@@ -98,7 +98,7 @@ impl Electors {
         Some(cost)
     }
 
-    /// Releases room of totally ordered messages.
+    /// Releases the permits of totally ordered messages.
     pub(super) fn release_order(&self, cost: usize) {
         self.order_permits.add_permits(cost);
     }
@@ -157,7 +157,7 @@ impl Consensus for Electors {
     }
 }
 
-/// The room that a totally ordered message takes.
+/// The permits that a totally ordered message takes.
 fn order_cost(payload_bytes: usize) -> u32 {
     (payload_bytes + ORDER_BYTES).min(ORDER_PERMITS_BYTES) as u32
 }

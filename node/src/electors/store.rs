@@ -10,7 +10,7 @@
 //! end
 //! ```
 //!
-//! A `group` line has the number of its founding, its step, and seat, number and lot of each member.
+//! A `group` line has the number of its generation, its step, and seat, number and nonce of each member.
 //! `proposed` lines of the same form follow for later groups that may exist.
 
 use std::fmt::Write as _;
@@ -83,7 +83,7 @@ impl Store {
         self.directory.clone()
     }
 
-    /// Writes and syncs the file; gives the store back with what it holds then.
+    /// Writes and syncs the file; returns the updated store.
     pub(super) async fn write(mut self, durable: DurableState) -> io::Result<Store> {
         self.directory.stored = durable;
         let text = render(&self.directory);

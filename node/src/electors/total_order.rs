@@ -119,7 +119,7 @@ impl<'a> OrderedMulticast<'a> {
         }
     }
 
-    /// Hands the message over if nothing has to be waited for.
+    /// Hands the message to the agent at once, unless it has to wait.
     fn begin(self) -> Progress<'a> {
         let core = &self.channel.core;
         let is_usual = self.timeout.is_none()

@@ -55,7 +55,7 @@ impl Node {
     /// ```
     ///
     /// # Errors
-    /// [`RegisterError::NoElectors`] if there are none, [`RegisterError::LeaseOutOfRange`] and [`RegisterError::LeaseRefused`] for a lease that is not to be had, and otherwise as [`Node::register`].
+    /// [`RegisterError::NoElectors`] if there are none, [`RegisterError::LeaseOutOfRange`] and [`RegisterError::LeaseRefused`] for a lease that cannot be granted, and otherwise as [`Node::register`].
     pub fn register_unique(&self, role: impl AsRef<str>) -> RegisterUnique<'_> {
         RegisterUnique {
             node: self,
@@ -89,7 +89,7 @@ impl RegisterUnique<'_> {
     /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").site("ams").elector(1, 1).start().await?;
     /// let mut scheduler = node.register_unique("scheduler").in_own_site().await?;
     /// assert!(scheduler.next().await.is_some());
-    /// // Senders in any site reach it so.
+    /// // Senders in any site reach it like this.
     /// let scheduler_in_ams = node.channel("scheduler").in_site("ams");
     /// scheduler_in_ams.anycast("go").await?;
     /// # Ok(())
@@ -102,7 +102,7 @@ impl RegisterUnique<'_> {
         }
     }
 
-    /// Chooses how long this node owns the role without word from the electors: from 1 to 60 seconds, rounded down to a quarter of a second. The default is 2 seconds.
+    /// Chooses how long this node owns the role without a reply from the electors: from 1 to 60 seconds, rounded down to a quarter of a second. The default is 2 seconds.
     ///
     /// A dead owner is replaced after 1.25 times its lease and 250 ms.
     /// A longer lease survives longer pauses and outages; one above the default needs a state directory on every elector.
@@ -342,7 +342,7 @@ pub enum Ownership {
     Taken {
         /// The owner.
         by: NodeId,
-        /// The number of its ownership.
+        /// The fence of its ownership.
         fence: u64,
     },
     /// No majority of the electors answers, so the owner is unknown.
@@ -480,7 +480,7 @@ pub enum LostReason {
     Closed,
 }
 
-/// The state of a role that this node owns.
+/// The state behind an [`Owner`].
 pub(crate) struct OwnerState {
     core: Core,
     role: RoleName,
@@ -564,7 +564,7 @@ impl InboxLease for Lease {
     }
 }
 
-/// The last change that a program has not seen.
+/// The ownership changes of one claim. Only the last unseen one is kept.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseEvents {
     state: Mutex<Pending>,

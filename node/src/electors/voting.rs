@@ -1,4 +1,4 @@
-//! An elector's task: it carries letters, queries and answers between the mesh and its [`Elector`], and writes its file.
+//! An elector's task: it carries messages, queries and answers between the mesh and its [`Elector`], and writes its file.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -23,9 +23,9 @@ use crate::runtime::future_set::FutureSet;
 use crate::runtime::{decode, encode, watch};
 use crate::{Channel, Inbox, InboxItem, Responder};
 
-/// The timeout of a letter, after which it is useless.
+/// The timeout of a packet of peer messages, after which it is useless.
 const PACKET_WITHIN: Duration = Duration::from_secs(2);
-/// The most packets of letters in flight to one seat. Further letters are dropped, and the protocol repeats them.
+/// The most packets of messages in flight to one seat. Further messages are dropped, and the protocol repeats them.
 const PACKETS_MAX: usize = 64;
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 256;
@@ -54,10 +54,10 @@ pub(super) enum End {
 
 /// Something that the task has waited for.
 enum Finished {
-    /// A packet of letters to this seat has arrived, or never will.
+    /// A packet of messages to this seat has arrived, or never will.
     Packet(u8),
     Forwarded(QueryId, Option<QueryReply>),
-    /// What another holder of this seat says of itself.
+    /// The status of another holder of this seat.
     Compared(NodeId, Option<Box<Status>>),
 }
 
@@ -71,21 +71,21 @@ struct Written {
 /// Whether the node's shutdown waits for the group to shrink.
 enum Leaving {
     No,
-    /// It would, and the driver has been told.
+    /// A shutdown would wait, and the driver has been told so.
     Deferrable(oneshot::Receiver<Deferred>),
-    /// It does, until this time at the latest.
+    /// A shutdown is waiting, until this time at the latest.
     Until(Time, Deferred),
-    /// It has been submitted again.
+    /// The shutdown has been submitted again.
     Done,
 }
 
-/// One process in one seat.
+/// The task that drives an [`Elector`].
 pub(super) struct ElectorTask<'a> {
     core: Core,
     own: Channel,
     elector: Elector,
     store: Option<&'a mut Store>,
-    /// The write in flight, which resolves to what it was to write.
+    /// The write in flight.
     writing: FutureSet<Written>,
     has_write_failed: bool,
     is_writing: bool,
@@ -212,7 +212,7 @@ impl<'a> ElectorTask<'a> {
         None
     }
 
-    /// Asks the other holders of this seat how they are doing. Each asks the other, so they agree on which one stays.
+    /// Asks the other holders of this seat for their status. Each asks the other, so they agree on which one stays.
     async fn ask_rivals(&mut self, after: Duration) {
         for rival in self.own.holders().await.unwrap_or_default() {
             if rival == self.core.id() || self.rivals.contains(&rival) {
@@ -292,7 +292,7 @@ impl<'a> ElectorTask<'a> {
         self.leaving = Leaving::Until(until, deferred);
     }
 
-    /// A group shrinks only with the votes of a majority, so a seat that it is to lose stays for a moment when its node shuts down.
+    /// A group shrinks only with the votes of a majority, so a seat that is being removed delays its node's shutdown for a moment.
     fn advance_leaving(&mut self, now: Time) {
         let seat = self.elector.seat();
         match &self.leaving {
@@ -332,7 +332,7 @@ impl<'a> ElectorTask<'a> {
             tracing::warn!(
                 told,
                 size,
-                "the electors are not as many as this one was told: they change their number when all have been restarted with the new one"
+                "the size of the group differs from this elector's number of seats: it changes once all electors have been restarted with the same number"
             );
         }
         self.other_size = size;
@@ -408,7 +408,7 @@ impl<'a> ElectorTask<'a> {
         let channel = self.seats[index].clone();
         let within = PACKET_WITHIN + self.core.electors().timing.slack;
         self.in_flight.push(async move {
-            // The protocol repeats lost letters.
+            // The protocol repeats lost messages.
             let _ = channel.anycast(packet).timeout(within).await;
             Finished::Packet(seat)
         });
@@ -428,7 +428,7 @@ impl Leaving {
     }
 }
 
-/// Whether a process with this restriction may ask that.
+/// Whether a process with these rights may send this query.
 fn allows(may: &May, query: &Query) -> bool {
     match query {
         Query::Execute { action, .. } => match action {

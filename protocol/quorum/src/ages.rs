@@ -1,4 +1,4 @@
-//! When things happened, as one elector knows.
+//! The times of grants and of the bootstrap, on one elector's clock.
 //!
 //! The replicated state holds no times, since no two electors have the same clock.
 //! Each elector notes when it applies an entry, and tells a newcomer how long ago that was.
@@ -19,12 +19,12 @@ impl Moment {
         Moment((time.as_micros() / 1_000).cast_signed())
     }
 
-    /// So many milliseconds ago.
+    /// The moment `ms` milliseconds before `now`.
     pub(crate) fn before(now: Time, ms: u64) -> Self {
         Moment(Moment::of(now).0.saturating_sub_unsigned(ms))
     }
 
-    /// At or before the moment that lies so many milliseconds back on another machine, whose clock may be slower.
+    /// A lower bound for a moment whose age `ms` was measured on another machine, whose clock may be slower.
     pub(crate) fn no_later_than(now: Time, ms: u64) -> Self {
         Moment::before(now, ms.saturating_add(ms / 5 + 1))
     }
@@ -33,34 +33,34 @@ impl Moment {
         u64::try_from(Moment::of(now).0.saturating_sub(self.0)).unwrap_or(0)
     }
 
-    /// At most its age on another machine, whose clock may be slower.
+    /// A lower bound for its age as measured on another machine, whose clock may be slower.
     pub(crate) fn least_age_ms(self, now: Time) -> u64 {
         self.age_ms(now) / 6 * 5
     }
 }
 
-/// What a member tells a newcomer about the past.
+/// The timestamps that a member sends to a newcomer, as ages.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Ages {
     generation: u64,
-    /// How many milliseconds ago earlier foundings had ended, if there were any.
+    /// How many milliseconds ago earlier generations had ended, if there were any.
     origin_ms: Option<u64>,
     /// Fences, and how many milliseconds ago they were given.
     grants: Vec<(u64, u64)>,
 }
 
-/// The times of one founding.
+/// The times of one generation.
 #[derive(Debug, Default)]
 pub(crate) struct Timestamps {
     generation: u64,
-    /// By when earlier foundings had ordered their last message, if there were any.
+    /// By when earlier generations had ordered their last message, if there were any.
     origin: Option<Moment>,
     /// When each fence was given. Fences that are out of use are pruned.
     granted: BTreeMap<u64, Moment>,
 }
 
 impl Timestamps {
-    /// Begins with another founding, unless it is about that one.
+    /// Resets the timestamps if the generation has changed.
     pub(crate) fn set_generation(&mut self, generation: u64, origin: Option<Moment>) {
         if self.generation != generation {
             *self = Timestamps {
@@ -75,7 +75,7 @@ impl Timestamps {
         self.origin
     }
 
-    /// For how many milliseconds this elector has known of a fence; the first call notes it.
+    /// The milliseconds since this elector first saw a fence; the first call records it.
     pub(crate) fn age_ms(&mut self, now: Time, fence: u64) -> u64 {
         let granted = self.granted.entry(fence).or_insert(Moment::of(now));
         granted.age_ms(now)

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// A batch of this many bytes takes no further message.
 const BATCH_BYTES_FULL: usize = 256 << 10;
-/// Each message has its length before it.
+/// The size of each message's length prefix.
 const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// Some messages of one sender to one channel.
@@ -74,7 +74,7 @@ impl Iterator for Messages {
     }
 }
 
-/// Gathers messages to a [`Batch`].
+/// Collects messages into a [`Batch`].
 #[derive(Debug, Default)]
 pub struct BatchBuilder {
     count: u32,
@@ -82,7 +82,7 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Whether further messages belong into the next batch.
+    /// Whether further messages belong in the next batch.
     pub fn is_full(&self) -> bool {
         self.bytes.len() >= BATCH_BYTES_FULL
     }

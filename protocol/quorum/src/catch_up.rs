@@ -1,6 +1,6 @@
-//! How an elector that has just joined gets the messages that the others keep.
+//! Catch-up: an elector that has just joined fetches the ordered messages that the others keep.
 //!
-//! The log gives it the position of each channel, but not the earlier messages.
+//! The snapshot gives it the position of each channel, but not the earlier messages.
 //! It asks one member after the other for the batches before its own, a piece at a time, until none has more.
 
 use serde::{Deserialize, Serialize};
@@ -12,14 +12,14 @@ use crate::voter::Seats;
 
 /// The approximate size of one piece.
 const PIECE_BYTES: usize = 4 << 20;
-/// How many beats to wait for an answer at first, and at most: on a slow link, repeated queries would only delay it.
+/// How many ticks to wait for an answer at first, and at most: on a slow link, repeated queries would only delay it.
 const PATIENCE_TICKS: u8 = 10;
 const PATIENCE_TICKS_MAX: u8 = 160;
 
-/// What electors say to each other about kept messages.
+/// A request for kept messages, or the reply to one.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CatchUp {
-    /// The founding to which both electors must belong.
+    /// The generation to which both electors must belong.
     generation: u64,
     /// The number of the first batch that the asking elector has.
     before: u64,
@@ -27,10 +27,10 @@ pub struct CatchUp {
     batches: Option<Vec<Ordered>>,
 }
 
-/// An elector that lacks what came before.
+/// The progress of an elector that is catching up.
 #[derive(Debug)]
 pub(crate) struct CatchUpProgress {
-    /// The members that it has not asked yet, by their seats; the last one is asked.
+    /// The seats that remain to be asked; the last one is the current source.
     sources: Vec<u8>,
     silent_ticks: u8,
     patience_ticks: u8,
@@ -50,7 +50,7 @@ impl CatchUpProgress {
         self.sources.is_empty()
     }
 
-    /// Handles a beat; returns the next query and its destination, if one is due.
+    /// Handles a tick; returns the next query and its destination, if one is due.
     ///
     /// A member is asked until it answers, however slowly, or is not `reachable`.
     pub(crate) fn tick(
@@ -85,7 +85,7 @@ impl CatchUpProgress {
         Some((*self.sources.last()?, query))
     }
 
-    /// A member has answered; returns the next query.
+    /// Handles a member's reply; returns the next query.
     pub(crate) fn on_reply(
         &mut self,
         from: u8,
@@ -112,7 +112,7 @@ impl CatchUpProgress {
 }
 
 impl CatchUp {
-    /// Whether it asks for something.
+    /// Whether this is a query and not a reply.
     pub(crate) fn is_query(&self) -> bool {
         self.batches.is_none()
     }
@@ -123,7 +123,7 @@ impl CatchUp {
         batches.map(|ordered| history.moment_of(ordered.number))
     }
 
-    /// What an elector answers that has this history.
+    /// The reply to this query from `history`.
     pub(crate) fn reply(&self, generation: u64, history: &History) -> CatchUp {
         let batches = match generation == self.generation {
             true => history.before(self.before, PIECE_BYTES),

@@ -1,7 +1,7 @@
 //! The client side of a process: it claims roles, and submits messages to be ordered.
 //!
 //! The process owns a role from the elector's grant until its own lease ends, regardless of what other nodes believe.
-//! The lease counts from when the renewal was *sent*, on a clock that goes on while the machine sleeps.
+//! The lease counts from when the renewal was *sent*, on a clock that continues while the machine sleeps.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -19,7 +19,7 @@ use crate::renewals::Renewals;
 use crate::state::{Action, ActionResult, Client, Grant};
 use crate::timing::Timing;
 
-/// How long past its deadline the answer to a query for grants is awaited.
+/// How long past its deadline the reply to a [`Listen`] is awaited.
 const GRACE: Duration = Duration::from_millis(400);
 /// An action that is not answered within this time is resent to another elector.
 const EXECUTED_WITHIN: Duration = Duration::from_millis(1_000);
@@ -27,15 +27,15 @@ const EXECUTED_WITHIN: Duration = Duration::from_millis(1_000);
 const SILENCE_MAX: Duration = Duration::from_millis(900);
 /// A lease that was refused is asked for again after this long.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
-/// An idle process keeps its client name for this long, so that its next message need not wait for another one.
+/// An idle process stays registered for this long, so that its next message need not wait for a registration.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 /// An event about this process's claims and messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClientEvent {
-    /// This process owns the role from now on.
+    /// The role was granted to this process.
     Owner(Grant),
-    /// It does not own the role any more.
+    /// This process has lost the role.
     Lost(Grant),
     /// Another process owns a role for which this one waits.
     Taken(Grant),
@@ -45,7 +45,7 @@ pub enum ClientEvent {
     Refused(RoleName),
     /// Whether the electors grant the long lease that this process wants. While they do not, it owns nothing.
     LongLease(bool),
-    /// What became of messages.
+    /// The outcome of a submitted batch.
     Appended(BatchId, AppendOutcome),
 }
 
@@ -53,28 +53,28 @@ pub enum ClientEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BatchId(pub u64);
 
-/// What became of messages.
+/// The outcome of a submitted batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AppendOutcome {
-    /// They are at this position and those behind it.
+    /// The position of the batch's first message.
     At(u64),
-    /// There are too many channels with an order.
+    /// There are too many ordered channels.
     Refused,
-    /// They may have a position or not: the process was cut off from the electors for too long.
+    /// The batch may or may not have been committed: the process was cut off from the electors for too long.
     Unknown,
 }
 
-/// What a process knows of one role that it wants.
+/// The claim to one role, pending or granted.
 #[derive(Clone, Debug, Default)]
 struct ClaimState {
-    /// The number of its claim, once it was sent.
+    /// The sequence number of the claim, once it was sent.
     number: Option<u64>,
     owned: Option<Grant>,
     /// The fence of the other owner that was reported last.
     taken: Option<u64>,
 }
 
-/// Something that the electors have not done yet.
+/// An action that the electors have not executed yet.
 #[derive(Clone, Debug)]
 struct Task {
     action: Action,
@@ -87,30 +87,30 @@ struct InFlight {
     number: u64,
     task: Task,
     pending: Option<PendingQuery>,
-    /// When a renewal finds out whether its elector still leads, if no answer has come.
+    /// If no reply has come by this time, an early renewal checks whether the elector still leads.
     probe_at: Option<Time>,
     /// How often it was sent.
     attempts: u32,
 }
 
-/// What one process wants of the electors.
+/// The client that holds one lease for a process, and sends its actions one at a time.
 #[derive(Debug)]
 pub struct Claimant {
     node: NodeId,
     picker: ElectorPicker,
-    /// The lease that it wants.
+    /// The requested lease.
     lease: LeaseLength,
-    /// The largest fence of which it has heard.
+    /// The largest fence that it has seen.
     max_fence: u64,
-    /// The name that the electors gave it.
+    /// The id under which the electors have registered it.
     client: Option<Client>,
     lease_until: Time,
     claims: BTreeMap<RoleName, ClaimState>,
-    /// How many of these roles it owns.
+    /// The number of `claims` that are granted.
     owned: usize,
     /// No role is released before this, so that the program has stopped using those that it lost.
     release_at: Time,
-    /// Claims and releases, which go before messages.
+    /// Claims and releases, which take priority over appends.
     claim_tasks: VecDeque<Task>,
     append_tasks: VecDeque<Task>,
     in_flight: Option<InFlight>,
@@ -120,11 +120,11 @@ pub struct Claimant {
     action_at: Time,
     listening: Option<PendingQuery>,
     listen_at: Time,
-    /// Up to which fence it knows what it owns.
+    /// It has seen all its grants up to this fence.
     fence: u64,
-    /// Until when the process keeps its client name while it is idle.
+    /// Until when the process stays registered while it is idle.
     wanted_until: Time,
-    /// Whether it had something to do when it was asked last.
+    /// Whether it had work at the last call.
     is_in_use: bool,
     /// When an elector last gave a useful answer.
     last_reply_at: Time,
@@ -163,23 +163,23 @@ impl Claimant {
         }
     }
 
-    /// Says which seats are taken.
+    /// Sets the seats that are taken.
     pub fn set_seats(&mut self, now: Time, seats: &[u8]) {
         self.picker.set_seats(seats);
         self.handle_timeout(now);
     }
 
-    /// The largest fence of which the process has heard.
+    /// The largest fence that the process has seen.
     pub fn max_fence(&self) -> u64 {
         self.max_fence
     }
 
-    /// The process has heard of this fence.
+    /// Records a fence that the process has seen.
     pub fn observe_fence(&mut self, number: u64) {
         self.max_fence = self.max_fence.max(number);
     }
 
-    /// Wants to own a role.
+    /// Claims a role.
     pub fn claim(&mut self, now: Time, role: RoleName) {
         if !self.claims.contains_key(&role) {
             self.wake(now);
@@ -200,7 +200,7 @@ impl Claimant {
                 .iter()
                 .rposition(|task| task.action == claim);
             match unsent {
-                // No elector has heard of it, and a later claim is another one.
+                // The claim was never sent, so there is nothing to release.
                 Some(index) => drop(self.claim_tasks.remove(index)),
                 None => self.enqueue(Action::Release(role.clone())),
             }
@@ -208,7 +208,7 @@ impl Claimant {
         }
     }
 
-    /// Has the electors give this process a name, so that they take messages at once.
+    /// Registers this client ahead of time, so that the electors accept its messages at once.
     pub fn prepare(&mut self, now: Time) {
         self.wake(now);
         self.handle_timeout(now);
@@ -237,17 +237,17 @@ impl Claimant {
         self.has_reported_no_quorum
     }
 
-    /// Whether the electors have given it a name, and so the lease that it wants or a longer one.
+    /// Whether the electors have registered it, with the requested lease or a longer one.
     pub fn is_registered(&self) -> bool {
         self.client.is_some()
     }
 
-    /// Whether all that it wanted is done.
+    /// Whether all its actions have been executed.
     pub fn is_done(&self) -> bool {
         self.claim_tasks.is_empty() && self.append_tasks.is_empty() && self.in_flight.is_none()
     }
 
-    /// Which fence a role has that this process owns at this moment.
+    /// The fence of a role, if this process owns it at `now`.
     pub fn fence(&self, now: Time, role: &RoleName) -> Option<u64> {
         let owned = self.claims.get(role)?.owned.as_ref();
         owned
@@ -260,12 +260,12 @@ impl Claimant {
         self.lease_until
     }
 
-    /// What to ask next.
+    /// The next query to send.
     pub fn poll_query(&mut self) -> Option<OutgoingQuery> {
         self.picker.poll_query()
     }
 
-    /// What has happened.
+    /// The next event.
     pub fn poll_event(&mut self) -> Option<ClientEvent> {
         self.events.pop_front()
     }
@@ -357,7 +357,7 @@ impl Claimant {
         }
     }
 
-    /// Asks for the next thing to be done, or again for the current one.
+    /// Sends the next action, or resends the one in flight.
     fn send_action(&mut self, now: Time) {
         let Some(client) = self.client.filter(|_| now >= self.next_action_at()) else {
             return;
@@ -399,7 +399,7 @@ impl Claimant {
         }
     }
 
-    /// Asks to be told as soon as one of the awaited roles is granted.
+    /// Sends a long poll that returns as soon as a claimed role is granted.
     fn listen(&mut self, now: Time) {
         let is_pending = self.listening.is_some() || now < self.listen_at;
         if self.client.is_none() || is_pending || !self.waits_for_any() {
@@ -434,7 +434,7 @@ impl Claimant {
         } else if let Some(pending) = in_flight.filter(|pending| pending.id == id) {
             match reply {
                 Some(QueryReply::Executed(ActionResult::Unknown)) => {
-                    // An action that was sent only once and refused was not done.
+                    // An action that was sent only once and refused was not executed.
                     let refused = self.in_flight.take_if(|in_flight| in_flight.attempts == 1);
                     let refused = refused.map(|in_flight| in_flight.task);
                     self.start_over();
@@ -512,7 +512,7 @@ impl Claimant {
                 .into_iter()
                 .for_each(|grant| self.on_granted(grant));
         } else {
-            // They come again with the next renewal.
+            // The next renewal reports these grants again.
             self.renewals.send_by(now);
         }
     }
@@ -535,7 +535,7 @@ impl Claimant {
         }
     }
 
-    /// Owns a role if it was granted to the current claim.
+    /// Accepts a grant if it belongs to the current claim.
     fn on_granted(&mut self, grant: Grant) {
         self.observe_fence(grant.fence);
         let claim = self.claims.get_mut(&grant.role);
@@ -560,7 +560,7 @@ impl Claimant {
                 self.events
                     .extend(refused.map(|(role, _)| ClientEvent::Refused(role)));
             }
-            // The renewal says who owns them.
+            // The reply to the renewal names the owners of the claimed roles.
             (Action::Claim(_), _) if self.claim_tasks.is_empty() => self.renewals.send_by(now),
             (_, Some(batch_id)) => {
                 let outcome = match result {
@@ -588,7 +588,7 @@ impl Claimant {
         }
     }
 
-    /// Returns the roles that it owned.
+    /// Reports all owned roles as lost, and returns them.
     fn lose_all(&mut self) -> Vec<RoleName> {
         if mem::take(&mut self.owned) == 0 {
             return Vec::new();
@@ -608,7 +608,7 @@ impl Claimant {
         self.owned < self.claims.len()
     }
 
-    /// It wants something, possibly after a long time.
+    /// Marks the client as active, possibly after a long idle time.
     fn wake(&mut self, now: Time) {
         if self.claims.is_empty() {
             self.last_reply_at = now;
@@ -647,7 +647,7 @@ impl Claimant {
         self.events.push_back(ClientEvent::NoQuorum);
     }
 
-    /// The electors have expired this client, so it submits everything again under another name.
+    /// The electors have expired this client, so it registers again and repeats its claims.
     fn start_over(&mut self) {
         self.lose_all();
         self.client = None;
@@ -677,7 +677,7 @@ impl Claimant {
         });
     }
 
-    /// Turns to the leader, or to the next elector.
+    /// Switches to the leader, or to the next elector.
     fn retry_elsewhere(&mut self, now: Time, seat: u8, reply: Option<&QueryReply>) {
         match reply {
             Some(reply) => self.picker.follow_redirect(seat, reply),
@@ -685,7 +685,7 @@ impl Claimant {
         }
     }
 
-    /// Turns to an elector that has answered, and resends the queries that are pending at others.
+    /// Switches to an elector that has replied, and resends the queries that are pending at others.
     fn switch_to(&mut self, now: Time, seat: u8) {
         self.picker.switch_to(seat);
         if let Some(in_flight) = &mut self.in_flight
@@ -702,5 +702,5 @@ impl Claimant {
     }
 }
 
-/// Distinguishes the listeners of claimants, with their leases added, from those of a [`Receiver`](crate::Receiver).
+/// The first listener slot of claimants, which add their lease to it. Lower slots belong to the [`Receiver`](crate::Receiver).
 const LISTENER: u8 = 2;

@@ -1,6 +1,6 @@
-//! What an elector remembers beyond its group, in its state directory if it has one.
+//! An elector's durable state, which outlives its group and is stored in its state directory if it has one.
 //!
-//! Votes stay in memory. These facts change rarely, so no renewal of a lease waits for a disk:
+//! Unlike in Raft, terms, votes and the log stay in memory. The durable facts change rarely, so no lease renewal waits for a disk:
 //!
 //! - the **roster**: the members of the last group, and every change of them that may have taken effect;
 //! - a **ceiling** above all fences and positions that were handed out;
@@ -17,15 +17,15 @@ use crate::voter::{DirectoryId, Generation, GroupId, SEATS_MAX, Voter};
 
 /// How far the stored ceiling is ahead: 65,536 fences, or 134 million positions in a channel.
 const RESERVE: u64 = 1 << 16;
-/// No founding has a larger number.
+/// No generation has a larger number.
 pub(crate) const NUMBER_MAX: u64 = 1 << 54;
-/// The most changes of members that are remembered. Each one takes another replaced directory.
+/// The most proposed configurations in a roster. Each further one requires another replaced directory.
 const PROPOSED_MAX: usize = 16;
 
-/// What the next founding has to respect of a state.
+/// The high-water marks of a state, which the next generation has to respect.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Watermarks {
-    /// The next founding needs a larger number than this.
+    /// The next generation needs a larger number than this.
     pub number: u64,
     /// The longest lease of any client, and at least the default.
     pub lease: LeaseLength,
@@ -33,12 +33,12 @@ pub struct Watermarks {
     pub long_client: u64,
 }
 
-/// The members of one group.
+/// A configuration: the members of one group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Configuration {
-    /// The number of its founding.
+    /// The number of its generation.
     pub generation: u64,
-    /// How many groups of that founding there were before.
+    /// The number of reconfigurations since the bootstrap.
     pub step: u64,
     /// Its members.
     pub members: Vec<Voter>,
@@ -109,7 +109,7 @@ pub(crate) fn has_directory(voters: &[Voter], id: DirectoryId) -> bool {
 pub struct Roster {
     /// The last group that is known to have existed.
     pub group: Option<Configuration>,
-    /// Later groups that were proposed, and may have come about.
+    /// Later groups that were proposed, and may have been committed.
     pub proposed: Vec<Configuration>,
 }
 
@@ -125,7 +125,7 @@ impl Roster {
         self.group.iter().chain(&self.proposed)
     }
 
-    /// Notes that a group may come about.
+    /// Records a proposed group.
     pub(crate) fn propose(&mut self, config: Configuration) {
         let is_past = (self.group.as_ref()).is_some_and(|group| group.rank() >= config.rank());
         if is_past || self.has_proposed(&config) {
@@ -145,7 +145,7 @@ impl Roster {
             .any(|known| known.rank() >= config.rank() && known.has_directories_of(&config.members))
     }
 
-    /// Adds what another elector knows.
+    /// Merges another elector's roster.
     fn merge(&mut self, other: &Roster) {
         let rank = |roster: &Roster| roster.group.as_ref().map(Configuration::rank);
         if rank(other) > rank(self) {
@@ -158,7 +158,7 @@ impl Roster {
         }
     }
 
-    /// Whether this roster names all directories on which the groups of another one rest.
+    /// Whether this roster includes the directories of every group in `other`.
     pub(crate) fn covers(&self, other: &Roster) -> bool {
         let is_named = |group: &Configuration| {
             let mut known = self.configs();
@@ -169,14 +169,14 @@ impl Roster {
     }
 }
 
-/// All that an elector remembers beyond its group.
+/// What an elector has to remember across groups and restarts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DurableState {
     /// The groups that may exist.
     pub roster: Roster,
-    /// The next founding needs a larger number than this.
+    /// The next generation needs a larger number than this.
     pub ceiling: u64,
-    /// The longest lease of earlier foundings, until it has run out.
+    /// The longest lease of earlier generations, until it has run out.
     pub inherited: LeaseLength,
     /// The longest lease of the last group.
     pub lease: LeaseLength,
@@ -192,7 +192,7 @@ impl DurableState {
             && self.ceiling <= 2 * NUMBER_MAX
     }
 
-    /// Follows the state of this elector's group.
+    /// Updates the ceiling and the leases from the group's state machine.
     ///
     /// Only a ceiling that is stored stays ahead: the numbers of electors without a directory follow the wall clock, and must not overtake it.
     pub(crate) fn update_from(&mut self, machine: &impl StateMachine, is_stored: bool) {
@@ -208,7 +208,7 @@ impl DurableState {
         self.long_client = self.long_client.max(state.long_client);
     }
 
-    /// Adds what another elector knows.
+    /// Merges another elector's durable state.
     pub(crate) fn merge(&mut self, other: &DurableState) {
         self.roster.merge(&other.roster);
         self.ceiling = self.ceiling.max(other.ceiling);
@@ -216,7 +216,7 @@ impl DurableState {
         self.lease = self.lease.max(other.lease);
     }
 
-    /// Notes that this elector founds a group with these voters.
+    /// Notes that this elector bootstraps a group with these voters.
     pub(crate) fn note_bootstrap(&mut self, founders: &[Voter]) {
         self.roster
             .propose(Configuration::bootstrapped_by(founders));
@@ -233,7 +233,7 @@ impl DurableState {
         self.ceiling = (self.ceiling + 16 * RESERVE).min(NUMBER_MAX);
     }
 
-    /// The last founding that this elector knows of, with the ceiling.
+    /// The last generation that this elector knows of, with the ceiling.
     pub(crate) fn past(&self) -> Option<PastGeneration> {
         let (generation, ceiling) = (self.roster.group.as_ref()?.generation, self.ceiling);
         Some(PastGeneration {
@@ -250,14 +250,14 @@ impl DurableState {
     }
 }
 
-/// A founding in which an elector once was, and a ceiling for its numbers.
+/// A generation that an elector belonged to, and a ceiling for its numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PastGeneration {
     pub(crate) generation: u64,
     pub(crate) ceiling: u64,
 }
 
-/// What may be handed out, because it is stored.
+/// The numbers that may be handed out, because a ceiling above them is stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reserved {
     /// Fences, ordinals of clients, and the numbers of positions up to this.
@@ -267,7 +267,7 @@ pub(crate) struct Reserved {
 }
 
 impl Reserved {
-    /// An elector without a directory promises nothing, and holds nothing up.
+    /// An elector without a directory stores nothing, and so limits nothing.
     pub(crate) const UNLIMITED: Reserved = Reserved {
         ceiling: u64::MAX,
         long_client: u64::MAX,

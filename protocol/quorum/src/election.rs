@@ -1,44 +1,44 @@
-//! When a voter tries to become the leader.
+//! Leader election: when a follower becomes a candidate.
 //!
-//! Every voter says with each heartbeat whether it hears the leader, and whether the leader can lead.
-//! A voter that cannot reach the leader, but hears others that can, leaves it in office.
-//! So a leader is replaced only when no voter in reach knows of a working one, also where links are dead in one direction or between some voters only.
+//! Unlike in Raft, every voter sends heartbeats to all others, and reports in them whether it has a live leader.
+//! A voter that cannot reach the leader, but hears from others that can, does not campaign. This replaces Raft's PreVote.
+//! So a leader is replaced only when no reachable voter knows of a live one, even if links are dead in one direction or between some voters only.
 
 use serde::{Deserialize, Serialize};
 
 use crate::replica::LogIndex;
 
-/// A voter that is silent for this many beats is unreachable.
+/// A voter that is silent for this many ticks is unreachable.
 pub(crate) const SILENT_TICKS: u8 = 4;
-/// How many beats a candidate, or a leader that has just won, has to find followers.
+/// How many ticks a candidate, or a leader that has just won, has to find followers.
 const GRACE_TICKS: u8 = 8;
 
-/// The number of an attempt to lead; of two attempts the larger one wins.
+/// A term. Like a Paxos ballot it includes the candidate, so that no two candidates share one.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Term {
-    /// Rises with every attempt. Zero if there was none.
+    /// Rises with every election. Zero before the first.
     pub number: u64,
     /// The candidate's index in its group.
     pub voter: usize,
 }
 
-/// What a voter says with every beat.
+/// What every voter sends to all others with every tick.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(Hash))]
 pub struct Heartbeat {
-    /// The largest ballot that it has promised to follow.
+    /// The sender's current term.
     pub term: Term,
-    /// Whether it hears the voter that leads in this ballot.
+    /// Whether the sender receives heartbeats from the leader of this term.
     pub hears_leader: bool,
-    /// Whether it leads with a majority behind it, or follows a voter that does.
+    /// Whether the sender leads a majority, or follows a leader that does.
     pub has_live_leader: bool,
-    /// The end of the entries that it knows to be decided.
+    /// The sender's commit index.
     pub commit_index: LogIndex,
 }
 
-/// What a voter is in its current ballot.
+/// A voter's role in its current term, without the role's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RoleKind {
     Follower,
@@ -46,18 +46,18 @@ pub(crate) enum RoleKind {
     Leader,
 }
 
-/// What one voter knows of the others' leadership.
+/// One voter's election timer, and the last heartbeats of its peers.
 #[cfg_attr(test, derive(Clone, Debug, PartialEq, Eq, Hash))]
 pub(crate) struct Election {
     me: usize,
     quorum: usize,
     peers: Vec<Peer>,
-    /// For how many beats no voter in reach has known of a working leader.
+    /// For how many ticks no reachable voter has reported a live leader.
     leaderless_ticks: u8,
-    /// After how many such beats this voter tries to lead.
+    /// The election timeout, which is drawn again for every campaign.
     timeout_ticks: u8,
     grace_ticks: u8,
-    /// What this voter said at the last beat: see [`Heartbeat::has_live_leader`].
+    /// The value in this voter's last heartbeat: see [`Heartbeat::has_live_leader`].
     has_live_leader: bool,
 }
 
@@ -67,7 +67,7 @@ pub(crate) struct Election {
 struct Peer {
     ticks_ago: u8,
     heartbeat: Heartbeat,
-    /// What it knew to be decided at the heartbeat before.
+    /// The commit index in the heartbeat before.
     previous_commit: LogIndex,
 }
 
@@ -89,7 +89,7 @@ impl Election {
             quorum,
             peers: vec![silent; voters],
             leaderless_ticks: 0,
-            // The first voters try first, so that a new group has its leader soon.
+            // Voters with low indexes campaign first, so that a new group elects its leader soon.
             timeout_ticks: 1 + me as u8,
             grace_ticks: 0,
             has_live_leader: false,
@@ -104,13 +104,13 @@ impl Election {
         };
     }
 
-    /// A voter has promised a larger ballot than this one knew.
+    /// Records the higher term with which a voter has rejected a message.
     pub(crate) fn on_stale_term(&mut self, from: usize, term: Term) {
         let heartbeat = &mut self.peers[from].heartbeat;
         heartbeat.term = heartbeat.term.max(term);
     }
 
-    /// Whether a majority of voters is in reach, this one included.
+    /// Whether a majority of voters is reachable, this one included.
     pub(crate) fn reaches_quorum(&self) -> bool {
         let others = self.peers.iter().enumerate();
         let others = others.filter(|(voter, peer)| *voter != self.me && peer.is_reachable());
@@ -121,27 +121,27 @@ impl Election {
         self.has_live_leader
     }
 
-    /// Counts the silence of the voters in reach from here on.
+    /// Restarts the timeouts of all reachable voters.
     pub(crate) fn reset_timeouts(&mut self) {
         for peer in self.peers.iter_mut().filter(|peer| peer.is_reachable()) {
             peer.ticks_ago = 0;
         }
     }
 
-    /// The largest ballot of which this voter has heard.
+    /// The highest term number that this voter has seen.
     pub(crate) fn highest_term(&self) -> u64 {
         let terms = self.peers.iter().map(|peer| peer.heartbeat.term.number);
         terms.max().unwrap_or(0)
     }
 
-    /// This voter begins to campaign.
+    /// Starts a candidate's grace period.
     pub(crate) fn on_campaign(&mut self) {
         self.grace_ticks = GRACE_TICKS;
     }
 
-    /// One beat of the clock: what to tell the others, and whether to try to lead.
+    /// Advances the timers; returns the heartbeat to send, and whether to campaign.
     ///
-    /// `random` is a random number that spreads simultaneous campaigns.
+    /// `random` randomises the next election timeout.
     pub(crate) fn tick(
         &mut self,
         term: Term,
@@ -193,26 +193,26 @@ impl Election {
         (heartbeat, should_campaign)
     }
 
-    /// Whether a voter that knows so much to be decided hears the leader of this ballot, and has missed nothing that it said.
+    /// Whether a follower with this commit index hears the leader of `term`, and keeps up with it.
     pub(crate) fn is_up_to_date(&self, term: Term, commit_index: LogIndex) -> bool {
         // The leader's last heartbeat may have overtaken its entries.
         self.hears_leader(term) && commit_index >= self.peers[term.voter].previous_commit
     }
 
-    /// Whether this voter hears the one that leads in this ballot.
+    /// Whether this voter receives heartbeats from the leader of `term`.
     pub(crate) fn hears_leader(&self, term: Term) -> bool {
         let leader = self.peers[term.voter];
         term.number > 0 && leader.is_reachable() && leader.heartbeat.term == term
     }
 
-    /// Whether a majority hears the leader of this ballot, which is this voter.
+    /// Whether a majority hears the leader of this term, which is this voter.
     fn is_followed(&self, term: Term) -> bool {
         let voters = 0..self.peers.len();
         let followers = voters.filter(|voter| self.is_follower(*voter, term));
         followers.count() >= self.quorum
     }
 
-    /// Whether a voter hears the leader of this ballot.
+    /// Whether a voter hears the leader of this term.
     pub(crate) fn is_follower(&self, voter: usize, term: Term) -> bool {
         let peer = self.peers[voter];
         peer.is_reachable() && peer.heartbeat.hears_leader && peer.heartbeat.term == term

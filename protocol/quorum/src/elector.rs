@@ -1,8 +1,8 @@
 //! One elector: a voter that answers clients.
 //!
-//! Every elector can be asked. One that does not lead names the leader or forwards the query, and one that reaches no majority says so at once.
-//! Of three electors, those that follow know of a decision before the leader does: holders of ordered channels get their messages from them.
-//! The leader answers a renewal, or a read of the decided state, only after a majority has confirmed its leadership since the query arrived.
+//! Any elector accepts queries. A follower replies `NotLeader` or forwards the query, and an elector without a quorum replies `NoQuorum` at once.
+//! In a group of three, followers learn of a commit before the leader does, so they serve the holders of ordered channels.
+//! The leader answers a renewal or a read only after a majority has confirmed its leadership since the query arrived, as with Raft's ReadIndex.
 //!
 //! This file follows a query from [`Elector::handle_query`] to its reply. `elector/maintenance.rs` has the timers, the catch-up and the status.
 
@@ -37,7 +37,7 @@ use crate::voter::{GroupId, Voter};
 const QUERIES_MAX: usize = 32_768;
 /// The most bytes of forwarded queries, which share the link to the leader with the votes.
 const FORWARDED_BYTES_MAX: usize = 8 << 20;
-/// What a forwarded query counts besides its messages.
+/// The size that a forwarded query is charged in addition to its messages.
 const QUERY_BYTES: usize = 1 << 10;
 /// No batch has more messages: it is full at 256 KiB, and each takes four bytes or more.
 const BATCH_MESSAGES_MAX: u64 = 1 << 16;
@@ -57,11 +57,11 @@ pub enum PeerMessage {
     CatchUp(u8, CatchUp),
     /// The same, with the age of each batch in milliseconds.
     CatchUpWithAges(u8, CatchUp, Vec<u64>),
-    /// What a newcomer needs to know of the past.
+    /// The timestamps that a newcomer needs.
     Ages(Ages),
 }
 
-/// What an elector wants done.
+/// What the driver has to do for an elector.
 #[derive(Debug)]
 pub enum Output {
     /// Send this to a seat.
@@ -76,12 +76,12 @@ pub enum Output {
     Rival(Rival),
 }
 
-/// What a process brings to its seat.
+/// The configuration of an elector.
 #[derive(Clone, Debug)]
 pub struct ElectorConfig {
     /// Which seat, from 1.
     pub seat: u8,
-    /// How many seats it was told that there are.
+    /// The configured number of seats.
     pub seats: u8,
     /// Larger than that of every process that had this seat before; the wall clock's milliseconds serve.
     pub number: u64,
@@ -93,7 +93,7 @@ pub struct ElectorConfig {
     pub timing: Timing,
     /// Its state directory.
     pub directory: Option<Directory>,
-    /// Another process had the seat and may only be cut off, so this one founds no group before it has joined one.
+    /// Another process had the seat and may only be cut off, so this one must join a group before it may bootstrap one.
     pub only_joins: bool,
 }
 
@@ -116,24 +116,24 @@ impl ElectorConfig {
 /// Matches the effect of a command to its query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum ProposalId {
-    /// The random number of a process that becomes a client.
+    /// The nonce of a client's registration.
     Register(u64),
     /// A client, and the sequence number of its action.
     Execute(Client, u64),
 }
 
-/// What an elector can answer.
+/// Which queries an elector can serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Service {
-    /// Only redirections.
+    /// None: it redirects all of them.
     Redirect,
-    /// What comes next in a channel: see [`Replica::is_informed`].
+    /// Reads of ordered channels: see [`Replica::is_informed`].
     FollowerReads,
-    /// Everything.
+    /// All of them.
     Leader,
 }
 
-/// A query that is answered once the leadership is confirmed.
+/// A read or a renewal that waits until a majority has confirmed the leadership.
 struct PendingRead {
     since: Time,
     round: u64,
@@ -153,7 +153,7 @@ pub struct Elector {
     seat: Seat<State>,
     node: Option<NodeId>,
     timing: Timing,
-    /// When the last beat was; `None` if the next one is due at once.
+    /// When the last tick was; `None` if the next one is due at once.
     last_tick_at: Option<Time>,
     /// When this elector was last called.
     now: Time,
@@ -163,15 +163,15 @@ pub struct Elector {
     free_since: Time,
     leases: Leases,
     pending_reads: VecDeque<PendingRead>,
-    /// Queries whose commands are not decided yet.
+    /// Queries whose commands are not committed yet.
     proposals: BTreeMap<ProposalId, QueryId>,
-    /// Queries that were forwarded, with the seat of the leader and their size in bytes.
+    /// Queries that were forwarded to the leader.
     forwarded: BTreeMap<QueryId, Forwarded>,
     /// Queries about this elector, which wait until its group has woken up.
     status_queries: Vec<(QueryId, Query)>,
     feed: Feed,
     timestamps: Timestamps,
-    /// What this elector could answer when something happened last.
+    /// Which queries this elector could serve at the last call.
     service: Service,
     rng: ChaCha8Rng,
     outputs: VecDeque<Output>,
@@ -219,7 +219,7 @@ impl Elector {
         self.seat.voter()
     }
 
-    /// A client asks something. Every query gets one answer.
+    /// Handles a client's query. Every query gets exactly one reply.
     pub fn handle_query(&mut self, now: Time, id: QueryId, request: Request) {
         self.advance(now);
         let Request { query, forward } = request;
@@ -269,7 +269,7 @@ impl Elector {
                 };
                 self.propose(id, ProposalId::Register(nonce), join);
             }
-            // Of two foundings, only the one that can decide something is the current one.
+            // Confirm first: of two generations, only the one that has a quorum is current.
             Query::Listen(listen) if self.is_of_another_generation(&listen) => {
                 self.confirm_leadership(now, id, Query::Listen(listen));
             }
@@ -298,9 +298,9 @@ impl Elector {
     }
 
     fn propose(&mut self, id: QueryId, proposal: ProposalId, command: Command) {
-        // The effect may follow at once, where one elector decides alone.
+        // Record the proposal first: a single elector commits it at once.
         if let Some(earlier) = self.proposals.insert(proposal, id) {
-            // The query was repeated, and the repetition gets the real answer.
+            // The client has retried, and the retry gets the real reply.
             self.reply(earlier, QueryReply::RetryLater);
         }
         if self.seat.append([command]) == 0 {
@@ -309,7 +309,7 @@ impl Elector {
         }
     }
 
-    /// Another seat has sent something.
+    /// Handles a message from another elector.
     pub fn handle_message(&mut self, now: Time, message: PeerMessage) {
         match message {
             PeerMessage::Consensus(envelope) => self.seat.handle(*envelope),
@@ -322,7 +322,7 @@ impl Elector {
         self.advance(now);
     }
 
-    /// Passes on the seat's effects, letters and writes.
+    /// Processes what the seat has produced: effects of committed commands, messages and writes.
     fn advance(&mut self, now: Time) {
         self.now = now;
         let effects = self.seat.take_effects();
@@ -398,7 +398,7 @@ impl Elector {
         }
     }
 
-    /// Tells a listener what is new, if there is something or it has waited long enough.
+    /// Replies to a listener if it has updates, or if its long poll has timed out.
     fn notify_listener(&mut self, now: Time, id: QueryId, is_due: bool) {
         let Some(listen) = self.feed.listeners.get(id) else {
             return;
@@ -459,7 +459,7 @@ impl Elector {
         }
     }
 
-    /// Answers a query from the decided state.
+    /// Answers a query from the committed state.
     fn read(&mut self, now: Time, query: &Query) -> Option<QueryReply> {
         let reserved = self.seat.reserved();
         let state = self.seat.replica()?.state();
@@ -511,12 +511,12 @@ impl Elector {
                     listen,
                 )?)
             }
-            // They wait for something else.
+            // Other queries are not reads.
             _ => return None,
         })
     }
 
-    /// Answers a query. No number leaves before a majority has stored a ceiling above it: until then, the client asks again.
+    /// Replies to a query. A number is handed out only after a majority has stored a ceiling above it; until then, the client retries.
     fn reply(&mut self, id: QueryId, reply: QueryReply) {
         let exceeds = |number: u64| number > self.seat.reserved().ceiling;
         let reply = match highest_number(&reply).is_some_and(exceeds) {
@@ -526,12 +526,12 @@ impl Elector {
         self.outputs.push_back(Output::Reply(id, reply));
     }
 
-    /// What is to be done next.
+    /// The next output for the driver.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.outputs.pop_front()
     }
 
-    /// What a voter answers that does not lead.
+    /// The reply with which this elector turns clients away; `None` if it is a working leader.
     fn redirect(&self) -> Option<QueryReply> {
         let Some(replica) = self
             .seat
@@ -540,7 +540,7 @@ impl Elector {
         else {
             return Some(QueryReply::NoQuorum);
         };
-        // A young group may have been founded by mistake beside one that has clients.
+        // A young group may have been bootstrapped by mistake beside one that has clients.
         if !replica.state().is_open() && self.seat.suspects_rival() {
             return Some(QueryReply::NoQuorum);
         }
@@ -584,7 +584,7 @@ impl Elector {
         is_taken && waiting < QUERIES_MAX
     }
 
-    /// Whether messages would come faster than clients can get them, or a client's name is not reserved yet.
+    /// Whether listeners lag too far behind for an append, or the next client id is not reserved yet.
     fn must_throttle(&mut self, now: Time, query: &Query) -> bool {
         match query {
             Query::Execute {
@@ -618,7 +618,7 @@ impl Elector {
         generation.is_some_and(|generation| !listen.is_of(generation))
     }
 
-    /// By when the earlier foundings ended that a listener may have missed. One that ended before this process began had no message for a holder in this process.
+    /// The time by which the earlier generations had ended, if a listener may have missed them. A generation that ended before this process started had no message for a holder in this process.
     fn origin_for(&self, listen: &Listen) -> Option<Moment> {
         let is_own = self.node == Some(listen.listener.node);
         let origin = self.timestamps.origin();
@@ -632,7 +632,7 @@ impl Elector {
         seats.get(hash % seats.len().max(1)).copied()
     }
 
-    /// Whether this voter follows, and has all that a client wants to hear of.
+    /// Whether this voter is a follower that has everything the listener asks for.
     fn serves_as_follower(&self, listen: &Listen) -> bool {
         let state = self.seat.replica().map(Replica::state);
         let has_all = state.is_some_and(|state| self.feed.has_all(state, listen));
@@ -649,7 +649,7 @@ impl Elector {
             _ => QUERY_BYTES,
         };
         let in_flight: usize = self.forwarded.values().map(|query| query.bytes).sum();
-        // Renewals find room when messages do not.
+        // Appends get half of the budget, so that renewals still fit.
         let room = if bytes > QUERY_BYTES {
             FORWARDED_BYTES_MAX / 2
         } else {
@@ -666,7 +666,7 @@ impl Elector {
         }
     }
 
-    /// The leader has answered a forwarded query; `None` if it was unreachable.
+    /// Handles the leader's reply to a forwarded query; `None` if the leader was unreachable.
     pub fn handle_forwarded(&mut self, id: QueryId, reply: Option<QueryReply>) {
         if self.forwarded.remove(&id).is_some() {
             let reply = reply.filter(|reply| !matches!(reply, QueryReply::NotLeader { .. }));
@@ -675,7 +675,7 @@ impl Elector {
         }
     }
 
-    /// Gives up the queries that were forwarded to a former leader.
+    /// Aborts the queries that were forwarded to a former leader.
     fn abort_forwarded(&mut self) {
         let leader = self.seat.leader();
         let oldest = self.forwarded.values().next();
@@ -703,7 +703,7 @@ impl Elector {
     }
 }
 
-/// The number that the next founding has to exceed because of this answer.
+/// The number that the next generation has to exceed because of this answer.
 fn highest_number(reply: &QueryReply) -> Option<u64> {
     match reply {
         QueryReply::Registered(client) => Some(client.ordinal()),
@@ -730,7 +730,7 @@ mod tests {
     use crate::batch::BatchBuilder;
     use crate::listeners::{ListenerId, Since};
 
-    /// Asks the only elector something, and gives its answer if there is one.
+    /// Sends a query to the only elector, and returns its reply if there is one.
     fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<QueryReply> {
         elector.handle_query(now, QueryId(id), query.into());
         let mut replies = std::iter::from_fn(|| elector.poll_output());

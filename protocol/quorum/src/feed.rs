@@ -1,4 +1,4 @@
-//! What an elector tells clients that listen: messages in their order, and roles that are theirs.
+//! The updates that an elector serves to listeners: ordered messages and grants.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,28 +24,28 @@ const NEAR_BYTES_MAX: usize = 1 << 20;
 /// An answer of this many bytes takes no further messages.
 const UPDATES_BYTES_FULL: usize = 4 << 20;
 
-/// The clients that listen to one elector, and what it can tell them.
+/// One elector's listeners, and the history from which it serves them.
 #[derive(Debug, Default)]
 pub(crate) struct Feed {
     pub(crate) listeners: Listeners,
-    /// The number of the founding to which the history belongs.
+    /// The number of the generation to which the history belongs.
     generation: u64,
     history: History,
-    /// If this elector lacks messages that others may have.
+    /// Set while this elector lacks messages that others may have.
     catching_up: Option<CatchUpProgress>,
-    /// When clients that are far behind were told something last.
+    /// When each listener that lags far behind was last served.
     behind: BTreeMap<ListenerId, Time>,
 }
 
 impl Feed {
-    /// Something has come into the order of a channel.
+    /// Adds a committed batch to the history.
     pub(crate) fn push(&mut self, now: Time, ordered: Ordered) {
         self.history.push(Moment::of(now), ordered);
     }
 
-    /// Notices if this elector has not seen all that was put in order, which the electors in the other seats may have.
+    /// Starts a catch-up from the `others` if the history has a gap, as it has after a snapshot.
     ///
-    /// `ordered` is the number of the next batch of the founding with the number `generation`.
+    /// `ordered` is the number of the next batch in `generation`.
     pub(crate) fn detect_gap(
         &mut self,
         now: Time,
@@ -66,7 +66,7 @@ impl Feed {
         self.catching_up.is_some()
     }
 
-    /// One beat of the clock: whom to ask for messages that this elector lacks.
+    /// Handles a tick; returns the next catch-up query and its destination, if one is due.
     pub(crate) fn tick(&mut self, reachable: Seats) -> Option<(u8, CatchUp)> {
         let catching_up = self.catching_up.as_mut()?;
         let asked = catching_up.tick(self.generation, &self.history, reachable);
@@ -97,13 +97,13 @@ impl Feed {
         next
     }
 
-    /// Whether messages would come faster than clients can get them.
+    /// Whether a listener lags so far behind that senders have to wait.
     pub(crate) fn is_behind(&mut self, now: Time) -> bool {
         self.behind.retain(|_, told| now.since(*told) < BEHIND_FOR);
         !self.behind.is_empty()
     }
 
-    /// Notes how far behind a client is that is told these news; returns whether it is near the end.
+    /// Records how far a listener lags after these updates; returns whether it has nearly caught up.
     pub(crate) fn note_sent(&mut self, now: Time, listener: ListenerId, updates: &Updates) -> bool {
         let left = updates.messages.iter();
         let left = left.map(|ordered| self.history.bytes_since(&ordered.channel, ordered.next()));
@@ -115,7 +115,7 @@ impl Feed {
         left <= NEAR_BYTES_MAX
     }
 
-    /// Whether an elector that does not lead has all that a client wants to hear of.
+    /// Whether a follower has everything that a listener asks for.
     pub(crate) fn has_all(&self, state: &State, listen: &Listen) -> bool {
         let mut behind = 0;
         let has = |(channel, since): &(RoleName, Since)| match since {
@@ -128,14 +128,14 @@ impl Feed {
                 let has_all = self.history.has_all_since(channel, *position, next);
                 *generation == state.generation() && has_all
             }
-            // Where a channel begins is for the leader to say.
+            // Only the leader determines where a channel begins.
             Since::Back(_) => false,
         };
         let has_all = listen.channels.iter().all(has);
         listen.client.is_none() && has_all && behind <= FOLLOWER_LAG_BYTES_MAX
     }
 
-    /// What a client does not know yet; `None` if this elector is about to get messages that it lacks.
+    /// The updates for a listener; `None` if this elector is still catching up on messages that it needs.
     pub(crate) fn updates(
         &self,
         now: Time,
@@ -166,7 +166,7 @@ impl Feed {
                     generation,
                     position,
                 } if *generation == state.generation() => *position,
-                // Of an earlier founding: the position in between says that something may be lost.
+                // The position is from an earlier generation. Skipping one position signals that messages may be lost.
                 Since::Position { position, .. } => next.min(position.saturating_add(1)),
                 Since::Back(messages) => {
                     let first = held_since.and_then(|at| self.history.first_since(channel, at));

@@ -9,13 +9,13 @@ use crate::state::Ordered;
 
 /// The memory bound for the messages of all channels.
 const KEPT_BYTES: usize = 64 << 20;
-/// What a batch takes besides its messages.
+/// The memory overhead of a batch.
 const BATCH_BYTES: usize = 256;
 
-/// What one elector has seen being put in order, without a hole.
+/// The most recent committed batches, without a gap.
 #[derive(Debug, Default)]
 pub(crate) struct History {
-    /// The last batches of the founding, one after the other.
+    /// The last batches of the generation, one after the other.
     batches: VecDeque<Ordered>,
     /// For each batch, a moment by which it had been ordered.
     moments: VecDeque<Moment>,
@@ -39,7 +39,7 @@ impl History {
         self.first.wrapping_add(self.batches.len() as u64)
     }
 
-    /// Forgets everything, and goes on with this batch.
+    /// Clears the history; the next batch has this number.
     pub(crate) fn begin(&mut self, now: Moment, number: u64) {
         *self = History {
             first: number,
@@ -48,7 +48,7 @@ impl History {
         };
     }
 
-    /// Keeps what has just been put in order, and forgets the oldest if there is too much.
+    /// Appends a committed batch, and evicts the oldest ones beyond the memory bound.
     pub(crate) fn push(&mut self, now: Moment, ordered: Ordered) {
         if ordered.number != self.next() {
             self.begin(now, ordered.number);
@@ -78,7 +78,7 @@ impl History {
         }
     }
 
-    /// The last batches before this one, of about so many bytes.
+    /// The last batches before `number`, up to about `bytes_max`.
     pub(crate) fn before(&self, number: u64, bytes_max: usize) -> Vec<Ordered> {
         let end = self.offset(number);
         if end > self.batches.len() {
@@ -117,7 +117,7 @@ impl History {
         true
     }
 
-    /// What is kept of a channel from a position on; it begins later if what was there is forgotten.
+    /// The kept batches of a channel from `position` on; they begin later if older ones were evicted.
     pub(crate) fn since(
         &self,
         channel: &RoleName,
@@ -130,7 +130,7 @@ impl History {
         })
     }
 
-    /// Whether all messages of a channel are kept from a position on, if its next one gets this position.
+    /// Whether all messages of a channel from `position` up to `next` are kept.
     pub(crate) fn has_all_since(&self, channel: &RoleName, position: u64, next: u64) -> bool {
         let oldest = self.since(channel, 0).next();
         position >= next || oldest.is_some_and(|oldest| oldest.first <= position)
@@ -162,7 +162,7 @@ impl History {
         &self.batches[self.offset(number)]
     }
 
-    /// Where the batch with this number lies.
+    /// The offset of a batch in `batches`.
     fn offset(&self, number: u64) -> usize {
         number.wrapping_sub(self.first) as usize
     }
@@ -223,7 +223,7 @@ mod tests {
             assert_eq!(firsts(&history, "ledger", since), expected, "since {since}");
         }
         assert!(firsts(&history, "other", 0).is_empty());
-        // What comes after a hole is all that is known.
+        // A gap clears the history.
         history.push(NOW, ordered(7, "ledger", 20, &two));
         assert_eq!(firsts(&history, "ledger", 0), [20]);
         for (position, has_all) in [(19, false), (20, true), (22, true)] {

@@ -1,7 +1,7 @@
-//! Every order in which things can happen to a small group: three attempts to lead, two entries, and a crash at any moment.
+//! Model-checks every interleaving of a small group: three elections, two entries, and a crash at any moment.
 //!
 //! Messages arrive in any order or never; a voter that has crashed is one at which nothing arrives any more.
-//! Beats are left out: they only repeat what was lost, and say who is alive.
+//! Ticks are left out: they only retransmit and detect failures.
 
 use rolecast_test_support::effort;
 use stateright::{Checker as _, Model, Property};
@@ -41,7 +41,7 @@ type Sent = (usize, usize, Message<Journal>);
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct World {
     voters: Vec<Replica<Journal>>,
-    /// Messages in flight, in an order that follows from what they say.
+    /// Messages in flight, sorted by their contents.
     in_flight: Vec<Sent>,
     campaigns: u8,
     appended: u8,
@@ -51,11 +51,11 @@ struct World {
 enum Action {
     Campaign(usize),
     Append(usize),
-    /// The message at this place.
+    /// The message with this index in `in_flight`.
     Deliver(usize),
 }
 
-/// How much happens.
+/// The bounds of a search.
 struct Case {
     campaigns: u8,
     entries: u8,
@@ -65,7 +65,7 @@ struct Case {
 }
 
 impl World {
-    /// Carries what a voter has said to the network.
+    /// Moves a voter's messages to the network.
     fn carry(&mut self, voter: usize) {
         self.voters[voter].take_effects();
         self.voters[voter].forget_counters();

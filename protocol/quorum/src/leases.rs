@@ -88,11 +88,11 @@ impl From<LeaseLength> for u8 {
     }
 }
 
-/// A leader with clients reads its clock this often, and takes a longer gap than the second for a pause.
+/// A leader with clients reads its clock every `CHECK_EVERY`, and treats a gap above `GAP_MAX` as a pause.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 const GAP_MAX: Duration = Duration::from_millis(200);
 
-/// Which leadership it is: of which group, in which ballot.
+/// Identifies one leader's time in office. Terms start over in every group.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leadership {
     pub(crate) group: GroupId,
@@ -109,12 +109,12 @@ pub(crate) struct Leases {
     expires: BTreeMap<Client, Time>,
     /// No client expires before this.
     due: Option<Time>,
-    /// Clients that the log is about to declare gone.
+    /// Clients whose expiry is in the log, but not committed yet.
     expiring: BTreeSet<Client>,
 }
 
 impl Leases {
-    /// Notes in which term this voter leads, if it does.
+    /// Records the current leadership, if this voter leads.
     ///
     /// An earlier leader may have renewed leases just before: a new one gives all clients their full time.
     pub(crate) fn update(&mut self, now: Time, leadership: Option<Leadership>) {
@@ -135,17 +135,17 @@ impl Leases {
         }
     }
 
-    /// Whether every lease up to this length has run out that an earlier leader may have given.
+    /// Whether all leases up to `longest` that an earlier leader may have granted have expired.
     pub(crate) fn are_settled(&self, now: Time, longest: LeaseLength) -> bool {
         self.leadership.is_some() && now >= self.settled_at(longest)
     }
 
-    /// When that is.
+    /// When [`are_settled`](Self::are_settled) becomes true.
     pub(crate) fn settled_at(&self, longest: LeaseLength) -> Time {
         self.since + longest.expiry()
     }
 
-    /// When to look again, if there are clients or the leader `waits` for [`are_settled`](Self::are_settled).
+    /// When to check again, if there are clients or the leader `waits` for [`are_settled`](Self::are_settled).
     pub(crate) fn due(&self, waits: bool) -> Option<Time> {
         let check_at = self.updated_at + CHECK_EVERY;
         self.due
@@ -153,7 +153,7 @@ impl Leases {
             .or(waits.then_some(check_at))
     }
 
-    /// A client has renewed its lease; returns false if it comes too late.
+    /// Renews a client's lease; returns false if the client is already being expired.
     pub(crate) fn renew(&mut self, now: Time, client: Client) -> bool {
         let is_in_time = !self.expiring.contains(&client);
         if is_in_time {
@@ -164,7 +164,7 @@ impl Leases {
         is_in_time
     }
 
-    /// Which of these clients are gone, until the log declares them so: see [`expire`](Self::expire).
+    /// The clients whose leases have run out, and for which [`expire`](Self::expire) was not called yet.
     pub(crate) fn expired(
         &mut self,
         now: Time,
@@ -173,7 +173,7 @@ impl Leases {
         let clients: BTreeSet<Client> = clients.collect();
         self.expires.retain(|client, _| clients.contains(client));
         self.expiring.retain(|client| clients.contains(client));
-        // A client that has just begun, or that an earlier leader knew, gets a full lease from here on.
+        // A client that has just registered, or that an earlier leader knew, gets a full lease from here on.
         for client in clients {
             let expires = match planted!(ExpiredAtOnce) {
                 true => now,
@@ -188,7 +188,7 @@ impl Leases {
             .collect()
     }
 
-    /// The log is about to declare a client gone.
+    /// Records that the client's expiry was appended to the log.
     pub(crate) fn expire(&mut self, client: Client) {
         self.expiring.insert(client);
     }

@@ -1,24 +1,32 @@
 //! Consensus for a mesh: a replicated log that a few voters keep in memory.
 //!
-//! [`Elector`] is one voter that answers clients, without I/O, clock or entropy: its driver tells it what time it is, what other seats sent and what clients ask, and carries its outputs.
+//! [`Elector`] is one voter that answers clients, without I/O, clock or entropy: its driver feeds it the time, peer messages and queries, and carries out its outputs.
+//!
+//! The log works like Raft's, and `replica.rs` lists the differences. These terms are not Raft's:
+//!
+//! - A **seat** is a numbered slot for an elector. A **voter** is one process in a seat; a restart makes another voter.
+//! - A **group** is one configuration of voters, with a log of its own.
+//! - A **generation** is the series of groups that descends from one **bootstrap**. It ends when a majority has lost its memory.
+//! - A **fence** is a fencing token, and a **legacy** elector is one of release `49012fe`.
 //!
 //! | file | contents |
 //! | --- | --- |
 //! | `query.rs` | the queries of clients, and their answers |
-//! | `elector.rs` | one elector, which answers them |
+//! | `elector.rs` | one elector, from a query to its reply |
 //! | `wait_reason.rs` | why an elector does not vote |
-//! | `ages.rs` | when roles were granted and the group was founded |
-//! | `listeners.rs`, `history.rs` | waiting clients, and the kept messages |
+//! | `ages.rs` | when roles were granted and the group was bootstrapped |
+//! | `listeners.rs`, `feed.rs` | long polls for grants and ordered messages, and their updates |
+//! | `batch.rs`, `history.rs`, `catch_up.rs` | ordered messages, the kept ones, and their transfer to a newcomer |
 //! | `claimant.rs` | the client that claims roles and submits messages |
 //! | `renewals.rs` | when that client renews its lease |
 //! | `receiver.rs` | the client that receives ordered messages |
 //! | `picker.rs` | which elector a client asks |
 //! | `leases.rs`, `timing.rs` | the expiry of clients, and the timing for near and far electors |
-//! | `state.rs` | the replicated state machine |
-//! | `seat.rs` | the membership of the voting group |
-//! | `durable.rs` | what an elector remembers across a restart |
-//! | `replica.rs` | log replication |
-//! | `election.rs` | detecting a failed leader |
+//! | `state.rs`, `machine.rs` | the replicated state machine, and its trait |
+//! | `seat.rs`, `voter.rs` | bootstrap and reconfiguration, and the ids of voters and groups |
+//! | `durable.rs` | what an elector stores across a restart |
+//! | `replica.rs` | votes, log replication, commits and snapshots |
+//! | `election.rs` | heartbeats and the election timeout |
 
 mod ages;
 mod batch;

@@ -1,6 +1,6 @@
-//! Clients that wait until there is something to tell them: messages in an order, or a role that is theirs.
+//! Long polls: clients that wait for ordered messages or for grants.
 //!
-//! A client asks with [`Listen`] and gets [`Updates`], at once if there are some and otherwise as soon as there are.
+//! A client sends [`Listen`] and gets [`Updates`] as soon as there are any.
 //! So the client takes no more than it has room for, names its own resume position, and finds the next leader by asking.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +13,7 @@ use crate::elector::QueryId;
 use crate::query::or_default;
 use crate::state::{Client, Grant, Ordered, POSITION_MAX, State};
 
-/// After this long a client is told that there is no news, so that it notices when its elector has stopped leading.
+/// After this long a listener gets an empty reply, so that it notices when its elector has stopped leading.
 pub const LISTEN_FOR: Duration = Duration::from_millis(1_000);
 /// The most channels that all waiting clients listen to together.
 const CHANNELS_MAX: usize = 262_144;
@@ -27,18 +27,18 @@ pub struct ListenerId {
     pub slot: u8,
 }
 
-/// What a client wants to hear of.
+/// A long poll for grants or ordered messages.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listen {
-    /// The node that asks, and a number for what it asks: a later query takes the place of an earlier one.
+    /// The listener. A later query from it replaces an earlier one.
     pub listener: ListenerId,
-    /// Who it is, if it claims roles.
+    /// The client whose grants it wants, if any.
     pub client: Option<Client>,
-    /// Up to which fence it knows what it owns.
+    /// It has seen all its grants up to this fence.
     pub fence: u64,
     /// How many bytes of messages the answer may have, besides its first batch.
     pub bytes_max: u32,
-    /// Channels, and from where on.
+    /// The channels, each with the position to resume from.
     pub channels: Vec<(RoleName, Since)>,
     /// The channels, by their indices, that have to begin this many milliseconds ago, because the program has held their roles since.
     #[serde(deserialize_with = "or_default")]
@@ -46,7 +46,7 @@ pub struct Listen {
 }
 
 impl Listen {
-    /// Whether this founding gave all positions that the client names.
+    /// Whether this generation gave all positions that the client names.
     pub(crate) fn is_of(&self, current: u64) -> bool {
         let mut since = self.channels.iter().map(|(_, since)| since);
         since.all(
@@ -54,7 +54,7 @@ impl Listen {
         )
     }
 
-    /// The channels in which a client is at least as far as the electors, who were founded anew since; with the positions behind its own.
+    /// The channels in which the client's position from an earlier generation is not below the electors', each with the position after it.
     pub(crate) fn ahead_of(&self, state: &State) -> Vec<(RoleName, u64)> {
         let ahead = |(channel, since): &(RoleName, Since)| match since {
             Since::Position {
@@ -71,32 +71,32 @@ impl Listen {
     }
 }
 
-/// From where on a client wants the messages of a channel.
+/// Where a client resumes a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Since {
-    /// This position, which a founding gave.
+    /// At a position.
     Position {
-        /// The number of the founding.
+        /// The generation that assigned the position.
         generation: u64,
         /// The position.
         position: u64,
     },
-    /// The client is starting, this many messages before the next one, as far as they are kept.
+    /// The client is starting, and wants a replay of up to this many kept messages.
     Back(u32),
 }
 
-/// What a client hears.
+/// The reply to a [`Listen`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Updates {
     /// Up to which fence the grants are complete.
     pub fence: u64,
     /// Roles that the client owns, with larger fences than the one that it named.
     pub grants: Vec<Grant>,
-    /// The number of the founding that gave the positions.
+    /// The number of the generation that gave the positions.
     pub generation: u64,
-    /// Where it begins in the channels for which it asked so, or goes on in those whose positions are of an earlier founding.
+    /// The first position in each channel that the client is starting, or that resumes at another position than it named.
     pub begins: Vec<(RoleName, u64)>,
-    /// The seat of an elector that can tell sooner what comes next.
+    /// The seat of a follower that can serve the next messages sooner.
     pub sooner: Option<u8>,
     /// Messages, in their order for each channel. If they begin later than the client asked, what comes before is not kept.
     pub messages: Vec<Ordered>,
@@ -125,7 +125,7 @@ impl Listeners {
         self.waiting.len()
     }
 
-    /// Whether one more may wait that listens to so many channels.
+    /// Whether there is room for another listener with this many channels.
     pub(crate) fn has_room(&self, channels: usize) -> bool {
         self.channels + channels <= CHANNELS_MAX
     }

@@ -1,4 +1,4 @@
-//! What a replicated log drives.
+//! The state machine that a replicated log drives.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -6,32 +6,32 @@ use std::hash::Hash;
 use crate::durable::Watermarks;
 use crate::voter::Voter;
 
-/// A deterministic state that every voter brings forward with the same commands in the same order.
+/// A deterministic state machine, to which every voter applies the same commands in the same order.
 ///
-/// It is small, because it travels whole to a voter that is too far behind.
+/// It has to be small: a snapshot is a clone, sent in one message to a voter that is too far behind.
 pub trait StateMachine: Clone + Debug {
-    /// What the log holds.
+    /// The payload of a log entry.
     type Command: Clone + Debug + Eq + Hash;
-    /// What follows from a command for the world outside.
+    /// The result of applying a command.
     type Effect: Clone + Debug + Eq + Hash;
 
-    /// The state with which a founding begins.
+    /// The initial state of a generation.
     ///
-    /// `number` is larger than that of every earlier founding.
+    /// `number` is larger than that of every earlier generation.
     fn bootstrap(number: u64) -> Self;
 
-    /// Applies the next decided command.
+    /// Applies the next committed command.
     fn apply(&mut self, command: &Self::Command) -> Self::Effect;
 
     /// How much memory a command takes, roughly.
     fn bytes(command: &Self::Command) -> usize;
 
-    /// What the next founding has to respect of this state.
+    /// The high-water marks that the next generation has to respect.
     fn watermarks(&self) -> Watermarks {
         Watermarks::default()
     }
 
-    /// Whether the leases of earlier foundings have run out.
+    /// Whether the leases of earlier generations have run out.
     fn is_open(&self) -> bool {
         true
     }
@@ -43,6 +43,6 @@ pub trait StateMachine: Clone + Debug {
 pub enum Entry<C> {
     /// A command to the state machine.
     Command(C),
-    /// The log ends here, and goes on among these voters.
+    /// The last entry of a group. The next group consists of these voters.
     Reconfigure(Vec<Voter>),
 }

@@ -14,7 +14,7 @@ use crate::timing::Timing;
 /// For how long queries are forwarded after an elector was silent.
 const FORWARD_FOR: Duration = Duration::from_secs(5);
 
-/// How long to wait before the next attempt when this one has not led to anything.
+/// The back-off after a query has failed with this reply.
 pub(crate) fn pause_after(reply: Option<&QueryReply>) -> Duration {
     match reply {
         Some(QueryReply::NotLeader { .. }) => Duration::from_millis(2),
@@ -22,7 +22,7 @@ pub(crate) fn pause_after(reply: Option<&QueryReply>) -> Duration {
     }
 }
 
-/// A query to the elector in a seat. The answer is handed in with the same number.
+/// A query for the driver to send. It passes the reply back with the same id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OutgoingQuery {
     /// The id of the query.
@@ -31,7 +31,7 @@ pub struct OutgoingQuery {
     pub seat: u8,
     /// The query.
     pub request: Request,
-    /// How long an answer is waited for.
+    /// The timeout.
     pub within: Duration,
 }
 
@@ -41,11 +41,11 @@ pub(crate) struct PendingQuery {
     pub(crate) id: u64,
     pub(crate) seat: u8,
     pub(crate) sent: Time,
-    /// When it is asked again.
+    /// When it times out.
     pub(crate) due: Time,
 }
 
-/// The electors as one process sees them.
+/// Chooses the elector for each query, and queues the queries.
 #[derive(Debug)]
 pub(crate) struct ElectorPicker {
     timing: Timing,
@@ -76,7 +76,7 @@ impl ElectorPicker {
         self.timing.slack
     }
 
-    /// Says which seats are taken.
+    /// Sets the seats that are taken.
     pub(crate) fn set_seats(&mut self, seats: &[u8]) {
         self.seats = seats.to_vec();
         if !self.seats.contains(&self.seat) {
@@ -111,20 +111,20 @@ impl ElectorPicker {
         self.outgoing.pop_front()
     }
 
-    /// This elector does not answer.
+    /// Handles a query that has timed out, or could not be delivered.
     pub(crate) fn on_timeout(&mut self, now: Time, seat: u8) {
         self.forward_until = now + FORWARD_FOR;
         self.leave_seat(seat);
     }
 
     fn leave_seat(&mut self, seat: u8) {
-        // Another query may have led elsewhere.
+        // The reply to another query may have switched electors already.
         if self.seat == seat {
             self.try_next();
         }
     }
 
-    /// Goes to the leader if an answer names it, and to the next elector if this one reaches no others.
+    /// Switches to the leader after `NotLeader`, and to the next elector after `NoQuorum`.
     pub(crate) fn follow_redirect(&mut self, seat: u8, reply: &QueryReply) {
         match reply {
             QueryReply::NotLeader { leader } if self.seats.contains(leader) => self.seat = *leader,
@@ -133,7 +133,7 @@ impl ElectorPicker {
         }
     }
 
-    /// Turns to this elector.
+    /// Switches to this elector.
     pub(crate) fn switch_to(&mut self, seat: u8) {
         if self.seats.contains(&seat) {
             self.seat = seat;

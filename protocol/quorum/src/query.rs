@@ -1,4 +1,4 @@
-//! What clients ask, and what electors answer.
+//! The queries of clients, and the replies of electors.
 //!
 //! Release `49012fe` skips what follows the last field that it knows, and refuses a variant that it does not know.
 //! So a field that was added later ends its message, and is read with [`or_default`].
@@ -23,7 +23,7 @@ where
     Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
-/// A query as it travels.
+/// A query as it is sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Request {
     /// The query.
@@ -40,22 +40,22 @@ impl From<Query> for Request {
     }
 }
 
-/// What a client asks.
+/// A client's query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// To become a client.
+    /// Registers a client.
     Register {
         /// The node of the process.
         node: NodeId,
-        /// The largest fence of which it has heard.
+        /// The largest fence that it has seen.
         max_fence: u64,
-        /// The lease that it wants. The name of the client says which one it has got.
+        /// The requested lease. The client id in the reply holds the granted one.
         #[serde(deserialize_with = "or_default")]
         lease: LeaseLength,
     },
-    /// To keep its lease.
+    /// Renews a client's lease.
     Renew(Client),
-    /// To have something done.
+    /// Executes an action through the log.
     Execute {
         /// The client.
         client: Client,
@@ -64,66 +64,66 @@ pub enum Query {
         /// The action.
         action: Action,
     },
-    /// Who owns a role.
+    /// Reads the owner of a role.
     Owner(RoleName),
-    /// To be told when there is something new.
+    /// Waits for grants or ordered messages.
     Listen(Listen),
-    /// What this elector knows of itself and the others.
+    /// Reads this elector's status.
     Status,
-    /// The owners of the next roles after this one, in the order of their names.
+    /// Lists the owners of the roles after this one, in the order of their names.
     Owners(Option<RoleName>),
-    /// To found a group with the electors in these seats, because the majority is gone for good.
+    /// Bootstraps a group with the electors in these seats, because the majority is gone for good.
     Recover(Seats),
 }
 
-/// What an elector answers.
+/// An elector's reply to a query.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum QueryReply {
-    /// The name of the new client, which renews its lease from now on.
+    /// The id of the registered client, which has to renew its lease.
     Registered(Client),
-    /// The lease goes on.
+    /// The lease is renewed.
     Renewed {
         /// The roles that the client owns.
         owned: Vec<Grant>,
         /// The owners of those for which it waits.
         ahead: Vec<Grant>,
     },
-    /// The client is not known: its lease has run out, and it starts over under another name.
+    /// The client's lease has expired, and it has to register again.
     Expired,
-    /// What became of the action.
+    /// The result of the action.
     Executed(ActionResult),
-    /// Who owns the role.
+    /// The owner of the role.
     Owner {
         /// The owner, if there is one.
         grant: Option<Grant>,
         /// Whether the role has an owner or a waiting claim.
         is_claimed: bool,
     },
-    /// What is new; `None` if there was none for a while.
+    /// The updates for a listener; empty if its long poll has timed out.
     Updates(Updates),
-    /// What this elector knows.
+    /// This elector's status.
     Status(Status),
     /// This elector is a follower.
     NotLeader {
         /// The seat of the leader.
         leader: u8,
     },
-    /// No majority of the electors is in reach. What the client wanted may still be done: it asks again with the same number.
+    /// No majority of the electors is reachable. An action may still be committed, so the client retries it with the same number.
     NoQuorum,
-    /// The electors are choosing a leader, or have no room: ask again in a moment.
+    /// The electors are electing a leader, or are overloaded.
     RetryLater,
-    /// Some owners; none if there are no more.
+    /// A page of owners; empty after the last one.
     Owners(Vec<OwnerEntry>),
     /// Whether the elector is recovering. It is not if it knows of a working majority.
     Recovering(bool),
 }
 
-/// What an elector knows of itself and the others.
+/// An elector's view of itself and its group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// Its own name.
     pub voter: Voter,
-    /// How many seats it was told that there are.
+    /// Its configured number of seats.
     pub seats: u8,
     /// The members of its group; empty until it is a full member.
     pub members: Vec<Voter>,
@@ -131,23 +131,23 @@ pub struct Status {
     pub leader: Option<u8>,
     /// Whether it reaches a majority of the group.
     pub has_quorum: bool,
-    /// How many entries of the log are decided.
+    /// Its commit index.
     pub commit_index: LogIndex,
-    /// How many clients there are, claims to roles, and channels with an order.
+    /// The numbers of clients, claims and ordered channels.
     pub counts: Counts,
-    /// How it is doing.
+    /// Its health.
     #[serde(deserialize_with = "or_default")]
     pub health: Option<Health>,
 }
 
-/// How an elector is doing. Legacy electors do not say.
+/// An elector's health. Legacy electors do not report it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Health {
     /// The precedence of its group, if it has one.
     pub precedence: Option<Precedence>,
     /// The seats of its group.
     pub seats: Seats,
-    /// Why it is no full member of a working group.
+    /// Why it is not a full member of a working group.
     pub wait_reason: Option<String>,
 }
 

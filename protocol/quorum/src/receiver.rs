@@ -1,10 +1,10 @@
-//! The part of a process that gets the messages of ordered channels.
+//! The client that receives the messages of ordered channels.
 //!
-//! It asks an elector for what comes next in each channel, and knows of each how far it is.
+//! It tracks its position in each channel, and asks an elector for the messages after it.
 //! So it does not matter which elector answers, how often, or whether an answer is lost.
 //!
 //! A program may hold a role before any elector has said where its channel begins.
-//! Then the query says for how long it has, and the channel begins with what was ordered since.
+//! The query then says for how long it has held the role, and the channel begins with what was ordered since.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -22,24 +22,24 @@ use crate::timing::Timing;
 const GRACE: Duration = Duration::from_millis(500);
 /// A channel without a message for this long counts as quiet; all quiet channels share one query.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
-/// The first guess of how long the answer takes that says where a channel begins.
+/// The initial estimate of the round trip of a channel's first query.
 const TRANSIT_MIN: Duration = Duration::from_millis(10);
 
 /// No channel reaches this position.
 const POSITION_MAX: u64 = 1 << 62;
 
-/// What a process gets.
+/// What a [`Receiver`] delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
     /// A channel begins here.
     Begins(RoleName, u64),
     /// The next messages of a channel, and how many of the first ones to skip.
     Messages(Ordered, u32),
-    /// What was at these positions of a channel is not kept any more.
+    /// The messages at these positions of a channel were evicted or lost.
     Missed(RoleName, std::ops::Range<u64>),
 }
 
-/// How far a channel is.
+/// The receiver's progress in one channel.
 #[derive(Debug)]
 struct Progress {
     since: Since,
@@ -66,19 +66,19 @@ struct Listening {
 #[derive(Debug)]
 pub struct Receiver {
     node: NodeId,
-    /// How much it takes at once, about.
+    /// The approximate limit for the messages in one reply.
     bytes_max: u32,
     picker: ElectorPicker,
     channels: BTreeMap<RoleName, Progress>,
     /// For quiet channels, and for busy ones.
     listening: [Listening; 2],
-    /// How long the answer is expected to take that says where a channel begins.
+    /// The estimated round trip of a channel's first query.
     transit: Duration,
     deliveries: VecDeque<Delivery>,
 }
 
 impl Receiver {
-    /// A process on this node that takes about so many bytes of messages at once.
+    /// A receiver on this node that accepts about `bytes_max` of messages in one reply.
     pub fn new(node: NodeId, bytes_max: u32, timing: Timing) -> Self {
         Receiver {
             node,
@@ -91,13 +91,13 @@ impl Receiver {
         }
     }
 
-    /// Says which seats are taken.
+    /// Sets the seats that are taken.
     pub fn set_seats(&mut self, now: Time, seats: &[u8]) {
         self.picker.set_seats(seats);
         self.handle_timeout(now);
     }
 
-    /// Begins to receive a channel, with so many of its last messages.
+    /// Starts to receive a channel, with a replay of its last `back` messages.
     ///
     /// Every message that is sent after [`Delivery::Begins`], or after `held_from` if that is earlier, is received or reported as missed.
     /// Call [`handle_timeout`](Self::handle_timeout) next.
@@ -112,12 +112,12 @@ impl Receiver {
         self.restart_query(now, false);
     }
 
-    /// Receives a channel no longer.
+    /// Stops receiving a channel.
     pub fn end(&mut self, channel: &RoleName) {
         self.channels.remove(channel);
     }
 
-    /// Says whether there is room for messages of a channel.
+    /// Pauses or resumes a channel, for backpressure.
     pub fn set_full(&mut self, now: Time, channel: &RoleName, is_full: bool) {
         if let Some(progress) = self.channels.get_mut(channel)
             && progress.is_full != is_full
@@ -131,12 +131,12 @@ impl Receiver {
         }
     }
 
-    /// What to ask next.
+    /// The next query to send.
     pub fn poll_query(&mut self) -> Option<OutgoingQuery> {
         self.picker.poll_query()
     }
 
-    /// What has come.
+    /// The next delivery.
     pub fn poll_delivery(&mut self) -> Option<Delivery> {
         self.deliveries.pop_front()
     }
@@ -154,7 +154,7 @@ impl Receiver {
         self.listening.iter().map(due).min()
     }
 
-    /// Time has passed.
+    /// Handles the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         let mut falls_quiet = false;
         for progress in self.channels.values_mut() {
@@ -175,7 +175,7 @@ impl Receiver {
         }
     }
 
-    /// Asks for what is new in all busy channels, or in all others.
+    /// Sends the long poll for the busy channels, or for the quiet ones.
     fn listen(&mut self, now: Time, busy: bool) {
         let listening = &mut self.listening[usize::from(busy)];
         if let Some(pending) = listening.pending.filter(|pending| now >= pending.due) {
@@ -277,7 +277,7 @@ impl Receiver {
                     first
                 }
             };
-            // What is not kept any more, or was decided last in an earlier founding.
+            // These messages were evicted, or were the last ones of an earlier generation.
             if next < position {
                 let missed = Delivery::Missed(channel.clone(), next..position);
                 self.deliveries.push_back(missed);
@@ -296,7 +296,7 @@ impl Receiver {
             let Since::Position { position: next, .. } = progress.since else {
                 continue;
             };
-            // An answer to an earlier query may say again what is known, and a peer may say anything.
+            // The reply to an earlier query may repeat messages, and a peer may send anything.
             let is_valid = ordered.batch.is_valid() && ordered.first < POSITION_MAX;
             if ordered.next() <= next || !is_valid {
                 continue;

@@ -13,14 +13,14 @@ use crate::timing::Timing;
 
 /// The longest time between two renewals: they also tell a client who owns the roles for which it waits.
 const INTERVAL_MAX: Duration = Duration::from_millis(500);
-/// A renewal is overdue this long after the usual time for an answer.
+/// A renewal is overdue this long after the estimated latency.
 const MARGIN: Duration = Duration::from_millis(100);
-/// The usual time for an answer, until one has come.
+/// The estimated latency before the first reply.
 const INITIAL_LATENCY: Duration = Duration::from_millis(250);
 /// How long an answer is awaited.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A renewal in flight, or a request to become a client.
+/// A renewal or a registration in flight.
 #[derive(Clone, Copy, Debug)]
 struct Renewal {
     pending: PendingQuery,
@@ -43,7 +43,7 @@ pub(crate) struct Renewals {
     timeout: Duration,
     in_flight: Vec<Renewal>,
     next_at: Time,
-    /// How long an answer takes: it rises with a slow one at once, and falls gradually.
+    /// The estimated latency: it rises at once with a slow reply, and falls gradually.
     latency: Duration,
 }
 
@@ -84,21 +84,21 @@ impl Renewals {
         now >= self.next_at
     }
 
-    /// Has the next renewal sent at once.
+    /// Schedules the next renewal for this time at the latest.
     pub(crate) fn send_by(&mut self, now: Time) {
         self.next_at = self.next_at.min(now);
     }
 
-    /// The client has another name, so no answer in flight counts.
+    /// Forgets the renewals in flight, because the client's id has changed.
     pub(crate) fn start_over(&mut self, next_at: Time) {
         self.in_flight.clear();
         self.next_at = next_at;
     }
 
-    /// A query is sent. Only renewals are sent at intervals: each request for a name makes a client.
+    /// Records a sent query. Only renewals are sent at intervals, because each registration creates a client.
     pub(crate) fn on_sent(&mut self, pending: PendingQuery, is_renewal: bool) {
         let is_overdue = |renewal: &&Renewal| renewal.stage == Stage::Overdue;
-        // Electors that are slow from overload are not flooded.
+        // Back off, so that overloaded electors are not flooded.
         let backoff = 1 + self.in_flight.iter().filter(is_overdue).count() as u32 / 3;
         let hedge_delay = self.timeout.min(self.hedge_delay() * backoff);
         let stage = Stage::Awaited(pending.sent + hedge_delay);
@@ -120,7 +120,7 @@ impl Renewals {
             return None;
         };
         let seat = late.pending.seat;
-        // One hedge stands for all that this elector has not answered.
+        // One hedge covers all renewals that this elector has not answered.
         for renewal in &mut self.in_flight {
             if renewal.pending.seat == seat && renewal.stage != Stage::Superseded {
                 renewal.stage = Stage::Overdue;

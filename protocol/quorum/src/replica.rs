@@ -1,8 +1,15 @@
-//! One voter's part in one group: which entries are decided.
+//! One voter's replica of the log: votes, replication, commits and snapshots.
 //!
-//! A voter that a majority has promised to follow adopts the log that may hold decided entries, and leads from there: ballots and adoption are those of Paxos (Lamport, "The Part-Time Parliament").
-//! As in Viewstamped Replication (Oki and Liskov), a follower takes over the whole log of its leader, so that one number, `log_term`, says in which ballot all its entries were accepted.
-//! Voters keep everything in memory. One that starts again is another voter, with another name, and does not take part in this group.
+//! As in Raft (Ongaro and Ousterhout), a voter is a follower, a candidate or the leader of a term, and the leader commits what a majority has.
+//! The algorithm departs from Raft in these points:
+//! - **Nothing is on disk.** A process that restarts is another voter, and rejoins through a reconfiguration (`seat.rs`).
+//! - **A term includes its candidate**, like a ballot of Paxos (Lamport, "The Part-Time Parliament"). A voter votes for every higher term, so there is no `votedFor`.
+//! - **A candidate with a stale log can win.** Each vote carries the voter's log, and the winner adopts the most up-to-date one.
+//! - **Entries have no terms.** As in Viewstamped Replication (Oki and Liskov), a follower replaces its whole uncommitted tail with that of a new leader, so one `log_term` covers the log. The leader commits adopted entries without a no-op.
+//! - **A snapshot is part of an `Append`**, since the state is small.
+//! - **Only as many followers as a quorum needs get entries at once.** The others get them with the next tick.
+//! - **In a group of three, a follower commits what it appends**, since it forms a majority with the leader.
+//! - **All voters send heartbeats** (`election.rs`), and a `RequestVote` or an `Append` does not reset the election timeout.
 //!
 //! Any message may be lost, delayed, duplicated or reordered.
 
@@ -18,23 +25,23 @@ use crate::canary::planted;
 use crate::election::{Election, Heartbeat, RoleKind, Term};
 use crate::machine::{Entry, StateMachine};
 
-/// A leader appends nothing while this many bytes are undecided.
+/// A leader appends nothing while this many bytes are uncommitted.
 const UNCOMMITTED_BYTES_MAX: usize = 8 << 20;
 /// A follower that is not needed for the quorum is sent its entries at once when this many bytes are unsent, well before the log drops them.
 const UNSENT_BYTES_MAX: usize = 64 << 10;
-/// No log reaches this place: a million entries a second would take 290,000 years.
+/// No log reaches this index: a million entries a second would take 290,000 years.
 const INDEX_MAX: LogIndex = 1 << 63;
-/// A follower that is silent for this many beats is resent its unacknowledged entries.
+/// A follower that is silent for this many ticks is resent its unacknowledged entries.
 const RESEND_TICKS: u8 = 4;
-/// The memory bound for decided entries that are kept for lagging voters.
+/// The memory bound for committed entries that are kept for lagging voters.
 const KEPT_BYTES: usize = 1 << 20;
-/// The most decided entries that are kept.
+/// The most committed entries that are kept.
 const KEPT_MAX: u64 = 4_096;
 
 /// A position in the log. As in Raft, the first entry has index 1, and 0 is the empty log.
 pub type LogIndex = u64;
 
-/// What voters of one group say to each other.
+/// A message between the voters of one group.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(bound(
     serialize = "M: Serialize, M::Command: Serialize",
@@ -42,62 +49,62 @@ pub type LogIndex = u64;
 ))]
 #[cfg_attr(test, derive(PartialEq, Eq, Hash))]
 pub enum Message<M: StateMachine> {
-    /// Said with every beat.
+    /// Sent by every voter with every tick.
     Heartbeat(Heartbeat),
-    /// A candidate asks for a promise to follow no smaller ballot, and for all that may be decided after this place.
+    /// A candidate asks a voter to reject all lower terms, and to send its log after `commit_index`.
     RequestVote {
-        /// The candidate's ballot.
+        /// The candidate's term.
         term: Term,
-        /// Up to where the candidate knows what is decided.
+        /// The candidate's commit index.
         commit_index: LogIndex,
     },
-    /// The promise.
+    /// A vote for a candidate.
     Vote {
-        /// The candidate's ballot.
+        /// The candidate's term.
         term: Term,
-        /// What the voter has.
+        /// The voter's log.
         voter_log: VoterLog<M>,
     },
-    /// A leader's entries.
+    /// Raft's `AppendEntries` and `InstallSnapshot`.
     Append {
-        /// The leader's ballot.
+        /// The leader's term.
         term: Term,
-        /// The place behind all that the leader adopted when it won.
+        /// The leader's last index when it was elected.
         adopted_index: LogIndex,
-        /// Up to where entries are decided.
+        /// The leader's commit index.
         commit_index: LogIndex,
-        /// Rises with every message of the leader.
+        /// Rises with every `Append` of the leader: see [`Replica::confirm`].
         round: u64,
-        /// Whether the follower gets every entry at once, and not with the next beat.
+        /// Whether the follower gets every entry at once, and not with the next tick.
         is_eager: bool,
-        /// The entries that the follower may miss.
+        /// The entries that the follower may lack.
         entries: LogSuffix<M>,
     },
-    /// The follower has the leader's entries up to this place.
+    /// The follower's log matches the leader's up to `last_index`.
     AppendOk {
-        /// The leader's ballot.
+        /// The leader's term.
         term: Term,
-        /// The place behind the last entry.
+        /// The follower's last index.
         last_index: LogIndex,
-        /// Of the leader's message that this answers.
+        /// The round of the `Append` that this acknowledges.
         round: u64,
     },
-    /// The follower misses what comes before the leader's entries.
+    /// The follower lacks entries before those of an `Append`.
     AppendRejected {
-        /// The leader's ballot.
+        /// The leader's term.
         term: Term,
-        /// From where to send again.
+        /// The leader has to resend the entries after this index.
         prev_index: LogIndex,
     },
-    /// The voter follows a larger ballot.
+    /// The voter rejects a message because it is in a higher term.
     StaleTerm {
-        /// Which.
+        /// The voter's term.
         term: Term,
     },
 }
 
 impl<M: StateMachine> Message<M> {
-    /// Whether the log places in the message are plausible.
+    /// Whether the log indexes in the message are plausible.
     fn is_valid(&self) -> bool {
         match self {
             Message::Vote { voter_log, .. } => voter_log.entries.prev_index < INDEX_MAX,
@@ -107,7 +114,7 @@ impl<M: StateMachine> Message<M> {
     }
 }
 
-/// What a voter has when it promises to follow a candidate.
+/// A voter's log, as its vote carries it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(bound(
     serialize = "M: Serialize, M::Command: Serialize",
@@ -115,15 +122,15 @@ impl<M: StateMachine> Message<M> {
 ))]
 #[cfg_attr(test, derive(PartialEq, Eq, Hash))]
 pub struct VoterLog<M: StateMachine> {
-    /// In which ballot it accepted its entries.
+    /// The term of the leader from which it has its entries.
     log_term: Term,
-    /// Up to where it knows what is decided.
+    /// Its commit index.
     commit_index: LogIndex,
-    /// Its entries from where the candidate knows what is decided.
+    /// Its entries after the candidate's commit index.
     entries: LogSuffix<M>,
 }
 
-/// The entries of a log from some place on.
+/// The entries of a log after some index.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(bound(
     serialize = "M: Serialize, M::Command: Serialize",
@@ -131,31 +138,31 @@ pub struct VoterLog<M: StateMachine> {
 ))]
 #[cfg_attr(test, derive(PartialEq, Eq, Hash))]
 pub struct LogSuffix<M: StateMachine> {
-    /// What the entries before have led to, if they are not kept any more.
+    /// The state at `prev_index`, if the entries that the receiver needs were compacted.
     pub snapshot: Option<M>,
-    /// The place of the first entry.
+    /// The index before the first entry.
     pub prev_index: LogIndex,
     /// The entries.
     pub entries: Vec<Entry<M::Command>>,
 }
 
 impl<M: StateMachine> LogSuffix<M> {
-    /// The place behind the last entry.
+    /// The index of the last entry.
     pub(crate) fn last_index(&self) -> LogIndex {
         self.prev_index.saturating_add(self.entries.len() as u64)
     }
 }
 
-/// What a voter does in the ballot that it has promised.
+/// A voter's role in its current term.
 #[cfg_attr(test, derive(Clone, Debug, PartialEq, Eq, Hash))]
 enum RaftRole<M: StateMachine> {
     Follower,
-    /// The reports of those that promised.
+    /// The votes so far, by voter.
     Candidate(Vec<Option<VoterLog<M>>>),
     Leader(LeaderState),
 }
 
-/// What a leader knows of its followers.
+/// The state that only a leader has.
 #[cfg_attr(test, derive(Clone, Debug, PartialEq, Eq, Hash))]
 struct LeaderState {
     adopted_index: LogIndex,
@@ -163,24 +170,25 @@ struct LeaderState {
     followers: Vec<Progress>,
 }
 
+/// The leader's view of one follower's log.
 #[derive(Clone, Copy, Default)]
 #[cfg_attr(test, derive(Debug, PartialEq, Eq, Hash))]
 struct Progress {
-    /// The place behind the last entry that it has.
+    /// The last index that it has acknowledged.
     match_index: LogIndex,
-    /// The place behind the last entry that was sent to it.
+    /// The last index that was sent to it: Raft's `nextIndex` minus one.
     sent_index: LogIndex,
-    /// Up to where it was told that entries are decided.
+    /// The last commit index that was sent to it.
     sent_commit: LogIndex,
-    /// The last of the leader's messages that it answered.
+    /// The last round that it has acknowledged.
     round: u64,
-    /// What had been sent to it at the last beat.
+    /// `sent_index` at the last tick.
     sent_at_last_tick: LogIndex,
     silent_ticks: u8,
 }
 
 impl Progress {
-    /// Whether it has not acknowledged for a beat what was sent to it.
+    /// Whether entries that were sent before the last tick are still unacknowledged.
     fn is_late(&self) -> bool {
         self.match_index < self.sent_at_last_tick
     }
@@ -191,10 +199,12 @@ impl Progress {
 pub struct Replica<M: StateMachine> {
     me: usize,
     voters: usize,
+    /// The current term: the highest one that this voter has voted in or followed.
     term: Term,
+    /// The term of the leader from which this voter has its log.
     log_term: Term,
     log: Log<M>,
-    /// Whether the leader sends entries at once, as far as this voter follows one.
+    /// As a follower, whether the leader sends it entries at once.
     is_eager: bool,
     role: RaftRole<M>,
     election: Election,
@@ -202,7 +212,7 @@ pub struct Replica<M: StateMachine> {
 }
 
 impl<M: StateMachine> Replica<M> {
-    /// A voter that goes on at this place of the log from this state.
+    /// A follower that starts from a snapshot: `state` at `prev_index`.
     pub(crate) fn new(me: usize, voters: usize, prev_index: LogIndex, state: M) -> Self {
         Replica {
             me,
@@ -219,22 +229,22 @@ impl<M: StateMachine> Replica<M> {
 
     /// Whether this voter leads.
     ///
-    /// Another one may lead in a larger ballot already: only what is decided, and what is confirmed, is certain.
+    /// Another voter may already lead in a higher term: only commits and confirmed rounds are certain.
     pub fn is_leader(&self) -> bool {
         matches!(self.role, RaftRole::Leader(_))
     }
 
-    /// The place in the group of the voter that leads, as far as this one knows.
+    /// The leader's index in the group, as far as this voter knows.
     pub fn leader(&self) -> Option<usize> {
         (self.term.number > 0).then_some(self.term.voter)
     }
 
-    /// In which ballot this voter leads.
+    /// The current term, if this voter is its leader.
     pub fn leader_term(&self) -> Option<Term> {
         self.is_leader().then_some(self.term)
     }
 
-    /// Whether a majority of the group is in reach.
+    /// Whether a majority of the group is reachable.
     pub fn reaches_quorum(&self) -> bool {
         self.election.reaches_quorum()
     }
@@ -245,32 +255,32 @@ impl<M: StateMachine> Replica<M> {
         is_synced && self.election.has_live_leader()
     }
 
-    /// Whether this voter hears the one that it follows.
+    /// Whether this voter receives its leader's heartbeats.
     pub(crate) fn hears_leader(&self) -> bool {
         self.election.hears_leader(self.term)
     }
 
-    /// Whether every entry that this voter has is decided.
+    /// Whether every entry that this voter has is committed.
     pub(crate) fn is_drained(&self) -> bool {
         self.log.commit_index() == self.log.last_index()
     }
 
-    /// Heartbeats become faster: the voters in reach get time to notice that.
+    /// Restarts the timeouts of reachable voters, so that they have time to adopt a faster tick.
     pub(crate) fn reset_timeouts(&mut self) {
         self.election.reset_timeouts();
     }
 
-    /// The place behind the last entry that is known to be decided.
+    /// The index of the last entry that is known to be committed.
     pub fn commit_index(&self) -> LogIndex {
         self.log.commit_index()
     }
 
-    /// What the decided entries have led to.
+    /// The state machine, with all committed entries applied.
     pub fn state(&self) -> &M {
         self.log.state()
     }
 
-    /// What followed from the commands that were decided since the last call.
+    /// The effects of the commands that were committed since the last call.
     pub fn take_effects(&mut self) -> Vec<M::Effect> {
         self.log.take_effects()
     }
@@ -301,9 +311,9 @@ impl<M: StateMachine> Replica<M> {
         taken
     }
 
-    /// Asks all followers whether they still follow.
+    /// Starts a round in which the followers confirm this leader, as for Raft's ReadIndex.
     ///
-    /// Once [`confirmed`](Self::confirmed) reaches the returned number, no other voter had become leader at the time of this call, and [`state`](Self::state) includes everything decided by then.
+    /// Once [`confirmed`](Self::confirmed) reaches the returned number, no other voter had become leader at the time of this call, and [`state`](Self::state) includes everything committed by then.
     pub fn confirm(&mut self) -> Option<u64> {
         let RaftRole::Leader(leader) = &mut self.role else {
             return None;
@@ -314,10 +324,10 @@ impl<M: StateMachine> Replica<M> {
         Some(round)
     }
 
-    /// The last message of this leader that a majority has answered, itself included.
+    /// The last round that a majority has acknowledged, the leader included.
     pub fn confirmed(&self) -> u64 {
         let leader = match &self.role {
-            // What was adopted may have been decided under an earlier leader.
+            // Reads wait for the adopted entries, which an earlier leader may have committed.
             RaftRole::Leader(leader) if leader.adopted_index <= self.log.commit_index() => leader,
             _ => return 0,
         };
@@ -329,7 +339,7 @@ impl<M: StateMachine> Replica<M> {
         reached_by(quorum(self.voters), rounds)
     }
 
-    /// One beat of the clock.
+    /// Advances the election timer, sends heartbeats, and retransmits.
     pub(crate) fn tick(&mut self, random: u64) {
         let role_kind = match self.role {
             RaftRole::Follower => RoleKind::Follower,
@@ -340,7 +350,7 @@ impl<M: StateMachine> Replica<M> {
         if should_campaign {
             self.campaign();
         }
-        // A campaign changes what is promised.
+        // A campaign has changed the term.
         let (term, commit_index) = (self.term, self.log.commit_index());
         self.broadcast(|| {
             Message::Heartbeat(Heartbeat {
@@ -389,7 +399,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Asks the others for their promise to follow this voter.
+    /// Becomes a candidate in a higher term, and requests votes.
     pub(crate) fn campaign(&mut self) {
         let highest = self.election.highest_term().max(self.term.number);
         self.election.on_campaign();
@@ -413,7 +423,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Begins to lead once a majority has promised to follow.
+    /// Becomes the leader once a majority has voted for this candidate.
     fn maybe_become_leader(&mut self) {
         let RaftRole::Candidate(votes) = &mut self.role else {
             return;
@@ -428,7 +438,7 @@ impl<M: StateMachine> Replica<M> {
             .map(|voter_log| voter_log.commit_index)
             .max();
         let commit_index = commit_index.unwrap_or(0);
-        // What was not promised yet is sent from where the others are; a follower that is behind says so.
+        // Assume that a voter that has not voted is up to date; if it is behind, it rejects the `Append`.
         let followers = votes.iter().map(|voter_log| Progress {
             sent_index: voter_log
                 .as_ref()
@@ -436,7 +446,7 @@ impl<M: StateMachine> Replica<M> {
             ..Progress::default()
         });
         let followers = followers.collect();
-        // Of the logs that were accepted in the largest ballot the longest one has every entry that may be decided.
+        // The longest log with the highest log term has every entry that may be committed.
         let rank = |voter_log: &VoterLog<M>| match planted!(LongestLogAdopted) {
             true => (Term::default(), voter_log.entries.last_index()),
             false => (voter_log.log_term, voter_log.entries.last_index()),
@@ -456,7 +466,7 @@ impl<M: StateMachine> Replica<M> {
         self.maybe_commit();
     }
 
-    /// Sends unsent entries to as many followers as a quorum needs; the others get them with the next beat.
+    /// Sends unsent entries to as many followers as a quorum needs; the others get them with the next tick.
     fn replicate(&mut self) {
         let last_index = self.log.last_index();
         for voter in 0..self.voters {
@@ -473,7 +483,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Whether a follower gets entries at once: the first ones that answer in time do, as many as make a majority with the leader.
+    /// Whether a follower gets entries at once. The first responsive followers do, as many as form a majority with the leader.
     ///
     /// So an entry wakes no more processes than it needs.
     fn is_eager(&self, leader: &LeaderState, voter: usize) -> bool {
@@ -492,7 +502,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Sends a follower its unsent entries, or only the end of the decided ones.
+    /// Sends a follower its unsent entries, or only the commit index.
     fn send_append(&mut self, voter: usize) {
         let RaftRole::Leader(leader) = &self.role else {
             return;
@@ -521,18 +531,18 @@ impl<M: StateMachine> Replica<M> {
         self.messages.push((voter, append));
     }
 
-    /// Decides what a majority has.
+    /// Advances the commit index to what a majority has acknowledged.
     fn maybe_commit(&mut self) {
         let RaftRole::Leader(leader) = &self.role else {
             return;
         };
         let match_index = leader.followers.iter().map(|follower| follower.match_index);
         let commit_index = reached_by(quorum(self.voters), match_index);
-        // Followers hear of it with the next entries, or with the next beat.
+        // Followers learn of it with the next entries, or with the next tick.
         self.log.commit_to(commit_index);
     }
 
-    /// What another voter of the group says.
+    /// Handles a message from another voter of the group.
     pub(crate) fn handle(&mut self, from: usize, message: Message<M>) {
         if from >= self.voters || from == self.me || !message.is_valid() {
             return;
@@ -595,12 +605,12 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Whether a leader and one follower are a majority: then the follower knows first that an entry is decided.
+    /// Whether a leader and one follower are a majority: then the follower knows first that an entry is committed.
     fn commits_with_leader(&self) -> bool {
         quorum(self.voters) <= 2 || planted!(DecidedByTwo)
     }
 
-    /// Whether this voter follows a leader, and learns of decisions no later than the leader.
+    /// Whether this voter is a follower that learns of commits no later than the leader.
     pub fn is_informed(&self) -> bool {
         matches!(self.role, RaftRole::Follower)
             && self.commits_with_leader()
@@ -611,7 +621,7 @@ impl<M: StateMachine> Replica<M> {
                 .is_up_to_date(self.term, self.log.commit_index())
     }
 
-    /// As the leader, the places in the group of the followers that are [informed](Self::is_informed).
+    /// As the leader, the indexes of the followers that are [informed](Self::is_informed).
     pub fn informed_followers(&self) -> Vec<usize> {
         match &self.role {
             RaftRole::Leader(leader) if self.commits_with_leader() => {
@@ -626,7 +636,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Whether this voter follows its peer in this ballot, which it does unless it has promised a larger one.
+    /// Steps down into a peer's higher term, or rejects a stale one; returns whether the term is current.
     fn accept_term(&mut self, peer: usize, term: Term) -> bool {
         if term < self.term || term.voter != peer {
             let term = self.term;
@@ -657,7 +667,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Takes a leader's entries: the place behind the last one, or from where this voter needs them.
+    /// Appends a leader's entries. Returns the last index, or as the error the index after which to resend.
     fn append_entries(
         &mut self,
         term: Term,
@@ -671,7 +681,7 @@ impl<M: StateMachine> Replica<M> {
                 false => Err(last_index),
             };
         }
-        // All that the leader adopted may be decided: a part of it must not replace what this voter has.
+        // Any adopted entry may be committed, so only a suffix that has them all may replace this voter's tail.
         let commit_index = self.log.commit_index();
         if entries.last_index() < adopted_index.max(commit_index) || !self.log.adopt(entries) {
             return Err(commit_index);
@@ -715,23 +725,23 @@ fn reached_by(count: usize, numbers: impl Iterator<Item = u64>) -> u64 {
     numbers.get(count.max(1) - 1).copied().unwrap_or(0)
 }
 
-/// One voter's log.
+/// One voter's log, and the state machine to which it applies committed entries.
 #[cfg_attr(test, derive(Clone, Debug, PartialEq, Eq, Hash))]
 pub(crate) struct Log<M: StateMachine> {
-    /// The place of the first entry that is kept.
+    /// The entries up to this index were compacted.
     snapshot_index: LogIndex,
     entries: VecDeque<Entry<M::Command>>,
-    /// How much memory the decided entries take that are kept.
+    /// The memory of the committed entries that are kept.
     committed_bytes: usize,
-    /// The place behind the last entry that is known to be decided.
+    /// The index of the last committed entry. Entries are applied as they are committed.
     commit_index: LogIndex,
     state: M,
-    /// What followed from decided commands, until it is fetched.
+    /// The effects of committed commands, until they are taken.
     effects: Vec<M::Effect>,
 }
 
 impl<M: StateMachine> Log<M> {
-    /// A log that goes on at this place from this state.
+    /// An empty log after a snapshot: `state` at `prev_index`.
     pub(crate) fn new(prev_index: LogIndex, state: M) -> Self {
         Log {
             snapshot_index: prev_index,
@@ -743,7 +753,7 @@ impl<M: StateMachine> Log<M> {
         }
     }
 
-    /// The place behind the last entry.
+    /// The index of the last entry.
     pub(crate) fn last_index(&self) -> LogIndex {
         self.snapshot_index + self.entries.len() as u64
     }
@@ -760,7 +770,7 @@ impl<M: StateMachine> Log<M> {
         mem::take(&mut self.effects)
     }
 
-    /// Whether nothing may follow the last entry.
+    /// Whether the last entry is a reconfiguration, after which nothing may be appended.
     pub(crate) fn is_closed(&self) -> bool {
         matches!(self.entries.back(), Some(Entry::Reconfigure(_)))
     }
@@ -773,27 +783,27 @@ impl<M: StateMachine> Log<M> {
         }
     }
 
-    /// The entry that closed this log, once it is decided.
+    /// The members of the next group, once the reconfiguration is committed.
     pub(crate) fn successor(&self) -> Option<&[crate::Voter]> {
         self.proposed()
             .filter(|_| self.commit_index == self.last_index())
     }
 
-    /// The memory that entries take which are not decided.
+    /// The memory of the uncommitted entries.
     pub(crate) fn uncommitted_bytes(&self) -> usize {
         self.bytes_since(self.commit_index)
     }
 
-    /// The memory that the entries from this place on take, as far as they are kept.
+    /// The memory of the kept entries after `index`.
     pub(crate) fn bytes_since(&self, index: LogIndex) -> usize {
         let since = self.offset(index.clamp(self.snapshot_index, self.last_index()));
         self.entries.range(since..).map(bytes::<M>).sum()
     }
 
-    /// What follows this place, or all that is known if the entries there are not kept.
+    /// The entries after `from`, or a snapshot and the entries after it if those were compacted.
     pub(crate) fn suffix(&self, from: LogIndex) -> LogSuffix<M> {
         let is_kept = from >= self.snapshot_index;
-        // The state of a closed log is that before its last entry, which changed nothing but has to travel.
+        // The reconfiguration that closed the log is not part of the snapshot, so it has to be sent as an entry.
         let closed = self.successor().is_some();
         let prev_index = match is_kept {
             true => from.min(self.last_index()),
@@ -812,7 +822,7 @@ impl<M: StateMachine> Log<M> {
         self.entries.push_back(entry);
     }
 
-    /// Appends what is new of a suffix of the same leader's log; returns false if something is missing before it.
+    /// Appends the missing entries from a suffix of the same leader's log; returns false if there is a gap before it.
     pub(crate) fn extend(&mut self, suffix: LogSuffix<M>) -> bool {
         if suffix.prev_index > self.last_index() {
             return suffix.snapshot.is_some() && self.adopt(suffix);
@@ -823,7 +833,7 @@ impl<M: StateMachine> Log<M> {
         true
     }
 
-    /// Replaces all that is not decided by another voter's log; returns false if something is missing before it.
+    /// Replaces the uncommitted entries with another voter's, and installs its snapshot if needed; returns false if there is a gap.
     pub(crate) fn adopt(&mut self, suffix: LogSuffix<M>) -> bool {
         if suffix.prev_index > self.commit_index {
             let Some(snapshot) = suffix.snapshot else {
@@ -842,7 +852,7 @@ impl<M: StateMachine> Log<M> {
         true
     }
 
-    /// Applies what is decided up to this place, as far as this voter has it.
+    /// Commits and applies the entries up to `index`, as far as this voter has them.
     pub(crate) fn commit_to(&mut self, index: LogIndex) {
         while self.commit_index < index.min(self.last_index()) {
             let entry = &self.entries[self.offset(self.commit_index)];
@@ -868,7 +878,7 @@ impl<M: StateMachine> Log<M> {
         }
     }
 
-    /// Where the entry of a place that is kept lies.
+    /// The offset in `entries` of the entry after `index`.
     fn offset(&self, index: LogIndex) -> usize {
         (index - self.snapshot_index) as usize
     }
@@ -876,7 +886,7 @@ impl<M: StateMachine> Log<M> {
 
 /// The memory of an entry.
 fn bytes<M: StateMachine>(entry: &Entry<M::Command>) -> usize {
-    /// What every entry takes besides its payload.
+    /// The memory overhead of an entry.
     const ENTRY_BYTES: usize = 64;
     match entry {
         Entry::Command(command) => ENTRY_BYTES + M::bytes(command),

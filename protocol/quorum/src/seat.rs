@@ -1,8 +1,8 @@
-//! The membership of the voting group, through its founding and its reconfigurations.
+//! Group membership: the bootstrap, and reconfigurations.
 //!
-//! The last entry of a group names the members of the next one, which goes on from its state.
+//! The last entry of a group names the members of the next one, which continues from its state.
 //! That is how a restarted process gets its vote back, and how a group changes its size.
-//! Reconfiguration by closing one log and opening the next is that of Stoppable Paxos (Lamport, Malkhi and Zhou).
+//! Unlike Raft's joint consensus, a reconfiguration closes one log and opens the next, as in Stoppable Paxos (Lamport, Malkhi and Zhou).
 //!
 //! A group in which nothing happens *rests*: its driver calls [`Seat::tick`] rarely.
 //! A voter that has work, or misses a peer, wakes up, and its hellos wake the others.
@@ -10,7 +10,7 @@
 //! | file | contents |
 //! | --- | --- |
 //! | `peers.rs` | the processes in the other seats |
-//! | `bootstrap.rs` | who may found a group |
+//! | `bootstrap.rs` | who may bootstrap a group |
 //! | `reconfiguration.rs` | the members of the next group |
 //! | `storage.rs` | what waits for the state directory |
 
@@ -35,30 +35,30 @@ use crate::replica::{LogIndex, Message, Replica};
 use crate::voter::{Generation, GroupId, SEATS_MAX, Seats, Voter};
 use crate::wait_reason::WaitReason;
 
-/// A voter stays awake for this many beats after the last reason to.
+/// A voter stays awake for this many ticks after its last activity.
 const AWAKE_TICKS: u8 = 20;
-/// A member that has lacked a quorum for this many beats gives way to a group that has one.
+/// A member that has lacked a quorum for this many ticks gives way to a group that has one.
 const OUTLIVED_TICKS: u16 = 20;
-/// A voter that hears no other waits this many beats before it believes that no group exists, and longer if it remembers one.
+/// A voter that hears no other waits this many ticks before it believes that no group exists, and longer if it remembers one.
 const ALONE_TICKS: u16 = 60;
 const ALONE_WITH_ROSTER_TICKS: u16 = 200;
-/// The most letters that wait for the state directory. The protocol repeats those that are dropped.
+/// The most messages that wait for the state directory. The protocol repeats those that are dropped.
 const HELD_MAX: usize = 64;
 
-/// What one seat sends to another one.
+/// A message from one seat to another, with its sender.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(bound(
     serialize = "M: Serialize, M::Command: Serialize",
     deserialize = "M: Deserialize<'de>, M::Command: Deserialize<'de>"
 ))]
 pub struct Envelope<M: StateMachine> {
-    /// Who sends it.
+    /// The sender.
     from: Voter,
     body: Body<M>,
 }
 
 impl<M: StateMachine> Envelope<M> {
-    /// The voter in this seat that the letter brings into a group, if it does.
+    /// The voter in this seat that the message brings into a group, if it does.
     pub(crate) fn admits(&self, seat: u8) -> Option<Voter> {
         match &self.body {
             Body::Join { members, .. } => members.iter().copied().find(|m| m.seat == seat),
@@ -73,20 +73,20 @@ impl<M: StateMachine> Envelope<M> {
     deserialize = "M: Deserialize<'de>, M::Command: Deserialize<'de>"
 ))]
 enum Body<M: StateMachine> {
-    /// Said with every beat to a seat that is silent, or has a legacy voter.
+    /// Sent with every tick to a seat that is silent, or has a legacy voter.
     Hello(Presence),
     /// Between voters of one group.
     Replica(GroupId, Message<M>),
-    /// A group that the receiver is a member of has begun.
+    /// The receiver is a member of this group, and starts from this snapshot.
     Join {
         group: GroupId,
         members: Vec<Voter>,
         commit_index: LogIndex,
         state: M,
     },
-    /// This group has taken the place of the receiver's, which is not a member of it.
+    /// This group has succeeded the receiver's, and does not include the receiver.
     Dismiss(GroupId),
-    /// Said with every beat to all other seats.
+    /// Sent with every tick to the seats that do not get a plain `Hello`.
     HelloWithStatus(Presence, Box<PeerStatus>),
 }
 
@@ -99,7 +99,7 @@ pub struct Rival {
     pub prevails: bool,
 }
 
-/// Of two groups the one with the higher precedence stays: the larger one, since a wrong flag founds a smaller one, and then the later one, whose fences are higher.
+/// Of two groups the one with the higher precedence survives: the larger one, since a wrong flag bootstraps a smaller one, and then the later one, whose fences are higher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Precedence {
     size: usize,
@@ -107,7 +107,7 @@ pub struct Precedence {
 }
 
 impl Precedence {
-    /// Whether both belong to the same founding.
+    /// Whether both belong to the same generation.
     pub fn is_related_to(self, other: Precedence) -> bool {
         self.generation == other.generation
     }
@@ -132,7 +132,7 @@ pub struct Seat<M: StateMachine> {
     seats: u8,
     may_bootstrap: bool,
     phase: Phase<M>,
-    /// For how many beats it has been in this state without a quorum.
+    /// For how many ticks it has been in this phase without a quorum.
     waited_ticks: u16,
     awake_ticks: u8,
     is_leaving: bool,
@@ -187,7 +187,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// Gives the process its state directory, before its first beat.
+    /// Gives the process its state directory, before its first tick.
     pub(crate) fn use_directory(&mut self, directory: Directory) {
         self.durable = directory.stored.clone();
         self.past = self.durable.past();
@@ -195,12 +195,12 @@ impl<M: StateMachine> Seat<M> {
         self.renew_identity();
     }
 
-    /// Forbids founding a group until this voter has been a member of one.
+    /// Forbids a bootstrap until this voter has been a member of a group.
     pub(crate) fn only_join(&mut self) {
         self.may_bootstrap = false;
     }
 
-    /// Says which seats are held by nodes of the mesh.
+    /// Sets the seats that are held by nodes of the mesh.
     pub(crate) fn set_taken(&mut self, taken: Seats) {
         self.peers.taken = taken.iter().filter(|seat| *seat != self.me.seat).collect();
         self.wake();
@@ -211,7 +211,7 @@ impl<M: StateMachine> Seat<M> {
         self.me
     }
 
-    /// How many seats it was told that there are.
+    /// The configured number of seats.
     pub fn seats(&self) -> u8 {
         self.seats
     }
@@ -233,7 +233,7 @@ impl<M: StateMachine> Seat<M> {
         self.members().contains(&voter)
     }
 
-    /// Its part in that group.
+    /// Its replica of the group's log.
     pub fn replica(&self) -> Option<&Replica<M>> {
         match &self.phase {
             Phase::Member(group) => Some(&group.replica),
@@ -253,7 +253,7 @@ impl<M: StateMachine> Seat<M> {
         Some(Precedence { size, generation })
     }
 
-    /// Whether another founding may have come before that of its group.
+    /// Whether another generation may have come before that of its group.
     pub(crate) fn may_have_predecessor(&self) -> bool {
         self.may_have_predecessor
     }
@@ -264,14 +264,14 @@ impl<M: StateMachine> Seat<M> {
         Some(self.members().get(leader)?.seat)
     }
 
-    /// As the leader, the seats whose voters know as soon as this one what is decided.
+    /// As the leader, the seats of the followers that learn of commits no later than it does.
     pub fn informed_seats(&self) -> Vec<u8> {
         let informed = self.replica().map(Replica::informed_followers);
         let informed = informed.into_iter().flatten();
         informed.map(|voter| self.members()[voter].seat).collect()
     }
 
-    /// The other members that are in reach.
+    /// The other members that are reachable.
     pub(crate) fn reachable_members(&self) -> impl Iterator<Item = Voter> {
         let reachable = self.peers.reachable().map(|peer| peer.voter);
         reachable.filter(|voter| self.is_member(*voter))
@@ -309,17 +309,17 @@ impl<M: StateMachine> Seat<M> {
         self.peers.silent().is_empty() && (has_company || self.waited_ticks > ticks)
     }
 
-    /// Whether what it knows of its peers was heard since it last rested.
+    /// Whether every reachable peer has been heard since this voter last rested.
     pub(crate) fn is_current(&self) -> bool {
         !self.is_resting() && self.peers.are_fresh()
     }
 
-    /// Whether the next beat can wait.
+    /// Whether the next tick can wait.
     pub(crate) fn is_resting(&self) -> bool {
         self.awake_ticks == 0
     }
 
-    /// Has the group beat at its full pace for a while.
+    /// Makes the group tick at its full rate for a while.
     pub(crate) fn wake(&mut self) {
         self.stay_awake(AWAKE_TICKS);
     }
@@ -340,7 +340,7 @@ impl<M: StateMachine> Seat<M> {
         is_drained && self.wait_reason().is_none() && !self.peers.is_any_overdue()
     }
 
-    /// What is to be sent to which seat.
+    /// The messages to send, each with its destination seat.
     pub fn take_envelopes(&mut self) -> Vec<(u8, Envelope<M>)> {
         if self.is_roster_unsynced() {
             self.envelopes.truncate(HELD_MAX);
@@ -349,9 +349,9 @@ impl<M: StateMachine> Seat<M> {
         mem::take(&mut self.envelopes)
     }
 
-    /// What followed from the commands that were decided, in their order.
+    /// The effects of the committed commands, in log order.
     ///
-    /// A voter that was behind may not see all of them.
+    /// A voter that installs a snapshot skips the effects that it covers.
     pub fn take_effects(&mut self) -> Vec<M::Effect> {
         mem::take(&mut self.effects)
     }
@@ -376,7 +376,7 @@ impl<M: StateMachine> Seat<M> {
         taken
     }
 
-    /// Asks the group whether this voter leads still: [`Replica::confirm`].
+    /// Asks the group whether this voter still leads: see [`Replica::confirm`].
     pub fn confirm(&mut self) -> Option<u64> {
         let Phase::Member(group) = &mut self.phase else {
             return None;
@@ -386,7 +386,7 @@ impl<M: StateMachine> Seat<M> {
         round
     }
 
-    /// One beat of the clock.
+    /// Advances the timers, and sends hellos and heartbeats.
     pub fn tick(&mut self) {
         self.peers.tick();
         self.waited_ticks = match self.has_quorum() {
@@ -441,7 +441,7 @@ impl<M: StateMachine> Seat<M> {
         self.send(seat, Body::HelloWithStatus(presence, Box::new(status)));
     }
 
-    /// What another seat sent.
+    /// Handles a message from another seat.
     pub fn handle(&mut self, envelope: Envelope<M>) {
         let Envelope { from, body } = envelope;
         if from.seat == self.me.seat || !(1..=SEATS_MAX).contains(&from.seat) {
@@ -480,7 +480,7 @@ impl<M: StateMachine> Seat<M> {
     fn is_replaced_by(&self, successor: GroupId) -> bool {
         match &self.phase {
             Phase::Free => false,
-            // Its group has begun, and goes on without it.
+            // Its group has begun, and continues without it.
             Phase::Bootstrapping(members) => Generation::of(members) == successor.generation,
             Phase::Member(own) => is_before(own.id, successor),
         }
@@ -493,7 +493,7 @@ impl<M: StateMachine> Seat<M> {
         presence: &Presence,
         status: Option<&PeerStatus>,
     ) {
-        // A voter that sends no standing does not rest, or does not hear this one.
+        // A voter that sends no status does not rest, or does not hear this one.
         self.stay_awake(status.map_or(AWAKE_TICKS, |status| status.awake_ticks.saturating_sub(1)));
         if is_occupant {
             self.peers.on_hello(from, presence, status);
@@ -522,7 +522,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// Takes over what a peer remembers, as far as this voter's own group does not know better.
+    /// Merges a peer's durable state, except for what this voter's own group determines.
     fn merge_durable(&mut self, theirs: &DurableState) {
         match &self.phase {
             Phase::Free => self.durable.merge(theirs),
@@ -538,7 +538,7 @@ impl<M: StateMachine> Seat<M> {
             .is_none_or(|replica| !replica.state().is_open())
     }
 
-    /// A voter of another founding is heard. This one gives way if only the other group works, or both do and the other has precedence.
+    /// Handles a hello from another generation. This voter yields if only the other group works, or both do and the other has precedence.
     fn on_rival(
         &mut self,
         from: Voter,
@@ -615,7 +615,7 @@ impl<M: StateMachine> Seat<M> {
             }
     }
 
-    /// Enters a group that goes on from this state, or leaves if the group does not name this voter.
+    /// Enters a group that continues from this state, or leaves if the group does not name this voter.
     fn enter(&mut self, id: GroupId, members: Vec<Voter>, commit_index: LogIndex, state: M) {
         self.may_have_predecessor = self.durable.roster.group.is_some();
         self.durable.roster = Roster::of(Configuration::of(id, &members));
@@ -641,7 +641,7 @@ impl<M: StateMachine> Seat<M> {
         self.enter(id, members, 0, M::bootstrap(id.generation.number));
     }
 
-    /// Leaves a group or a founding, and goes on under another name.
+    /// Leaves a group or a bootstrap, and continues under another name.
     fn become_free(&mut self) {
         self.remember_state();
         if self.group().is_some() {
@@ -665,7 +665,7 @@ impl<M: StateMachine> Seat<M> {
         self.me = Voter::new(self.me.seat, number, directory, self.rng.random());
     }
 
-    /// Passes on what the replica says, and goes on in the next group once this one is closed.
+    /// Collects the replica's effects and messages, and enters the next group once this one is closed.
     fn advance(&mut self) {
         self.remember_proposal();
         let Phase::Member(group) = &mut self.phase else {
@@ -686,7 +686,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// Goes on in the group that follows this one, and tells its members.
+    /// Enters the group that succeeds this one, and notifies its members.
     fn enter_successor(&mut self, before: GroupId, next: Vec<Voter>) {
         let Phase::Member(group) = &self.phase else {
             return;
@@ -712,7 +712,7 @@ impl<M: StateMachine> Seat<M> {
             }
         }
         self.enter(id, next, commit_index, state);
-        // Leases run on meanwhile, so the former leader does not wait for an election timeout.
+        // Leases keep running meanwhile, so the former leader does not wait for an election timeout.
         if let Phase::Member(group) = &mut self.phase
             && has_led
         {
@@ -727,7 +727,7 @@ impl<M: StateMachine> Seat<M> {
     }
 }
 
-/// The first group of a founding.
+/// The first group of a generation.
 fn first_group(members: &[Voter]) -> GroupId {
     GroupId {
         generation: Generation::of(members),
@@ -735,7 +735,7 @@ fn first_group(members: &[Voter]) -> GroupId {
     }
 }
 
-/// Whether a group comes before another one of the same founding.
+/// Whether a group comes before another one of the same generation.
 fn is_before(one: GroupId, other: GroupId) -> bool {
     one.generation == other.generation && one.step < other.step
 }

@@ -1,4 +1,4 @@
-//! What the electors know together: who their clients are, who owns which role, and how far each ordered channel is.
+//! The replicated state machine: the clients, the owner and the waiting claims of each unique role, and the position of each ordered channel.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,16 +19,16 @@ const CLIENTS_MAX: usize = 16_384;
 const CLAIMS_MAX: usize = 65_536;
 /// The most ordered channels.
 const CHANNELS_MAX: usize = 16_384;
-/// A fence that a process reports is ignored if it is this far above the founding's: a hundred years of milliseconds.
+/// A fence that a process reports is ignored if it is this far above the generation's: a hundred years of milliseconds.
 const FENCE_JUMP_MAX: u64 = 1 << 42;
-/// No founding begins at a larger position, and none goes on above one of which it has heard.
+/// No generation starts at a larger position, and a larger reported one is capped.
 pub(crate) const POSITION_MAX: u64 = 1 << 60;
-/// At up to this many messages per millisecond in a channel, the positions of the next founding are above those of this one.
+/// At up to this many messages per millisecond in a channel, the positions of the next generation are above those of this one.
 const POSITIONS_PER_NUMBER: u64 = 1 << 11;
 
 /// One process that claims roles and appends messages.
 ///
-/// The electors name it when it begins, so that no two clients ever have one name.
+/// The electors assign its id when it registers, so that no two clients ever share one.
 /// A process that starts again is another client, and so is one whose lease has run out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, Hash)]
 pub struct Client {
@@ -54,39 +54,39 @@ impl Client {
     }
 }
 
-/// The smallest number of a founding whose positions all lie at or above this one.
+/// The smallest number of a generation whose positions all lie at or above this one.
 pub(crate) fn number_of_position(position: u64) -> u64 {
     position.div_ceil(POSITIONS_PER_NUMBER)
 }
 
-/// The position of the first message of every channel in a founding.
+/// The position of the first message of every channel in a generation.
 ///
-/// It is above all positions of earlier foundings, unless electors without state directories had their clocks set back: then holders say how far they are.
+/// It is above all positions of earlier generations, unless electors without state directories had their clocks set back. In that case holders report their positions.
 pub(crate) fn first_position(generation: u64) -> u64 {
     generation
         .saturating_mul(POSITIONS_PER_NUMBER)
         .min(POSITION_MAX)
 }
 
-/// What the log of the electors holds.
+/// A command in the electors' log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub enum Command {
-    /// A process on this node becomes a client.
+    /// Registers a process on this node as a client.
     Register {
         /// Its node.
         node: NodeId,
         /// A random number, drawn by the elector that was asked.
         nonce: u64,
-        /// The largest fence of which the process has heard, in earlier foundings too.
+        /// The largest fence that the process has seen, in earlier generations too.
         max_fence: u64,
     },
-    /// Messages of these channels have had positions below these in earlier foundings.
+    /// Raises the next positions of these channels, above those that earlier generations assigned.
     RaisePositions(Vec<(RoleName, u64)>),
-    /// The lease of a client has run out.
+    /// Removes a client whose lease has run out.
     Expire(Client),
-    /// All leases of earlier foundings have run out.
+    /// Starts granting roles, because all leases of earlier generations have run out.
     Open,
-    /// A client wants something.
+    /// Executes a client's action.
     Execute {
         /// The client.
         client: Client,
@@ -101,30 +101,30 @@ pub enum Command {
         node: NodeId,
         /// A random number, drawn by the elector that was asked.
         nonce: u64,
-        /// The largest fence of which the process has heard.
+        /// The largest fence that the process has seen.
         max_fence: u64,
         /// Its lease.
         lease: LeaseLength,
     },
 }
 
-/// What a client may want.
+/// An action of a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub enum Action {
-    /// To own a role, now or when its turn comes.
+    /// Claims a role, and queues behind its owner if it has one.
     Claim(RoleName),
-    /// To give a role up, or to wait for it no longer.
+    /// Releases a role, or withdraws the claim.
     Release(RoleName),
-    /// To put messages into the one order of a channel.
+    /// Appends messages to the total order of a channel.
     Append {
-        /// Which channel.
+        /// The channel.
         channel: RoleName,
         /// The messages.
         batch: Batch,
     },
 }
 
-/// What became of what a client wanted.
+/// The result of an action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub enum ActionResult {
     /// The claim waits or has been granted.
@@ -133,25 +133,25 @@ pub enum ActionResult {
     Released,
     /// The messages have their positions.
     Appended {
-        /// Of the first one; the others follow without a hole.
+        /// The position of the first message; the others follow without a gap.
         first: u64,
     },
     /// There are too many claims or channels.
     Full,
-    /// The client is not known: its lease has run out, or it has not begun.
+    /// The client has expired, or was never registered.
     Unknown,
 }
 
-/// What follows from a command.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Effect {
-    /// Who has become a client, with the lot of the command.
+    /// The client that was registered, with the nonce of the command.
     pub registered: Option<(u64, Client)>,
-    /// Which client gets which answer to what.
+    /// The client, the sequence number of its action, and the result.
     pub reply: Option<(Client, u64, ActionResult)>,
-    /// Who owns a role from now on.
+    /// The roles that were granted.
     pub grants: Vec<Grant>,
-    /// What has come into the order of a channel.
+    /// The batch that was ordered.
     pub ordered: Option<Ordered>,
 }
 
@@ -173,36 +173,36 @@ impl Effect {
     }
 }
 
-/// A client owns a role.
+/// The grant of a role to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub struct Grant {
-    /// Which role.
+    /// The role.
     pub role: RoleName,
     /// Its owner.
     pub client: Client,
-    /// The number with which the client claimed it.
+    /// The sequence number of the client's claim.
     pub claim: u64,
-    /// Larger than the fence of every grant before, of whatever role.
+    /// Larger than the fence of every earlier grant, of any role.
     pub fence: u64,
 }
 
-/// Messages that follow each other in a channel.
+/// A batch with its positions in a channel.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Hash)]
 pub struct Ordered {
-    /// Which channel.
+    /// The channel.
     pub channel: RoleName,
-    /// How many such pieces of all channels the founding had before.
+    /// The batch's number among those of all channels in this generation, from 0.
     pub number: u64,
-    /// Who sent them.
+    /// The sender.
     pub client: Client,
-    /// The position of the first one.
+    /// The position of the first message.
     pub first: u64,
     /// The messages.
     pub batch: Batch,
 }
 
 impl Ordered {
-    /// The position behind the last message.
+    /// The position after the last message.
     pub fn next(&self) -> u64 {
         self.first.saturating_add(u64::from(self.batch.count()))
     }
@@ -219,22 +219,22 @@ pub struct Counts {
     pub channels: usize,
 }
 
-/// What all decided commands have led to.
+/// The state after all committed commands.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct State {
-    /// The number of the founding.
+    /// The number of the generation.
     generation: u64,
     /// The number of the last client.
     registered: u64,
     clients: BTreeMap<Client, LastAction>,
     owners: Owners,
-    /// The position of the next message of each channel that has one, or had one in an earlier founding.
+    /// The position of the next message of each channel that has one, or had one in an earlier generation.
     channels: BTreeMap<RoleName, u64>,
-    /// How many pieces have come into the orders of all channels.
+    /// The number of batches that were ordered, in all channels.
     ordered: u64,
 }
 
-/// The last thing that a client wanted, and what became of it.
+/// A client's last action and its result, for deduplication.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct LastAction {
     number: u64,
@@ -323,27 +323,27 @@ impl State {
         self.clients.keys().copied()
     }
 
-    /// Whether a client has begun and its lease has not run out.
+    /// Whether a client is registered and has not expired.
     pub fn knows(&self, client: Client) -> bool {
         self.clients.contains_key(&client)
     }
 
-    /// Who owns a role.
+    /// The owner of a role.
     pub fn owner(&self, role: &RoleName) -> Option<&Grant> {
         self.owners.owner(role)
     }
 
-    /// What a client owns.
+    /// The grants of a client.
     pub fn owned_by(&self, client: Client) -> impl Iterator<Item = &Grant> {
         self.owners.owned_by(client)
     }
 
-    /// The number of the founding.
+    /// The number of the generation.
     pub fn generation(&self) -> u64 {
         self.generation
     }
 
-    /// How many pieces have come into the orders of all channels.
+    /// The number of batches that were ordered, in all channels.
     pub fn ordered(&self) -> u64 {
         self.ordered
     }
@@ -354,7 +354,7 @@ impl State {
         next.unwrap_or_else(|| first_position(self.generation))
     }
 
-    /// Goes on with a channel above a position that it had in an earlier founding.
+    /// Raises a channel's next position to one that a holder reports from an earlier generation.
     fn raise_position(&mut self, channel: &RoleName, position: u64) {
         let next = self.next_position(channel).max(position.min(POSITION_MAX));
         if self.channels.len() < CHANNELS_MAX || self.channels.contains_key(channel) {
@@ -362,7 +362,7 @@ impl State {
         }
     }
 
-    /// How much there is of everything: clients, claims to roles, channels with an order.
+    /// The numbers of clients, claims and ordered channels.
     pub fn counts(&self) -> Counts {
         Counts {
             clients: self.clients.len(),
@@ -376,7 +376,7 @@ impl State {
         self.owners.is_claimed(role)
     }
 
-    /// Who owns the roles for which a client waits.
+    /// The owners of the roles for which a client waits.
     pub fn ahead_of(&self, client: Client) -> impl Iterator<Item = &Grant> {
         self.owners.ahead_of(client)
     }
@@ -386,7 +386,7 @@ impl State {
         self.owners.last_fence()
     }
 
-    /// Whether fences would go on above this one, if a process reported it.
+    /// Whether a report of this fence would raise the last fence.
     pub(crate) fn is_raised_by(&self, fence: u64) -> bool {
         fence > self.last_fence() && fence < self.generation.saturating_add(FENCE_JUMP_MAX)
     }
@@ -433,7 +433,7 @@ impl State {
         Some(client)
     }
 
-    /// Does what a client wants, once.
+    /// Executes a client's action, unless it is a duplicate.
     fn execute(&mut self, client: Client, number: u64, action: &Action) -> Effect {
         let reply = |result| Some((client, number, result));
         let Some(last) = self.clients.get(&client).copied() else {
@@ -497,7 +497,7 @@ impl State {
 struct Owners {
     /// The last fence that was given.
     fence: u64,
-    /// Whether roles are granted: not before all leases of earlier foundings have run out.
+    /// Whether roles are granted: not before all leases of earlier generations have run out.
     is_open: bool,
     claims: usize,
     roles: BTreeMap<RoleName, Claims>,
@@ -540,7 +540,7 @@ impl Owners {
         }
     }
 
-    /// Fences go on after this number if they are not above it already.
+    /// Raises the last fence to at least this number.
     fn raise_fence(&mut self, fence: u64) {
         if !planted!(FenceStartsOver) {
             self.fence = self.fence.max(fence);
@@ -565,7 +565,7 @@ impl Owners {
         self.is_open
     }
 
-    /// Who owns a role.
+    /// The owner of a role.
     fn owner(&self, role: &RoleName) -> Option<&Grant> {
         self.roles.get(role)?.owner.as_ref()
     }
@@ -577,13 +577,13 @@ impl Owners {
         roles.filter_map(|(_, claims)| Some((claims.owner.as_ref()?, claims.waiting.len())))
     }
 
-    /// What a client owns.
+    /// The grants of a client.
     fn owned_by(&self, client: Client) -> impl Iterator<Item = &Grant> {
         let owners = self.owners_of_claimed(client);
         owners.filter(move |owner| owner.client == client)
     }
 
-    /// Who owns the roles for which a client waits.
+    /// The owners of the roles for which a client waits.
     fn ahead_of(&self, client: Client) -> impl Iterator<Item = &Grant> {
         let owners = self.owners_of_claimed(client);
         owners.filter(move |owner| owner.client != client)
@@ -601,7 +601,7 @@ impl Owners {
         roles.iter().filter_map(|role| self.grant(role)).collect()
     }
 
-    /// A client wants to own a role; returns false if there are too many claims.
+    /// Queues a claim. Returns false if there are too many claims, and the grant if the role was free.
     fn claim(&mut self, client: Client, number: u64, role: &RoleName) -> (bool, Option<Grant>) {
         let is_known = self
             .roles
@@ -621,7 +621,7 @@ impl Owners {
         (true, self.grant(role))
     }
 
-    /// A client gives a role up, or wants it no more.
+    /// Releases a role or withdraws a claim; returns the grant to the next claimant.
     fn release(&mut self, client: Client, role: &RoleName) -> Option<Grant> {
         let claims = self
             .roles
@@ -645,7 +645,7 @@ impl Owners {
         self.grant(role)
     }
 
-    /// A client is gone with all its claims.
+    /// Releases all claims of a client.
     fn remove(&mut self, client: Client) -> Vec<Grant> {
         let claimed = self.claimed.remove(&client).unwrap_or_default();
         let grants = claimed.iter().map(|role| self.release(client, role));
@@ -689,10 +689,10 @@ mod tests {
         builder.finish(Epoch(1))
     }
 
-    /// Where the channels of the seventh founding begin.
+    /// Where the channels of the seventh generation begin.
     const FIRST: u64 = 7 * POSITIONS_PER_NUMBER;
 
-    /// A state with a client that has begun.
+    /// A state with one registered client.
     fn with_client() -> (State, Client) {
         let mut state = State::bootstrap(7);
         let node = NodeId::from_bytes([1; 32]);

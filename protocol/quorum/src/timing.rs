@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The timing for one kind of network. All electors of a mesh should have the same one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// The time between two beats of an elector that is awake. Four beats have to exceed a round trip.
+    /// The time between two ticks of an elector that is awake. Four ticks have to exceed a round trip.
     pub tick: Duration,
     /// What clients add to their timeouts. A forwarded query takes three round trips.
     pub slack: Duration,

@@ -7,7 +7,7 @@ pub const SEATS_MAX: u8 = 7;
 
 /// One process in one seat.
 ///
-/// Votes live in memory, so a process that starts again is another voter, and so is one that takes part in another founding.
+/// Votes live in memory, so a process that restarts is another voter, and so is one that takes part in another bootstrap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Voter {
     /// Which seat, from 1.
@@ -73,7 +73,7 @@ impl Voter {
         }
     }
 
-    /// Stands for a member that was absent when its group was founded. It never votes.
+    /// Stands for a member that was absent when its group was bootstrapped. It never votes.
     pub(crate) fn vacant(seat: u8, directory: Option<DirectoryId>) -> Self {
         Voter::new(seat, 0, directory, 0)
     }
@@ -121,28 +121,30 @@ impl FromIterator<u8> for Seats {
     }
 }
 
-/// A group of voters that decides the entries of one log.
+/// Identifies a group: one configuration of voters, with its own log.
 ///
-/// The last entry of a group names the members of the next one, which goes on from its state.
+/// The last entry of a group names the members of the next one, which continues from its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct GroupId {
-    /// Which founding this group descends from.
+    /// The generation to which this group belongs.
     pub generation: Generation,
-    /// How many groups of this founding there were before.
+    /// The number of reconfigurations since the bootstrap.
     pub step: u64,
 }
 
-/// A founding is named after all its members, because one of them may have been asked to found another group that never came about.
+/// Identifies the groups that descend from one bootstrap.
+///
+/// The id derives from all founders, because one of them may have taken part in another bootstrap that never completed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Generation {
-    /// The largest number of its members.
+    /// The largest number of its founders.
     pub number: u64,
-    /// The lots of all its members, added up.
+    /// The sum of the founders' nonces.
     pub nonces: u64,
 }
 
 impl Generation {
-    /// The founding by these voters.
+    /// The generation that these voters bootstrap.
     pub(crate) fn of(voters: &[Voter]) -> Self {
         let number = voters.iter().map(|voter| voter.number).max();
         let nonces = voters.iter().map(|voter| voter.nonce);

@@ -11,14 +11,14 @@ pub enum WaitReason {
     Unheard(Seats),
     /// No group exists, and these seats are empty.
     EmptySeats(Seats),
-    /// The elector in another seat was told of another number of seats.
+    /// The elector in another seat is configured with another number of seats.
     OtherSize {
         /// That seat.
         seat: u8,
         /// That number.
         seats: u8,
     },
-    /// The elector in this seat may not found a group.
+    /// The elector in this seat may not bootstrap a group.
     Unwilling(u8),
     /// Too few members of a former group are back.
     FormerMajority {
@@ -29,7 +29,7 @@ pub enum WaitReason {
     },
     /// Another node had its seat, and may be cut off instead of dead.
     SeatWasTaken,
-    /// It is founding a group with the others.
+    /// It is bootstrapping a group with the others.
     Bootstrapping,
     /// It waits for the other electors that were told to recover.
     Recovering,
@@ -68,7 +68,7 @@ impl fmt::Display for WaitReason {
         match *self {
             WaitReason::Unheard(seats) => write!(
                 f,
-                "there is no word yet from {}, which may be in a working group",
+                "it has not heard yet from {}, which may be in a working group",
                 Named(seats)
             ),
             WaitReason::EmptySeats(seats) => write!(

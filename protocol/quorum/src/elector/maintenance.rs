@@ -18,9 +18,9 @@ use crate::state::{Command, Counts};
 use crate::voter::{SEATS_MAX, Seats};
 use crate::wait_reason::WaitReason;
 
-/// The time between two beats of a group that rests.
+/// The tick interval of a resting group.
 const RESTING_TICK: Duration = Duration::from_millis(1_500);
-/// A leader wakes its group if a confirmation takes this many beats.
+/// A leader wakes its group if a confirmation takes this many ticks.
 const UNCONFIRMED_TICKS: u32 = 3;
 
 impl Elector {
@@ -38,7 +38,7 @@ impl Elector {
         due.max(self.now)
     }
 
-    /// Time has passed.
+    /// Handles the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
         if now < self.poll_timeout() {
             return;
@@ -84,7 +84,7 @@ impl Elector {
         self.last_tick_at.map_or(Time::ZERO, |at| at + pause)
     }
 
-    /// When a resting leader begins to doubt that its followers are there.
+    /// When a resting leader wakes its group because a read is still unconfirmed.
     fn unconfirmed_at(&self) -> Option<Time> {
         let oldest = self
             .pending_reads
@@ -108,20 +108,20 @@ impl Elector {
         let commands = gone.iter().copied().map(Command::Expire);
         let commands = commands.chain(opens.then_some(Command::Open));
         let commands: Vec<Command> = commands.collect();
-        // Without room for them in the log, they have their turn with the next beat.
+        // Commands that do not fit in the log are retried with the next tick.
         let taken = self.seat.append(commands);
         for client in gone.into_iter().take(taken) {
             self.leases.expire(client);
         }
     }
 
-    /// Whether this elector leads a group that waits out the leases of earlier foundings.
+    /// Whether this elector leads a group that waits out the leases of earlier generations.
     fn is_waiting_to_open(&self) -> bool {
         let replica = self.seat.replica();
         replica.is_some_and(|replica| replica.is_leader() && !replica.state().is_open())
     }
 
-    /// As the leader, has fences go on above those of a founding that this group's founders did not know of.
+    /// As the leader, raises the fences above those of a generation that this group's founders did not know of.
     fn raise_fences(&mut self) {
         let replica = self.seat.replica().filter(|replica| replica.is_drained());
         if let Some((replica, max_fence)) = replica.zip(self.seat.foreign_ceiling())
@@ -138,13 +138,13 @@ impl Elector {
         }
     }
 
-    /// The last [`Output::Store`] is synced.
+    /// Reports that the last [`Output::Store`] is synced.
     pub fn handle_stored(&mut self, now: Time) {
         self.seat.handle_stored();
         self.advance(now);
     }
 
-    /// Says which seats are held by nodes of the mesh.
+    /// Sets the seats that are held by nodes of the mesh.
     pub fn set_taken(&mut self, taken: Seats) {
         self.seat.set_taken(taken);
     }
@@ -154,7 +154,7 @@ impl Elector {
         self.seat.announce_leaving();
     }
 
-    /// Notices that the seat has entered or left a group.
+    /// Handles the seat's entering or leaving a group.
     pub(super) fn detect_group_change(&mut self, now: Time) {
         let group = self.seat.group().map(|(group, _)| group);
         let before = mem::replace(&mut self.group, group);
@@ -193,7 +193,7 @@ impl Elector {
             .detect_gap(now, state.generation(), state.ordered(), others);
     }
 
-    /// Another elector asks for messages that this one keeps, or has them.
+    /// Handles another elector's catch-up query or reply.
     pub(super) fn on_catch_up(&mut self, now: Time, from: u8, catch_up: CatchUp, ages_ms: &[u64]) {
         if self.group.is_none() || !(1..=SEATS_MAX).contains(&from) {
             return;
@@ -228,13 +228,13 @@ impl Elector {
         }
     }
 
-    /// Whether an orchestrator may go on to the next elector: this one is a full member, or no group counts on it until further seats are taken.
+    /// Whether an orchestrator may restart the next elector: this one is a full member, or no group counts on it until further seats are taken.
     pub fn is_ready(&self) -> bool {
         self.wait_reason()
             .is_none_or(|why| why.awaits_others() && self.seat.has_finished_discovery())
     }
 
-    /// What this elector knows of itself and the others.
+    /// This elector's view of itself and its group.
     pub fn status(&self) -> Status {
         let (replica, wait_reason) = (self.seat.replica(), self.wait_reason());
         let is_full_member = !matches!(
@@ -267,7 +267,7 @@ impl Elector {
         }
     }
 
-    /// As the leader of a new group, says for how long it waits out a long lease.
+    /// As the leader of a new group, explains how much longer it waits for a long lease to expire.
     fn why_closed(&self) -> Option<String> {
         let longest = self.seat.durable().inherited;
         (self.is_waiting_to_open() && longest.is_long()).then(|| {

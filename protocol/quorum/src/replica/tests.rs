@@ -4,7 +4,7 @@ use super::*;
 use crate::Voter;
 
 impl<M: StateMachine> Replica<M> {
-    /// Whether this message from another voter can change nothing about entries any more, here or anywhere.
+    /// Whether this message can have no further effect on any log.
     pub(crate) fn is_obsolete(&self, from: usize, message: &Message<M>) -> bool {
         match message {
             Message::Heartbeat(_) | Message::StaleTerm { .. } => true,
@@ -12,7 +12,7 @@ impl<M: StateMachine> Replica<M> {
             Message::Vote { term, .. } => {
                 *term != self.term || !matches!(self.role, RaftRole::Candidate(_))
             }
-            // What a follower has it has acknowledged once.
+            // The follower has already acknowledged the entries that it has.
             Message::Append {
                 term,
                 commit_index,
@@ -35,7 +35,7 @@ impl<M: StateMachine> Replica<M> {
         }
     }
 
-    /// Forgets what says nothing about entries: how often this voter has spoken, and what its followers were told of decisions.
+    /// Resets the rounds and the other counters that do not affect the log.
     pub(crate) fn forget_counters(&mut self) {
         if let RaftRole::Leader(leader) = &mut self.role {
             leader.round = 0;
@@ -72,7 +72,7 @@ impl StateMachine for Journal {
     }
 }
 
-/// Voters whose messages are carried by hand.
+/// Voters whose messages the test delivers.
 struct Group(Vec<Replica<Journal>>);
 
 impl Group {
@@ -81,7 +81,7 @@ impl Group {
         Group((0..voters).map(replica).collect())
     }
 
-    /// Takes what a voter says to these, and loses the rest.
+    /// Takes a voter's messages to these voters, and drops the rest.
     fn sent_to(&mut self, from: usize, to: &[usize]) -> Vec<(usize, Message<Journal>)> {
         let messages = self.0[from].take_messages().into_iter();
         messages.filter(|(voter, _)| to.contains(voter)).collect()
@@ -97,7 +97,7 @@ impl Group {
         }
     }
 
-    /// Has a voter lead with the votes of these, who hear nothing more of it.
+    /// Elects a leader with the votes of `others`, and drops its first appends.
     fn elect(&mut self, leader: usize, others: &[usize]) {
         for other in others {
             let term = self.0[*other].term;
@@ -138,7 +138,7 @@ fn an_acknowledgement_counts_in_its_own_term_only() {
     let late = group.sent_to(1, &[0]);
     assert!(!late.is_empty());
 
-    // Others who know nothing of it lead, and write something else in its place.
+    // Voters that never saw the entry elect another leader, which appends another entry at its index.
     group.elect(2, &[3, 4]);
     group.append(2, 'b');
     group.0[2].take_messages();
@@ -154,7 +154,7 @@ fn an_acknowledgement_counts_in_its_own_term_only() {
     assert_eq!(
         group.0[0].commit_index(),
         0,
-        "two of five have it in this ballot"
+        "two of five have it in this term"
     );
 }
 
@@ -181,7 +181,7 @@ fn a_deposed_leader_cannot_confirm_its_leadership() {
     let round = group.0[0].confirm().expect("it leads");
     assert!(group.0[0].confirmed() < round);
     group.elect(2, &[1]);
-    // It asks again, and the second voter follows another one.
+    // The old leader tries again, but the second voter is in a higher term.
     group.0[0].confirm();
     group.exchange(0, &[1]);
     assert!(group.0[0].confirmed() < round);

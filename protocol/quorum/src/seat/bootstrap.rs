@@ -1,9 +1,9 @@
-//! Who may found a group, and with whom.
+//! Who may bootstrap a group, and with whom.
 //!
 //! A process that belongs to no group binds itself to a set of founders, and the group exists as soon as all of them are bound to it.
-//! A voter binds itself only once: a process that leaves a founding or a group continues under another name.
+//! A voter binds itself only once: a process that leaves a bootstrap or a group continues under another name.
 //!
-//! The founders have to show that no earlier group can still decide anything. There are three ways:
+//! The founders have to show that no earlier group can still commit anything. There are three ways:
 //!
 //! 1. **All seats** are taken, and the founders succeed a majority of every group in their roster.
 //! 2. **A majority of the roster** is back with its state directories. The other seats stay vacant until they are taken.
@@ -17,14 +17,14 @@ use crate::machine::StateMachine;
 use crate::voter::{DirectoryId, Generation, Seats, Voter};
 use crate::wait_reason::WaitReason;
 
-/// A majority waits this many beats for the remaining seats before it founds a group without them.
+/// A majority waits this many ticks for the remaining seats before it bootstraps a group without them.
 const STRAGGLER_TICKS: u16 = 40;
-/// A founding that has not come about after this many beats is abandoned, and a group without a quorum may be.
+/// A bootstrap that has not completed after this many ticks is abandoned, and a group without a quorum may be.
 const STALLED_TICKS: u16 = 100;
-/// An operator's order to recover lapses after this many beats.
+/// An operator's order to recover lapses after this many ticks.
 const RECOVERY_TICKS: u16 = 300;
 
-/// An operator's order to found a group without the former majority.
+/// An operator's order to bootstrap a group without the former majority.
 #[derive(Clone, Copy)]
 pub(super) struct Recovery {
     pub(super) seats: Seats,
@@ -32,7 +32,7 @@ pub(super) struct Recovery {
 }
 
 impl<M: StateMachine> Seat<M> {
-    /// Founds a group with the processes in these seats, whatever groups they remember. Returns false if a majority is in reach, so that there is nothing to recover.
+    /// Bootstraps a group with the processes in these seats, regardless of their rosters. Returns false if a majority is reachable, so that there is nothing to recover.
     pub(crate) fn recover(&mut self, seats: Seats) -> bool {
         if self.has_quorum() || self.hears_quorum() || !seats.contains(self.me.seat) {
             return false;
@@ -47,7 +47,7 @@ impl<M: StateMachine> Seat<M> {
         true
     }
 
-    /// Whether a peer in reach votes in a group that has its majority.
+    /// Whether a reachable peer is a member of a group that has a quorum.
     fn hears_quorum(&self) -> bool {
         let mut statuses = self
             .peers
@@ -56,7 +56,7 @@ impl<M: StateMachine> Seat<M> {
         statuses.any(|status| status.has_quorum)
     }
 
-    /// Leaves a founding that cannot come about, and a group that can decide nothing any more.
+    /// Leaves a bootstrap that cannot complete, or a group that can never commit again.
     pub(super) fn leave_if_stuck(&mut self) {
         self.recovery = self.recovery.and_then(|recovery| {
             let ticks_left = recovery.ticks_left.checked_sub(1)?;
@@ -83,7 +83,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// Whether a voter will never found a group with these founders.
+    /// Whether a voter will never bootstrap a group with these founders.
     fn has_defected(&self, voter: Voter, founders: &[Voter]) -> bool {
         let is_elsewhere = |peer: &Peer| match &peer.presence.affiliation {
             Affiliation::Free => false,
@@ -93,7 +93,7 @@ impl<M: StateMachine> Seat<M> {
         self.peers.is_displaced(voter) || self.peers.get(voter).is_some_and(is_elsewhere)
     }
 
-    /// Whether the processes in reach are a majority of the roster, and the mesh has declared all other electors failed.
+    /// Whether the reachable processes are a majority of the roster, and the mesh has declared all other electors failed.
     fn could_start_over(&self) -> bool {
         let reachable = self.peers.reachable().map(|peer| peer.voter);
         let voters: Vec<Voter> = reachable.chain([self.me]).collect();
@@ -115,7 +115,7 @@ impl<M: StateMachine> Seat<M> {
                     self.phase = Phase::Bootstrapping(all);
                     self.waited_ticks = 0;
                 }
-                // Another elector has told it of higher fences than any founder's name exceeds.
+                // A peer has reported a ceiling that no founder's number exceeds.
                 Ok(_) => self.renew_identity(),
                 Err(_) => {}
             },
@@ -129,7 +129,7 @@ impl<M: StateMachine> Seat<M> {
         voter == self.me || voter.is_vacant() || has_announced
     }
 
-    /// With whom this free voter may found a group, or why it may not.
+    /// The founders with which this free voter may bootstrap a group, or why it may not.
     pub(super) fn founders(&self) -> Result<Vec<Voter>, WaitReason> {
         if let Some(recovery) = self.recovery.filter(|_| !self.hears_quorum()) {
             return self.recovering_founders(recovery.seats);
@@ -156,7 +156,7 @@ impl<M: StateMachine> Seat<M> {
         majority.ok_or(wait_reason)
     }
 
-    /// Why this voter is not in the group of which it hears, if it hears of one.
+    /// If this voter hears of a running group, why it is not a member.
     fn living_group(&self) -> Option<WaitReason> {
         let votes = |peer: &&Peer| matches!(peer.presence.affiliation, Affiliation::Member(_));
         let peer = self.peers.reachable().find(votes)?;
@@ -273,7 +273,7 @@ impl<M: StateMachine> Seat<M> {
         Ok(())
     }
 
-    /// The voter in a seat, if it is this one or in reach.
+    /// The voter in a seat, if it is this one or reachable.
     fn voter_in(&self, seat: u8) -> Option<Voter> {
         match seat == self.me.seat {
             true => Some(self.me),

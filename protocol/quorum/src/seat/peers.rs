@@ -6,31 +6,31 @@ use crate::durable::{DurableState, PastGeneration, Reserved};
 use crate::election::SILENT_TICKS;
 use crate::voter::{GroupId, SEATS_MAX, Seats, Voter};
 
-/// A process that has had a seat for this many beats is its current occupant, even if its number is lower than a former one's.
+/// A process that has had a seat for this many ticks is its current occupant, even if its number is lower than a former one's.
 const SETTLED_TICKS: u8 = 40;
 
-/// What a voter says of itself.
+/// The contents of every hello.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Presence {
-    /// How many seats it was told that there are.
+    /// Its configured number of seats.
     pub(super) seats: u8,
     pub(super) affiliation: Affiliation,
-    /// Whether it may found a group.
+    /// Whether it may bootstrap a group.
     pub(super) may_bootstrap: bool,
 }
 
-/// To what a voter is bound.
+/// The group or the bootstrap to which a voter is bound.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Affiliation {
     Free,
-    /// It founds a group with these voters or none.
+    /// It bootstraps a group with exactly these voters.
     Bootstrapping(Vec<Voter>),
     /// It is a member of this group.
     Member(GroupId),
 }
 
 impl Affiliation {
-    /// A voter never goes back: what has a lower rank was said before.
+    /// A voter's affiliation only advances, so a lower rank comes from an older hello.
     fn rank(&self) -> u8 {
         match self {
             Affiliation::Free => 0,
@@ -40,19 +40,19 @@ impl Affiliation {
     }
 }
 
-/// What a voter adds to its [`Presence`] for a peer that is no legacy voter.
+/// What a voter adds to its [`Presence`] for a peer that is not a legacy voter.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PeerStatus {
     pub(super) durable: DurableState,
     pub(super) reserved: Reserved,
-    /// The last founding that it has left or found in its directory, and its ceiling then.
+    /// The last generation that it has left or found in its directory, and its ceiling then.
     pub(super) past: Option<PastGeneration>,
     pub(super) has_quorum: bool,
     /// Its node is about to shut down.
     pub(super) is_leaving: bool,
-    /// The seats with which an operator has told it to found a group.
+    /// The seats with which an operator has told it to bootstrap a group.
     pub(super) recovers_with: Option<Seats>,
-    /// For how many more beats it stays awake.
+    /// For how many more ticks it stays awake.
     pub(super) awake_ticks: u8,
 }
 
@@ -63,9 +63,9 @@ pub(super) struct Peer {
     pub(super) presence: Presence,
     /// `None` for a legacy voter, and until the peer has heard this seat.
     pub(super) status: Option<PeerStatus>,
-    /// Beats since the last hello.
+    /// Ticks since the last hello.
     silent_ticks: u8,
-    /// Beats since the first letter.
+    /// Ticks since the first message.
     known_ticks: u8,
     /// Whether it has said hello since this seat woke up.
     is_fresh: bool,
@@ -76,7 +76,7 @@ impl Peer {
         self.silent_ticks < SILENT_TICKS
     }
 
-    /// Whether it has said all that its release says.
+    /// Whether it has sent its status, or is a legacy voter that has none.
     pub(super) fn is_introduced(&self) -> bool {
         self.voter.is_legacy() || self.status.is_some()
     }
@@ -117,12 +117,12 @@ impl Peers {
         self.last_in(voter.seat).filter(|peer| peer.voter == voter)
     }
 
-    /// The process in a seat, if it is in reach.
+    /// The process in a seat, if it is reachable.
     pub(super) fn reachable_in(&self, seat: u8) -> Option<&Peer> {
         self.last_in(seat).filter(|peer| peer.is_reachable())
     }
 
-    /// All processes in reach.
+    /// All reachable peers.
     pub(super) fn reachable(&self) -> impl Iterator<Item = &Peer> + Clone {
         self.seats
             .iter()
@@ -156,13 +156,13 @@ impl Peers {
         member.is_vacant() || self.seats.iter().flatten().any(has_it)
     }
 
-    /// Whether a peer would be out of reach after one more beat.
+    /// Whether a peer would be unreachable after one more tick.
     pub(super) fn is_any_overdue(&self) -> bool {
         self.reachable()
             .any(|peer| peer.silent_ticks == SILENT_TICKS - 1)
     }
 
-    /// Whether every peer in reach has been heard since this seat woke up.
+    /// Whether every reachable peer has been heard since this seat woke up.
     pub(super) fn are_fresh(&self) -> bool {
         self.reachable().all(|peer| peer.is_fresh)
     }
@@ -174,7 +174,7 @@ impl Peers {
         }
     }
 
-    /// Heartbeats become faster: the peers in reach get time to notice that.
+    /// Restarts the timeouts of reachable peers, so that they have time to adopt a faster tick.
     pub(super) fn reset_timeouts(&mut self) {
         for peer in self
             .seats
@@ -187,7 +187,7 @@ impl Peers {
         }
     }
 
-    /// Notes who has a seat; returns false if another process counts as its occupant.
+    /// Records the sender as the occupant of its seat; returns false if another process keeps the seat.
     pub(super) fn observe(&mut self, from: Voter, members: &[Voter]) -> bool {
         let slot = &mut self.seats[usize::from(from.seat)];
         match slot {
@@ -232,7 +232,7 @@ impl Peers {
     }
 }
 
-/// Which of two processes in one seat counts while both are heard: a member keeps its seat against a stranger, and otherwise the later one has it.
+/// Whether `new` displaces `old` while both are heard in one seat: a member keeps its seat against a non-member, and otherwise the later process wins.
 fn takes_over(new: Voter, old: Voter, members: &[Voter]) -> bool {
     let is_restart = new.directory().is_some() && new.directory() == old.directory();
     match (members.contains(&new), members.contains(&old)) {

@@ -7,7 +7,7 @@ use crate::machine::{Entry, StateMachine};
 use crate::voter::Voter;
 
 impl<M: StateMachine> Seat<M> {
-    /// Whether the group may need this voter's vote to shrink, because a member was told of too few seats to include this one.
+    /// Whether the group may need this voter's vote to shrink, because a member is configured with too few seats to include this one.
     pub fn may_be_shrunk_away(&self) -> bool {
         let mut members = self
             .peers
@@ -28,7 +28,7 @@ impl<M: StateMachine> Seat<M> {
             return;
         };
         let replica = &group.replica;
-        // A proposal is remembered even if it is never decided, so it must not replace the majority.
+        // A proposal is remembered even if it is never committed, so it must not replace the majority.
         let is_followed = replica.is_leader() && self.reaches_majority_of(&group.members);
         if !is_followed || replica.log().is_closed() {
             return;
@@ -45,13 +45,13 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// The members that the group should have, if those are others.
+    /// The members that the group should have, if they differ from the current ones.
     fn next_members(&self, members: &[Voter]) -> Option<Vec<Voter>> {
         let in_seat = |seat| {
             let member = members.iter().find(|member| member.seat == seat);
             self.newcomer_in(seat).or(member.copied())
         };
-        // A group grows when all its new seats are taken, and replaces who has restarted before that too.
+        // A group grows once all its new seats are taken. It replaces restarted members without waiting for that.
         let resized = self.agreed_seats(members);
         let resized = resized.and_then(|seats| (1..=seats).map(in_seat).collect());
         let resized = resized.filter(|next: &Vec<Voter>| self.reaches_majority_of(next));
@@ -69,7 +69,7 @@ impl<M: StateMachine> Seat<M> {
     /// The process in a seat, if it waits to be admitted and may be.
     fn newcomer_in(&self, seat: u8) -> Option<Voter> {
         let peer = self.peers.reachable_in(seat)?;
-        // An undecided entry may grant a long lease, unless the group has a member without a directory already.
+        // An uncommitted entry may grant a long lease, unless the group has a member without a directory already.
         let is_drained = self.replica().is_some_and(|replica| replica.is_drained());
         let may_forget =
             !self.durable.has_long_lease() && (is_drained || !self.all_have_directories());
@@ -78,7 +78,7 @@ impl<M: StateMachine> Seat<M> {
             .then_some(peer.voter)
     }
 
-    /// The number of seats that all members in reach were told, except for those that are leaving a seat beyond it.
+    /// The number of seats with which all reachable members are configured, except for those that are leaving a seat beyond it.
     fn agreed_seats(&self, members: &[Voter]) -> Option<u8> {
         let peers = self.peers.reachable();
         let peers = peers.filter(|peer| members.contains(&peer.voter));

@@ -29,7 +29,7 @@ impl<M: StateMachine> Seat<M> {
         self.storing.clone()
     }
 
-    /// The last write is synced.
+    /// Reports that the last write is synced.
     pub(crate) fn handle_stored(&mut self) {
         if let Some((directory, stored)) = self.directory.as_mut().zip(self.storing.take()) {
             directory.stored = stored;
@@ -78,7 +78,7 @@ impl<M: StateMachine> Seat<M> {
         }
     }
 
-    /// The highest ceiling that an elector in reach has brought from another founding.
+    /// The highest ceiling that a reachable elector has brought from another generation.
     ///
     /// It lies below this group's numbers, unless the founders did not know of it: two groups have met, or a directory was restored.
     pub(crate) fn foreign_ceiling(&self) -> Option<u64> {
@@ -99,12 +99,12 @@ impl<M: StateMachine> Seat<M> {
         members.all(|member| member.directory().is_some())
     }
 
-    /// What this voter remembers.
+    /// This voter's durable state, which may not be synced yet.
     pub(crate) fn durable(&self) -> &DurableState {
         &self.durable
     }
 
-    /// Above which number a founding has to be.
+    /// The number that the next generation has to exceed.
     pub(super) fn ceiling(&self) -> u64 {
         match planted!(CeilingIgnored) {
             true => 0,

@@ -1,4 +1,4 @@
-//! Three electors whose mail and writes are carried by hand.
+//! Three electors whose messages and writes the test delivers.
 
 use std::time::Duration;
 

@@ -63,7 +63,7 @@ impl Mesh {
         mesh
     }
 
-    /// One beat, in which each thing that is said is also said wrongly now and then.
+    /// One step, in which some messages are also delivered corrupted.
     fn step(&mut self) {
         self.now = self.now + std::time::Duration::from_millis(10);
         let now = self.now;
@@ -137,6 +137,6 @@ fn nothing_that_a_peer_sends_causes_a_panic() {
         (0..1_000).for_each(|_| mesh.step());
         spoilt += mesh.spoilt;
     }
-    println!("{spoilt} things were said wrongly");
+    println!("{spoilt} messages were corrupted");
     assert!(spoilt > 10_000);
 }

@@ -27,9 +27,9 @@ fn sweep(seats: usize, crashes: Crashes) {
         groups += world.groups;
     }
     println!(
-        "{seats} seats, {crashes:?}: {committed} decided, {generations} foundings, {groups} groups"
+        "{seats} seats, {crashes:?}: {committed} committed, {generations} generations, {groups} groups"
     );
-    assert!(committed > 200 * count, "hardly anything was decided");
+    assert!(committed > 200 * count, "hardly anything was committed");
 }
 
 #[test]

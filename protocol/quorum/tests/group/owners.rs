@@ -129,8 +129,8 @@ fn idle_electors_rest() {
     world.pass_calmly(10 * SECOND).unwrap();
     world.messages = 0;
     world.pass_calmly(60 * SECOND).unwrap();
-    // A greeting and a heartbeat in each direction every 1.5 s, and a few empty entries.
-    assert!(world.messages < 60 * 10, "{} mails", world.messages);
+    // A hello and a heartbeat in each direction every 1.5 s, and a few empty entries.
+    assert!(world.messages < 60 * 10, "{} messages", world.messages);
 }
 
 #[test]

@@ -27,7 +27,7 @@ fn found_by(canary: Canary, seeds: u64) -> Option<(u64, String)> {
     })
 }
 
-/// Those that take other means are found by the tests in `src/replica.rs`.
+/// Those that take other means are found by the tests in `src/replica/tests.rs`.
 #[test]
 fn planted_bugs_are_found() {
     for canary in [

@@ -8,13 +8,13 @@ use rolecast_quorum::{Envelope, Seat};
 
 use super::chain::{Chain, Link};
 
-/// Steps between two beats of a seat.
+/// Steps between two ticks of a seat.
 const TICK_STEPS: u64 = 25;
 /// Steps between two commands, on average.
 const COMMAND_STEPS: u64 = 12;
 /// Steps without faults at the end.
 const HEALED_STEPS: u64 = 3_000;
-/// The network keeps so many letters that it may deliver again much later.
+/// The network keeps this many messages that it may deliver again much later.
 const OLD_MAX: usize = 400;
 
 /// What may go wrong, each with one chance in so many.
@@ -51,13 +51,13 @@ pub(crate) struct World {
     rng: ChaCha8Rng,
     now: u64,
     seats: Vec<Option<Seat<Chain>>>,
-    /// Letters in flight, by when they arrive.
+    /// Messages in flight, by when they arrive.
     in_flight: BTreeMap<(u64, u64), Sent>,
     old: Vec<Sent>,
     envelopes: u64,
     cut: Vec<Vec<bool>>,
     commands: u64,
-    /// The hash that the first voter to come there had at each place.
+    /// The hash that the first voter to come there had at each index.
     agreed: BTreeMap<(u64, u64), u64>,
     generation: u64,
     pub(crate) generations: u64,
@@ -106,10 +106,10 @@ impl World {
         self.check_progress(self.committed - before)
     }
 
-    /// Most of what was proposed since everything healed is decided, and every voter has it but for what is in flight.
+    /// Most of what was proposed since everything healed is committed, and every voter has it but for what is in flight.
     fn check_progress(&self, committed: u64) -> Result<(), String> {
         if committed < HEALED_STEPS / COMMAND_STEPS / 2 {
-            return Err(format!("stuck: only {committed} commands were decided"));
+            return Err(format!("stuck: only {committed} commands were committed"));
         }
         let newest = self.agreed.range((self.generation, 0)..).count() as u64;
         for (index, seat) in self.seats.iter().enumerate() {
@@ -161,7 +161,7 @@ impl World {
         Ok(())
     }
 
-    /// Some client asks some voter who leads, and hands its command to that one.
+    /// A client asks a random voter for the leader, and hands its command to that one.
     fn propose(&mut self) -> Result<(), String> {
         let index = self.below(self.seats.len());
         let leader = self.seats[index].as_ref().and_then(Seat::leader);
@@ -196,7 +196,7 @@ impl World {
         }
     }
 
-    /// Draws who reaches whom.
+    /// Draws a random partition.
     fn repartition(&mut self) {
         let count = self.seats.len();
         let shape = self.below(7);
@@ -220,7 +220,7 @@ impl World {
         }
     }
 
-    /// Checks what a seat has decided, and sends what it says.
+    /// Checks what a seat has committed, and sends what it says.
     fn carry(&mut self, index: usize) -> Result<(), String> {
         let Some(seat) = &mut self.seats[index] else {
             return Ok(());
@@ -247,7 +247,7 @@ impl World {
             self.generations += 1;
         } else if generation < self.generation && is_first {
             return Err(format!(
-                "two groups: seat {index} decides {link:?} after founding {} has begun",
+                "two groups: seat {index} decides {link:?} after generation {} has begun",
                 self.generation
             ));
         }

@@ -12,7 +12,7 @@ type Process = (usize, u64);
 #[derive(Default)]
 pub(crate) struct Ledger {
     texts: u64,
-    /// The message at each position, as the first one saw it who got it.
+    /// The message at each position, as its first receiver saw it.
     known: BTreeMap<u64, u64>,
     places: BTreeMap<u64, u64>,
     /// The next position of each receiver.
@@ -86,7 +86,7 @@ impl Ledger {
             Delivery::Begins(_, position) => {
                 if let Some(next) = next {
                     return Err(format!(
-                        "{process:?} begins anew at {position}, after {next}"
+                        "{process:?} starts over at {position}, after {next}"
                     ));
                 }
                 self.next.insert(process, position);

@@ -12,7 +12,7 @@ impl World {
         let index = self.rng.random_range(0..self.electors);
         let seats = self.electors as u8;
         self.note_spares();
-        // A spare replaces a directory too, until its last letter has arrived and the last write is done.
+        // A spare replaces a directory too, until its last message has arrived and the last write is done.
         let has_no_spare = self
             .spares_ran_at
             .is_none_or(|at| self.now > at + 7 * SECOND);
