@@ -18,19 +18,19 @@ use tokio::time::Instant;
 use crate::arrivals::Arrivals;
 use crate::backlog::{ALIVE, ALIVE_EVERY, event};
 use crate::body::{self, Body, full, pieces};
+use crate::budget::Room;
 use crate::claims::{Claims, Terms};
 use crate::clients::Clients;
 use crate::describe::{self, unix_ms};
-use crate::figures::{self, Counts, Load};
 use crate::hub::{Events, Hub};
 use crate::jobs::{Handed, Jobs};
+use crate::metrics::{self, Counts, Load};
 use crate::page::page;
 use crate::problem::Problem;
 use crate::programs::Programs;
 use crate::public_url::PublicUrl;
 use crate::query::{Query, decode};
 use crate::readers::Readers;
-use crate::room::Room;
 use crate::tenants::Tenant;
 use crate::tickets::Tickets;
 use crate::{sending, submitting};
@@ -322,7 +322,7 @@ impl Api {
                     tickets: self.tickets.unfinished(),
                 };
                 let programs = self.programs.all().await.unwrap_or_default();
-                text(figures::text(&self.node, &self.counts, load, &programs).await)
+                text(metrics::text(&self.node, &self.counts, load, &programs).await)
             }
             ["v1", "openapi.json"] => self.description(),
             ["v1", "clients"] => object(&json!({ "clients": self.clients.describe() })),

@@ -6,11 +6,11 @@ use rolecast::{InboxItem, LargeMessage, Message, RoleName};
 use serde_json::{Value, json};
 
 use crate::backlog::{For, event};
+use crate::budget::Room;
 use crate::describe::{self, MessageLine, unix_ms};
 use crate::hub::Hub;
 use crate::payloads::Payloads;
 use crate::requests::{Requests, next_number};
-use crate::room::Room;
 use crate::tenants::Tenant;
 
 /// A payload of more bytes, or of a length that its sender did not know, is fetched.

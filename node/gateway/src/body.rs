@@ -13,8 +13,8 @@ use hyper::header::{CONTENT_ENCODING, HeaderMap, TRANSFER_ENCODING};
 use rolecast::PayloadError;
 use tokio::time::timeout;
 
+use crate::budget::{Room, Taken};
 use crate::problem::Problem;
-use crate::room::{Room, Taken};
 
 /// What is sent.
 pub(crate) type Body = UnsyncBoxBody<Bytes, PayloadError>;

@@ -1,132 +1,166 @@
-//! One connection: what it may cost, and whether a job has gone out over it.
+//! One connection: who its client is, and what that may do.
 
-use std::io;
-use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::task::{Context, Poll, ready};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use socket2::{SockRef, TcpKeepalive};
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
-use tokio::time::{Instant, Sleep, sleep};
+use hyper::body::Incoming;
+use hyper::header::{HeaderName, HeaderValue, LOCATION, X_CONTENT_TYPE_OPTIONS};
+use hyper::http::request::Parts;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::OnceCell;
 
-use crate::jobs::Handed;
+use crate::api::{Answer, Api, nothing};
+use crate::body::{Body, check_encoding};
+use crate::clients::Listed;
+use crate::guard::{Guard, bearer};
+use crate::problem::Problem;
+use crate::socket::{Delivery, Patient};
+use crate::tenants::{Scope, Tenant, Tenants};
 
-/// A client that takes nothing for so long is cut off.
-const TAKES_WITHIN: Duration = Duration::from_secs(60);
+/// A client has so long to say what it wants, also after its last request.
+pub(crate) const HEAD_WITHIN: Duration = Duration::from_secs(60);
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// A client whose machine acknowledges nothing for so long is cut off. With a stream's keep-alive comments, that is noticed within 30 s.
-#[cfg(target_os = "linux")]
-const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(20);
-/// A silent connection is probed after this long.
-const PROBED_AFTER: Duration = Duration::from_secs(10);
-
-/// Has the system end a connection whose client has vanished.
-pub(crate) fn watch_peer(stream: &TcpStream) -> io::Result<()> {
-    let socket = SockRef::from(stream);
-    #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(ACKNOWLEDGED_WITHIN))?;
-    let probes = TcpKeepalive::new().with_time(PROBED_AFTER);
-    socket.set_tcp_keepalive(&probes.with_interval(PROBED_AFTER / 2))
+/// One connection.
+pub(crate) struct Visit {
+    pub(crate) client: SocketAddr,
+    pub(crate) server: SocketAddr,
+    pub(crate) api: Arc<Api>,
+    pub(crate) tenants: Option<Arc<Tenants>>,
+    pub(crate) guard: Guard,
+    /// Whether it came to the address that is only for instances.
+    pub(crate) is_private: bool,
+    /// The instance that owns the client's end, once that was looked up.
+    pub(crate) owner: OnceCell<Option<Tenant>>,
 }
 
-/// Jobs that are in responses, until all of these are written.
-#[derive(Clone, Default)]
-pub(crate) struct Delivery(Arc<Mutex<Vec<Handed>>>);
-
-impl Delivery {
-    /// The next response has this job in it.
-    pub(crate) fn expect(&self, handed: Option<Handed>) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.extend(handed);
+impl Visit {
+    pub(crate) async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
+        let delivery = Delivery::default();
+        let stream = Patient::new(stream, delivery.clone());
+        let listed = self.api.clients.add(self.client);
+        let service = service_fn(|request| self.answer(request, &delivery, &listed));
+        let served = http1::Builder::new()
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEAD_WITHIN)
+            .max_buf_size(2 * HEAD_BYTES_MAX)
+            .serve_connection(TokioIo::new(stream), service)
+            .await;
+        // Clients come and go as they like.
+        drop(served);
     }
 
-    fn is_written(&self) {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.drain(..).for_each(Handed::arrived);
+    async fn answer(
+        &self,
+        request: Request<Incoming>,
+        delivery: &Delivery,
+        listed: &Listed<'_>,
+    ) -> Result<Response<Body>, Infallible> {
+        let (mut parts, body) = request.into_parts();
+        if let Some(url) = &self.api.public_url {
+            if parts.uri.path() == url.path() {
+                return Ok(redirect_below(url.path()));
+            }
+            parts.uri = url.strip(&parts.uri).unwrap_or(parts.uri);
+        }
+        listed.note(&parts);
+        let (mut response, handed) = match self.route(&parts, body).await {
+            Ok(answer) => answer,
+            Err(problem) => {
+                self.api.programs.on_problem(self.client, &parts, &problem);
+                (problem.response(), None)
+            }
+        };
+        delivery.expect(handed);
+        self.api.counts.note(response.status());
+        let headers = response.headers_mut();
+        headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        let own = HeaderValue::from_static("same-origin");
+        headers.insert(CROSS_ORIGIN_RESOURCE_POLICY, own);
+        Ok(response)
     }
-}
 
-/// A stream to a client that must not keep this side waiting for ever.
-pub(crate) struct Patient<S> {
-    stream: S,
-    delivery: Delivery,
-    /// When it is cut off, while it takes nothing.
-    cut_off: Option<Pin<Box<Sleep>>>,
-}
+    async fn route(&self, parts: &Parts, body: Incoming) -> Result<Answer, Problem> {
+        let by_token = self.check(parts)?;
+        if parts.method == Method::POST {
+            check_encoding(&parts.headers)?;
+        }
+        let own = match &self.tenants {
+            Some(tenants) => Box::pin(self.own_api(tenants, by_token, parts)).await?,
+            None => None,
+        };
+        own.as_ref().unwrap_or(&self.api).answer(parts, body).await
+    }
 
-impl<S> Patient<S> {
-    pub(crate) fn new(stream: S, delivery: Delivery) -> Self {
-        Patient {
-            stream,
-            delivery,
-            cut_off: None,
+    /// The resources of the instance for which a request acts, if it acts for one.
+    async fn own_api(
+        &self,
+        tenants: &Arc<Tenants>,
+        by_token: Option<Tenant>,
+        parts: &Parts,
+    ) -> Result<Option<Arc<Api>>, Problem> {
+        let tenant = match (Scope::of(parts.uri.path()), &by_token) {
+            (Scope::Operator, Some(_)) => {
+                let detail = "a program's token does not allow that: it needs the token of `http-token-file`, at the address of `http`";
+                return Err(Problem::new(StatusCode::FORBIDDEN, "not-allowed", detail));
+            }
+            (Scope::Instance, Some(tenant)) => Some(tenant),
+            (Scope::Instance, None) if self.server.ip().to_canonical().is_loopback() => {
+                let find = || tenants.by_connection(self.client, self.server);
+                self.owner.get_or_try_init(find).await?.as_ref()
+            }
+            _ => None,
+        };
+        match tenant {
+            Some(tenant) => Ok(Some(tenants.api(tenant, &self.api).await?)),
+            None => Ok(None),
         }
     }
 
-    /// Passes on what writing gave, unless that has waited for too long.
-    fn wait<T>(
-        &mut self,
-        cx: &mut Context<'_>,
-        written: Poll<io::Result<T>>,
-    ) -> Poll<io::Result<T>> {
-        if written.is_ready() {
-            self.cut_off = None;
-            return written;
+    /// Refuses what is not allowed; returns the instance whose token the request brings.
+    fn check(&self, parts: &Parts) -> Result<Option<Tenant>, Problem> {
+        let bytes = parts
+            .headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
+        if bytes.sum::<usize>() > HEAD_BYTES_MAX {
+            let detail = format!("the headers have more than {HEAD_BYTES_MAX} bytes");
+            let status = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
+            return Err(Problem::new(status, "too-large", detail));
         }
-        let cut_off = self
-            .cut_off
-            .get_or_insert_with(|| Box::pin(sleep(TAKES_WITHIN)));
-        ready!(cut_off.as_mut().poll(cx));
-        cut_off.as_mut().reset(Instant::now() + TAKES_WITHIN);
-        Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
-    }
-}
-
-impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
-    }
-}
-
-impl<S: AsyncWrite + Unpin> AsyncWrite for Patient<S> {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.wait(cx, written)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        pieces: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        let written = Pin::new(&mut self.stream).poll_write_vectored(cx, pieces);
-        self.wait(cx, written)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let flushed = Pin::new(&mut self.stream).poll_flush(cx);
-        if let Poll::Ready(Ok(())) = flushed {
-            self.delivery.is_written();
+        // Load balancers send any `Host`, or none.
+        if matches!(parts.uri.path(), "/healthz" | "/readyz") {
+            return Ok(None);
         }
-        self.wait(cx, flushed)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let closed = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.wait(cx, closed)
+        self.guard.check_origin(&parts.headers)?;
+        let tenant = self.tenants.as_ref().and_then(|tenants| {
+            let token = str::from_utf8(bearer(&parts.headers)?).ok()?;
+            tenants.host.by_token(token)
+        });
+        match parts.uri.path() {
+            _ if tenant.is_some() => Ok(tenant),
+            _ if self.is_private => Err(Problem::no_instance()),
+            // The page asks for the token itself.
+            "/" => Ok(None),
+            _ => self.guard.check_token(&parts.headers).map(|()| None),
+        }
     }
 }
+
+/// The page's relative URLs need the slash at the end of its own.
+fn redirect_below(path: &str) -> Response<Body> {
+    let mut response = nothing();
+    *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
+    let location = HeaderValue::try_from(format!("{path}/")).expect("it is the path of a URL");
+    response.headers_mut().insert(LOCATION, location);
+    response
+}
+
+const CROSS_ORIGIN_RESOURCE_POLICY: HeaderName =
+    HeaderName::from_static("cross-origin-resource-policy");

@@ -12,10 +12,10 @@ use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
+use crate::budget::Room;
+use crate::pollers::{Offer, Taker, serve};
 use crate::problem::Problem;
 use crate::requests::next_number;
-use crate::room::Room;
-use crate::takers::{Offer, Taker, serve};
 
 /// So many jobs may be in the hands of workers.
 const JOBS_MAX: usize = 4_096;

@@ -1,23 +1,25 @@
 //! The mesh over HTTP: an API for programs in any language, a live page and metrics.
 //!
 //! [`Gateway`] serves what `docs/http.md` describes, for one [`rolecast::Node`], with nothing but the library's public interface.
-//! A request passes these modules: `server` (connections and their limits), `visit` and `guard` (which requests are allowed), `tenants` (for which instance of a daemon's program), `api` (which resource, and those that only look), then `sending`, `submitting` or `queues`.
+//! A request passes these modules: `server` (listeners and their limits), `connection` and `guard` (which requests are allowed), `tenants` (for which instance of a daemon's program), `api` (which resource, and those that only look), then `sending`, `submitting` or `queues`.
 //! What outlives a request is kept in `readers` (roles held for event streams), `claims` (unique roles), `requests` (which wait for a reply), `jobs` (in the hands of workers) and `tickets` (jobs that no request waits for).
 
 mod api;
 mod arrivals;
 mod backlog;
 mod body;
+mod budget;
 mod claims;
 mod clients;
 mod connection;
 pub mod describe;
-mod figures;
 mod guard;
 mod hub;
 mod jobs;
+mod metrics;
 mod page;
 mod payloads;
+mod pollers;
 mod problem;
 mod programs;
 mod public_url;
@@ -26,15 +28,13 @@ mod queues;
 mod readers;
 mod recorder;
 mod requests;
-mod room;
 mod sending;
 mod server;
+mod socket;
 mod submitting;
-mod takers;
 mod tenants;
 mod tickets;
 pub mod units;
-mod visit;
 
 pub use programs::{AskDaemon, LogRefusal};
 pub use public_url::PublicUrl;

@@ -13,9 +13,9 @@ use tokio::time::sleep;
 
 use crate::api::BODY_BYTES_MAX;
 use crate::body::{Body, full, pieces};
+use crate::budget::Room;
 use crate::problem::Problem;
 use crate::requests::next_number;
-use crate::room::Room;
 
 /// A payload that is not fetched within this time is refused to its sender.
 const READ_WITHIN: Duration = Duration::from_secs(30);

@@ -19,12 +19,12 @@ use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::api::Api;
-use crate::connection::watch_peer;
+use crate::connection::{HEAD_WITHIN, Visit};
 use crate::guard::Guard;
 use crate::programs::{AskDaemon, LogRefusal, Programs};
 use crate::public_url::PublicUrl;
+use crate::socket::watch_peer;
 use crate::tenants::{Host, Tenants};
-use crate::visit::{HEAD_WITHIN, Visit};
 
 /// So many requests may wait for a job's result, a reply or a receipt; more are refused.
 const CALLERS_MAX: usize = 4_096;
