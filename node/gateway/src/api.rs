@@ -16,15 +16,15 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
 use crate::arrivals::Arrivals;
-use crate::backlog::{ALIVE, ALIVE_EVERY, event};
+use crate::backlog::{KEEP_ALIVE, KEEP_ALIVE_INTERVAL, event};
 use crate::body::{self, Body, full, pieces};
-use crate::budget::Room;
-use crate::claims::{Claims, Terms};
+use crate::budget::MemoryBudget;
+use crate::claims::{ClaimOptions, Claims};
 use crate::clients::Clients;
 use crate::describe::{self, unix_ms};
 use crate::hub::{Events, Hub};
-use crate::jobs::{Handed, Jobs};
-use crate::metrics::{self, Counts, Load};
+use crate::jobs::{Handoff, Jobs};
+use crate::metrics::{self, Counters, Gauges};
 use crate::page::page;
 use crate::problem::Problem;
 use crate::programs::Programs;
@@ -47,7 +47,7 @@ const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering")
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
 /// A response, and the job that is in it, if there is one.
-pub(crate) type Answer = (Response<Body>, Option<Handed>);
+pub(crate) type Handled = (Response<Body>, Option<Handoff>);
 
 /// What all connections share.
 pub(crate) struct Api {
@@ -58,9 +58,9 @@ pub(crate) struct Api {
     readers: Arc<Readers>,
     claims: Arc<Claims>,
     arrivals: Arc<Arrivals>,
-    pub(crate) room: Room,
+    pub(crate) budget: MemoryBudget,
     /// The room of jobs, requests and messages that are sent.
-    pub(crate) new_work: Room,
+    pub(crate) new_work_budget: MemoryBudget,
     /// Bounds the requests that wait for the mesh.
     callers: Arc<Semaphore>,
     /// The instance to which these resources belong, unless they are the node's own.
@@ -71,7 +71,7 @@ pub(crate) struct Api {
     pub(crate) ticket_node: Node,
     pub(crate) clients: Clients,
     pub(crate) programs: Programs,
-    pub(crate) counts: Counts,
+    pub(crate) counters: Counters,
 }
 
 impl Api {
@@ -86,7 +86,7 @@ impl Api {
         Api {
             expects_others,
             programs,
-            ..Api::with_limits(node, Room::new(), callers, public_url, None)
+            ..Api::with_limits(node, MemoryBudget::new(), callers, public_url, None)
         }
     }
 
@@ -95,7 +95,7 @@ impl Api {
     /// Instances without a restriction share the daemon's tickets: any of them can follow one, and a deploy cancels none.
     pub(crate) fn for_tenant(&self, node: Node, tenant: Tenant) -> Self {
         let (callers, is_restricted) = (Arc::clone(&self.callers), tenant.is_restricted);
-        let mut api = Api::with_limits(node, self.room.clone(), callers, None, Some(tenant));
+        let mut api = Api::with_limits(node, self.budget.clone(), callers, None, Some(tenant));
         if !is_restricted {
             (api.tickets, api.ticket_node) = (Arc::clone(&self.tickets), self.node.clone());
         }
@@ -104,37 +104,37 @@ impl Api {
 
     fn with_limits(
         node: Node,
-        room: Room,
+        budget: MemoryBudget,
         callers: Arc<Semaphore>,
         public_url: Option<PublicUrl>,
         tenant: Option<Tenant>,
     ) -> Self {
         let base_path = public_url.as_ref().map_or("", PublicUrl::path).to_owned();
-        let arrivals = Arc::new(Arrivals::new(room.clone(), tenant.clone(), base_path));
+        let arrivals = Arc::new(Arrivals::new(budget.clone(), tenant.clone(), base_path));
         Api {
             readers: Arc::new(Readers::new(node.clone(), Arc::clone(&arrivals))),
             claims: Arc::new(Claims::new(node.clone(), Arc::clone(&arrivals))),
-            jobs: Arc::new(Jobs::new(node.clone(), room.clone())),
+            jobs: Arc::new(Jobs::new(node.clone(), budget.clone())),
             tickets: Arc::default(),
             ticket_node: node.clone(),
-            new_work: room.for_new_work(),
+            new_work_budget: budget.for_new_work(),
             arrivals,
             callers,
             public_url,
             tenant,
-            room,
+            budget,
             node,
             expects_others: false,
             clients: Clients::default(),
             programs: Programs::default(),
-            counts: Counts::default(),
+            counters: Counters::default(),
         }
     }
 
     /// Takes no new work, because the node is about to leave; returns how many jobs its workers have.
-    pub(crate) fn begin_to_drain(&self) -> usize {
-        self.readers.begin_to_drain();
-        self.jobs.begin_to_drain()
+    pub(crate) fn begin_drain(&self) -> usize {
+        self.readers.begin_drain();
+        self.jobs.begin_drain()
     }
 
     pub(crate) fn is_stopping(&self) -> bool {
@@ -159,7 +159,7 @@ impl Api {
     pub(crate) fn abandon(&self) {
         self.jobs.abandon();
         self.arrivals.requests.refuse_all();
-        self.readers.begin_to_drain();
+        self.readers.begin_drain();
     }
 
     /// Counts a request that waits for the mesh, until the result is dropped.
@@ -171,14 +171,14 @@ impl Api {
     }
 
     /// Keeps what waits for readers, and the outcomes of tickets, within their limits.
-    pub(crate) fn tidy(&self) {
+    pub(crate) fn prune(&self) {
         let hubs = self.hubs();
         for hub in &hubs {
-            hub.backlog().forget_absent(Instant::now());
+            hub.backlog().expire_disconnected(Instant::now());
             hub.backlog().trim(BACKLOG_BYTES_MAX / hubs.len());
             self.arrivals.refuse_lost(hub);
         }
-        self.tickets.tidy();
+        self.tickets.prune();
     }
 
     fn hubs(&self) -> Vec<Arc<Hub>> {
@@ -186,18 +186,18 @@ impl Api {
     }
 
     /// Requests to roles are the most frequent, so they skip the general path: its future is large, and it allocates for the address.
-    pub(crate) async fn answer(&self, parts: &Parts, body: Incoming) -> Result<Answer, Problem> {
+    pub(crate) async fn handle(&self, parts: &Parts, body: Incoming) -> Result<Handled, Problem> {
         let role = parts.uri.path().strip_prefix("/v1/roles/");
         let role = role.and_then(|rest| rest.strip_suffix("/requests"));
         match role
             .filter(|role| parts.method == Method::POST && !role.is_empty() && !role.contains('/'))
         {
-            Some(role) => Ok((self.ask(parts, &decode(role)?, body).await?, None)),
-            None => Box::pin(self.answer_any(parts, body)).await,
+            Some(role) => Ok((self.request(parts, &decode(role)?, body).await?, None)),
+            None => Box::pin(self.handle_general(parts, body)).await,
         }
     }
 
-    async fn answer_any(&self, parts: &Parts, body: Incoming) -> Result<Answer, Problem> {
+    async fn handle_general(&self, parts: &Parts, body: Incoming) -> Result<Handled, Problem> {
         let segments = parts.uri.path().split('/').filter(|part| !part.is_empty());
         let segments: Vec<Cow<'_, str>> = segments.map(decode).collect::<Result<_, _>>()?;
         let path: Vec<&str> = segments.iter().map(AsRef::as_ref).collect();
@@ -220,8 +220,8 @@ impl Api {
                 self.send(role, &query(&sending::PARAMETERS)?, body).await?
             }
             ["v1", "roles", role, "messages"] => {
-                let terms = Terms::of(&query(&["unique", "lease", "renew"])?)?;
-                events(self.read(parts, role_name(role)?, terms).await?)
+                let options = ClaimOptions::parse(&query(&["unique", "lease", "renew"])?)?;
+                events(self.read(parts, role_name(role)?, options).await?)
             }
             ["v1", "claims", claim, "renew"] => {
                 query(&[])?;
@@ -230,12 +230,12 @@ impl Api {
             ["v1", "claims", claim] => {
                 query(&[])?;
                 self.claims.release(number(claim)?)?;
-                nothing()
+                no_content()
             }
             ["v1", "tickets", ticket] if method == Method::DELETE => {
                 query(&[])?;
                 self.tickets.delete(number(ticket)?)?;
-                nothing()
+                no_content()
             }
             ["v1", "tickets", ticket] => {
                 self.follow_ticket(&parts.headers, number(ticket)?, &query(&["wait"])?)
@@ -245,10 +245,10 @@ impl Api {
                 query(&[])?;
                 let payloads = &self.arrivals.payloads;
                 payloads
-                    .fetch(number(payload)?, parts.version, &self.room)
+                    .fetch(number(payload)?, parts.version, &self.budget)
                     .await?
             }
-            ["v1", "roles", role, "requests"] => self.ask(parts, role, body).await?,
+            ["v1", "roles", role, "requests"] => self.request(parts, role, body).await?,
             ["v1", "requests", number, "reply"] => {
                 query(&[])?;
                 self.reply(self::number(number)?, body).await?
@@ -261,7 +261,7 @@ impl Api {
             ["v1", "queues", queue, "take"] => {
                 let query = query(&["wait", "alive", "time_limit", "rate"])?;
                 // With a body unread, it would not be noticed that the client goes.
-                drop(body::read(body, BODY_BYTES_MAX, &self.room).await?);
+                drop(body::read(body, BODY_BYTES_MAX, &self.budget).await?);
                 return self.take(&parts.headers, role_name(queue)?, &query).await;
             }
             ["v1", "jobs", job, end] => {
@@ -280,7 +280,7 @@ impl Api {
             }
             _ => {
                 query(&[])?;
-                self.look(&path).await?
+                self.inspect(&path).await?
             }
         };
         Ok((response, None))
@@ -291,7 +291,7 @@ impl Api {
         &self,
         parts: &Parts,
         role: RoleName,
-        terms: Option<Terms>,
+        options: Option<ClaimOptions>,
     ) -> Result<Events, Problem> {
         if parts.method == Method::HEAD {
             return Ok(stream::empty().boxed());
@@ -302,27 +302,27 @@ impl Api {
         }
         let last_id = parts.headers.get(LAST_EVENT_ID);
         let last_id = last_id.and_then(|id| id.to_str().ok());
-        match terms {
-            Some(terms) => self.claims.read(role, terms, last_id).await,
+        match options {
+            Some(options) => self.claims.read(role, options, last_id).await,
             None => self.readers.read(role, last_id).await,
         }
     }
 
     /// What is only looked at.
-    async fn look(&self, path: &[&str]) -> Result<Response<Body>, Problem> {
+    async fn inspect(&self, path: &[&str]) -> Result<Response<Body>, Problem> {
         Ok(match path {
             [] => page(),
             ["healthz"] => text("ok\n"),
             ["readyz"] => self.readiness().await?,
             ["metrics"] => {
-                let load = Load {
+                let gauges = Gauges {
                     connections: self.clients.count(),
                     readers: self.hubs().iter().map(|hub| hub.readers()).sum(),
                     requests: self.arrivals.requests.count(),
                     tickets: self.tickets.unfinished(),
                 };
                 let programs = self.programs.all().await.unwrap_or_default();
-                text(metrics::text(&self.node, &self.counts, load, &programs).await)
+                text(metrics::text(&self.node, &self.counters, gauges, &programs).await)
             }
             ["v1", "openapi.json"] => self.description(),
             ["v1", "clients"] => object(&json!({ "clients": self.clients.describe() })),
@@ -387,7 +387,7 @@ impl Api {
     /// The OpenAPI document, with the public URL as its server if there is one.
     fn description(&self) -> Response<Body> {
         let Some(url) = &self.public_url else {
-            return typed("application/json", DESCRIPTION);
+            return with_type("application/json", DESCRIPTION);
         };
         let mut description: Value = serde_json::from_str(DESCRIPTION).expect("it is JSON");
         description["servers"] = json!([{ "url": url.to_string() }]);
@@ -426,14 +426,14 @@ impl Api {
     }
 
     async fn reply(&self, number: u64, body: Incoming) -> Result<Response<Body>, Problem> {
-        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
-        let answered = self.arrivals.requests.answer(number, payload).await;
+        let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.budget).await?;
+        let answered = self.arrivals.requests.reply(number, payload).await;
         let gone = || {
             let detail = "nobody waits for an answer to this request any more, or it has one";
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
         };
         answered.ok_or_else(gone)??;
-        Ok(nothing())
+        Ok(no_content())
     }
 }
 
@@ -488,11 +488,11 @@ fn holders(role: &RoleName, members: &[MemberInfo]) -> Value {
 fn mesh_events(node: &Node) -> impl Stream<Item = Bytes> + Send + 'static {
     let hello = json!({ "event": "watching", "node": node.id().to_hex() });
     let events = stream::unfold(node.watch(), |mut events| async {
-        let alive_at = Instant::now() + ALIVE_EVERY;
+        let keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         loop {
-            let next = tokio::time::timeout_at(alive_at, events.next()).await;
+            let next = tokio::time::timeout_at(keep_alive_at, events.next()).await;
             let Ok(next) = next else {
-                return Some((ALIVE, events));
+                return Some((KEEP_ALIVE, events));
             };
             if let Some((name, mut data)) = mesh_event(next?) {
                 data["event"] = name.into();
@@ -531,7 +531,7 @@ pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
 }
 
 /// A payload from a node, as its bytes or in an object.
-pub(crate) fn payload_of(
+pub(crate) fn payload_response(
     headers: &HeaderMap,
     payload: Bytes,
     node: NodeId,
@@ -544,7 +544,7 @@ pub(crate) fn payload_of(
             describe::add_payload(&mut details, &payload);
             object(&details)
         }
-        false => typed("application/octet-stream", payload),
+        false => with_type("application/octet-stream", payload),
     };
     let node = HeaderValue::try_from(node).expect("it has hexadecimal digits");
     response.headers_mut().insert(NODE, node);
@@ -563,21 +563,21 @@ fn events(stream: impl Stream<Item = Bytes> + Send + 'static) -> Response<Body> 
 }
 
 pub(crate) fn object(object: &Value) -> Response<Body> {
-    typed("application/json", format!("{object}\n"))
+    with_type("application/json", format!("{object}\n"))
 }
 
 fn text(text: impl Into<Bytes>) -> Response<Body> {
-    typed("text/plain; charset=utf-8", text)
+    with_type("text/plain; charset=utf-8", text)
 }
 
-pub(crate) fn typed(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+pub(crate) fn with_type(kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(full(body));
     let kind = HeaderValue::from_static(kind);
     response.headers_mut().insert(CONTENT_TYPE, kind);
     response
 }
 
-pub(crate) fn nothing() -> Response<Body> {
+pub(crate) fn no_content() -> Response<Body> {
     let mut response = Response::new(full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
     response

@@ -5,12 +5,12 @@ use std::sync::Arc;
 use rolecast::{InboxItem, LargeMessage, Message, RoleName};
 use serde_json::{Value, json};
 
-use crate::backlog::{For, event};
-use crate::budget::Room;
+use crate::backlog::{Recipient, event};
+use crate::budget::MemoryBudget;
 use crate::describe::{self, MessageLine, unix_ms};
 use crate::hub::Hub;
 use crate::payloads::Payloads;
-use crate::requests::{Requests, next_number};
+use crate::requests::{Requests, next_id};
 use crate::tenants::Tenant;
 
 /// A payload of more bytes, or of a length that its sender did not know, is fetched.
@@ -20,18 +20,18 @@ const LARGE_BYTES_MAX: u64 = 8 << 20;
 pub(crate) struct Arrivals {
     pub(crate) requests: Arc<Requests>,
     pub(crate) payloads: Arc<Payloads>,
-    room: Room,
+    budget: MemoryBudget,
     tenant: Option<Tenant>,
     /// The path under which a proxy serves the gateway, or nothing.
     base_path: String,
 }
 
 impl Arrivals {
-    pub(crate) fn new(room: Room, tenant: Option<Tenant>, base_path: String) -> Self {
+    pub(crate) fn new(budget: MemoryBudget, tenant: Option<Tenant>, base_path: String) -> Self {
         Arrivals {
             requests: Arc::new(Requests::new()),
             payloads: Arc::new(Payloads::new()),
-            room,
+            budget,
             tenant,
             base_path,
         }
@@ -56,34 +56,34 @@ impl Arrivals {
             InboxItem::Started(started) => ("started", describe::started(role, started, now)),
             InboxItem::Missed(positions) => {
                 let (first, last) = (positions.start, positions.end.saturating_sub(1));
-                about("missed", role, now, json!({ "first": first, "last": last }))
+                role_event("missed", role, now, json!({ "first": first, "last": last }))
             }
             InboxItem::Closed(reason) => {
-                about("closed", role, now, json!({ "reason": reason.to_string() }))
+                role_event("closed", role, now, json!({ "reason": reason.to_string() }))
             }
             _ => return,
         };
-        hub.push(event(name, &data), For::Everyone);
+        hub.push(event(name, &data), Recipient::All);
     }
 
     fn deliver_message(&self, hub: &Hub, message: Message, now: u64) {
         let is_to_all = message.seq().is_some() || message.position().is_some();
-        let whom = match is_to_all {
-            true => For::Everyone,
-            false => For::One(None),
+        let recipient = match is_to_all {
+            true => Recipient::All,
+            false => Recipient::One(None),
         };
         let origin = message.origin().to_hex();
         if !message.is_request() {
             let line = MessageLine::new(&message, &origin, now);
-            return hub.push(event("message", &line), whom);
+            return hub.push(event("message", &line), recipient);
         }
-        let number = next_number();
+        let number = next_id();
         let line = MessageLine::new(&message, &origin, now).request(Some(number));
         let event = event("message", &line);
         let (_, responder) = message.into_parts();
         // One too many is refused as its responder is dropped.
-        if responder.is_some_and(|responder| self.requests.keep(number, responder)) {
-            hub.push(event, For::One(Some(number)));
+        if responder.is_some_and(|responder| self.requests.insert(number, responder)) {
+            hub.push(event, Recipient::One(Some(number)));
             self.refuse_lost(hub);
         }
     }
@@ -95,11 +95,12 @@ impl Arrivals {
             "event": "large", "role": large.role().as_str(), "origin": origin.to_hex(),
             "epoch": large.epoch().0, "seq": seq.map(|seq| seq.0), "bytes": bytes, "unix_ms": unix_ms(),
         });
-        let room = self.room.take(LARGE_BYTES_MAX as usize);
-        let (true, Ok(room)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), room) else {
-            let number = self.payloads.keep(large);
+        let permit = self.budget.reserve(LARGE_BYTES_MAX as usize);
+        let (true, Ok(permit)) = (bytes.is_some_and(|bytes| bytes <= LARGE_BYTES_MAX), permit)
+        else {
+            let number = self.payloads.insert(large);
             data["payload_at"] = format!("{}/v1/payloads/{number}", self.base_path).into();
-            return hub.push(event("large", &data), For::Everyone);
+            return hub.push(event("large", &data), Recipient::All);
         };
         let hub = Arc::clone(hub);
         tokio::spawn(async move {
@@ -107,8 +108,8 @@ impl Arrivals {
                 Ok(payload) => describe::add_payload(&mut data, &payload),
                 Err(problem) => data["problem"] = problem.to_string().into(),
             }
-            hub.push(event("large", &data), For::Everyone);
-            drop(room);
+            hub.push(event("large", &data), Recipient::All);
+            drop(permit);
         });
     }
 
@@ -129,7 +130,7 @@ impl Arrivals {
 }
 
 /// Something about a role that is no message.
-pub(crate) fn about(
+pub(crate) fn role_event(
     name: &'static str,
     role: &RoleName,
     unix_ms: u64,

@@ -11,11 +11,11 @@ use serde_json::json;
 use tokio::time::Instant;
 
 /// A stream without news shows this often that it is alive.
-pub(crate) const ALIVE_EVERY: Duration = Duration::from_secs(5);
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// A comment, which readers pass over.
-pub(crate) const ALIVE: Bytes = Bytes::from_static(b":\n\n");
+pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n\n");
 /// A reader that was cut off may come back for so long.
-pub(crate) const COMES_BACK_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// A reader may be so many events behind.
 const EVENTS_MAX: usize = 4_096;
 /// And so many bytes.
@@ -25,15 +25,15 @@ const CHUNK_BYTES: usize = 64 << 10;
 
 /// For whom an event is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum For {
-    Everyone,
+pub(crate) enum Recipient {
+    All,
     /// Any one of the readers, each in its turn; with the number of the request, if it is one.
     One(Option<u64>),
 }
 
 /// Names one connection of a reader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Cursor {
     pub(crate) reader: u64,
     connection: u64,
 }
@@ -45,23 +45,23 @@ pub(crate) struct Backlog {
     number: u64,
     events: VecDeque<Entry>,
     /// What is for one reader and came while none was connected.
-    unclaimed: VecDeque<(Bytes, Option<u64>)>,
+    unassigned: VecDeque<(Bytes, Option<u64>)>,
     /// How many of these were too many.
     lost: u64,
     /// Requests that no reader will get.
     refused: Vec<u64>,
     /// What every new reader is told, such as that the role is owned.
-    standing: Option<Bytes>,
+    announcement: Option<Bytes>,
     /// The number of the first event that is still there.
     first: u64,
     bytes: usize,
     readers: BTreeMap<u64, Reader>,
     last_reader: u64,
     /// Whose turn it was last.
-    turn: u64,
+    last_chosen: u64,
     /// The number of the first event that no reader has been given.
-    given: u64,
-    is_over: bool,
+    first_unsent: u64,
+    is_closed: bool,
 }
 
 #[derive(Debug)]
@@ -79,7 +79,7 @@ struct Reader {
     /// The number of the first event that it has not been given.
     next: u64,
     /// Since when it is cut off.
-    left_at: Option<Instant>,
+    disconnected_at: Option<Instant>,
 }
 
 impl Backlog {
@@ -87,7 +87,7 @@ impl Backlog {
         Backlog {
             number,
             first: 1,
-            given: 1,
+            first_unsent: 1,
             ..Backlog::default()
         }
     }
@@ -95,52 +95,52 @@ impl Backlog {
     /// A reader comes, or comes back with the id of the last event that it has.
     ///
     /// Gives its first events: that the role is held, and before that a `skipped` without a number if it missed an unknown number of events.
-    pub(crate) fn join(&mut self, last_id: Option<&str>, greeting: &[u8]) -> (Place, Bytes) {
+    pub(crate) fn join(&mut self, last_id: Option<&str>, greeting: &[u8]) -> (Cursor, Bytes) {
         let known = last_id.and_then(|id| self.find(id));
         let known = known.filter(|(reader, _)| self.readers.contains_key(reader));
         let mut first = BytesMut::new();
-        let place = match known {
-            Some((reader, next)) => self.come_back(reader, next),
+        let cursor = match known {
+            Some((reader, next)) => self.reconnect(reader, next),
             None => self.add_reader(),
         };
-        let next = self.readers[&place.reader].next;
-        let id = (self.number, place.reader, next - 1);
+        let next = self.readers[&cursor.reader].next;
+        let id = (self.number, cursor.reader, next - 1);
         if last_id.is_some() && known.is_none() {
             let skipped = json!({ "event": "skipped", "events": null });
             write(&mut first, id, &event("skipped", &skipped));
         }
         // With an id from the start, it loses nothing if it is cut off before the first event.
         write(&mut first, id, greeting);
-        if let Some(standing) = self.standing.as_ref().filter(|_| known.is_none()) {
-            write(&mut first, id, standing);
+        if let Some(announcement) = self.announcement.as_ref().filter(|_| known.is_none()) {
+            write(&mut first, id, announcement);
         }
         if self.lost > 0 {
             let skipped = json!({ "event": "skipped", "events": self.lost });
             write(&mut first, id, &event("skipped", &skipped));
             self.lost = 0;
         }
-        for (event, request) in std::mem::take(&mut self.unclaimed) {
+        for (event, request) in std::mem::take(&mut self.unassigned) {
             self.bytes -= event.len();
-            self.push(event, For::One(request));
+            self.push(event, Recipient::One(request));
         }
-        (place, first.freeze())
+        (cursor, first.freeze())
     }
 
-    fn come_back(&mut self, number: u64, next: u64) -> Place {
+    fn reconnect(&mut self, number: u64, next: u64) -> Cursor {
         let reader = self.readers.get_mut(&number).expect("it is known");
         reader.connection += 1;
         reader.next = next;
-        reader.left_at = None;
-        Place {
+        reader.disconnected_at = None;
+        Cursor {
             reader: number,
             connection: reader.connection,
         }
     }
 
     /// A reader that finds no other one takes over what they have left unread.
-    fn add_reader(&mut self) -> Place {
-        let next = match self.readers_here() {
-            0 => self.given,
+    fn add_reader(&mut self) -> Cursor {
+        let next = match self.connected_readers() {
+            0 => self.first_unsent,
             _ => self.end(),
         };
         self.last_reader += 1;
@@ -150,11 +150,11 @@ impl Backlog {
             Reader {
                 connection: 0,
                 next,
-                left_at: None,
+                disconnected_at: None,
             },
         );
         let connection = 0;
-        Place { reader, connection }
+        Cursor { reader, connection }
     }
 
     /// The reader of an event's id, and the number of the event behind that.
@@ -171,19 +171,19 @@ impl Backlog {
     }
 
     /// The connection of a reader is gone.
-    pub(crate) fn leave(&mut self, now: Instant, place: Place) {
-        let reader = self.readers.get_mut(&place.reader);
+    pub(crate) fn leave(&mut self, now: Instant, cursor: Cursor) {
+        let reader = self.readers.get_mut(&cursor.reader);
         // It may have come back over another one before.
-        if let Some(reader) = reader.filter(|reader| reader.connection == place.connection) {
-            reader.left_at = Some(now);
-            self.pass_on(place.reader);
+        if let Some(reader) = reader.filter(|reader| reader.connection == cursor.connection) {
+            reader.disconnected_at = Some(now);
+            self.reassign(cursor.reader);
         }
     }
 
     /// What waits for one that is cut off goes to another reader, or to the next that comes.
-    fn pass_on(&mut self, from: u64) {
+    fn reassign(&mut self, from: u64) {
         for (event, request) in self.take_unread(from) {
-            self.push(event, For::One(request));
+            self.push(event, Recipient::One(request));
         }
     }
 
@@ -201,27 +201,28 @@ impl Backlog {
     }
 
     /// How many readers are there.
-    pub(crate) fn readers_here(&self) -> usize {
+    pub(crate) fn connected_readers(&self) -> usize {
         let here = self.readers.values();
-        here.filter(|reader| reader.left_at.is_none()).count()
+        here.filter(|reader| reader.disconnected_at.is_none())
+            .count()
     }
 
     /// Forgets readers that have not come back.
-    pub(crate) fn forget_absent(&mut self, now: Instant) {
+    pub(crate) fn expire_disconnected(&mut self, now: Instant) {
         self.readers.retain(|_, reader| {
-            let left_at = reader.left_at;
-            left_at.is_none_or(|left_at| now < left_at + COMES_BACK_WITHIN)
+            let disconnected_at = reader.disconnected_at;
+            disconnected_at.is_none_or(|disconnected_at| now < disconnected_at + RECONNECT_GRACE)
         });
     }
 
     /// Adds an event.
-    pub(crate) fn push(&mut self, event: Bytes, whom: For) {
+    pub(crate) fn push(&mut self, event: Bytes, recipient: Recipient) {
         self.bytes += event.len();
-        let (reader, request) = match whom {
-            For::Everyone => (None, None),
-            For::One(request) => match self.next_in_turn() {
+        let (reader, request) = match recipient {
+            Recipient::All => (None, None),
+            Recipient::One(request) => match self.next_round_robin() {
                 Some(reader) => (Some(reader), request),
-                None => return self.keep_unclaimed(event, request),
+                None => return self.keep_unassigned(event, request),
             },
         };
         self.events.push_back(Entry {
@@ -234,8 +235,8 @@ impl Backlog {
 
     /// Tells this to all readers, and to every one that comes, until there is something else to tell.
     pub(crate) fn announce(&mut self, event: Bytes) {
-        self.standing = Some(event.clone());
-        self.push(event, For::Everyone);
+        self.announcement = Some(event.clone());
+        self.push(event, Recipient::All);
     }
 
     /// Forgets the oldest events, up to so many bytes; the last one stays.
@@ -251,25 +252,28 @@ impl Backlog {
         }
     }
 
-    fn keep_unclaimed(&mut self, event: Bytes, request: Option<u64>) {
-        self.unclaimed.push_back((event, request));
-        while self.unclaimed.len() > 1
-            && (self.unclaimed.len() > EVENTS_MAX || self.bytes > BYTES_MAX)
+    fn keep_unassigned(&mut self, event: Bytes, request: Option<u64>) {
+        self.unassigned.push_back((event, request));
+        while self.unassigned.len() > 1
+            && (self.unassigned.len() > EVENTS_MAX || self.bytes > BYTES_MAX)
         {
-            let (event, request) = self.unclaimed.pop_front().expect("there are two");
+            let (event, request) = self.unassigned.pop_front().expect("there are two");
             self.bytes -= event.len();
             self.lost += 1;
             self.refused.extend(request);
         }
     }
 
-    fn next_in_turn(&mut self) -> Option<u64> {
-        let is_here = |(_, reader): &(&u64, &Reader)| reader.left_at.is_none();
-        let after = self.readers.range(self.turn + 1..).find(is_here);
-        let first = || self.readers.iter().find(is_here);
+    fn next_round_robin(&mut self) -> Option<u64> {
+        let is_connected = |(_, reader): &(&u64, &Reader)| reader.disconnected_at.is_none();
+        let after = self
+            .readers
+            .range(self.last_chosen + 1..)
+            .find(is_connected);
+        let first = || self.readers.iter().find(is_connected);
         let (chosen, _) = after.or_else(first)?;
-        self.turn = *chosen;
-        Some(self.turn)
+        self.last_chosen = *chosen;
+        Some(self.last_chosen)
     }
 
     /// Requests that no reader will get, each once.
@@ -278,33 +282,33 @@ impl Backlog {
     }
 
     /// Nothing more comes.
-    pub(crate) fn end_here(&mut self) {
-        self.is_over = true;
-        if self.readers_here() == 0 {
+    pub(crate) fn close(&mut self) {
+        self.is_closed = true;
+        if self.connected_readers() == 0 {
             let absent: Vec<u64> = self.readers.keys().copied().collect();
             let unread = absent
                 .into_iter()
                 .flat_map(|reader| self.take_unread(reader));
             let unread: Vec<_> = unread.collect();
-            let unclaimed = std::mem::take(&mut self.unclaimed);
-            self.bytes -= unclaimed
+            let unassigned = std::mem::take(&mut self.unassigned);
+            self.bytes -= unassigned
                 .iter()
                 .map(|(event, _)| event.len())
                 .sum::<usize>();
-            let requests = unread.into_iter().chain(unclaimed);
+            let requests = unread.into_iter().chain(unassigned);
             self.refused
                 .extend(requests.filter_map(|(_, request)| request));
         }
     }
 
     /// The next events for a reader: none if there are none yet, and an error behind the last one.
-    pub(crate) fn read(&mut self, place: Place) -> Result<Option<Bytes>, Over> {
+    pub(crate) fn read(&mut self, cursor: Cursor) -> Result<Option<Bytes>, Closed> {
         let (end, first, number) = (self.end(), self.first, self.number);
-        let reader = self.readers.get_mut(&place.reader);
+        let reader = self.readers.get_mut(&cursor.reader);
         // A reader that came back reads over its new connection.
-        let reader = reader.filter(|reader| reader.connection == place.connection);
+        let reader = reader.filter(|reader| reader.connection == cursor.connection);
         let Some(reader) = reader else {
-            return Err(Over);
+            return Err(Closed);
         };
         let mut chunk = BytesMut::new();
         let missed = first.saturating_sub(reader.next);
@@ -313,39 +317,39 @@ impl Backlog {
             let skipped = json!({ "event": "skipped", "events": missed });
             write(
                 &mut chunk,
-                (number, place.reader, first - 1),
+                (number, cursor.reader, first - 1),
                 &event("skipped", &skipped),
             );
         }
         while reader.next < end && chunk.len() < CHUNK_BYTES {
             let entry = &self.events[(reader.next - first) as usize];
-            let is_own = entry.reader.is_none_or(|own| own == place.reader);
+            let is_own = entry.reader.is_none_or(|own| own == cursor.reader);
             if is_own && !entry.event.is_empty() {
                 write(
                     &mut chunk,
-                    (number, place.reader, reader.next),
+                    (number, cursor.reader, reader.next),
                     &entry.event,
                 );
             }
             reader.next += 1;
         }
-        self.given = self.given.max(reader.next);
+        self.first_unsent = self.first_unsent.max(reader.next);
         match chunk.is_empty() {
             false => Ok(Some(chunk.freeze())),
-            true if self.is_over => Err(Over),
+            true if self.is_closed => Err(Closed),
             true => Ok(None),
         }
     }
 }
 
 /// The number of the backlog to which an event's id belongs.
-pub(crate) fn number_in(id: &str) -> Option<u64> {
+pub(crate) fn backlog_id_of(id: &str) -> Option<u64> {
     id.trim().split('-').next()?.parse().ok()
 }
 
 /// There will be no more events for this connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Over;
+pub(crate) struct Closed;
 
 /// An event as it is sent, but for its id.
 pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
@@ -365,9 +369,9 @@ mod tests {
     use super::*;
 
     /// The numbers of the events that a reader gets, and those that it is told to have missed.
-    fn read(backlog: &mut Backlog, place: Place) -> (Vec<u64>, Vec<String>) {
+    fn read(backlog: &mut Backlog, cursor: Cursor) -> (Vec<u64>, Vec<String>) {
         let (mut events, mut skipped) = (Vec::new(), Vec::new());
-        while let Ok(Some(chunk)) = backlog.read(place) {
+        while let Ok(Some(chunk)) = backlog.read(cursor) {
             let text = String::from_utf8(chunk.to_vec()).unwrap();
             for event in text.split_terminator("\n\n") {
                 let data = event.rsplit("data: ").next().unwrap();
@@ -381,16 +385,16 @@ mod tests {
     }
 
     /// A reader, and whether it is told that it missed something.
-    fn join(backlog: &mut Backlog, last_id: Option<&str>) -> (Place, bool) {
-        let (place, first) = backlog.join(last_id, b"event: holding\n\n");
+    fn join(backlog: &mut Backlog, last_id: Option<&str>) -> (Cursor, bool) {
+        let (cursor, first) = backlog.join(last_id, b"event: holding\n\n");
         let first = String::from_utf8(first.to_vec()).unwrap();
         assert!(first.ends_with("event: holding\n\n"), "{first}");
-        (place, first.contains("skipped"))
+        (cursor, first.contains("skipped"))
     }
 
-    fn push(backlog: &mut Backlog, numbers: std::ops::Range<u64>, whom: For) {
+    fn push(backlog: &mut Backlog, numbers: std::ops::Range<u64>, recipient: Recipient) {
         for number in numbers {
-            backlog.push(event("n", &number), whom);
+            backlog.push(event("n", &number), recipient);
         }
     }
 
@@ -399,8 +403,8 @@ mod tests {
         let mut backlog = Backlog::new(7);
         let (a, _) = join(&mut backlog, None);
         let (b, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..3, For::Everyone);
-        push(&mut backlog, 10..14, For::One(None));
+        push(&mut backlog, 0..3, Recipient::All);
+        push(&mut backlog, 10..14, Recipient::One(None));
         assert_eq!(read(&mut backlog, a).0, [0, 1, 2, 10, 12]);
         assert_eq!(read(&mut backlog, b).0, [0, 1, 2, 11, 13]);
         let (late, missed) = join(&mut backlog, None);
@@ -413,7 +417,7 @@ mod tests {
         let mut backlog = Backlog::new(7);
         let now = Instant::now();
         let (a, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..5, For::Everyone);
+        push(&mut backlog, 0..5, Recipient::All);
         let chunk = backlog.read(a).unwrap().unwrap();
         let text = String::from_utf8(chunk.to_vec()).unwrap();
         let third = text.split("\n\n").nth(2).unwrap();
@@ -423,12 +427,12 @@ mod tests {
         assert_eq!((missed, read(&mut backlog, back).0), (false, vec![3, 4]));
         assert_eq!(
             backlog.read(a),
-            Err(Over),
+            Err(Closed),
             "it reads over another connection"
         );
 
         backlog.leave(now, back);
-        backlog.forget_absent(now + COMES_BACK_WITHIN);
+        backlog.expire_disconnected(now + RECONNECT_GRACE);
         let (new, missed) = join(&mut backlog, Some(id));
         assert!(missed, "it was away for too long");
         assert!(read(&mut backlog, new).0.is_empty());
@@ -441,9 +445,9 @@ mod tests {
     fn the_next_reader_gets_what_the_only_one_has_left_unread() {
         let mut backlog = Backlog::new(7);
         let (old, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..2, For::Everyone);
+        push(&mut backlog, 0..2, Recipient::All);
         assert_eq!(read(&mut backlog, old).0, [0, 1]);
-        push(&mut backlog, 2..4, For::Everyone);
+        push(&mut backlog, 2..4, Recipient::All);
         backlog.leave(Instant::now(), old);
         let (new, _) = join(&mut backlog, None);
         assert_eq!(read(&mut backlog, new).0, [2, 3]);
@@ -453,12 +457,12 @@ mod tests {
     fn a_slow_reader_hears_what_it_missed() {
         let mut backlog = Backlog::new(7);
         let (slow, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..EVENTS_MAX as u64 + 10, For::Everyone);
+        push(&mut backlog, 0..EVENTS_MAX as u64 + 10, Recipient::All);
         let (events, skipped) = read(&mut backlog, slow);
         assert_eq!((events.len(), events[0]), (EVENTS_MAX, 10));
         assert_eq!(skipped, ["{\"event\":\"skipped\",\"events\":10}"]);
         let large = event("n", &"x".repeat(BYTES_MAX / 2));
-        (0..3).for_each(|_| backlog.push(large.clone(), For::Everyone));
+        (0..3).for_each(|_| backlog.push(large.clone(), Recipient::All));
         assert!(backlog.bytes <= BYTES_MAX && backlog.events.len() < 3);
     }
 
@@ -467,18 +471,18 @@ mod tests {
         let mut backlog = Backlog::new(7);
         let now = Instant::now();
         let (a, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..2, For::One(None));
+        push(&mut backlog, 0..2, Recipient::One(None));
         let (b, _) = join(&mut backlog, None);
         backlog.leave(now, a);
         assert_eq!(read(&mut backlog, b).0, [0, 1]);
-        push(&mut backlog, 2..3, For::One(None));
+        push(&mut backlog, 2..3, Recipient::One(None));
         backlog.leave(now, b);
-        push(&mut backlog, 3..4, For::One(None));
+        push(&mut backlog, 3..4, Recipient::One(None));
         // A program that was restarted knows no id.
         let (new, _) = join(&mut backlog, None);
         assert_eq!(read(&mut backlog, new).0, [2, 3]);
-        backlog.end_here();
-        assert_eq!(backlog.read(new), Err(Over));
+        backlog.close();
+        assert_eq!(backlog.read(new), Err(Closed));
     }
 
     #[test]
@@ -486,17 +490,17 @@ mod tests {
         let mut backlog = Backlog::new(7);
         let now = Instant::now();
         let (a, _) = join(&mut backlog, None);
-        push(&mut backlog, 0..1, For::One(Some(10)));
+        push(&mut backlog, 0..1, Recipient::One(Some(10)));
         assert_eq!(read(&mut backlog, a).0, [0]);
-        push(&mut backlog, 1..2, For::One(Some(11)));
+        push(&mut backlog, 1..2, Recipient::One(Some(11)));
         backlog.trim(0);
         assert!(backlog.take_refused().is_empty(), "it has the first one");
-        push(&mut backlog, 2..3, For::One(Some(12)));
+        push(&mut backlog, 2..3, Recipient::One(Some(12)));
         backlog.trim(0);
         assert_eq!(backlog.take_refused(), [11]);
         backlog.leave(now, a);
-        push(&mut backlog, 3..4, For::One(Some(13)));
-        backlog.end_here();
+        push(&mut backlog, 3..4, Recipient::One(Some(13)));
+        backlog.close();
         assert_eq!(backlog.take_refused(), [12, 13]);
         assert_eq!(backlog.bytes, 0);
     }

@@ -13,14 +13,14 @@ use hyper::header::{CONTENT_ENCODING, HeaderMap, TRANSFER_ENCODING};
 use rolecast::PayloadError;
 use tokio::time::timeout;
 
-use crate::budget::{Room, Taken};
+use crate::budget::{MemoryBudget, Permit};
 use crate::problem::Problem;
 
 /// What is sent.
 pub(crate) type Body = UnsyncBoxBody<Bytes, PayloadError>;
 
 /// A client has so long for each piece of its body.
-const PIECE_WITHIN: Duration = Duration::from_secs(30);
+const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A body that is there already.
 pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
@@ -61,21 +61,21 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Problem> {
 pub(crate) async fn read(
     mut body: Incoming,
     bytes_max: usize,
-    room: &Room,
-) -> Result<(Bytes, Taken), Problem> {
+    budget: &MemoryBudget,
+) -> Result<(Bytes, Permit), Problem> {
     if body.size_hint().lower() > bytes_max as u64 {
         return Err(Problem::too_large(bytes_max));
     }
-    let mut taken = room.take(0)?;
+    let mut permit = budget.reserve(0)?;
     let mut first = Bytes::new();
     let mut all = BytesMut::new();
-    while let Some(piece) = next_piece(&mut body).await {
-        let piece = piece.map_err(|error| broken(&error))?;
+    while let Some(piece) = next_chunk(&mut body).await {
+        let piece = piece.map_err(|error| read_failed(&error))?;
         let bytes = first.len() + all.len() + piece.len();
         if bytes > bytes_max {
             return Err(Problem::too_large(bytes_max));
         }
-        room.grow(&mut taken, bytes)?;
+        budget.grow(&mut permit, bytes)?;
         // Most bodies come in one piece, which is not copied.
         if first.is_empty() && all.is_empty() {
             first = piece;
@@ -90,27 +90,27 @@ pub(crate) async fn read(
         true => first,
         false => all.freeze(),
     };
-    Ok((whole, taken))
+    Ok((whole, permit))
 }
 
 /// A request's body as it comes, behind what was read of it already.
-pub(crate) fn go_on(
+pub(crate) fn stream_after(
     before: Bytes,
     body: Incoming,
 ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
     let rest = stream::unfold(Some(body), |body| async {
         let mut body = body?;
-        let piece = next_piece(&mut body).await?;
-        let goes_on = piece.is_ok();
-        Some((piece, goes_on.then_some(body)))
+        let piece = next_chunk(&mut body).await?;
+        let is_ok = piece.is_ok();
+        Some((piece, is_ok.then_some(body)))
     });
     stream::iter([Ok(before)]).chain(rest)
 }
 
 /// The next piece of a body; an error if its client broke off or is too slow.
-pub(crate) async fn next_piece(body: &mut Incoming) -> Option<io::Result<Bytes>> {
+pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<io::Result<Bytes>> {
     loop {
-        let frame = match timeout(PIECE_WITHIN, body.frame()).await {
+        let frame = match timeout(READ_TIMEOUT, body.frame()).await {
             Ok(frame) => frame?,
             Err(_) => return Some(Err(io::ErrorKind::TimedOut.into())),
         };
@@ -124,7 +124,7 @@ pub(crate) async fn next_piece(body: &mut Incoming) -> Option<io::Result<Bytes>>
 }
 
 /// What becomes of a request whose body did not come.
-pub(crate) fn broken(error: &io::Error) -> Problem {
+pub(crate) fn read_failed(error: &io::Error) -> Problem {
     let status = match error.kind() {
         io::ErrorKind::TimedOut => StatusCode::REQUEST_TIMEOUT,
         _ => StatusCode::BAD_REQUEST,

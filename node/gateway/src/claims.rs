@@ -20,33 +20,33 @@ use serde_json::{Value, json};
 use tokio::sync::{Notify, OwnedMutexGuard, watch};
 use tokio::time::{Instant, sleep_until};
 
-use crate::arrivals::{Arrivals, about};
-use crate::backlog::{For, event, number_in};
+use crate::arrivals::{Arrivals, role_event};
+use crate::backlog::{Recipient, backlog_id_of, event};
 use crate::describe::{self, unix_ms};
 use crate::hub::{Events, Hub, Next};
 use crate::problem::Problem;
 use crate::query::Query;
-use crate::readers::when_free;
-use crate::requests::next_number;
+use crate::readers::retry_while_held;
+use crate::requests::next_id;
 
 /// So many claims may exist at once.
 const CLAIMS_MAX: usize = 4_096;
 /// The lease of a unique role, unless its reader names one.
-const LEASE: Duration = Duration::from_secs(2);
-const LEASES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
+const DEFAULT_LEASE: Duration = Duration::from_secs(2);
+const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(60);
 /// A plain claim ends this long after its connection, unless its reader resumes it.
-const RESUMED_WITHIN: Duration = Duration::from_secs(3);
+const RESUME_GRACE: Duration = Duration::from_secs(3);
 
 /// How a reader wants to own a role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Terms {
+pub(crate) struct ClaimOptions {
     lease: Duration,
     is_renewed: bool,
 }
 
-impl Terms {
+impl ClaimOptions {
     /// Reads the parameters of a stream; `None` if its role is an ordinary one.
-    pub(crate) fn of(query: &Query) -> Result<Option<Self>, Problem> {
+    pub(crate) fn parse(query: &Query) -> Result<Option<Self>, Problem> {
         let (lease, is_renewed) = (query.duration("lease")?, query.flag("renew")?);
         if !query.flag("unique")? {
             let detail = "only a unique role has a lease: add unique=true";
@@ -55,9 +55,9 @@ impl Terms {
                 false => Ok(None),
             };
         }
-        let lease = lease.unwrap_or(LEASE);
-        match LEASES.contains(&lease) {
-            true => Ok(Some(Terms { lease, is_renewed })),
+        let lease = lease.unwrap_or(DEFAULT_LEASE);
+        match LEASE_RANGE.contains(&lease) {
+            true => Ok(Some(ClaimOptions { lease, is_renewed })),
             false => Err(RegisterError::LeaseOutOfRange.into()),
         }
     }
@@ -73,26 +73,26 @@ pub(crate) struct Claims {
     node: Node,
     arrivals: Arc<Arrivals>,
     by_number: Mutex<BTreeMap<u64, Arc<Claim>>>,
-    lines: Mutex<BTreeMap<RoleName, Weak<Line>>>,
+    queues: Mutex<BTreeMap<RoleName, Weak<WaitQueue>>>,
 }
 
 /// The claimants of one role at this node.
-struct Line {
+struct WaitQueue {
     /// The first claimant holds it. The lock is fair.
-    turn: Arc<tokio::sync::Mutex<()>>,
+    head: Arc<tokio::sync::Mutex<()>>,
     /// What the others are told, if anything is known.
-    standing: watch::Sender<Option<Standing>>,
+    status: watch::Sender<Option<RoleStatus>>,
 }
 
 /// Why a claimant does not own its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum RoleStatus {
     Taken { by: NodeId, fence: u64 },
     NoQuorum,
 }
 
 /// The node's claim at the electors, in the hands of the first claimant.
-struct Turn {
+struct ActiveClaim {
     role: UniqueRole,
     _first: OwnedMutexGuard<()>,
 }
@@ -100,22 +100,22 @@ struct Turn {
 struct Claim {
     number: u64,
     role: RoleName,
-    terms: Terms,
+    options: ClaimOptions,
     hub: Arc<Hub>,
-    line: Arc<Line>,
-    state: Mutex<State>,
+    queue: Arc<WaitQueue>,
+    state: Mutex<ClaimState>,
     released: Notify,
 }
 
-struct State {
+struct ClaimState {
     owner: Option<Owner>,
     /// Once this has passed, it is never extended. A plain claim ignores it.
     expires_at: Instant,
-    is_over: bool,
+    is_closed: bool,
 }
 
 /// Why a claim has ended.
-enum End {
+enum EndReason {
     Released,
     Expired,
     Closed,
@@ -128,7 +128,7 @@ impl Claims {
             node,
             arrivals,
             by_number: Mutex::default(),
-            lines: Mutex::default(),
+            queues: Mutex::default(),
         }
     }
 
@@ -136,61 +136,62 @@ impl Claims {
     pub(crate) async fn read(
         self: &Arc<Self>,
         role: RoleName,
-        terms: Terms,
+        options: ClaimOptions,
         last_id: Option<&str>,
     ) -> Result<Events, Problem> {
-        let resumed = last_id.and_then(|id| self.find(number_in(id)?).ok());
-        if let Some(claim) = resumed.filter(|claim| claim.role == role && claim.terms == terms) {
+        let resumed = last_id.and_then(|id| self.find(backlog_id_of(id)?).ok());
+        if let Some(claim) = resumed.filter(|claim| claim.role == role && claim.options == options)
+        {
             return Ok(claim.hub.join(last_id));
         }
         if lock(&self.by_number).len() >= CLAIMS_MAX {
             let detail = format!("at most {CLAIMS_MAX} claims of unique roles exist at once");
             return Err(Problem::busy(detail));
         }
-        let line = self.line(&role);
+        let queue = self.queue(&role);
         // The first claimant learns from the response why the role cannot be claimed.
-        let turn = match Arc::clone(&line.turn).try_lock_owned() {
-            Ok(first) => Some(self.begin_turn(&role, terms, first).await?),
+        let active = match Arc::clone(&queue.head).try_lock_owned() {
+            Ok(first) => Some(self.activate(&role, options, first).await?),
             Err(_) => None,
         };
-        let number = next_number();
+        let number = next_id();
         let holding = json!({
             "event": "holding", "role": role.as_str(), "node": self.node.id().to_hex(),
-            "claim": number, "lease_ms": terms.lease.as_millis() as u64,
+            "claim": number, "lease_ms": options.lease.as_millis() as u64,
         });
         let claim = Arc::new(Claim {
             number,
             role,
-            terms,
+            options,
             hub: Hub::new(number, event("holding", &holding)),
-            line,
-            state: Mutex::new(State {
+            queue,
+            state: Mutex::new(ClaimState {
                 owner: None,
-                expires_at: terms.expiry(),
-                is_over: false,
+                expires_at: options.expiry(),
+                is_closed: false,
             }),
             released: Notify::new(),
         });
         let events = claim.hub.join(last_id);
         lock(&self.by_number).insert(number, Arc::clone(&claim));
-        tokio::spawn(Arc::clone(self).run(claim, turn));
+        tokio::spawn(Arc::clone(self).run(claim, active));
         Ok(events)
     }
 
     /// Extends a renewed claim, and says for how long its program owns the role.
     pub(crate) fn renew(&self, number: u64) -> Result<Value, Problem> {
         let claim = self.find(number)?;
-        if !claim.terms.is_renewed {
+        if !claim.options.is_renewed {
             let detail = "this claim lasts as long as its connection: to renew one, open its stream with renew=true";
             return Err(Problem::malformed(detail));
         }
         let mut state = lock(&claim.state);
-        if state.is_over || state.expires_at <= Instant::now() {
+        if state.is_closed || state.expires_at <= Instant::now() {
             return Err(gone());
         }
-        state.expires_at = claim.terms.expiry();
+        state.expires_at = claim.options.expiry();
         let remaining = state.owner.as_ref().map(Owner::remaining);
-        let valid = remaining.unwrap_or_default().min(claim.terms.lease);
+        let valid = remaining.unwrap_or_default().min(claim.options.lease);
         let fence = state.owner.as_ref().map(Owner::fence);
         let fence = fence.filter(|_| !valid.is_zero());
         Ok(json!({ "claim": number, "fence": fence, "valid_ms": valid.as_millis() as u64 }))
@@ -199,7 +200,7 @@ impl Claims {
     /// Releases a claim's role, or withdraws the claim.
     pub(crate) fn release(&self, number: u64) -> Result<(), Problem> {
         let claim = self.find(number)?;
-        lock(&claim.state).is_over = true;
+        lock(&claim.state).is_closed = true;
         claim.released.notify_one();
         Ok(())
     }
@@ -212,97 +213,97 @@ impl Claims {
 
     fn find(&self, number: u64) -> Result<Arc<Claim>, Problem> {
         let claim = lock(&self.by_number).get(&number).cloned();
-        let claim = claim.filter(|claim| !lock(&claim.state).is_over);
+        let claim = claim.filter(|claim| !lock(&claim.state).is_closed);
         claim.ok_or_else(gone)
     }
 
-    fn line(&self, role: &RoleName) -> Arc<Line> {
-        let mut lines = lock(&self.lines);
-        lines.retain(|_, line| line.strong_count() > 0);
-        lines.get(role).and_then(Weak::upgrade).unwrap_or_else(|| {
-            let line = Arc::new(Line {
-                turn: Arc::default(),
-                standing: watch::Sender::new(None),
+    fn queue(&self, role: &RoleName) -> Arc<WaitQueue> {
+        let mut queues = lock(&self.queues);
+        queues.retain(|_, queue| queue.strong_count() > 0);
+        queues.get(role).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let queue = Arc::new(WaitQueue {
+                head: Arc::default(),
+                status: watch::Sender::new(None),
             });
-            lines.insert(role.clone(), Arc::downgrade(&line));
-            line
+            queues.insert(role.clone(), Arc::downgrade(&queue));
+            queue
         })
     }
 
-    async fn begin_turn(
+    async fn activate(
         &self,
         role: &RoleName,
-        terms: Terms,
+        options: ClaimOptions,
         first: OwnedMutexGuard<()>,
-    ) -> Result<Turn, RegisterError> {
+    ) -> Result<ActiveClaim, RegisterError> {
         let claim = || self.node.register_unique(role.as_str());
-        Ok(Turn {
-            role: when_free(|| claim().lease(terms.lease).outlast_node()).await?,
+        Ok(ActiveClaim {
+            role: retry_while_held(|| claim().lease(options.lease).outlast_node()).await?,
             _first: first,
         })
     }
 
     /// Serves a claim until it ends. Its reader is told before the next claimant gets its turn.
-    async fn run(self: Arc<Self>, claim: Arc<Claim>, mut turn: Option<Turn>) {
+    async fn run(self: Arc<Self>, claim: Arc<Claim>, mut active: Option<ActiveClaim>) {
         let end = tokio::select! {
             biased;
-            () = claim.released.notified() => End::Released,
-            () = claim.expired() => End::Expired,
-            end = self.serve(&claim, &mut turn) => end,
+            () = claim.released.notified() => EndReason::Released,
+            () = claim.expired() => EndReason::Expired,
+            end = self.serve(&claim, &mut active) => end,
         };
-        lock(&claim.state).is_over = true;
+        lock(&claim.state).is_closed = true;
         lock(&self.by_number).remove(&claim.number);
-        let (reason, sentence) = match end {
-            End::Released => ("released", "the claim was released".to_owned()),
-            End::Expired => ("expired", "the claim has expired".to_owned()),
-            End::Closed => (
+        let (reason, detail) = match end {
+            EndReason::Released => ("released", "the claim was released".to_owned()),
+            EndReason::Expired => ("expired", "the claim has expired".to_owned()),
+            EndReason::Closed => (
                 "closed",
                 "the node is closed, or holds the role in another way".to_owned(),
             ),
-            End::Refused(error) => ("closed", error.to_string()),
+            EndReason::Refused(error) => ("closed", error.to_string()),
         };
         claim.lose(reason);
-        let (name, data) = about(
+        let (name, data) = role_event(
             "closed",
             &claim.role,
             unix_ms(),
-            json!({ "reason": sentence }),
+            json!({ "reason": detail }),
         );
-        claim.hub.push(event(name, &data), For::Everyone);
+        claim.hub.push(event(name, &data), Recipient::All);
         claim.hub.end();
         self.arrivals.refuse_lost(&claim.hub);
-        if let Some(turn) = turn {
+        if let Some(active) = active {
             self.arrivals.set_unread(&claim.role, false);
-            claim.line.standing.send_replace(None);
-            turn.role.release().await;
+            claim.queue.status.send_replace(None);
+            active.role.release().await;
         }
     }
 
     /// Waits for the claim's turn, and then follows the role's ownership.
-    async fn serve(&self, claim: &Claim, turn: &mut Option<Turn>) -> End {
-        let turn = match turn {
-            Some(turn) => turn,
+    async fn serve(&self, claim: &Claim, active: &mut Option<ActiveClaim>) -> EndReason {
+        let active = match active {
+            Some(active) => active,
             None => {
-                let first = claim.wait_in_line().await;
-                match self.begin_turn(&claim.role, claim.terms, first).await {
-                    Ok(begun) => turn.insert(begun),
-                    Err(error) => return End::Refused(error),
+                let first = claim.wait_until_first().await;
+                match self.activate(&claim.role, claim.options, first).await {
+                    Ok(begun) => active.insert(begun),
+                    Err(error) => return EndReason::Refused(error),
                 }
             }
         };
-        while let Some(ownership) = turn.role.next().await {
-            let standing = match ownership {
+        while let Some(ownership) = active.role.next().await {
+            let status = match ownership {
                 Ownership::Owner(owner) => {
                     self.own(claim, owner).await;
                     continue;
                 }
-                Ownership::Taken { by, fence } => Standing::Taken { by, fence },
-                Ownership::NoQuorum => Standing::NoQuorum,
+                Ownership::Taken { by, fence } => RoleStatus::Taken { by, fence },
+                Ownership::NoQuorum => RoleStatus::NoQuorum,
             };
-            claim.tell(standing);
-            claim.line.standing.send_replace(Some(standing));
+            claim.announce_status(status);
+            claim.queue.status.send_replace(Some(status));
         }
-        End::Closed
+        EndReason::Closed
     }
 
     /// Brings the role's messages to the claim's reader, until the node loses the role.
@@ -312,14 +313,14 @@ impl Claims {
         lock(&claim.state).owner = Some(owner);
         claim.announce("owner", json!({ "fence": fence }));
         let by = self.node.id();
-        let standing = Standing::Taken { by, fence };
-        claim.line.standing.send_replace(Some(standing));
+        let status = RoleStatus::Taken { by, fence };
+        claim.queue.status.send_replace(Some(status));
         let feeding = async {
             loop {
                 let item = match claim.hub.next_item(&mut inbox).await {
                     Next::Item(item) => Some(item),
                     // The claim outlasts its connection, and must not hold the senders back.
-                    Next::Crowded => inbox.next().await,
+                    Next::Backpressure => inbox.next().await,
                     Next::End => None,
                 };
                 match item {
@@ -333,7 +334,7 @@ impl Claims {
             reason = lost => reason,
             never = feeding => never,
         };
-        claim.line.standing.send_replace(None);
+        claim.queue.status.send_replace(None);
         claim.lose(&describe::lost_reason(reason));
     }
 }
@@ -341,14 +342,14 @@ impl Claims {
 impl Claim {
     /// Resolves when its program has stopped renewing it or, if it is plain, reading it.
     async fn expired(&self) {
-        if !self.terms.is_renewed {
-            return self.hub.deserted_for(RESUMED_WITHIN).await;
+        if !self.options.is_renewed {
+            return self.hub.without_readers_for(RESUME_GRACE).await;
         }
         loop {
             let expires_at = {
                 let mut state = lock(&self.state);
                 if state.expires_at <= Instant::now() {
-                    state.is_over = true;
+                    state.is_closed = true;
                     return;
                 }
                 state.expires_at
@@ -358,28 +359,28 @@ impl Claim {
     }
 
     /// Passes on what the first claimant learns, until this one is the first.
-    async fn wait_in_line(&self) -> OwnedMutexGuard<()> {
-        let mut first = pin!(Arc::clone(&self.line.turn).lock_owned());
-        let mut standing = self.line.standing.subscribe();
-        standing.mark_changed();
+    async fn wait_until_first(&self) -> OwnedMutexGuard<()> {
+        let mut first = pin!(Arc::clone(&self.queue.head).lock_owned());
+        let mut status = self.queue.status.subscribe();
+        status.mark_changed();
         loop {
             tokio::select! {
                 biased;
                 first = &mut first => return first,
-                _ = standing.changed() => {
-                    let standing = *standing.borrow_and_update();
-                    standing.into_iter().for_each(|standing| self.tell(standing));
+                _ = status.changed() => {
+                    let status = *status.borrow_and_update();
+                    status.into_iter().for_each(|status| self.announce_status(status));
                 }
             }
         }
     }
 
-    fn tell(&self, standing: Standing) {
-        match standing {
-            Standing::Taken { by, fence } => {
+    fn announce_status(&self, status: RoleStatus) {
+        match status {
+            RoleStatus::Taken { by, fence } => {
                 self.announce("taken", json!({ "by": by.to_hex(), "fence": fence }));
             }
-            Standing::NoQuorum => self.announce("no-quorum", json!({})),
+            RoleStatus::NoQuorum => self.announce("no-quorum", json!({})),
         }
     }
 
@@ -392,7 +393,7 @@ impl Claim {
     }
 
     fn announce(&self, name: &'static str, details: Value) {
-        let (name, data) = about(name, &self.role, unix_ms(), details);
+        let (name, data) = role_event(name, &self.role, unix_ms(), details);
         self.hub.announce(event(name, &data));
     }
 }

@@ -36,14 +36,14 @@ struct Client {
 }
 
 /// Lists a connection until it is dropped.
-pub(crate) struct Listed<'a> {
+pub(crate) struct ClientEntry<'a> {
     clients: &'a Clients,
     number: u64,
     client: Arc<Mutex<Client>>,
 }
 
 impl Clients {
-    pub(crate) fn add(&self, address: SocketAddr) -> Listed<'_> {
+    pub(crate) fn add(&self, address: SocketAddr) -> ClientEntry<'_> {
         let client = Arc::new(Mutex::new(Client {
             address,
             since_ms: unix_ms(),
@@ -56,7 +56,7 @@ impl Clients {
         open.last_number += 1;
         let number = open.last_number;
         open.by_number.insert(number, Arc::clone(&client));
-        Listed {
+        ClientEntry {
             clients: self,
             number,
             client,
@@ -83,8 +83,8 @@ impl Clients {
     }
 }
 
-impl Listed<'_> {
-    pub(crate) fn note(&self, parts: &Parts) {
+impl ClientEntry<'_> {
+    pub(crate) fn record(&self, parts: &Parts) {
         let header = |name| {
             parts
                 .headers
@@ -101,7 +101,7 @@ impl Listed<'_> {
     }
 }
 
-impl Drop for Listed<'_> {
+impl Drop for ClientEntry<'_> {
     fn drop(&mut self) {
         lock(&self.clients.0).by_number.remove(&self.number);
     }

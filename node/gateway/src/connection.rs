@@ -15,20 +15,20 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::OnceCell;
 
-use crate::api::{Answer, Api, nothing};
+use crate::api::{Api, Handled, no_content};
 use crate::body::{Body, check_encoding};
-use crate::clients::Listed;
+use crate::clients::ClientEntry;
 use crate::guard::{Guard, bearer};
 use crate::problem::Problem;
-use crate::socket::{Delivery, Patient};
+use crate::socket::{PendingHandoffs, WriteTimeout};
 use crate::tenants::{Scope, Tenant, Tenants};
 
 /// A client has so long to say what it wants, also after its last request.
-pub(crate) const HEAD_WITHIN: Duration = Duration::from_secs(60);
+pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
 /// One connection.
-pub(crate) struct Visit {
+pub(crate) struct Connection {
     pub(crate) client: SocketAddr,
     pub(crate) server: SocketAddr,
     pub(crate) api: Arc<Api>,
@@ -40,15 +40,15 @@ pub(crate) struct Visit {
     pub(crate) owner: OnceCell<Option<Tenant>>,
 }
 
-impl Visit {
+impl Connection {
     pub(crate) async fn serve(self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) {
-        let delivery = Delivery::default();
-        let stream = Patient::new(stream, delivery.clone());
-        let listed = self.api.clients.add(self.client);
-        let service = service_fn(|request| self.answer(request, &delivery, &listed));
+        let handoffs = PendingHandoffs::default();
+        let stream = WriteTimeout::new(stream, handoffs.clone());
+        let entry = self.api.clients.add(self.client);
+        let service = service_fn(|request| self.handle(request, &handoffs, &entry));
         let served = http1::Builder::new()
             .timer(TokioTimer::new())
-            .header_read_timeout(HEAD_WITHIN)
+            .header_read_timeout(HEADER_TIMEOUT)
             .max_buf_size(2 * HEAD_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), service)
             .await;
@@ -56,11 +56,11 @@ impl Visit {
         drop(served);
     }
 
-    async fn answer(
+    async fn handle(
         &self,
         request: Request<Incoming>,
-        delivery: &Delivery,
-        listed: &Listed<'_>,
+        handoffs: &PendingHandoffs,
+        entry: &ClientEntry<'_>,
     ) -> Result<Response<Body>, Infallible> {
         let (mut parts, body) = request.into_parts();
         if let Some(url) = &self.api.public_url {
@@ -69,16 +69,16 @@ impl Visit {
             }
             parts.uri = url.strip(&parts.uri).unwrap_or(parts.uri);
         }
-        listed.note(&parts);
-        let (mut response, handed) = match self.route(&parts, body).await {
-            Ok(answer) => answer,
+        entry.record(&parts);
+        let (mut response, handoff) = match self.route(&parts, body).await {
+            Ok(handled) => handled,
             Err(problem) => {
                 self.api.programs.on_problem(self.client, &parts, &problem);
                 (problem.response(), None)
             }
         };
-        delivery.expect(handed);
-        self.api.counts.note(response.status());
+        handoffs.add(handoff);
+        self.api.counters.record(response.status());
         let headers = response.headers_mut();
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         let own = HeaderValue::from_static("same-origin");
@@ -86,20 +86,20 @@ impl Visit {
         Ok(response)
     }
 
-    async fn route(&self, parts: &Parts, body: Incoming) -> Result<Answer, Problem> {
+    async fn route(&self, parts: &Parts, body: Incoming) -> Result<Handled, Problem> {
         let by_token = self.check(parts)?;
         if parts.method == Method::POST {
             check_encoding(&parts.headers)?;
         }
-        let own = match &self.tenants {
-            Some(tenants) => Box::pin(self.own_api(tenants, by_token, parts)).await?,
+        let api = match &self.tenants {
+            Some(tenants) => Box::pin(self.tenant_api(tenants, by_token, parts)).await?,
             None => None,
         };
-        own.as_ref().unwrap_or(&self.api).answer(parts, body).await
+        api.as_ref().unwrap_or(&self.api).handle(parts, body).await
     }
 
     /// The resources of the instance for which a request acts, if it acts for one.
-    async fn own_api(
+    async fn tenant_api(
         &self,
         tenants: &Arc<Tenants>,
         by_token: Option<Tenant>,
@@ -155,7 +155,7 @@ impl Visit {
 
 /// The page's relative URLs need the slash at the end of its own.
 fn redirect_below(path: &str) -> Response<Body> {
-    let mut response = nothing();
+    let mut response = no_content();
     *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
     let location = HeaderValue::try_from(format!("{path}/")).expect("it is the path of a URL");
     response.headers_mut().insert(LOCATION, location);

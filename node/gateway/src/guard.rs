@@ -53,8 +53,8 @@ impl Guard {
             return refused(format!("the request is for the host {host:?}"));
         }
         if let Some(origin) = text(ORIGIN) {
-            let place = origin.split_once("://").map(|(_, place)| place);
-            if place != Some(host) && !public.is_some_and(|url| url.is_origin(origin)) {
+            let authority = origin.split_once("://").map(|(_, authority)| authority);
+            if authority != Some(host) && !public.is_some_and(|url| url.is_origin(origin)) {
                 return refused(format!("the request comes from a web page of {origin:?}"));
             }
         }

@@ -9,12 +9,12 @@ use rolecast::{Inbox, InboxItem};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use crate::backlog::{ALIVE, ALIVE_EVERY, Backlog, For, Over, Place};
+use crate::backlog::{Backlog, Closed, Cursor, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Recipient};
 
 /// So many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
 const UNREAD_BYTES_MAX: usize = 2 << 20;
 /// How often such an inbox is checked.
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The events of one connection, as they are sent.
 pub(crate) type Events = BoxStream<'static, Bytes>;
@@ -23,7 +23,7 @@ pub(crate) type Events = BoxStream<'static, Bytes>;
 pub(crate) struct Hub {
     backlog: Mutex<Backlog>,
     /// Rises whenever a reader may find something.
-    news: watch::Sender<u64>,
+    changes: watch::Sender<u64>,
     /// How many readers are connected. It changes under the backlog's lock.
     readers: watch::Sender<usize>,
     greeting: Bytes,
@@ -35,7 +35,7 @@ pub(crate) enum Next {
     /// The inbox has ended.
     End,
     /// No reader is connected, and the inbox is about to hold its senders back.
-    Crowded,
+    Backpressure,
 }
 
 impl Hub {
@@ -43,7 +43,7 @@ impl Hub {
     pub(crate) fn new(number: u64, greeting: Bytes) -> Arc<Self> {
         Arc::new(Hub {
             backlog: Mutex::new(Backlog::new(number)),
-            news: watch::Sender::new(0),
+            changes: watch::Sender::new(0),
             readers: watch::Sender::new(0),
             greeting,
         })
@@ -52,19 +52,19 @@ impl Hub {
     /// Connects a reader, which may resume after the event with `last_id`.
     pub(crate) fn join(self: &Arc<Self>, last_id: Option<&str>) -> Events {
         let mut backlog = self.backlog();
-        let (place, first) = backlog.join(last_id, &self.greeting);
-        self.readers.send_replace(backlog.readers_here());
+        let (cursor, first) = backlog.join(last_id, &self.greeting);
+        self.readers.send_replace(backlog.connected_readers());
         drop(backlog);
         // The reader's former connection ends.
-        self.tell();
-        let reading = Reading {
+        self.wake_readers();
+        let subscription = Subscription {
             hub: Arc::clone(self),
-            place,
-            news: self.news.subscribe(),
+            cursor,
+            changes: self.changes.subscribe(),
         };
-        let rest = stream::unfold(reading, |mut reading| async {
-            let chunk = reading.next().await?;
-            Some((chunk, reading))
+        let rest = stream::unfold(subscription, |mut subscription| async {
+            let chunk = subscription.next().await?;
+            Some((chunk, subscription))
         });
         stream::iter([first]).chain(rest).boxed()
     }
@@ -73,21 +73,21 @@ impl Hub {
         *self.readers.borrow()
     }
 
-    pub(crate) fn push(&self, event: Bytes, whom: For) {
-        self.backlog().push(event, whom);
-        self.tell();
+    pub(crate) fn push(&self, event: Bytes, recipient: Recipient) {
+        self.backlog().push(event, recipient);
+        self.wake_readers();
     }
 
     /// Tells the readers, and later ones too, who owns the role.
     pub(crate) fn announce(&self, event: Bytes) {
         self.backlog().announce(event);
-        self.tell();
+        self.wake_readers();
     }
 
     /// Ends each stream after its last event.
     pub(crate) fn end(&self) {
-        self.backlog().end_here();
-        self.tell();
+        self.backlog().close();
+        self.wake_readers();
     }
 
     /// Takes the next item, but only while a reader is connected: taking a message acknowledges it to its sender. Cancel safe.
@@ -96,19 +96,19 @@ impl Hub {
         loop {
             let has_reader = *readers.borrow_and_update() > 0;
             if !has_reader && inbox.unread_bytes() > UNREAD_BYTES_MAX {
-                return Next::Crowded;
+                return Next::Backpressure;
             }
             tokio::select! {
                 biased;
                 _ = readers.changed() => {}
                 item = inbox.next(), if has_reader => return item.map_or(Next::End, Next::Item),
-                () = async { sleep(CHECK_EVERY).await }, if !has_reader => {}
+                () = async { sleep(POLL_INTERVAL).await }, if !has_reader => {}
             }
         }
     }
 
     /// Resolves when no reader has been connected for this long.
-    pub(crate) async fn deserted_for(&self, grace: Duration) {
+    pub(crate) async fn without_readers_for(&self, grace: Duration) {
         let mut readers = self.readers.subscribe();
         loop {
             drop(readers.wait_for(|readers| *readers == 0).await);
@@ -123,43 +123,43 @@ impl Hub {
         self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn tell(&self) {
-        self.news.send_modify(|news| *news += 1);
+    fn wake_readers(&self) {
+        self.changes.send_modify(|changes| *changes += 1);
     }
 }
 
 /// One connection of a reader.
-struct Reading {
+struct Subscription {
     hub: Arc<Hub>,
-    place: Place,
-    news: watch::Receiver<u64>,
+    cursor: Cursor,
+    changes: watch::Receiver<u64>,
 }
 
-impl Reading {
+impl Subscription {
     async fn next(&mut self) -> Option<Bytes> {
-        let alive_at = Instant::now() + ALIVE_EVERY;
+        let keep_alive_at = Instant::now() + KEEP_ALIVE_INTERVAL;
         loop {
-            self.news.mark_unchanged();
-            let read = self.hub.backlog().read(self.place);
+            self.changes.mark_unchanged();
+            let read = self.hub.backlog().read(self.cursor);
             match read {
                 Ok(Some(chunk)) => return Some(chunk),
                 Ok(None) => {}
-                Err(Over) => return None,
+                Err(Closed) => return None,
             }
             tokio::select! {
-                _ = self.news.changed() => {}
-                () = sleep_until(alive_at) => return Some(ALIVE),
+                _ = self.changes.changed() => {}
+                () = sleep_until(keep_alive_at) => return Some(KEEP_ALIVE),
             }
         }
     }
 }
 
-impl Drop for Reading {
+impl Drop for Subscription {
     fn drop(&mut self) {
         let mut backlog = self.hub.backlog();
-        backlog.leave(Instant::now(), self.place);
-        self.hub.readers.send_replace(backlog.readers_here());
+        backlog.leave(Instant::now(), self.cursor);
+        self.hub.readers.send_replace(backlog.connected_readers());
         drop(backlog);
-        self.hub.tell();
+        self.hub.wake_readers();
     }
 }

@@ -12,27 +12,27 @@ use rolecast::{Job, Node, ReplyError, RoleName};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::budget::Room;
-use crate::pollers::{Offer, Taker, serve};
+use crate::budget::MemoryBudget;
+use crate::pollers::{Offer, Poller, serve};
 use crate::problem::Problem;
-use crate::requests::next_number;
+use crate::requests::next_id;
 
 /// So many jobs may be in the hands of workers.
 const JOBS_MAX: usize = 4_096;
 /// Without a time to wait, a job comes within this time or not at all.
-const AT_ONCE: Duration = Duration::from_millis(200);
+const WAIT_MIN: Duration = Duration::from_millis(200);
 
 /// A node that is leaving ends each of its workers at once.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The queues that have workers over HTTP, and the jobs that these have taken.
 pub(crate) struct Jobs {
     node: Node,
-    room: Room,
+    budget: MemoryBudget,
     /// Where to ask for a job of each queue.
-    queues: tokio::sync::Mutex<BTreeMap<RoleName, mpsc::Sender<Taker>>>,
+    queues: tokio::sync::Mutex<BTreeMap<RoleName, mpsc::Sender<Poller>>>,
     /// Where to say what becomes of each job that a worker has.
-    taken: Mutex<BTreeMap<u64, mpsc::Sender<Word>>>,
+    taken: Mutex<BTreeMap<u64, mpsc::Sender<JobUpdate>>>,
     /// Whether the node is about to leave.
     is_draining: watch::Sender<bool>,
     /// Whether the one program that these workers belong to has ended.
@@ -43,60 +43,60 @@ pub(crate) struct Jobs {
 
 /// What a worker asks for when it takes a job.
 #[derive(Clone, Copy)]
-pub(crate) struct Take {
+pub(crate) struct TakeOptions {
     pub(crate) wait: Duration,
     /// The job has failed if nothing is heard of it for this long.
-    pub(crate) alive: Duration,
+    pub(crate) heartbeat_timeout: Duration,
     pub(crate) time_limit: Option<Duration>,
     /// The least time between the starts of two jobs of the queue.
     pub(crate) interval: Option<Duration>,
 }
 
 /// What is said of a job.
-enum Word {
+enum JobUpdate {
     /// Its worker still works on it.
-    Alive,
-    Ended(End, oneshot::Sender<Result<(), ReplyError>>),
+    Heartbeat,
+    Ended(JobEnd, oneshot::Sender<Result<(), ReplyError>>),
     /// Its worker did not get it.
-    Back,
+    Requeue,
 }
 
 /// How a job has ended.
-pub(crate) enum End {
+pub(crate) enum JobEnd {
     Done(Bytes),
     Failed(String),
     Rejected(String),
     /// It was not done, and is for another worker.
-    Undone,
+    Requeued,
 }
 
 /// A job in flight to its worker. If this is dropped before the worker has it, the job goes back to the queue.
-pub(crate) struct Handed {
-    words: mpsc::Sender<Word>,
+pub(crate) struct Handoff {
+    updates: mpsc::Sender<JobUpdate>,
     /// Whether it is the worker's from here on.
-    has_arrived: bool,
+    is_delivered: bool,
 }
 
-impl Handed {
-    pub(crate) fn arrived(mut self) {
-        self.has_arrived = true;
+impl Handoff {
+    pub(crate) fn confirm(mut self) {
+        self.is_delivered = true;
     }
 }
 
-impl Drop for Handed {
+impl Drop for Handoff {
     fn drop(&mut self) {
-        if !self.has_arrived {
+        if !self.is_delivered {
             // Nothing else was said of it, so there is room for one word.
-            let _ = self.words.try_send(Word::Back);
+            let _ = self.updates.try_send(JobUpdate::Requeue);
         }
     }
 }
 
 impl Jobs {
-    pub(crate) fn new(node: Node, room: Room) -> Self {
+    pub(crate) fn new(node: Node, budget: MemoryBudget) -> Self {
         Jobs {
             node,
-            room,
+            budget,
             queues: tokio::sync::Mutex::default(),
             taken: Mutex::default(),
             is_draining: watch::Sender::new(false),
@@ -106,7 +106,7 @@ impl Jobs {
     }
 
     /// Hands out no more jobs; returns how many the workers have.
-    pub(crate) fn begin_to_drain(&self) -> usize {
+    pub(crate) fn begin_drain(&self) -> usize {
         self.is_draining.send_replace(true);
         self.unfinished.receiver_count()
     }
@@ -131,9 +131,9 @@ impl Jobs {
     pub(crate) async fn take<T>(
         self: &Arc<Self>,
         queue: &RoleName,
-        take: Take,
+        options: TakeOptions,
         describe: impl FnOnce(u64, &Job) -> T,
-    ) -> Result<Option<(Handed, T)>, Problem> {
+    ) -> Result<Option<(Handoff, T)>, Problem> {
         if self.taken().len() >= JOBS_MAX {
             let detail = format!("workers have {JOBS_MAX} jobs, and none of these has ended");
             return Err(Problem::busy(detail));
@@ -142,7 +142,7 @@ impl Jobs {
         let offer = tokio::select! {
             biased;
             _ = is_draining.wait_for(|is_draining| *is_draining) => return Err(Problem::draining()),
-            offer = timeout(take.wait.max(AT_ONCE), self.ask(queue, take.interval)) => offer,
+            offer = timeout(options.wait.max(WAIT_MIN), self.poll_queue(queue, options.interval)) => offer,
         };
         let Ok(offer) = offer else {
             return Ok(None);
@@ -153,80 +153,85 @@ impl Jobs {
             return Err(Problem::draining());
         }
         // Without room, it goes back as it is dropped.
-        let room = self.room.take(offer.job().payload().len())?;
-        let number = next_number();
+        let permit = self.budget.reserve(offer.job().payload().len())?;
+        let number = next_id();
         let described = describe(number, offer.job());
-        let (words, said) = mpsc::channel(4);
-        self.taken().insert(number, words.clone());
+        let (updates, update_rx) = mpsc::channel(4);
+        self.taken().insert(number, updates.clone());
         let jobs = Arc::clone(self);
         tokio::spawn(async move {
             let (job, _busy) = offer.accept();
-            mind(job, take, said, jobs.is_abandoned.subscribe()).await;
+            supervise(job, options, update_rx, jobs.is_abandoned.subscribe()).await;
             jobs.taken().remove(&number);
-            drop((room, unfinished));
+            drop((permit, unfinished));
         });
-        let handed = Handed {
-            words,
-            has_arrived: false,
+        let handoff = Handoff {
+            updates,
+            is_delivered: false,
         };
-        Ok(Some((handed, described)))
+        Ok(Some((handoff, described)))
     }
 
     /// Cancel safe.
-    async fn ask(&self, queue: &RoleName, interval: Option<Duration>) -> Result<Offer, Problem> {
+    async fn poll_queue(
+        &self,
+        queue: &RoleName,
+        interval: Option<Duration>,
+    ) -> Result<Offer, Problem> {
         loop {
             let (offer, offered) = oneshot::channel();
-            let takers = self.takers_of(queue, interval).await?;
+            let pollers = self.pollers_of(queue, interval).await?;
             // After a while without requests, the node stops to work for the queue, perhaps at this very moment.
-            if takers.send(Taker { offer, interval }).await.is_ok()
+            if pollers.send(Poller { offer, interval }).await.is_ok()
                 && let Ok(offer) = offered.await
             {
                 return Ok(offer);
             }
-            sleep(ASK_AGAIN_AFTER).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Works for a queue, unless this node does already.
-    async fn takers_of(
+    async fn pollers_of(
         &self,
         queue: &RoleName,
         interval: Option<Duration>,
-    ) -> Result<mpsc::Sender<Taker>, Problem> {
+    ) -> Result<mpsc::Sender<Poller>, Problem> {
         let mut queues = self.queues.lock().await;
-        queues.retain(|_, takers| !takers.is_closed());
-        if let Some(takers) = queues.get(queue) {
-            return Ok(takers.clone());
+        queues.retain(|_, pollers| !pollers.is_closed());
+        if let Some(pollers) = queues.get(queue) {
+            return Ok(pollers.clone());
         }
         let worker = self.node.worker(queue.as_str());
         let worker = match interval {
             Some(interval) => worker.rate_per(1, interval).await?,
             None => worker.await?,
         };
-        let (takers, asked) = mpsc::channel(JOBS_MAX);
-        tokio::spawn(serve(worker, interval, asked));
-        queues.insert(queue.clone(), takers.clone());
-        Ok(takers)
+        let (pollers, poller_rx) = mpsc::channel(JOBS_MAX);
+        tokio::spawn(serve(worker, interval, poller_rx));
+        queues.insert(queue.clone(), pollers.clone());
+        Ok(pollers)
     }
 
     /// A worker has ended its job; resolves when its client was told.
-    pub(crate) async fn end(&self, number: u64, end: End) -> Result<(), Problem> {
-        let (told, hears) = oneshot::channel();
-        self.say(number, Word::Ended(end, told)).await?;
-        hears.await.map_err(|_| gone())?.map_err(Problem::from)
+    pub(crate) async fn end(&self, number: u64, end: JobEnd) -> Result<(), Problem> {
+        let (outcome_tx, outcome_rx) = oneshot::channel();
+        self.send_update(number, JobUpdate::Ended(end, outcome_tx))
+            .await?;
+        outcome_rx.await.map_err(|_| gone())?.map_err(Problem::from)
     }
 
     /// A worker still has its job.
-    pub(crate) async fn stay(&self, number: u64) -> Result<(), Problem> {
-        self.say(number, Word::Alive).await
+    pub(crate) async fn heartbeat(&self, number: u64) -> Result<(), Problem> {
+        self.send_update(number, JobUpdate::Heartbeat).await
     }
 
-    async fn say(&self, number: u64, word: Word) -> Result<(), Problem> {
-        let words = self.taken().get(&number).cloned().ok_or_else(gone)?;
-        words.send(word).await.map_err(|_| gone())
+    async fn send_update(&self, number: u64, update: JobUpdate) -> Result<(), Problem> {
+        let updates = self.taken().get(&number).cloned().ok_or_else(gone)?;
+        updates.send(update).await.map_err(|_| gone())
     }
 
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<Word>>> {
+    fn taken(&self) -> MutexGuard<'_, BTreeMap<u64, mpsc::Sender<JobUpdate>>> {
         // A panic while the lock is held leaves a map that is still well-formed.
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -240,10 +245,10 @@ fn gone() -> Problem {
 }
 
 /// Keeps a job until its worker has ended it, was silent or slow for too long, or its client no longer waits.
-async fn mind(
+async fn supervise(
     job: Job,
-    take: Take,
-    mut said: mpsc::Receiver<Word>,
+    options: TakeOptions,
+    mut update_rx: mpsc::Receiver<JobUpdate>,
     mut is_abandoned: watch::Receiver<bool>,
 ) {
     if job.key().is_some() {
@@ -252,42 +257,45 @@ async fn mind(
         let _ = job.failed(reason).await;
         return;
     }
-    let (patience, limit) = (take.alive, take.time_limit.unwrap_or(Duration::MAX));
+    let (heartbeat_timeout, limit) = (
+        options.heartbeat_timeout,
+        options.time_limit.unwrap_or(Duration::MAX),
+    );
     let mut overdue = std::pin::pin!(sleep(limit));
     loop {
-        let word = tokio::select! {
+        let update = tokio::select! {
             biased;
             () = &mut overdue => {
                 let _ = job.failed(format!("the time limit of {limit:?} was exceeded")).await;
                 return;
             }
-            word = said.recv() => word.unwrap_or(Word::Back),
-            () = job.cancelled() => Word::Back,
+            update = update_rx.recv() => update.unwrap_or(JobUpdate::Requeue),
+            () = job.cancelled() => JobUpdate::Requeue,
             () = async { drop(is_abandoned.wait_for(|is| *is).await) } => {
                 let _ = job.failed("its worker's program has ended").await;
                 return;
             }
-            () = sleep(patience) => {
-                let reason = format!("its worker was silent for {} s", patience.as_secs_f64());
+            () = sleep(heartbeat_timeout) => {
+                let reason = format!("its worker was silent for {} s", heartbeat_timeout.as_secs_f64());
                 let _ = job.failed(reason).await;
                 return;
             }
         };
-        match word {
-            Word::Alive => {}
-            Word::Back => return job.give_back(),
-            Word::Ended(end, told) => {
-                let heard = match end {
-                    End::Done(result) => job.done(result).await,
-                    End::Failed(reason) => job.failed(reason).await,
-                    End::Rejected(reason) => job.reject(reason).await,
-                    End::Undone => {
+        match update {
+            JobUpdate::Heartbeat => {}
+            JobUpdate::Requeue => return job.give_back(),
+            JobUpdate::Ended(end, outcome_tx) => {
+                let outcome = match end {
+                    JobEnd::Done(result) => job.done(result).await,
+                    JobEnd::Failed(reason) => job.failed(reason).await,
+                    JobEnd::Rejected(reason) => job.reject(reason).await,
+                    JobEnd::Requeued => {
                         job.give_back();
                         Ok(())
                     }
                 };
                 // The worker may not wait to hear of it.
-                let _ = told.send(heard);
+                let _ = outcome_tx.send(outcome);
                 return;
             }
         }

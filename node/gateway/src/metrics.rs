@@ -15,7 +15,7 @@ const QUEUES_MAX: usize = 10_000;
 
 /// What the gateway counts itself.
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
+pub(crate) struct Counters {
     /// Requests that were answered, by the first digit of their status.
     by_class: [AtomicU64; 6],
     /// How many seats of electors there were at the last scrape.
@@ -24,14 +24,14 @@ pub(crate) struct Counts {
     queues: Mutex<BTreeMap<String, QueueInfo>>,
 }
 
-impl Counts {
-    pub(crate) fn note(&self, status: hyper::StatusCode) {
+impl Counters {
+    pub(crate) fn record(&self, status: hyper::StatusCode) {
         let class = usize::from(status.as_u16() / 100);
         self.by_class[class.min(5)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Adds the queues that earlier scrapes have shown, so that no counter falls or vanishes, and no unknown gauge shows as 0.
-    fn with_earlier(&self, present: Vec<QueueInfo>) -> Vec<QueueInfo> {
+    fn merge_with_previous(&self, present: Vec<QueueInfo>) -> Vec<QueueInfo> {
         // The map is well-formed at every point.
         let mut known = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
         let mut earlier = std::mem::take(&mut *known);
@@ -60,7 +60,7 @@ impl Counts {
 
 /// How much the gateway has at this moment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Load {
+pub(crate) struct Gauges {
     pub(crate) connections: usize,
     pub(crate) readers: usize,
     /// Requests that wait for a reader's reply.
@@ -70,41 +70,46 @@ pub(crate) struct Load {
 }
 
 /// All figures as text.
-pub(crate) async fn text(node: &Node, counts: &Counts, load: Load, programs: &[Value]) -> String {
+pub(crate) async fn text(
+    node: &Node,
+    counters: &Counters,
+    gauges: Gauges,
+    programs: &[Value],
+) -> String {
     let mut text = render(&recorder::GLOBAL);
     let me = node.id();
-    let queues = counts.with_earlier(node.queues().await);
-    let mut figures = Figures {
+    let queues = counters.merge_with_previous(node.queues().await);
+    let mut writer = MetricWriter {
         text: &mut text,
         node: me,
     };
-    add_queues(&mut figures, &queues);
-    add_programs(&mut figures, programs);
-    add_electors(&mut figures, &node.electors().await, counts);
-    let requests = (1..).zip(&counts.by_class[1..]).map(|(class, count)| {
+    add_queues(&mut writer, &queues);
+    add_programs(&mut writer, programs);
+    add_electors(&mut writer, &node.electors().await, counters);
+    let requests = (1..).zip(&counters.by_class[1..]).map(|(class, count)| {
         let status = format!("{class}xx");
         (
             vec![("status", status)],
             count.load(Ordering::Relaxed) as f64,
         )
     });
-    figures.add("rolecast_http_requests_total", Kind::Counter, requests);
+    writer.add("rolecast_http_requests_total", Kind::Counter, requests);
     for (name, value) in [
-        ("rolecast_http_connections", load.connections),
-        ("rolecast_http_readers", load.readers),
-        ("rolecast_http_requests_waiting", load.requests),
-        ("rolecast_http_tickets_waiting", load.tickets),
+        ("rolecast_http_connections", gauges.connections),
+        ("rolecast_http_readers", gauges.readers),
+        ("rolecast_http_requests_waiting", gauges.requests),
+        ("rolecast_http_tickets_waiting", gauges.tickets),
     ] {
-        figures.add(name, Kind::Gauge, [(vec![], value as f64)]);
+        writer.add(name, Kind::Gauge, [(vec![], value as f64)]);
     }
     text
 }
 
 /// A seat whose elector is gone has the value 0, so that an alert on it fires.
 fn add_electors(
-    figures: &mut Figures<'_, impl Display>,
+    writer: &mut MetricWriter<'_, impl Display>,
     electors: &[ElectorInfo],
-    counts: &Counts,
+    counters: &Counters,
 ) {
     let leads = electors
         .iter()
@@ -116,10 +121,10 @@ fn add_electors(
     let before = if leads {
         0
     } else {
-        counts.seats.load(Ordering::Relaxed)
+        counters.seats.load(Ordering::Relaxed)
     };
     let seats = named.fold(before, u8::max);
-    counts.seats.store(seats, Ordering::Relaxed);
+    counters.seats.store(seats, Ordering::Relaxed);
     let states = (1..=seats).map(|seat| {
         let votes = electors.iter().any(|elector| {
             elector.seat == seat
@@ -127,13 +132,13 @@ fn add_electors(
         });
         (vec![("seat", seat.to_string())], f64::from(u8::from(votes)))
     });
-    figures.add("rolecast_elector_state", Kind::Gauge, states);
+    writer.add("rolecast_elector_state", Kind::Gauge, states);
     let leader = (seats > 0).then(|| (vec![], f64::from(u8::from(leads))));
-    figures.add("rolecast_electors_leader", Kind::Gauge, leader);
+    writer.add("rolecast_electors_leader", Kind::Gauge, leader);
 }
 
 /// Adds the figures of the daemon's programs.
-fn add_programs(figures: &mut Figures<'_, impl Display>, programs: &[Value]) {
+fn add_programs(writer: &mut MetricWriter<'_, impl Display>, programs: &[Value]) {
     let label = |program: &Value, key| (key, program[key].as_str().unwrap_or_default().to_owned());
     for (name, kind, field) in [
         ("rolecast_program_instances", Kind::Gauge, "instances"),
@@ -147,7 +152,7 @@ fn add_programs(figures: &mut Figures<'_, impl Display>, programs: &[Value]) {
                 program[field].as_f64().unwrap_or_default(),
             )
         };
-        figures.add(name, kind, programs.iter().map(row));
+        writer.add(name, kind, programs.iter().map(row));
     }
     let state = |program| {
         (
@@ -155,7 +160,7 @@ fn add_programs(figures: &mut Figures<'_, impl Display>, programs: &[Value]) {
             1.0,
         )
     };
-    figures.add(
+    writer.add(
         "rolecast_program_state",
         Kind::Gauge,
         programs.iter().map(state),
@@ -163,10 +168,10 @@ fn add_programs(figures: &mut Figures<'_, impl Display>, programs: &[Value]) {
 }
 
 /// Adds the figures of the queues.
-fn add_queues(figures: &mut Figures<'_, impl Display>, queues: &[QueueInfo]) {
+fn add_queues(writer: &mut MetricWriter<'_, impl Display>, queues: &[QueueInfo]) {
     let mut add = |name, kind, value: fn(&QueueInfo) -> f64| {
         let row = |queue: &QueueInfo| (vec![("queue", queue.name.clone())], value(queue));
-        figures.add(name, kind, queues.iter().map(row));
+        writer.add(name, kind, queues.iter().map(row));
     };
     add("rolecast_queue_waiting", Kind::Gauge, |queue| {
         queue.waiting as f64
@@ -195,12 +200,12 @@ fn add_queues(figures: &mut Figures<'_, impl Display>, queues: &[QueueInfo]) {
 }
 
 /// Writes figures, each with the node's id.
-struct Figures<'a, Id> {
+struct MetricWriter<'a, Id> {
     text: &'a mut String,
     node: Id,
 }
 
-impl<Id: Display> Figures<'_, Id> {
+impl<Id: Display> MetricWriter<'_, Id> {
     fn add(
         &mut self,
         name: &str,
@@ -314,15 +319,15 @@ mod tests {
     }
 
     #[test]
-    fn the_figures_of_a_queue_outlast_its_dispatcher_and_its_workers() {
-        let counts = Counts::default();
+    fn the_metrics_of_a_queue_outlast_its_dispatcher_and_its_workers() {
+        let counters = Counters::default();
         let mut queue = QueueInfo::default();
         (queue.running, queue.done_total) = (2, 40);
-        counts.with_earlier(vec![queue]);
+        counters.merge_with_previous(vec![queue]);
         let mut stalled = QueueInfo::default();
         stalled.is_partial = true;
         for (present, running) in [(vec![stalled], 2), (vec![], 0)] {
-            let shown = &counts.with_earlier(present)[0];
+            let shown = &counters.merge_with_previous(present)[0];
             assert_eq!((shown.running, shown.done_total), (running, 40));
         }
     }
@@ -330,13 +335,13 @@ mod tests {
     #[test]
     fn labels_stay_text() {
         let mut text = String::new();
-        let mut figures = Figures {
+        let mut writer = MetricWriter {
             text: &mut text,
             node: 7,
         };
         let rows = [(vec![("queue", "a\"} 1\n\\".to_owned())], 2.5)];
-        figures.add("waiting", Kind::Gauge, rows);
-        figures.add("nothing", Kind::Gauge, []);
+        writer.add("waiting", Kind::Gauge, rows);
+        writer.add("nothing", Kind::Gauge, []);
         assert_eq!(
             text,
             "# TYPE waiting gauge\nwaiting{node=\"7\",queue=\"a\\\"} 1\\n\\\\\"} 2.5\n"

@@ -13,12 +13,12 @@ use tokio::time::sleep;
 
 use crate::api::BODY_BYTES_MAX;
 use crate::body::{Body, full, pieces};
-use crate::budget::Room;
+use crate::budget::MemoryBudget;
 use crate::problem::Problem;
-use crate::requests::next_number;
+use crate::requests::next_id;
 
 /// A payload that is not fetched within this time is refused to its sender.
-const READ_WITHIN: Duration = Duration::from_secs(30);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The payloads that were not fetched yet, by their numbers.
 pub(crate) struct Payloads {
@@ -33,12 +33,12 @@ impl Payloads {
     }
 
     /// Keeps a payload for the first reader that fetches it; gives its number.
-    pub(crate) fn keep(self: &Arc<Self>, large: LargeMessage) -> u64 {
-        let number = next_number();
+    pub(crate) fn insert(self: &Arc<Self>, large: LargeMessage) -> u64 {
+        let number = next_id();
         self.open().insert(number, large);
         let payloads = Arc::clone(self);
         tokio::spawn(async move {
-            sleep(READ_WITHIN).await;
+            sleep(FETCH_TIMEOUT).await;
             drop(payloads.take(number));
         });
         number
@@ -49,7 +49,7 @@ impl Payloads {
         &self,
         number: u64,
         version: Version,
-        room: &Room,
+        budget: &MemoryBudget,
     ) -> Result<Response<Body>, Problem> {
         let gone = || {
             let detail = "somebody has fetched this payload, or it was given up after 30 s";
@@ -58,7 +58,7 @@ impl Payloads {
         let large = self.take(number).ok_or_else(gone)?;
         let length = large.length();
         let mut response = Response::new(match (length, version) {
-            (None, Version::HTTP_10) => full(gather(large, room).await?),
+            (None, Version::HTTP_10) => full(read_to_end(large, budget).await?),
             _ => pieces(read(large)),
         });
         let headers = response.headers_mut();
@@ -93,8 +93,8 @@ fn read(large: LargeMessage) -> impl Stream<Item = Result<Bytes, PayloadError>> 
 }
 
 /// Reads a whole payload. HTTP/1.0 has no chunks, so without a length a reader could not tell a part from the whole.
-async fn gather(large: LargeMessage, room: &Room) -> Result<Vec<u8>, Problem> {
-    let _room = room.take(BODY_BYTES_MAX)?;
+async fn read_to_end(large: LargeMessage, budget: &MemoryBudget) -> Result<Vec<u8>, Problem> {
+    let _permit = budget.reserve(BODY_BYTES_MAX)?;
     let (mut reader, mut whole) = (large.into_reader(), Vec::new());
     let cut_short =
         |error: PayloadError| Problem::new(StatusCode::BAD_GATEWAY, "cut-short", error.to_string());

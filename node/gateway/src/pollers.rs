@@ -12,12 +12,12 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
 /// This node counts as a worker of a queue for so long after the last request for a job.
-const WORKS_FOR: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A rate holds for so long after the last request that asked for it: longer than a request waits.
-const RATE_HOLDS_FOR: Duration = Duration::from_secs(120);
+const RATE_TTL: Duration = Duration::from_secs(120);
 
 /// A worker's request for a job.
-pub(crate) struct Taker {
+pub(crate) struct Poller {
     pub(crate) offer: oneshot::Sender<Offer>,
     /// The least time between the starts of two jobs, if the worker limits the rate.
     pub(crate) interval: Option<Duration>,
@@ -31,16 +31,16 @@ struct Rate {
 
 impl Rate {
     /// A worker asks for a job.
-    fn note(&mut self, interval: Option<Duration>) {
+    fn record(&mut self, interval: Option<Duration>) {
         let now = Instant::now();
         if interval >= self.interval || now >= self.until {
-            (self.interval, self.until) = (interval, now + RATE_HOLDS_FOR);
+            (self.interval, self.until) = (interval, now + RATE_TTL);
         }
     }
 }
 
 /// A job in flight to a worker. If this is dropped, the job goes back to the queue.
-pub(crate) struct Offer(Option<(Job, Busy)>);
+pub(crate) struct Offer(Option<(Job, RunningGuard)>);
 
 impl Offer {
     pub(crate) fn job(&self) -> &Job {
@@ -48,7 +48,7 @@ impl Offer {
         job
     }
 
-    pub(crate) fn accept(mut self) -> (Job, Busy) {
+    pub(crate) fn accept(mut self) -> (Job, RunningGuard) {
         self.0.take().expect("it is taken once")
     }
 }
@@ -63,23 +63,23 @@ impl Drop for Offer {
 
 /// Counts a job as worked on until this is dropped.
 #[derive(Debug)]
-pub(crate) struct Busy(Arc<Jobs>);
+pub(crate) struct RunningGuard(Arc<RunningJobs>);
 
 /// How many jobs of the queue are in the hands of workers.
 #[derive(Debug, Default)]
-struct Jobs {
+struct RunningJobs {
     count: AtomicU32,
     ended: Notify,
 }
 
-impl Busy {
-    fn new(jobs: &Arc<Jobs>) -> Self {
+impl RunningGuard {
+    fn new(jobs: &Arc<RunningJobs>) -> Self {
         jobs.count.fetch_add(1, Ordering::Relaxed);
-        Busy(Arc::clone(jobs))
+        RunningGuard(Arc::clone(jobs))
     }
 }
 
-impl Drop for Busy {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
         self.0.count.fetch_sub(1, Ordering::Relaxed);
         self.0.ended.notify_one();
@@ -90,26 +90,26 @@ impl Drop for Busy {
 pub(crate) async fn serve(
     mut worker: Worker,
     interval: Option<Duration>,
-    mut takers: mpsc::Receiver<Taker>,
+    mut pollers: mpsc::Receiver<Poller>,
 ) {
-    let jobs = Arc::new(Jobs::default());
-    let mut waiting: VecDeque<Taker> = VecDeque::new();
-    let mut idle_at = Instant::now() + WORKS_FOR;
-    let until = Instant::now() + RATE_HOLDS_FOR;
+    let jobs = Arc::new(RunningJobs::default());
+    let mut waiting: VecDeque<Poller> = VecDeque::new();
+    let mut idle_at = Instant::now() + IDLE_TIMEOUT;
+    let until = Instant::now() + RATE_TTL;
     let mut rate = Rate { interval, until };
     loop {
-        waiting.retain(|taker| !taker.offer.is_closed());
-        let has = jobs.count.load(Ordering::Relaxed);
-        worker.at_once(has + waiting.len() as u32);
-        let is_idle = waiting.is_empty() && has == 0;
+        waiting.retain(|poller| !poller.offer.is_closed());
+        let running = jobs.count.load(Ordering::Relaxed);
+        worker.at_once(running + waiting.len() as u32);
+        let is_idle = waiting.is_empty() && running == 0;
         tokio::select! {
             biased;
-            taker = takers.recv() => match taker {
-                Some(taker) => {
-                    rate.note(taker.interval);
+            poller = pollers.recv() => match poller {
+                Some(poller) => {
+                    rate.record(poller.interval);
                     worker.pace(rate.interval);
-                    waiting.push_back(taker);
-                    idle_at = Instant::now() + WORKS_FOR;
+                    waiting.push_back(poller);
+                    idle_at = Instant::now() + IDLE_TIMEOUT;
                 }
                 None => return,
             },
@@ -125,10 +125,10 @@ pub(crate) async fn serve(
 }
 
 /// Gives a job to the first one who still waits; without one, it goes back to the queue.
-fn hand_out(job: Job, jobs: &Arc<Jobs>, waiting: &mut VecDeque<Taker>) {
-    let mut offer = Offer(Some((job, Busy::new(jobs))));
-    while let Some(taker) = waiting.pop_front() {
-        match taker.offer.send(offer) {
+fn hand_out(job: Job, jobs: &Arc<RunningJobs>, waiting: &mut VecDeque<Poller>) {
+    let mut offer = Offer(Some((job, RunningGuard::new(jobs))));
+    while let Some(poller) = waiting.pop_front() {
+        match poller.offer.send(offer) {
             Ok(()) => return,
             Err(back) => offer = back,
         }
@@ -136,7 +136,7 @@ fn hand_out(job: Job, jobs: &Arc<Jobs>, waiting: &mut VecDeque<Taker>) {
 }
 
 /// Resolves when the first one no longer waits.
-async fn first_gone(waiting: &mut VecDeque<Taker>) {
+async fn first_gone(waiting: &mut VecDeque<Poller>) {
     if let Some(first) = waiting.front_mut() {
         first.offer.closed().await;
     }
@@ -157,7 +157,7 @@ mod tests {
         let photo = node.queue("resize").submit("a photo").attempts(1);
         let _photo = photo.later().await.unwrap();
         let job = worker.next().await.unwrap();
-        drop(Offer(Some((job, Busy::new(&Arc::default())))));
+        drop(Offer(Some((job, RunningGuard::new(&Arc::default())))));
         let again = timeout(Duration::from_secs(10), worker.next()).await;
         assert_eq!(again.expect("it is back").unwrap().attempt(), 1);
     }

@@ -9,16 +9,16 @@ use rolecast::RoleName;
 use serde_json::json;
 use tokio::time::{Instant, sleep_until};
 
-use crate::api::{Answer, Api, BODY_BYTES_MAX, WAIT_MAX, accepts, nothing, object, typed};
+use crate::api::{Api, BODY_BYTES_MAX, Handled, WAIT_MAX, accepts, no_content, object, with_type};
 use crate::body::{self, Body};
 use crate::describe;
-use crate::jobs::{End, Take};
+use crate::jobs::{JobEnd, TakeOptions};
 use crate::problem::Problem;
 use crate::query::Query;
 use crate::units::{parse_duration, parse_rate};
 
 /// A worker is taken to be alive for so long, unless it asks for another time.
-const ALIVE_FOR: Duration = Duration::from_secs(600);
+const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(600);
 
 const JOB: HeaderName = HeaderName::from_static("rolecast-job");
 const ATTEMPT: HeaderName = HeaderName::from_static("rolecast-attempt");
@@ -29,18 +29,20 @@ impl Api {
         headers: &HeaderMap,
         queue: RoleName,
         query: &Query,
-    ) -> Result<Answer, Problem> {
-        let take = Take {
+    ) -> Result<Handled, Problem> {
+        let options = TakeOptions {
             wait: query.duration("wait")?.unwrap_or_default().min(WAIT_MAX),
-            alive: query.duration("alive")?.unwrap_or(ALIVE_FOR),
+            heartbeat_timeout: query
+                .duration("alive")?
+                .unwrap_or(DEFAULT_HEARTBEAT_TIMEOUT),
             time_limit: query.parsed("time_limit", parse_duration)?,
             interval: query.parsed("rate", parse_rate)?,
         };
-        let until = Instant::now() + take.wait;
+        let until = Instant::now() + options.wait;
         let wants_bytes = accepts(headers, "application/octet-stream");
-        let taken = self.jobs.take(&queue, take, |number, job| {
+        let taken = self.jobs.take(&queue, options, |number, job| {
             let mut response = match wants_bytes {
-                true => typed("application/octet-stream", job.payload().clone()),
+                true => with_type("application/octet-stream", job.payload().clone()),
                 false => {
                     let mut taken = json!({
                         "job": number, "attempt": job.attempt(), "priority": job.priority(),
@@ -63,11 +65,11 @@ impl Api {
         let Some(taken) = taken.filter(|taken| taken.is_ok() || !self.is_stopping()) else {
             // To an instance that is being stopped, the queue is empty.
             sleep_until(until).await;
-            return Ok((nothing(), None));
+            return Ok((no_content(), None));
         };
         Ok(match taken? {
-            Some((handed, response)) => (response, Some(handed)),
-            None => (nothing(), None),
+            Some((handoff, response)) => (response, Some(handoff)),
+            None => (no_content(), None),
         })
     }
 
@@ -78,17 +80,17 @@ impl Api {
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         if end == "alive" {
-            self.jobs.stay(number).await?;
-            return Ok(nothing());
+            self.jobs.heartbeat(number).await?;
+            return Ok(no_content());
         }
-        let (said, _room) = body::read(body, BODY_BYTES_MAX, &self.room).await?;
+        let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.budget).await?;
         let end = match end {
-            "done" => End::Done(said),
-            "back" => End::Undone,
-            "reject" => End::Rejected(String::from_utf8_lossy(&said).into_owned()),
-            _ => End::Failed(String::from_utf8_lossy(&said).into_owned()),
+            "done" => JobEnd::Done(payload),
+            "back" => JobEnd::Requeued,
+            "reject" => JobEnd::Rejected(String::from_utf8_lossy(&payload).into_owned()),
+            _ => JobEnd::Failed(String::from_utf8_lossy(&payload).into_owned()),
         };
         self.jobs.end(number, end).await?;
-        Ok(nothing())
+        Ok(no_content())
     }
 }

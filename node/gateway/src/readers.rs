@@ -15,15 +15,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::arrivals::Arrivals;
-use crate::backlog::{COMES_BACK_WITHIN, event};
+use crate::backlog::{RECONNECT_GRACE, event};
 use crate::hub::{Events, Hub, Next};
 use crate::problem::Problem;
-use crate::requests::next_number;
+use crate::requests::next_id;
 
 /// So many roles are held for readers at once.
 const ROLES_MAX: usize = 1_024;
 /// A role that was given up a moment ago can be taken up again so soon.
-const FREE_WITHIN: Duration = Duration::from_millis(500);
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// All ordinary roles that are held for readers.
 pub(crate) struct Readers {
@@ -43,7 +43,7 @@ impl Readers {
             arrivals,
             hubs: Mutex::default(),
             opening: Mutex::default(),
-            grace: watch::Sender::new(COMES_BACK_WITHIN),
+            grace: watch::Sender::new(RECONNECT_GRACE),
         }
     }
 
@@ -66,10 +66,10 @@ impl Readers {
             let detail = format!("at most {ROLES_MAX} roles are held for readers at once");
             return Err(Problem::busy(detail));
         }
-        let inbox = when_free(|| self.register(&role)).await?;
+        let inbox = retry_while_held(|| self.register(&role)).await?;
         let holding =
             json!({ "event": "holding", "role": role.as_str(), "node": self.node.id().to_hex() });
-        let hub = Hub::new(next_number(), event("holding", &holding));
+        let hub = Hub::new(next_id(), event("holding", &holding));
         let events = hub.join(last_id);
         self.hubs().insert(role.clone(), Arc::clone(&hub));
         tokio::spawn(Arc::clone(self).feed(role, hub, inbox));
@@ -81,7 +81,7 @@ impl Readers {
     }
 
     /// Gives up roles as soon as they have no reader, so that unread messages do not delay the node's shutdown.
-    pub(crate) fn begin_to_drain(&self) {
+    pub(crate) fn begin_drain(&self) {
         self.grace.send_replace(Duration::ZERO);
     }
 
@@ -121,7 +121,7 @@ impl Readers {
                 next = hub.next_item(inbox) => match next {
                     Next::Item(item) => self.arrivals.deliver(role, hub, item),
                     Next::End => return true,
-                    Next::Crowded => return false,
+                    Next::Backpressure => return false,
                 },
                 () = &mut abandoned => return false,
             }
@@ -133,7 +133,7 @@ impl Readers {
         loop {
             let present = *grace.borrow_and_update();
             tokio::select! {
-                () = hub.deserted_for(present) => return,
+                () = hub.without_readers_for(present) => return,
                 _ = grace.changed() => {}
             }
         }
@@ -146,13 +146,13 @@ impl Readers {
 }
 
 /// Registers a role, and waits for a moment if this node is just giving it up.
-pub(crate) async fn when_free<T, Registering>(
+pub(crate) async fn retry_while_held<T, Registering>(
     register: impl Fn() -> Registering,
 ) -> Result<T, RegisterError>
 where
     Registering: IntoFuture<Output = Result<T, RegisterError>>,
 {
-    let free_by = Instant::now() + FREE_WITHIN;
+    let free_by = Instant::now() + RELEASE_TIMEOUT;
     loop {
         match register().await {
             Err(RegisterError::Held { .. }) if Instant::now() < free_by => {}

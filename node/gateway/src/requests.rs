@@ -14,19 +14,19 @@ use crate::describe::unix_ms;
 const REQUESTS_MAX: usize = 65_536;
 
 /// A number that no earlier process has given out: a late answer must not be taken for another one.
-pub(crate) fn next_number() -> u64 {
+pub(crate) fn next_id() -> u64 {
     // As long as there are fewer than a hundred a millisecond, and JSON can hold them.
     static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(unix_ms() * 100));
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
 /// An answer, and where to say what became of it.
-type Answer = (Bytes, oneshot::Sender<Result<(), ReplyError>>);
+type Reply = (Bytes, oneshot::Sender<Result<(), ReplyError>>);
 
 /// Those that wait, by their numbers.
 #[derive(Debug)]
 pub(crate) struct Requests {
-    open: Mutex<BTreeMap<u64, oneshot::Sender<Answer>>>,
+    open: Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>,
 }
 
 impl Requests {
@@ -37,41 +37,41 @@ impl Requests {
     }
 
     /// Keeps a request until it is answered or its sender no longer waits. Gives false if there are too many: the request is refused.
-    pub(crate) fn keep(self: &Arc<Self>, number: u64, responder: Responder) -> bool {
-        let (answers, mut answer) = oneshot::channel();
+    pub(crate) fn insert(self: &Arc<Self>, number: u64, responder: Responder) -> bool {
+        let (replies, mut reply) = oneshot::channel();
         {
             let mut open = self.open();
             if open.len() >= REQUESTS_MAX {
                 return false;
             }
-            open.insert(number, answers);
+            open.insert(number, replies);
         }
         let requests = Arc::clone(self);
         tokio::spawn(async move {
-            let answer = tokio::select! {
+            let reply = tokio::select! {
                 biased;
-                answer = &mut answer => answer.ok(),
+                reply = &mut reply => reply.ok(),
                 () = responder.cancelled() => None,
             };
             requests.open().remove(&number);
-            if let Some((payload, told)) = answer {
+            if let Some((payload, outcome_tx)) = reply {
                 // The client that answered may have gone.
-                let _ = told.send(responder.reply(payload).await);
+                let _ = outcome_tx.send(responder.reply(payload).await);
             }
         });
         true
     }
 
     /// Answers a request; `None` if its sender no longer waits.
-    pub(crate) async fn answer(
+    pub(crate) async fn reply(
         &self,
         number: u64,
         payload: Bytes,
     ) -> Option<Result<(), ReplyError>> {
-        let (told, hears) = oneshot::channel();
+        let (outcome_tx, outcome_rx) = oneshot::channel();
         let request = self.open().remove(&number)?;
-        request.send((payload, told)).ok()?;
-        hears.await.ok()
+        request.send((payload, outcome_tx)).ok()?;
+        outcome_rx.await.ok()
     }
 
     /// How many requests wait for an answer.
@@ -88,7 +88,7 @@ impl Requests {
         self.open().clear();
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<Answer>>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, oneshot::Sender<Reply>>> {
         // A panic while the lock is held leaves a map that is still well-formed.
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }

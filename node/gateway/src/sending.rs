@@ -10,18 +10,18 @@ use rolecast::{Answer, Channel, NoAnswer, NodeId, Receipt, Refusal, RoleName, Se
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::api::{Api, BODY_BYTES_MAX, object, payload_of};
+use crate::api::{Api, BODY_BYTES_MAX, object, payload_response};
 use crate::body::{self, Body};
 use crate::describe;
 use crate::problem::Problem;
 use crate::query::Query;
 
 /// A longer multicast is sent as it comes.
-const WHOLE_BYTES_MAX: usize = 64 << 10;
+const BUFFERED_BYTES_MAX: usize = 64 << 10;
 /// Without a time of its own, a message or a request may take so long.
-const TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// What was sent has a name within this time, or the answer has none.
-const NAMED_WITHIN: Duration = Duration::from_secs(1);
+const ID_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters of a message.
 pub(crate) const PARAMETERS: [&str; 4] = ["to", "timeout", "order", "ack"];
@@ -34,7 +34,7 @@ impl Api {
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         let (channel, _caller) = (self.node.channel(role.as_str()), self.admit_caller()?);
-        let limit = query.duration("timeout")?.unwrap_or(TIMEOUT);
+        let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
         let (to, wants_ack) = (
             query.text("to").filter(|to| *to != "all"),
             query.flag("ack")?,
@@ -54,7 +54,8 @@ impl Api {
             }
             (None, Some(to)) => return self.send_to_one(&channel, to, limit, body).await,
             (Some("total"), None) => {
-                let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+                let (payload, _permit) =
+                    body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
                 let ordered = channel.total_order();
                 let receipt = ordered.multicast(payload).timeout(limit).await?;
                 return Ok(object(&json!({ "position": receipt.position() })));
@@ -75,7 +76,7 @@ impl Api {
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
         let node = (to != "one").then(|| node_id(to)).transpose()?;
-        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+        let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
         let sending = match node {
             Some(node) => channel.unicast(node, payload),
             None => channel.anycast(payload),
@@ -87,7 +88,7 @@ impl Api {
         Ok(object(&sent))
     }
 
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         parts: &Parts,
         role: &str,
@@ -99,13 +100,13 @@ impl Api {
         if channel.role().is_none() {
             role_name_or_pattern(role)?;
         }
-        let limit = query.duration("timeout")?.unwrap_or(TIMEOUT);
+        let limit = query.duration("timeout")?.unwrap_or(DEFAULT_TIMEOUT);
         let to = to.filter(|to| *to != "one" && !is_to_all);
         let to = to.map(node_id).transpose()?;
-        let (payload, _room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+        let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
         let _caller = self.admit_caller()?;
         if is_to_all {
-            return Box::pin(self.ask_all(&channel, payload, limit)).await;
+            return Box::pin(self.request_all(&channel, payload, limit)).await;
         }
         let mut request = channel.request(payload).timeout(limit);
         if let Some(node) = to {
@@ -113,7 +114,7 @@ impl Api {
         }
         let reply = request.await?;
         let details = json!({});
-        Ok(payload_of(
+        Ok(payload_response(
             &parts.headers,
             reply.payload,
             reply.node,
@@ -121,17 +122,19 @@ impl Api {
         ))
     }
 
-    async fn ask_all(
+    async fn request_all(
         &self,
         channel: &Channel,
         payload: Bytes,
         limit: Duration,
     ) -> Result<Response<Body>, Problem> {
         let mut answers = channel.request_all(payload).timeout(limit).await?;
-        let (mut all, mut room) = (Vec::new(), self.room.take(0)?);
+        let (mut all, mut held) = (Vec::new(), self.budget.reserve(0)?);
         while let Some(answer) = answers.next().await {
-            let taken = self.room.take(answer.result.as_ref().map_or(0, Bytes::len));
-            room.merge(taken.map_err(|problem| problem.may_have_arrived(true))?);
+            let permit = self
+                .budget
+                .reserve(answer.result.as_ref().map_or(0, Bytes::len));
+            held.merge(permit.map_err(|problem| problem.may_have_arrived(true))?);
             all.push(describe_answer(answer));
         }
         Ok(object(&json!({ "answers": all })))
@@ -146,16 +149,18 @@ async fn multicast(
 ) -> Result<Receipt, Problem> {
     let length = body.size_hint().exact();
     let mut start = Vec::new();
-    while start.len() <= WHOLE_BYTES_MAX {
-        match body::next_piece(&mut body).await {
-            Some(piece) => start.extend_from_slice(&piece.map_err(|error| body::broken(&error))?),
+    while start.len() <= BUFFERED_BYTES_MAX {
+        match body::next_chunk(&mut body).await {
+            Some(piece) => {
+                start.extend_from_slice(&piece.map_err(|error| body::read_failed(&error))?);
+            }
             None => return Ok(channel.multicast(start).timeout(limit).await?),
         }
     }
     if channel.role().is_some_and(RoleName::is_pattern) {
-        return Err(Problem::too_large(WHOLE_BYTES_MAX));
+        return Err(Problem::too_large(BUFFERED_BYTES_MAX));
     }
-    let pieces = body::go_on(start.into(), body);
+    let pieces = body::stream_after(start.into(), body);
     let mut sending = channel.multicast_stream(pieces).timeout(limit);
     if let Some(length) = length {
         sending = sending.length(length);
@@ -165,7 +170,7 @@ async fn multicast(
 
 async fn sent(receipt: &Receipt, is_pattern: bool) -> Value {
     // Behind a slow holder, its number is not known yet.
-    let id = timeout(NAMED_WITHIN, receipt.id()).await;
+    let id = timeout(ID_TIMEOUT, receipt.id()).await;
     let id = id.ok().flatten().map(|id| id.to_string());
     let holders: usize = receipt.each().map(Receipt::holders).sum();
     let mut sent = json!({ "id": id, "holders": holders });

@@ -19,11 +19,11 @@ use tokio::time::{interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
 use crate::api::Api;
-use crate::connection::{HEAD_WITHIN, Visit};
+use crate::connection::{Connection, HEADER_TIMEOUT};
 use crate::guard::Guard;
 use crate::programs::{AskDaemon, LogRefusal, Programs};
 use crate::public_url::PublicUrl;
-use crate::socket::watch_peer;
+use crate::socket::enable_keepalive;
 use crate::tenants::{Host, Tenants};
 
 /// So many requests may wait for a job's result, a reply or a receipt; more are refused.
@@ -31,15 +31,15 @@ const CALLERS_MAX: usize = 4_096;
 /// So many more connections may be open, so that workers, readers and health checks always find one.
 const SPARE_CONNECTIONS: usize = 512;
 /// So many file descriptors are left to the rest of the process.
-const OTHER_FILES: usize = 128;
+const RESERVED_FILES: usize = 128;
 /// The response to the last job's client is written within this time.
-const WRITTEN_WITHIN: Duration = Duration::from_millis(200);
+const FLUSH_DELAY: Duration = Duration::from_millis(200);
 /// When the daemon stops, its instances have this long to answer the requests that they have.
-const ANSWERED_WITHIN: Duration = Duration::from_secs(30);
+const INSTANCE_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A client that is refused may read for so long why.
-const REFUSED_WITHIN: Duration = Duration::from_secs(1);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often the readers' backlogs are held to their common limit.
-const TIDY_EVERY: Duration = Duration::from_secs(1);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How the gateway is reached, and by whom.
 #[derive(Clone, Debug, Default)]
@@ -89,17 +89,17 @@ pub enum OpenError {
 /// A gateway that listens, and answers as soon as it has a node. The default one listens nowhere.
 #[derive(Default)]
 pub struct Gateway {
-    public: Option<Door>,
+    public: Option<Listener>,
     /// Where a daemon's instances connect, and who they are.
-    private: Option<(Door, Arc<Tenants>)>,
+    private: Option<(Listener, Arc<Tenants>)>,
     expects_others: bool,
     public_url: Option<PublicUrl>,
     programs: Programs,
 }
 
 /// One address at which it listens.
-struct Door {
-    listener: TcpListener,
+struct Listener {
+    socket: TcpListener,
     address: SocketAddr,
     guard: Guard,
     tls: Option<TlsAcceptor>,
@@ -125,20 +125,20 @@ impl Gateway {
             address: address.clone(),
             source,
         };
-        let listener = TcpListener::bind(address).await.map_err(failed)?;
-        let address = listener.local_addr().map_err(failed)?;
+        let socket = TcpListener::bind(address).await.map_err(failed)?;
+        let address = socket.local_addr().map_err(failed)?;
         if token.is_none() && !address.ip().is_loopback() {
             return Err(OpenError::NoToken { address });
         }
-        let door = Door {
-            listener,
+        let listener = Listener {
+            socket,
             address,
             guard: Guard::new(token.as_deref(), public_url.clone()),
             tls,
             is_private: false,
         };
         Ok(Gateway {
-            public: Some(door),
+            public: Some(listener),
             private: None,
             expects_others: *expects_others,
             public_url: public_url.clone(),
@@ -152,11 +152,16 @@ impl Gateway {
 
     /// Shows the programs of this node's daemon.
     ///
-    /// They can be changed if requests need a token, and if only this machine reaches the gateway or `from_afar` allows it.
-    pub fn show_programs(&mut self, daemon: AskDaemon, log_refusal: LogRefusal, from_afar: bool) {
+    /// They can be changed if requests need a token, and if only this machine reaches the gateway or `allow_remote` allows it.
+    pub fn show_programs(
+        &mut self,
+        daemon: AskDaemon,
+        log_refusal: LogRefusal,
+        allow_remote: bool,
+    ) {
         self.programs.log_refusal = Some(log_refusal);
         self.programs.daemon = Some(daemon);
-        self.programs.is_allowed |= from_afar;
+        self.programs.is_allowed |= allow_remote;
     }
 
     /// Serves the instances of this node's daemon, at this listener too.
@@ -169,33 +174,37 @@ impl Gateway {
         host: Arc<dyn Host>,
     ) -> io::Result<()> {
         listener.set_nonblocking(true)?;
-        let door = Door {
+        let listener = Listener {
             address: listener.local_addr()?,
-            listener: TcpListener::from_std(listener)?,
+            socket: TcpListener::from_std(listener)?,
             guard: Guard::new(None, None),
             tls: None,
             is_private: true,
         };
-        self.private = Some((door, Arc::new(Tenants::new(host))));
+        self.private = Some((listener, Arc::new(Tenants::new(host))));
         Ok(())
     }
 
     /// Where its page is, if it has one.
     #[must_use]
     pub fn url(&self) -> Option<String> {
-        let door = self.public.as_ref()?;
-        let scheme = if door.tls.is_some() { "https" } else { "http" };
-        Some(format!("{scheme}://{}/", door.address))
+        let listener = self.public.as_ref()?;
+        let scheme = if listener.tls.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        Some(format!("{scheme}://{}/", listener.address))
     }
 
     /// Returns a future that answers for a node until that is closed, and a handle to drain it first.
     pub fn serve(self, node: Node) -> (impl Future<Output = ()>, Drain) {
         let (private, tenants) = self.private.unzip();
-        let doors: Vec<Door> = self.public.into_iter().chain(private).collect();
+        let listeners: Vec<Listener> = self.public.into_iter().chain(private).collect();
         let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
         let files = usize::try_from(files).unwrap_or(usize::MAX);
         // A daemon keeps a share for its programs, and idle clients at one address leave the other one its own.
-        let shares = doors.len() + usize::from(tenants.is_some());
+        let shares = listeners.len() + usize::from(tenants.is_some());
         let (connections, callers) = limits(files / shares.max(1));
         let api = Api::new(
             node.clone(),
@@ -204,23 +213,25 @@ impl Gateway {
             self.programs,
             callers,
         );
-        let all = Drain {
+        let shared = Drain {
             api: Arc::new(api),
             tenants,
         };
-        let drain = all.clone();
+        let drain = shared.clone();
         let serving = async move {
-            let tidying = async {
-                let mut ticks = interval(TIDY_EVERY);
+            let pruning = async {
+                let mut ticks = interval(PRUNE_INTERVAL);
                 loop {
                     ticks.tick().await;
-                    all.apis().for_each(|api| api.tidy());
+                    shared.apis().for_each(|api| api.prune());
                 }
             };
-            let accepting = doors.iter().map(|door| door.accept(&all, connections));
+            let accepting = listeners
+                .iter()
+                .map(|listener| listener.accept(&shared, connections));
             tokio::select! {
                 _ = node.closed() => {}
-                () = tidying => {}
+                () = pruning => {}
                 _ = join_all(accepting) => {}
             }
         };
@@ -228,13 +239,13 @@ impl Gateway {
     }
 }
 
-impl Door {
-    async fn accept(&self, all: &Drain, connections: usize) {
-        let room = Arc::new(Semaphore::new(connections));
+impl Listener {
+    async fn accept(&self, shared: &Drain, connections: usize) {
+        let slots = Arc::new(Semaphore::new(connections));
         loop {
-            match self.listener.accept().await {
-                Ok((stream, client)) => match Arc::clone(&room).try_acquire_owned() {
-                    Ok(room) => self.take(stream, client, all, room),
+            match self.socket.accept().await {
+                Ok((stream, client)) => match Arc::clone(&slots).try_acquire_owned() {
+                    Ok(slot) => self.spawn_connection(stream, client, shared, slot),
                     Err(_) => drop(tokio::spawn(refuse(stream))),
                 },
                 // There are too many open files, or the client has gone already.
@@ -243,16 +254,22 @@ impl Door {
         }
     }
 
-    fn take(&self, stream: TcpStream, client: SocketAddr, all: &Drain, room: OwnedSemaphorePermit) {
+    fn spawn_connection(
+        &self,
+        stream: TcpStream,
+        client: SocketAddr,
+        shared: &Drain,
+        slot: OwnedSemaphorePermit,
+    ) {
         // Small answers are not to wait for more.
         let _ = stream.set_nodelay(true);
         // It fails only if the client has gone already.
-        let _ = watch_peer(&stream);
-        let visit = Visit {
+        let _ = enable_keepalive(&stream);
+        let connection = Connection {
             client,
             server: stream.local_addr().unwrap_or(self.address),
-            api: Arc::clone(&all.api),
-            tenants: all.tenants.clone(),
+            api: Arc::clone(&shared.api),
+            tenants: shared.tenants.clone(),
             guard: self.guard.clone(),
             is_private: self.is_private,
             owner: OnceCell::new(),
@@ -260,21 +277,21 @@ impl Door {
         let tls = self.tls.clone();
         tokio::spawn(async move {
             match tls {
-                None => visit.serve(stream).await,
+                None => connection.serve(stream).await,
                 Some(tls) => {
-                    if let Ok(Ok(stream)) = timeout(HEAD_WITHIN, tls.accept(stream)).await {
-                        visit.serve(stream).await;
+                    if let Ok(Ok(stream)) = timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
+                        connection.serve(stream).await;
                     }
                 }
             }
-            drop(room);
+            drop(slot);
         });
     }
 }
 
 /// How many connections may be open, and how many of them may wait as callers, in a process that may open so many files.
 fn limits(files: usize) -> (usize, usize) {
-    let connections = files - OTHER_FILES.min(files / 2);
+    let connections = files - RESERVED_FILES.min(files / 2);
     let connections = connections.min(CALLERS_MAX + SPARE_CONNECTIONS);
     (
         connections,
@@ -293,7 +310,7 @@ impl Drain {
     /// Takes and hands out no more jobs; returns how many the workers have, or have a ticket.
     #[must_use]
     pub fn begin(&self) -> usize {
-        let taken: usize = self.apis().map(|api| api.begin_to_drain()).sum();
+        let taken: usize = self.apis().map(|api| api.begin_drain()).sum();
         taken + self.api.tickets.unfinished()
     }
 
@@ -311,12 +328,12 @@ impl Drain {
             );
         }
         if had_jobs {
-            sleep(WRITTEN_WITHIN).await;
+            sleep(FLUSH_DELAY).await;
         }
         let nodes: Vec<Node> = self.apis().skip(1).map(|api| api.node.clone()).collect();
         let leaving = nodes
             .iter()
-            .map(|node| node.shutdown_within(ANSWERED_WITHIN));
+            .map(|node| node.shutdown_within(INSTANCE_DRAIN_TIMEOUT));
         join_all(leaving).await;
     }
 
@@ -330,14 +347,14 @@ impl Drain {
 /// Tells a client that there are too many.
 async fn refuse(mut stream: TcpStream) {
     let text = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\ntoo many connections are open at once\n";
-    let telling = async {
+    let responding = async {
         stream.write_all(text.as_bytes()).await?;
         stream.shutdown().await?;
         // What it sends is read, or it would be cut off before it has read this.
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
     // It may not listen.
-    let _ = timeout(REFUSED_WITHIN, telling).await;
+    let _ = timeout(REFUSAL_TIMEOUT, responding).await;
 }
 
 /// Reads a certificate with what leads to its authority, and its key.

@@ -11,80 +11,80 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::jobs::Handed;
+use crate::jobs::Handoff;
 
 /// A client that takes nothing for so long is cut off.
-const TAKES_WITHIN: Duration = Duration::from_secs(60);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client whose machine acknowledges nothing for so long is cut off. With a stream's keep-alive comments, that is noticed within 30 s.
 #[cfg(target_os = "linux")]
-const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(20);
+const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A silent connection is probed after this long.
-const PROBED_AFTER: Duration = Duration::from_secs(10);
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
 /// Has the system end a connection whose client has vanished.
-pub(crate) fn watch_peer(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     #[cfg(target_os = "linux")]
-    socket.set_tcp_user_timeout(Some(ACKNOWLEDGED_WITHIN))?;
-    let probes = TcpKeepalive::new().with_time(PROBED_AFTER);
-    socket.set_tcp_keepalive(&probes.with_interval(PROBED_AFTER / 2))
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
+    let probes = TcpKeepalive::new().with_time(KEEPALIVE_IDLE);
+    socket.set_tcp_keepalive(&probes.with_interval(KEEPALIVE_IDLE / 2))
 }
 
 /// Jobs that are in responses, until all of these are written.
 #[derive(Clone, Default)]
-pub(crate) struct Delivery(Arc<Mutex<Vec<Handed>>>);
+pub(crate) struct PendingHandoffs(Arc<Mutex<Vec<Handoff>>>);
 
-impl Delivery {
+impl PendingHandoffs {
     /// The next response has this job in it.
-    pub(crate) fn expect(&self, handed: Option<Handed>) {
+    pub(crate) fn add(&self, handoff: Option<Handoff>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.extend(handed);
+        all.extend(handoff);
     }
 
-    fn is_written(&self) {
+    fn confirm_all(&self) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.drain(..).for_each(Handed::arrived);
+        all.drain(..).for_each(Handoff::confirm);
     }
 }
 
 /// A stream to a client that must not keep this side waiting for ever.
-pub(crate) struct Patient<S> {
+pub(crate) struct WriteTimeout<S> {
     stream: S,
-    delivery: Delivery,
+    handoffs: PendingHandoffs,
     /// When it is cut off, while it takes nothing.
-    cut_off: Option<Pin<Box<Sleep>>>,
+    deadline: Option<Pin<Box<Sleep>>>,
 }
 
-impl<S> Patient<S> {
-    pub(crate) fn new(stream: S, delivery: Delivery) -> Self {
-        Patient {
+impl<S> WriteTimeout<S> {
+    pub(crate) fn new(stream: S, handoffs: PendingHandoffs) -> Self {
+        WriteTimeout {
             stream,
-            delivery,
-            cut_off: None,
+            handoffs,
+            deadline: None,
         }
     }
 
     /// Passes on what writing gave, unless that has waited for too long.
-    fn wait<T>(
+    fn with_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,
         written: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
         if written.is_ready() {
-            self.cut_off = None;
+            self.deadline = None;
             return written;
         }
-        let cut_off = self
-            .cut_off
-            .get_or_insert_with(|| Box::pin(sleep(TAKES_WITHIN)));
-        ready!(cut_off.as_mut().poll(cx));
-        cut_off.as_mut().reset(Instant::now() + TAKES_WITHIN);
+        let deadline = self
+            .deadline
+            .get_or_insert_with(|| Box::pin(sleep(WRITE_TIMEOUT)));
+        ready!(deadline.as_mut().poll(cx));
+        deadline.as_mut().reset(Instant::now() + WRITE_TIMEOUT);
         Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WriteTimeout<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -94,14 +94,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Patient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WriteTimeout<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.wait(cx, written)
+        self.with_timeout(cx, written)
     }
 
     fn poll_write_vectored(
@@ -110,7 +110,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Patient<S> {
         pieces: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, pieces);
-        self.wait(cx, written)
+        self.with_timeout(cx, written)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -120,13 +120,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Patient<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let flushed = Pin::new(&mut self.stream).poll_flush(cx);
         if let Poll::Ready(Ok(())) = flushed {
-            self.delivery.is_written();
+            self.handoffs.confirm_all();
         }
-        self.wait(cx, flushed)
+        self.with_timeout(cx, flushed)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let closed = Pin::new(&mut self.stream).poll_shutdown(cx);
-        self.wait(cx, closed)
+        self.with_timeout(cx, closed)
     }
 }

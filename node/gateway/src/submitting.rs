@@ -17,17 +17,17 @@ use serde_json::json;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::{Instant, timeout};
 
-use crate::api::{Api, BODY_BYTES_MAX, WAIT_MAX, object, payload_of};
+use crate::api::{Api, BODY_BYTES_MAX, WAIT_MAX, object, payload_response};
 use crate::body::{self, Body};
 use crate::problem::Problem;
 use crate::query::Query;
-use crate::tickets::{Found, Outcome, Pending, Tickets, own_copy};
+use crate::tickets::{Outcome, PendingJob, TicketStatus, Tickets, compact};
 use crate::units::parse_back_off;
 
 /// A part of at most so many bytes is kept, and sent again if its job starts over.
-const KEPT_PART_BYTES_MAX: usize = 1 << 20;
+const BUFFERED_PART_BYTES_MAX: usize = 1 << 20;
 /// The library has room for another waiting job within this time, or the job is refused.
-const ROOM_WITHIN: Duration = Duration::from_secs(1);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
 
@@ -37,7 +37,7 @@ pub(crate) const PARAMETERS: [&str; 9] = [
 ];
 
 /// The parameters that all jobs have.
-struct Options {
+struct JobOptions {
     priority: Option<u8>,
     attempts: Option<u32>,
     back_off: Option<Range<Duration>>,
@@ -54,7 +54,7 @@ impl Api {
         query: &Query,
         body: Incoming,
     ) -> Result<Response<Body>, Problem> {
-        let options = Options::of(query)?;
+        let options = JobOptions::parse(query)?;
         // A job with a ticket outlives an instance, so it waits at the node that keeps the ticket.
         let node = options.wait.map_or(&self.node, |_| &self.ticket_node);
         let queue = node.queue(queue.as_str());
@@ -65,22 +65,23 @@ impl Api {
             }
             None => {
                 let deadline = query.duration("deadline")?;
-                let (payload, room) = body::read(body, BODY_BYTES_MAX, &self.new_work).await?;
+                let (payload, permit) =
+                    body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
                 let caller = self.admit_job(&options)?;
                 let submit = |payload| options.apply(queue.submit(payload), deadline);
                 if options.wait.is_none() {
                     return result(headers, submit(payload).await);
                 }
-                let later = timeout(ROOM_WITHIN, submit(own_copy(&payload)).later()).await;
+                let later = timeout(ADMISSION_TIMEOUT, submit(compact(&payload)).later()).await;
                 let ticket =
                     later.map_err(|_| Problem::busy("too many jobs wait at this node"))??;
                 let ticket_for_task = ticket.clone();
                 let outcome = async move {
-                    let _room = room;
+                    let _permit = permit;
                     ticket_for_task.result().await
                 };
                 let (outcome, ticket) = (outcome.boxed(), Some(ticket));
-                (Pending { outcome, ticket }, caller)
+                (PendingJob { outcome, ticket }, caller)
             }
         };
         match options.wait {
@@ -99,13 +100,13 @@ impl Api {
         let wait = query.duration("wait")?.unwrap_or_default().min(WAIT_MAX);
         let _caller = (!wait.is_zero()).then(|| self.admit_caller()).transpose()?;
         match self.tickets.find(number, wait).await? {
-            Found::Ended(outcome) => result(headers, outcome),
-            Found::Unfinished(state) => Ok(accepted(number, state)),
+            TicketStatus::Ended(outcome) => result(headers, outcome),
+            TicketStatus::Unfinished(state) => Ok(accepted(number, state)),
         }
     }
 
     /// Refuses a job at a limit; the result counts its request as a caller.
-    fn admit_job(&self, options: &Options) -> Result<impl Drop, Problem> {
+    fn admit_job(&self, options: &JobOptions) -> Result<impl Drop, Problem> {
         let caller = self.admit_caller()?;
         if self.jobs.is_draining() {
             return Err(Problem::draining());
@@ -120,15 +121,16 @@ impl Api {
     async fn send_part(
         &self,
         job: KeyedJob,
-        options: &Options,
+        options: &JobOptions,
         body: Incoming,
-    ) -> Result<Pending, Problem> {
+    ) -> Result<PendingJob, Problem> {
         let length = body.size_hint().exact();
-        let outcome = if length.is_some_and(|length| length <= KEPT_PART_BYTES_MAX as u64) {
-            let (part, room) = body::read(body, KEPT_PART_BYTES_MAX, &self.new_work).await?;
-            let part = own_copy(&part);
+        let outcome = if length.is_some_and(|length| length <= BUFFERED_PART_BYTES_MAX as u64) {
+            let (part, permit) =
+                body::read(body, BUFFERED_PART_BYTES_MAX, &self.new_work_budget).await?;
+            let part = compact(&part);
             let outcome = async move {
-                let _room = room;
+                let _permit = permit;
                 job.submit_all(|| [part.clone()]).await
             };
             outcome.boxed()
@@ -136,7 +138,7 @@ impl Api {
             let (began, limit) = (Instant::now(), options.timeout.unwrap_or(Duration::MAX));
             let late = JobError::TooLate { may_have_run: true };
             let reader = BodyReader {
-                pieces: body::go_on(Bytes::new(), body).fuse().boxed(),
+                pieces: body::stream_after(Bytes::new(), body).fuse().boxed(),
                 piece: Bytes::new(),
             };
             let sent = timeout(limit, job.send_reader(reader)).await;
@@ -145,23 +147,23 @@ impl Api {
             async move { timeout(left, job.result()).await.unwrap_or(Err(late)) }.boxed()
         };
         let ticket = None;
-        Ok(Pending { outcome, ticket })
+        Ok(PendingJob { outcome, ticket })
     }
 
     /// Answers with a job's result if that comes within `wait`, and with its ticket otherwise.
     async fn issue_ticket(
         &self,
         headers: &HeaderMap,
-        job: Pending,
+        job: PendingJob,
         wait: Duration,
     ) -> Result<Response<Body>, Problem> {
-        let number = self.tickets.keep(job);
+        let number = self.tickets.insert(job);
         let mut unissued = Unissued(&self.tickets, Some(number));
         let state = match wait.is_zero() {
             true => TicketState::Waits,
             false => match self.tickets.find(number, wait).await? {
-                Found::Ended(outcome) => return result(headers, outcome),
-                Found::Unfinished(state) => state,
+                TicketStatus::Ended(outcome) => return result(headers, outcome),
+                TicketStatus::Unfinished(state) => state,
             },
         };
         unissued.1 = None;
@@ -185,9 +187,9 @@ impl Drop for Unissued<'_> {
     }
 }
 
-impl Options {
-    fn of(query: &Query) -> Result<Self, Problem> {
-        Ok(Options {
+impl JobOptions {
+    fn parse(query: &Query) -> Result<Self, Problem> {
+        Ok(JobOptions {
             priority: query.number("priority")?,
             attempts: query.number("attempts")?,
             back_off: query.parsed("back_off", parse_back_off)?,
@@ -206,7 +208,11 @@ impl Options {
 }
 
 /// The keyed job that a query names, if it names one.
-fn keyed_job(queue: &Queue, query: &Query, options: &Options) -> Result<Option<KeyedJob>, Problem> {
+fn keyed_job(
+    queue: &Queue,
+    query: &Query,
+    options: &JobOptions,
+) -> Result<Option<KeyedJob>, Problem> {
     let (parts, part) = (query.number("parts")?, query.text("part"));
     let refusal = match query.text("key") {
         None if parts.is_none() && part.is_none() => return Ok(None),
@@ -237,7 +243,7 @@ fn set<Builder, T>(builder: Builder, value: Option<T>, set: fn(Builder, T) -> Bu
 fn result(headers: &HeaderMap, outcome: Outcome) -> Result<Response<Body>, Problem> {
     let done = outcome?;
     let details = json!({ "attempts": done.attempts });
-    let mut response = payload_of(headers, done.payload, done.worker, details);
+    let mut response = payload_response(headers, done.payload, done.worker, details);
     let attempts = done.attempts.into();
     response.headers_mut().insert(ATTEMPTS, attempts);
     Ok(response)

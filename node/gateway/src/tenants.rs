@@ -20,9 +20,9 @@ use crate::problem::Problem;
 use crate::query::decode;
 use crate::recorder;
 
-const STARTED_WITHIN: Duration = Duration::from_secs(10);
+const START_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the node of an instance that has ended waits for acknowledgements.
-const LEAVES_WITHIN: Duration = Duration::from_secs(2);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What the gateway needs of a daemon to serve its instances.
 pub trait Host: Send + Sync + 'static {
@@ -145,25 +145,25 @@ impl Tenants {
         if main.jobs.is_draining() {
             return Err(Problem::draining());
         }
-        let started = timeout(STARTED_WITHIN, self.host.start_node(tenant)).await;
+        let started = timeout(START_TIMEOUT, self.host.start_node(tenant)).await;
         let node = started
             .unwrap_or_else(|_| Err("the daemon does not answer".to_owned()))
             .map_err(|why| Problem::busy(format!("this program cannot join the mesh: {why}")))?;
         let api = Arc::new(main.for_tenant(node, tenant.clone()));
         self.by_mark().insert(tenant.mark.clone(), Arc::clone(&api));
-        tokio::spawn(Arc::clone(self).keep(tenant.clone(), Arc::clone(&api)));
+        tokio::spawn(Arc::clone(self).supervise(tenant.clone(), Arc::clone(&api)));
         Ok(api)
     }
 
     /// Keeps a node until it has left or its instance has ended. An instance that sends while it stops gets another one.
-    async fn keep(self: Arc<Self>, mut tenant: Tenant, api: Arc<Api>) {
+    async fn supervise(self: Arc<Self>, mut tenant: Tenant, api: Arc<Api>) {
         tokio::select! {
             _ = api.node.closed() => {}
             () = async { while tenant.is_stopping.changed().await.is_ok() {} } => {}
         }
         self.by_mark().remove(&tenant.mark);
         api.abandon();
-        api.node.shutdown_within(LEAVES_WITHIN).await;
+        api.node.shutdown_within(SHUTDOWN_TIMEOUT).await;
         recorder::GLOBAL.forget(api.node.id());
     }
 

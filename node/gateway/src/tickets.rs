@@ -15,22 +15,22 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::problem::Problem;
-use crate::requests::next_number;
+use crate::requests::next_id;
 
 /// So many jobs with tickets may be unfinished, and so many outcomes are kept.
 const TICKETS_MAX: usize = 65_536;
 const RESULT_BYTES_MAX: usize = 256 << 20;
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
+const RETENTION: Duration = Duration::from_secs(3_600);
 /// A node that is about to leave waits this long for the jobs.
-const DRAINED_WITHIN: Duration = Duration::from_secs(30);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// It gives up sooner if no worker has had any of them for this long.
-const STALLED_AFTER: Duration = Duration::from_secs(2);
-const CHECK_EVERY: Duration = Duration::from_millis(50);
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) type Outcome = Result<JobResult, JobError>;
 
 /// A job that is under way.
-pub(crate) struct Pending {
+pub(crate) struct PendingJob {
     /// Dropping it withdraws a keyed job's part.
     pub(crate) outcome: BoxFuture<'static, Outcome>,
     /// Shows the progress of a job without a key, and cancels it.
@@ -38,7 +38,7 @@ pub(crate) struct Pending {
 }
 
 /// What a ticket's holder finds.
-pub(crate) enum Found {
+pub(crate) enum TicketStatus {
     Ended(Outcome),
     Unfinished(TicketState),
 }
@@ -84,8 +84,8 @@ impl Tickets {
     }
 
     /// Keeps a job until it has ended, and then its outcome; returns the ticket's number.
-    pub(crate) fn keep(self: &Arc<Self>, job: Pending) -> u64 {
-        let (number, tickets) = (next_number(), Arc::clone(self));
+    pub(crate) fn insert(self: &Arc<Self>, job: PendingJob) -> u64 {
+        let (number, tickets) = (next_id(), Arc::clone(self));
         // The task waits for this lock, so it finds its entry.
         let mut table = self.table();
         let task = tokio::spawn(async move {
@@ -102,15 +102,15 @@ impl Tickets {
     }
 
     /// Looks a ticket up, and waits this long for its job to end. Cancel safe.
-    pub(crate) async fn find(&self, number: u64, wait: Duration) -> Result<Found, Problem> {
+    pub(crate) async fn find(&self, number: u64, wait: Duration) -> Result<TicketStatus, Problem> {
         let waiter = (self.table().unfinished.get(&number)).map(|job| job.waiters.subscribe());
         if let Some(mut waiter) = waiter.filter(|_| !wait.is_zero()) {
             drop(timeout(wait, waiter.changed()).await);
         }
         let table = self.table();
         match (table.unfinished.get(&number), table.outcomes.get(&number)) {
-            (Some(job), _) => Ok(Found::Unfinished(job.state())),
-            (None, Some(outcome)) => Ok(Found::Ended(outcome.clone())),
+            (Some(job), _) => Ok(TicketStatus::Unfinished(job.state())),
+            (None, Some(outcome)) => Ok(TicketStatus::Ended(outcome.clone())),
             (None, None) => Err(gone()),
         }
     }
@@ -129,20 +129,20 @@ impl Tickets {
     }
 
     /// Forgets old outcomes.
-    pub(crate) fn tidy(&self) {
+    pub(crate) fn prune(&self) {
         self.table().trim(Instant::now());
     }
 
     /// Waits for the jobs while workers are doing them. Cancel safe.
     pub(crate) async fn drain(&self) {
         let began = Instant::now();
-        let (mut left, mut moved_at) = (self.unfinished(), began);
-        while left > 0 && began.elapsed() < DRAINED_WITHIN && moved_at.elapsed() < STALLED_AFTER {
-            sleep(CHECK_EVERY).await;
+        let (mut left, mut progress_at) = (self.unfinished(), began);
+        while left > 0 && began.elapsed() < DRAIN_TIMEOUT && progress_at.elapsed() < STALL_TIMEOUT {
+            sleep(POLL_INTERVAL).await;
             let table = self.table();
             let mut states = table.unfinished.values().map(Unfinished::state);
             if table.unfinished.len() < left || states.any(|state| state != TicketState::Waits) {
-                moved_at = Instant::now();
+                progress_at = Instant::now();
             }
             left = table.unfinished.len();
         }
@@ -166,7 +166,7 @@ impl Table {
             return;
         }
         if let Ok(result) = &mut outcome {
-            result.payload = own_copy(&result.payload);
+            result.payload = compact(&result.payload);
         }
         self.result_bytes += bytes_of(&outcome);
         self.outcomes.insert(number, outcome);
@@ -176,7 +176,7 @@ impl Table {
 
     fn trim(&mut self, now: Instant) {
         while let Some(&(ended_at, number)) = self.ended.front()
-            && (ended_at + KEPT_FOR <= now
+            && (ended_at + RETENTION <= now
                 || self.ended.len() > TICKETS_MAX
                 || self.result_bytes > RESULT_BYTES_MAX)
         {
@@ -201,7 +201,7 @@ fn bytes_of(outcome: &Outcome) -> usize {
 }
 
 /// Copies a short payload out of the far larger buffer in which it arrived, so that keeping it costs only its length.
-pub(crate) fn own_copy(payload: &Bytes) -> Bytes {
+pub(crate) fn compact(payload: &Bytes) -> Bytes {
     match payload.len() < 128 << 10 {
         true => Bytes::copy_from_slice(payload),
         false => payload.clone(),
@@ -220,7 +220,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn outcomes_are_kept_for_an_hour_and_within_their_room() {
+    async fn outcomes_are_kept_for_an_hour_and_within_their_byte_limit() {
         let tickets = Arc::new(Tickets::default());
         let end = async |reason_bytes| {
             let failed = JobError::Failed {
@@ -230,16 +230,16 @@ mod tests {
             };
             let outcome = async { Err(failed) }.boxed();
             let ticket = None;
-            let number = tickets.keep(Pending { outcome, ticket });
-            let found = tickets.find(number, KEPT_FOR).await;
-            assert!(matches!(found, Ok(Found::Ended(Err(_)))));
+            let number = tickets.insert(PendingJob { outcome, ticket });
+            let found = tickets.find(number, RETENTION).await;
+            assert!(matches!(found, Ok(TicketStatus::Ended(Err(_)))));
             number
         };
         let is_kept = |number| tickets.table().outcomes.contains_key(&number);
         let (first, second) = (end(1).await, end(1).await);
         let large = end(RESULT_BYTES_MAX - 1).await;
         assert_eq!([first, second, large].map(is_kept), [false, true, true]);
-        tickets.table().trim(Instant::now() + KEPT_FOR);
+        tickets.table().trim(Instant::now() + RETENTION);
         assert_eq!([second, large].map(is_kept), [false, false]);
         assert_eq!(tickets.table().result_bytes, 0);
     }
