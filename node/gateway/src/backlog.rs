@@ -38,6 +38,14 @@ pub(crate) struct Cursor {
     connection: u64,
 }
 
+/// The `id` of an event, which a client sends back as `Last-Event-ID`.
+#[derive(Clone, Copy)]
+struct EventId {
+    backlog: u64,
+    reader: u64,
+    event: u64,
+}
+
 /// The last events, and their readers.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
@@ -104,7 +112,11 @@ impl Backlog {
             None => self.add_reader(),
         };
         let next = self.readers[&cursor.reader].next;
-        let id = (self.number, cursor.reader, next - 1);
+        let id = EventId {
+            backlog: self.number,
+            reader: cursor.reader,
+            event: next - 1,
+        };
         if last_id.is_some() && known.is_none() {
             let skipped = json!({ "event": "skipped", "events": null });
             write(&mut first, id, &event("skipped", &skipped));
@@ -310,26 +322,23 @@ impl Backlog {
         let Some(reader) = reader else {
             return Err(Closed);
         };
+        let id = |event| EventId {
+            backlog: number,
+            reader: cursor.reader,
+            event,
+        };
         let mut chunk = BytesMut::new();
         let missed = first.saturating_sub(reader.next);
         if missed > 0 {
             reader.next = first;
             let skipped = json!({ "event": "skipped", "events": missed });
-            write(
-                &mut chunk,
-                (number, cursor.reader, first - 1),
-                &event("skipped", &skipped),
-            );
+            write(&mut chunk, id(first - 1), &event("skipped", &skipped));
         }
         while reader.next < end && chunk.len() < CHUNK_BYTES {
             let entry = &self.events[(reader.next - first) as usize];
             let is_own = entry.reader.is_none_or(|own| own == cursor.reader);
             if is_own && !entry.event.is_empty() {
-                write(
-                    &mut chunk,
-                    (number, cursor.reader, reader.next),
-                    &entry.event,
-                );
+                write(&mut chunk, id(reader.next), &entry.event);
             }
             reader.next += 1;
         }
@@ -358,8 +367,8 @@ pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     format!("event: {name}\ndata: {data}\n\n").into()
 }
 
-fn write(chunk: &mut BytesMut, (backlog, reader, number): (u64, u64, u64), event: &[u8]) {
-    let id = format!("id: {backlog}-{reader}-{number}\n");
+fn write(chunk: &mut BytesMut, id: EventId, event: &[u8]) {
+    let id = format!("id: {}-{}-{}\n", id.backlog, id.reader, id.event);
     chunk.extend_from_slice(id.as_bytes());
     chunk.extend_from_slice(event);
 }

@@ -13,7 +13,8 @@ const PAGE: &str = include_str!("page.html");
 
 /// Lets the browser run the page's own script and style, and fetch from this node alone.
 static POLICY: LazyLock<String> = LazyLock::new(|| {
-    let [script, style] = [("<script>", "</script>"), ("<style>", "</style>")].map(hash_between);
+    let script = hash_between("<script>", "</script>");
+    let style = hash_between("<style>", "</style>");
     format!(
         "default-src 'none'; script-src {script}; style-src {style}; connect-src 'self'; img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
     )
@@ -29,7 +30,7 @@ pub(crate) fn page() -> Response<Body> {
     response
 }
 
-fn hash_between((start, end): (&str, &str)) -> String {
+fn hash_between(start: &str, end: &str) -> String {
     let (_, rest) = PAGE.split_once(start).expect("the page has one");
     let (code, _) = rest.split_once(end).expect("it ends");
     let hash = digest(&SHA256, code.as_bytes());

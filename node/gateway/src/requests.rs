@@ -21,7 +21,11 @@ pub(crate) fn next_id() -> u64 {
 }
 
 /// An answer, and where to say what became of it.
-type Reply = (Bytes, oneshot::Sender<Result<(), ReplyError>>);
+#[derive(Debug)]
+struct Reply {
+    payload: Bytes,
+    outcome_tx: oneshot::Sender<Result<(), ReplyError>>,
+}
 
 /// Those that wait, by their numbers.
 #[derive(Debug)]
@@ -54,7 +58,11 @@ impl Requests {
                 () = responder.cancelled() => None,
             };
             requests.open().remove(&number);
-            if let Some((payload, outcome_tx)) = reply {
+            if let Some(Reply {
+                payload,
+                outcome_tx,
+            }) = reply
+            {
                 // The client that answered may have gone.
                 let _ = outcome_tx.send(responder.reply(payload).await);
             }
@@ -70,7 +78,12 @@ impl Requests {
     ) -> Option<Result<(), ReplyError>> {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         let request = self.open().remove(&number)?;
-        request.send((payload, outcome_tx)).ok()?;
+        request
+            .send(Reply {
+                payload,
+                outcome_tx,
+            })
+            .ok()?;
         outcome_rx.await.ok()
     }
 

@@ -158,7 +158,10 @@ impl Api {
         wait: Duration,
     ) -> Result<Response<Body>, Problem> {
         let number = self.tickets.insert(job);
-        let mut unissued = Unissued(&self.tickets, Some(number));
+        let mut unissued = Unissued {
+            tickets: &self.tickets,
+            number: Some(number),
+        };
         let state = match wait.is_zero() {
             true => TicketState::Waits,
             false => match self.tickets.find(number, wait).await? {
@@ -166,7 +169,7 @@ impl Api {
                 TicketStatus::Unfinished(state) => state,
             },
         };
-        unissued.1 = None;
+        unissued.number = None;
         let mut response = accepted(number, state);
         // It is relative, so that it also holds under a proxy's path.
         let location = HeaderValue::try_from(format!("../../tickets/{number}"));
@@ -177,12 +180,15 @@ impl Api {
 }
 
 /// Deletes a ticket whose number no client has, because the client has gone or has got the result.
-struct Unissued<'a>(&'a Tickets, Option<u64>);
+struct Unissued<'a> {
+    tickets: &'a Tickets,
+    number: Option<u64>,
+}
 
 impl Drop for Unissued<'_> {
     fn drop(&mut self) {
-        if let Some(number) = self.1 {
-            drop(self.0.delete(number));
+        if let Some(number) = self.number {
+            drop(self.tickets.delete(number));
         }
     }
 }
