@@ -51,11 +51,11 @@ async fn main() -> Result<()> {
     }
 }
 
-/// A process of this program, ended with it.
+/// A child process of this program, killed on drop.
 struct Part(Child, Vec<String>);
 
 impl Part {
-    /// Starts it, and reads the line in which it says where it is.
+    /// Starts the child, and reads its address from its first line.
     fn start(arguments: &[&str]) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         let mut child = command.args(arguments).stdout(Stdio::piped()).spawn()?;
@@ -65,7 +65,7 @@ impl Part {
         Ok(Part(child, words))
     }
 
-    /// The memory that it takes, in MB.
+    /// Its memory use, in MB.
     fn memory_mb(&self) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.0.id()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
@@ -100,7 +100,7 @@ async fn compare() -> Result<()> {
     Ok(())
 }
 
-/// Asks over many connections, each time as soon as the answer is there; gives requests a second.
+/// Sends requests back to back over many connections; returns requests per second.
 async fn ask(address: &str, path: &str) -> Result<u64> {
     let request = format!(
         "POST {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: 64\r\n\r\n{:64}",
@@ -221,7 +221,7 @@ async fn answer(secret: &str, seed: &str) -> Result<()> {
     let node = join(secret, seed).await?;
     let mut inbox = node.register("echo").await?;
     node.wait_for("*", 2).await?;
-    // The other one hears of the role within a moment.
+    // The other node learns of the role shortly afterwards.
     sleep(Duration::from_secs(1)).await;
     println!("ready");
     while let Some(item) = inbox.next().await {

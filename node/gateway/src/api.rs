@@ -1,4 +1,4 @@
-//! What each resource does.
+//! Routes requests, and serves the read-only resources.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -35,31 +35,31 @@ use crate::tenants::Tenant;
 use crate::tickets::Tickets;
 use crate::{sending, submitting};
 
-/// The most that travels in one piece, as the node's own limits say unless its program changed them.
+/// The largest buffered body. It matches the node's default message size limit.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 20;
-/// One request waits for a job or a ticket for at most so long.
+/// The longest that a request waits for a job or a ticket.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
-/// So many bytes may wait for the readers of all roles together.
+/// The limit on the backlogs of all roles together.
 const BACKLOG_BYTES_MAX: usize = 512 << 20;
 
 const NODE: HeaderName = HeaderName::from_static("rolecast-node");
 const ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-accel-buffering");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 
-/// A response, and the job that is in it, if there is one.
+/// A response, and the handoff of the job that it carries, if any.
 pub(crate) type Handled = (Response<Body>, Option<Handoff>);
 
-/// What all connections share.
+/// The state that all connections share.
 pub(crate) struct Api {
     pub(crate) node: Node,
-    /// Whether other nodes were named, so that the mesh is more than this one.
+    /// Whether the node has seeds, and so is not ready while it is alone.
     expects_others: bool,
     pub(crate) public_url: Option<PublicUrl>,
     readers: Arc<Readers>,
     claims: Arc<Claims>,
     arrivals: Arc<Arrivals>,
     pub(crate) budget: MemoryBudget,
-    /// The room of jobs, requests and messages that are sent.
+    /// The budget for outgoing jobs, requests and messages.
     pub(crate) new_work_budget: MemoryBudget,
     /// Bounds the requests that wait for the mesh.
     callers: Arc<Semaphore>,
@@ -143,7 +143,7 @@ impl Api {
             .is_some_and(|tenant| *tenant.is_stopping.borrow())
     }
 
-    /// Resolves when its instance is to get no new work. Cancel safe.
+    /// Resolves when the instance begins to stop. Cancel safe.
     pub(crate) async fn stopping(&self) {
         match self
             .tenant
@@ -155,7 +155,7 @@ impl Api {
         }
     }
 
-    /// Its instance has ended, and answers nothing any more.
+    /// Fails the jobs and refuses the requests of an instance that has exited.
     pub(crate) fn abandon(&self) {
         self.jobs.abandon();
         self.arrivals.requests.refuse_all();
@@ -170,7 +170,7 @@ impl Api {
             .map_err(|_| Problem::busy(detail))
     }
 
-    /// Keeps what waits for readers, and the outcomes of tickets, within their limits.
+    /// Keeps the backlogs and the outcomes of tickets within their limits.
     pub(crate) fn prune(&self) {
         let hubs = self.hubs();
         for hub in &hubs {
@@ -308,7 +308,7 @@ impl Api {
         }
     }
 
-    /// What is only looked at.
+    /// Serves the read-only resources.
     async fn inspect(&self, path: &[&str]) -> Result<Response<Body>, Problem> {
         Ok(match path {
             [] => page(),
@@ -429,7 +429,7 @@ impl Api {
         let (payload, _permit) = body::read(body, BODY_BYTES_MAX, &self.budget).await?;
         let answered = self.arrivals.requests.reply(number, payload).await;
         let gone = || {
-            let detail = "nobody waits for an answer to this request any more, or it has one";
+            let detail = "this request has been answered, or its sender has stopped waiting";
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
         };
         answered.ok_or_else(gone)??;
@@ -439,7 +439,7 @@ impl Api {
 
 const DESCRIPTION: &str = include_str!("openapi.json");
 
-/// What a resource takes; nothing, if there is none.
+/// The methods that a resource allows; `None` if there is no such resource.
 fn methods(path: &[&str]) -> Option<&'static str> {
     Some(match path {
         [] | ["healthz" | "readyz" | "metrics"] => "GET, HEAD",
@@ -474,7 +474,8 @@ fn role_name(text: &str) -> Result<RoleName, Problem> {
 }
 
 fn number(text: &str) -> Result<u64, Problem> {
-    let unknown = |_| Problem::not_found(format!("{text:?} is no number that this node gave out"));
+    let unknown =
+        |_| Problem::not_found(format!("{text:?} is not an id that this node has issued"));
     text.parse().map_err(unknown)
 }
 
@@ -484,7 +485,7 @@ fn holders(role: &RoleName, members: &[MemberInfo]) -> Value {
     json!({ "role": role.as_str(), "holders": holders })
 }
 
-/// What happens in the mesh, as a stream of events.
+/// The membership events, as an event stream.
 fn mesh_events(node: &Node) -> impl Stream<Item = Bytes> + Send + 'static {
     let hello = json!({ "event": "watching", "node": node.id().to_hex() });
     let events = stream::unfold(node.watch(), |mut events| async {
@@ -530,7 +531,7 @@ pub(crate) fn accepts(headers: &HeaderMap, kind: &str) -> bool {
     accepted.any(|value| value.as_bytes().windows(kind.len()).any(is_kind))
 }
 
-/// A payload from a node, as its bytes or in an object.
+/// Responds with a payload from a node: raw, or in a JSON object if the client accepts that.
 pub(crate) fn payload_response(
     headers: &HeaderMap,
     payload: Bytes,

@@ -1,4 +1,4 @@
-//! Turns what an inbox yields into events for readers.
+//! Turns inbox items into events for readers.
 
 use std::sync::Arc;
 
@@ -13,16 +13,16 @@ use crate::payloads::Payloads;
 use crate::requests::{Requests, next_id};
 use crate::tenants::Tenant;
 
-/// A payload of more bytes, or of a length that its sender did not know, is fetched.
+/// A longer payload, or one of unknown length, is not inlined: the reader fetches it.
 const LARGE_BYTES_MAX: u64 = 8 << 20;
 
-/// Keeps what readers answer or fetch after an event.
+/// Holds the requests that readers reply to, and the payloads that they fetch.
 pub(crate) struct Arrivals {
     pub(crate) requests: Arc<Requests>,
     pub(crate) payloads: Arc<Payloads>,
     budget: MemoryBudget,
     tenant: Option<Tenant>,
-    /// The path under which a proxy serves the gateway, or nothing.
+    /// The path under which a proxy serves the gateway; empty without a proxy.
     base_path: String,
 }
 
@@ -81,14 +81,14 @@ impl Arrivals {
         let line = MessageLine::new(&message, &origin, now).request(Some(number));
         let event = event("message", &line);
         let (_, responder) = message.into_parts();
-        // One too many is refused as its responder is dropped.
+        // Beyond the limit, the responder is dropped, which refuses the request.
         if responder.is_some_and(|responder| self.requests.insert(number, responder)) {
             hub.push(event, Recipient::One(Some(number)));
             self.refuse_lost(hub);
         }
     }
 
-    /// A large payload is read beside the others, and comes when all of it is there; one that is too long for that is fetched by the first reader that asks for it.
+    /// Reads a large payload in the background and emits it when it is complete. One that is too long to inline goes to the first reader that fetches it.
     fn deliver_large(&self, hub: &Arc<Hub>, large: LargeMessage) {
         let (origin, bytes, seq) = (large.origin(), large.length(), large.seq());
         let mut data = json!({
@@ -129,7 +129,7 @@ impl Arrivals {
     }
 }
 
-/// Something about a role that is no message.
+/// Builds an event about a role, other than a message.
 pub(crate) fn role_event(
     name: &'static str,
     role: &RoleName,

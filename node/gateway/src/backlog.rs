@@ -1,7 +1,7 @@
-//! The last events of a role, and how far each reader is.
+//! A role's recent events, and each reader's position in them.
 //!
-//! Readers never hold up what comes: a slow one falls behind, up to a limit, and is told what it missed.
-//! A reader that was cut off is kept for a while with its place, so that it goes on there.
+//! Readers never block the producer: a slow one falls behind, up to a limit, and is told what it missed.
+//! A disconnected reader's position is kept for a while, so that it can resume there.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -10,28 +10,28 @@ use bytes::{Bytes, BytesMut};
 use serde_json::json;
 use tokio::time::Instant;
 
-/// A stream without news shows this often that it is alive.
+/// How often an idle stream sends a keep-alive.
 pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// A comment, which readers pass over.
+/// An SSE comment, which readers ignore.
 pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n\n");
-/// A reader that was cut off may come back for so long.
+/// How long a disconnected reader may resume.
 pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(30);
-/// A reader may be so many events behind.
+/// How many events a reader may fall behind.
 const EVENTS_MAX: usize = 4_096;
-/// And so many bytes.
+/// How many bytes a reader may fall behind.
 const BYTES_MAX: usize = 16 << 20;
-/// A reader is given about so many bytes at once.
+/// The approximate size of one chunk of a response.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// For whom an event is.
+/// Which readers get an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Recipient {
     All,
-    /// Any one of the readers, each in its turn; with the number of the request, if it is one.
+    /// One reader, chosen round-robin. It holds the request's number if the event is a request.
     One(Option<u64>),
 }
 
-/// Names one connection of a reader.
+/// Identifies one connection of a reader; the backlog keeps its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub(crate) reader: u64,
@@ -46,26 +46,26 @@ struct EventId {
     event: u64,
 }
 
-/// The last events, and their readers.
+/// The recent events and their readers.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     /// Makes the ids of this backlog's events different from those of any other.
     number: u64,
     events: VecDeque<Entry>,
-    /// What is for one reader and came while none was connected.
+    /// Events for a single reader that arrived while none was connected.
     unassigned: VecDeque<(Bytes, Option<u64>)>,
-    /// How many of these were too many.
+    /// How many unassigned events were dropped at the limit.
     lost: u64,
     /// Requests that no reader will get.
     refused: Vec<u64>,
-    /// What every new reader is told, such as that the role is owned.
+    /// The event that every new reader gets, such as who owns the role.
     announcement: Option<Bytes>,
     /// The number of the first event that is still there.
     first: u64,
     bytes: usize,
     readers: BTreeMap<u64, Reader>,
     last_reader: u64,
-    /// Whose turn it was last.
+    /// The reader that round-robin chose last.
     last_chosen: u64,
     /// The number of the first event that no reader has been given.
     first_unsent: u64,
@@ -77,7 +77,7 @@ struct Entry {
     event: Bytes,
     /// The only reader that gets it, unless all do.
     reader: Option<u64>,
-    /// The request that it is, if it is one.
+    /// The request's number, if the event is a request.
     request: Option<u64>,
 }
 
@@ -86,7 +86,7 @@ struct Reader {
     connection: u64,
     /// The number of the first event that it has not been given.
     next: u64,
-    /// Since when it is cut off.
+    /// When it disconnected.
     disconnected_at: Option<Instant>,
 }
 
@@ -100,9 +100,9 @@ impl Backlog {
         }
     }
 
-    /// A reader comes, or comes back with the id of the last event that it has.
+    /// Adds a reader, or resumes one after the event with `last_id`.
     ///
-    /// Gives its first events: that the role is held, and before that a `skipped` without a number if it missed an unknown number of events.
+    /// Returns its cursor and its first events: the greeting, preceded by a `skipped` without a count if it cannot resume.
     pub(crate) fn join(&mut self, last_id: Option<&str>, greeting: &[u8]) -> (Cursor, Bytes) {
         let known = last_id.and_then(|id| self.find(id));
         let known = known.filter(|(reader, _)| self.readers.contains_key(reader));
@@ -121,7 +121,7 @@ impl Backlog {
             let skipped = json!({ "event": "skipped", "events": null });
             write(&mut first, id, &event("skipped", &skipped));
         }
-        // With an id from the start, it loses nothing if it is cut off before the first event.
+        // The greeting has an id, so a reader that disconnects before the first event loses nothing.
         write(&mut first, id, greeting);
         if let Some(announcement) = self.announcement.as_ref().filter(|_| known.is_none()) {
             write(&mut first, id, announcement);
@@ -149,7 +149,7 @@ impl Backlog {
         }
     }
 
-    /// A reader that finds no other one takes over what they have left unread.
+    /// If no other reader is connected, the new one takes over the unread events.
     fn add_reader(&mut self) -> Cursor {
         let next = match self.connected_readers() {
             0 => self.first_unsent,
@@ -169,7 +169,7 @@ impl Backlog {
         Cursor { reader, connection }
     }
 
-    /// The reader of an event's id, and the number of the event behind that.
+    /// Parses an event id into its reader and the number of the next event.
     fn find(&self, id: &str) -> Option<(u64, u64)> {
         let mut parts = id.trim().split('-').map(|part| part.parse::<u64>().ok());
         let [backlog, reader, event] = [parts.next()??, parts.next()??, parts.next()??];
@@ -182,24 +182,24 @@ impl Backlog {
         self.first + self.events.len() as u64
     }
 
-    /// The connection of a reader is gone.
+    /// Marks a reader as disconnected.
     pub(crate) fn leave(&mut self, now: Instant, cursor: Cursor) {
         let reader = self.readers.get_mut(&cursor.reader);
-        // It may have come back over another one before.
+        // The reader may already have resumed over another connection.
         if let Some(reader) = reader.filter(|reader| reader.connection == cursor.connection) {
             reader.disconnected_at = Some(now);
             self.reassign(cursor.reader);
         }
     }
 
-    /// What waits for one that is cut off goes to another reader, or to the next that comes.
+    /// Reassigns a disconnected reader's events to another reader, or to the next one that connects.
     fn reassign(&mut self, from: u64) {
         for (event, request) in self.take_unread(from) {
             self.push(event, Recipient::One(request));
         }
     }
 
-    /// Takes out what only this reader was to get, and has not.
+    /// Removes the unread events that were assigned to this reader alone.
     fn take_unread(&mut self, from: u64) -> Vec<(Bytes, Option<u64>)> {
         let next = self.readers.get(&from).map_or(0, |reader| reader.next);
         let read = next.saturating_sub(self.first) as usize;
@@ -212,14 +212,14 @@ impl Backlog {
         unread
     }
 
-    /// How many readers are there.
+    /// How many readers are connected.
     pub(crate) fn connected_readers(&self) -> usize {
         let here = self.readers.values();
         here.filter(|reader| reader.disconnected_at.is_none())
             .count()
     }
 
-    /// Forgets readers that have not come back.
+    /// Removes readers that have not reconnected in time.
     pub(crate) fn expire_disconnected(&mut self, now: Instant) {
         self.readers.retain(|_, reader| {
             let disconnected_at = reader.disconnected_at;
@@ -245,13 +245,13 @@ impl Backlog {
         self.trim(BYTES_MAX);
     }
 
-    /// Tells this to all readers, and to every one that comes, until there is something else to tell.
+    /// Sends an event to all readers, and to every later one until the next announcement.
     pub(crate) fn announce(&mut self, event: Bytes) {
         self.announcement = Some(event.clone());
         self.push(event, Recipient::All);
     }
 
-    /// Forgets the oldest events, up to so many bytes; the last one stays.
+    /// Drops the oldest events until the limits hold, but keeps the last one.
     pub(crate) fn trim(&mut self, bytes_max: usize) {
         while self.events.len() > 1 && (self.events.len() > EVENTS_MAX || self.bytes > bytes_max) {
             let gone = self.events.pop_front().expect("there are two");
@@ -288,12 +288,12 @@ impl Backlog {
         Some(self.last_chosen)
     }
 
-    /// Requests that no reader will get, each once.
+    /// Takes the requests that no reader will get.
     pub(crate) fn take_refused(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.refused)
     }
 
-    /// Nothing more comes.
+    /// Ends the backlog: no more events follow.
     pub(crate) fn close(&mut self) {
         self.is_closed = true;
         if self.connected_readers() == 0 {
@@ -313,11 +313,11 @@ impl Backlog {
         }
     }
 
-    /// The next events for a reader: none if there are none yet, and an error behind the last one.
+    /// Returns a reader's next events, `None` if there are none yet, or `Closed` after the last one.
     pub(crate) fn read(&mut self, cursor: Cursor) -> Result<Option<Bytes>, Closed> {
         let (end, first, number) = (self.end(), self.first, self.number);
         let reader = self.readers.get_mut(&cursor.reader);
-        // A reader that came back reads over its new connection.
+        // A reader that has reconnected reads only over its latest connection.
         let reader = reader.filter(|reader| reader.connection == cursor.connection);
         let Some(reader) = reader else {
             return Err(Closed);
@@ -360,7 +360,7 @@ pub(crate) fn backlog_id_of(id: &str) -> Option<u64> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Closed;
 
-/// An event as it is sent, but for its id.
+/// Formats an event, without its id.
 pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     let data = serde_json::to_string(data).expect("it has string keys and no maps of its own");
     // JSON has no line ends outside of its strings, where they are escaped.

@@ -1,4 +1,4 @@
-//! What requests and responses carry.
+//! Request and response bodies.
 
 use std::io;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use tokio::time::timeout;
 use crate::budget::{MemoryBudget, Permit};
 use crate::problem::Problem;
 
-/// What is sent.
+/// A response body.
 pub(crate) type Body = UnsyncBoxBody<Bytes, PayloadError>;
 
-/// A client has so long for each piece of its body.
+/// How long a client may take for each chunk of its body.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A body that is there already.
+/// A buffered body.
 pub(crate) fn full(bytes: impl Into<Bytes>) -> Body {
     let whole = Full::new(bytes.into());
     whole.map_err(|never| match never {}).boxed_unsync()
 }
 
-/// A body that comes piece by piece, and is broken off with an error.
+/// A streamed body. An error aborts the response.
 pub(crate) fn pieces(
     pieces: impl Stream<Item = Result<Bytes, PayloadError>> + Send + 'static,
 ) -> Body {
@@ -36,7 +36,7 @@ pub(crate) fn pieces(
     StreamBody::new(frames).boxed_unsync()
 }
 
-/// Refuses a compressed body, which its receiver would take for the payload.
+/// Refuses a compressed body, which its receiver would mistake for the payload.
 pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Problem> {
     let values = [CONTENT_ENCODING, TRANSFER_ENCODING].map(|name| headers.get_all(name));
     let codings = values
@@ -57,7 +57,7 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Problem> {
     }
 }
 
-/// All of a request's body, with the room that it takes up as long as it is used.
+/// Reads a whole body, and returns it with the permit for its memory.
 pub(crate) async fn read(
     mut body: Incoming,
     bytes_max: usize,
@@ -93,7 +93,7 @@ pub(crate) async fn read(
     Ok((whole, permit))
 }
 
-/// A request's body as it comes, behind what was read of it already.
+/// Streams a body, starting with the bytes that were already read.
 pub(crate) fn stream_after(
     before: Bytes,
     body: Incoming,
@@ -107,7 +107,7 @@ pub(crate) fn stream_after(
     stream::iter([Ok(before)]).chain(rest)
 }
 
-/// The next piece of a body; an error if its client broke off or is too slow.
+/// Reads the next chunk of a body; fails if the client aborts or times out.
 pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<io::Result<Bytes>> {
     loop {
         let frame = match timeout(READ_TIMEOUT, body.frame()).await {
@@ -116,14 +116,14 @@ pub(crate) async fn next_chunk(body: &mut Incoming) -> Option<io::Result<Bytes>>
         };
         match frame.map(Frame::into_data) {
             Ok(Ok(piece)) => return Some(Ok(piece)),
-            // It names trailers, which nothing here needs.
+            // Trailers are ignored.
             Ok(Err(_)) => {}
             Err(error) => return Some(Err(io::Error::other(error))),
         }
     }
 }
 
-/// What becomes of a request whose body did not come.
+/// The error for a body that could not be read.
 pub(crate) fn read_failed(error: &io::Error) -> Problem {
     let status = match error.kind() {
         io::ErrorKind::TimedOut => StatusCode::REQUEST_TIMEOUT,
@@ -132,6 +132,6 @@ pub(crate) fn read_failed(error: &io::Error) -> Problem {
     Problem::new(
         status,
         "cut-short",
-        format!("the body did not come: {error}"),
+        format!("cannot read the body: {error}"),
     )
 }

@@ -1,4 +1,4 @@
-//! How much memory all clients together may take up.
+//! The memory budget that all clients share.
 
 use std::sync::Arc;
 
@@ -6,20 +6,20 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::problem::Problem;
 
-/// The bytes of all payloads that wait for a client, or for what a client sends.
+/// The limit on all buffered payloads, to and from clients.
 const BYTES_MAX: usize = 1 << 30;
-/// It is counted in such pieces.
+/// The unit in which memory is counted.
 const UNIT_BYTES: usize = 1 << 10;
 
-/// What is left of it.
+/// A handle to the shared budget.
 #[derive(Clone, Debug)]
 pub(crate) struct MemoryBudget {
     units: Arc<Semaphore>,
-    /// How many pieces this handle leaves free.
+    /// How many units this handle leaves free.
     headroom: usize,
 }
 
-/// A part of it, until this is dropped.
+/// A reservation, which is released on drop.
 pub(crate) type Permit = OwnedSemaphorePermit;
 
 impl MemoryBudget {
@@ -28,7 +28,7 @@ impl MemoryBudget {
         MemoryBudget { units, headroom: 0 }
     }
 
-    /// The same room for payloads that add to a backlog: they leave a quarter of it to those that work the backlog off.
+    /// A handle for payloads that add work. It leaves a quarter of the budget to the workers that complete work.
     pub(crate) fn for_new_work(&self) -> Self {
         MemoryBudget {
             headroom: BYTES_MAX / UNIT_BYTES / 4,
@@ -36,7 +36,7 @@ impl MemoryBudget {
         }
     }
 
-    /// Grows what was taken to so many bytes in all, or refuses.
+    /// Grows a permit to `bytes` in total, or fails with `busy`.
     pub(crate) fn grow(&self, permit: &mut Permit, bytes: usize) -> Result<(), Problem> {
         if let missing @ 1.. = bytes.saturating_sub(permit.num_permits() * UNIT_BYTES) {
             permit.merge(self.reserve(missing)?);
@@ -44,7 +44,7 @@ impl MemoryBudget {
         Ok(())
     }
 
-    /// Takes room for so many bytes, or refuses.
+    /// Reserves `bytes`, or fails with `busy`.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<Permit, Problem> {
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).unwrap_or(u32::MAX);
         let permit = Arc::clone(&self.units).try_acquire_many_owned(units).ok();

@@ -1,7 +1,7 @@
 //! Unique roles for programs over HTTP: each reader is a claimant of its own.
 //!
 //! A node has one claim for each role at the electors, so the claimants at this node queue, and the first one uses it.
-//! When that claimant ends, the role is released, and its successor claims it behind those at other nodes: every owner gets its own fence.
+//! When that claimant ends, the role is released, and its successor queues behind the claimants at other nodes: every owner gets its own fence.
 //!
 //! A *plain* claim lasts as long as its connection. A *renewed* claim has a lease, which lies within the node's own:
 //! a renewal says how long the node's lease still runs, and the node releases the role only after that, even when it shuts down.
@@ -29,7 +29,7 @@ use crate::query::Query;
 use crate::readers::retry_while_held;
 use crate::requests::next_id;
 
-/// So many claims may exist at once.
+/// The limit on concurrent claims.
 const CLAIMS_MAX: usize = 4_096;
 /// The lease of a unique role, unless its reader names one.
 const DEFAULT_LEASE: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ const LEASE_RANGE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration:
 /// A plain claim ends this long after its connection, unless its reader resumes it.
 const RESUME_GRACE: Duration = Duration::from_secs(3);
 
-/// How a reader wants to own a role.
+/// The lease that a reader asks for, and whether it renews it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ClaimOptions {
     lease: Duration,
@@ -80,7 +80,7 @@ pub(crate) struct Claims {
 struct WaitQueue {
     /// The first claimant holds it. The lock is fair.
     head: Arc<tokio::sync::Mutex<()>>,
-    /// What the others are told, if anything is known.
+    /// The role's last known status, for the waiting claimants.
     status: watch::Sender<Option<RoleStatus>>,
 }
 
@@ -91,7 +91,7 @@ enum RoleStatus {
     NoQuorum,
 }
 
-/// The node's claim at the electors, in the hands of the first claimant.
+/// The node's claim at the electors, held by the first claimant.
 struct ActiveClaim {
     role: UniqueRole,
     _first: OwnedMutexGuard<()>,
@@ -132,7 +132,7 @@ impl Claims {
         }
     }
 
-    /// Claims a role for a reader, or resumes the claim to which `last_id` belongs; gives what it reads.
+    /// Claims a role for a reader, or resumes the claim to which `last_id` belongs; returns the reader's events.
     pub(crate) async fn read(
         self: &Arc<Self>,
         role: RoleName,
@@ -306,7 +306,7 @@ impl Claims {
         EndReason::Closed
     }
 
-    /// Brings the role's messages to the claim's reader, until the node loses the role.
+    /// Delivers the role's messages to the claim's reader, until the node loses the role.
     async fn own(&self, claim: &Claim, owner: Owner) {
         // Dropping the inbox would release the role, so it stays even after its end.
         let (fence, mut inbox, lost) = (owner.fence(), owner.inbox(), owner.lost());
@@ -358,7 +358,7 @@ impl Claim {
         }
     }
 
-    /// Passes on what the first claimant learns, until this one is the first.
+    /// Forwards the role's status to the reader, until this claim is first in the queue.
     async fn wait_until_first(&self) -> OwnedMutexGuard<()> {
         let mut first = pin!(Arc::clone(&self.queue.head).lock_owned());
         let mut status = self.queue.status.subscribe();
@@ -404,6 +404,6 @@ fn gone() -> Problem {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // All of them are well-formed at every point.
+    // A panic while a lock is held leaves its data well-formed.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

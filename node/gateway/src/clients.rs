@@ -1,4 +1,4 @@
-//! The open connections, and what each client has asked for last.
+//! The open connections, and each client's last request.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::describe::unix_ms;
 
-/// So much is kept of each text that a client has chosen.
+/// Client-supplied strings are truncated to this length.
 const TEXT_BYTES_MAX: usize = 300;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -24,7 +24,7 @@ struct Open {
     by_number: BTreeMap<u64, Arc<Mutex<Client>>>,
 }
 
-/// Its texts are copies in buffers that are used again: a request's own would pin the connection's buffer.
+/// The strings are copied into reused buffers: slices of a request would pin the connection's buffer.
 #[derive(Debug)]
 struct Client {
     address: SocketAddr,
@@ -115,6 +115,6 @@ fn overwrite(text: &mut Vec<u8>, pieces: &[&[u8]]) {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // All of them are well-formed at every point.
+    // A panic while a lock is held leaves its data well-formed.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

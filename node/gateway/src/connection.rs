@@ -1,4 +1,4 @@
-//! One connection: who its client is, and what that may do.
+//! Serves one connection: identifies the client and authorizes its requests.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ use crate::problem::Problem;
 use crate::socket::{PendingHandoffs, WriteTimeout};
 use crate::tenants::{Scope, Tenant, Tenants};
 
-/// A client has so long to say what it wants, also after its last request.
+/// How long a client may take to send a request's headers. It is also the idle timeout.
 pub(crate) const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
@@ -34,7 +34,7 @@ pub(crate) struct Connection {
     pub(crate) api: Arc<Api>,
     pub(crate) tenants: Option<Arc<Tenants>>,
     pub(crate) guard: Guard,
-    /// Whether it came to the address that is only for instances.
+    /// Whether it was accepted by the listener for instances.
     pub(crate) is_private: bool,
     /// The instance that owns the client's end, once that was looked up.
     pub(crate) owner: OnceCell<Option<Tenant>>,
@@ -52,7 +52,7 @@ impl Connection {
             .max_buf_size(2 * HEAD_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), service)
             .await;
-        // Clients come and go as they like.
+        // A connection error is the client's concern.
         drop(served);
     }
 
@@ -123,7 +123,7 @@ impl Connection {
         }
     }
 
-    /// Refuses what is not allowed; returns the instance whose token the request brings.
+    /// Authorizes a request; returns the instance whose token it carries.
     fn check(&self, parts: &Parts) -> Result<Option<Tenant>, Problem> {
         let bytes = parts
             .headers

@@ -1,4 +1,4 @@
-//! Members, queues, electors and what arrives as JSON objects, the same from the command as over HTTP.
+//! JSON descriptions of members, queues, electors and inbox items, shared by the command and the HTTP API.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -9,7 +9,7 @@ use rolecast::{
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// What a member says of itself.
+/// A member's identity and roles.
 #[must_use]
 pub fn identity(member: &MemberInfo) -> Value {
     json!({
@@ -50,7 +50,7 @@ pub fn member(member: &MemberInfo) -> Value {
     object
 }
 
-/// Whether a member answers.
+/// The name of a liveness state.
 #[must_use]
 pub fn liveness(liveness: Liveness) -> &'static str {
     match liveness {
@@ -77,7 +77,7 @@ pub fn queue(queue: &QueueInfo) -> Value {
     })
 }
 
-/// Nothing instead of an empty text.
+/// `None` for an empty string.
 fn some(text: &str) -> Option<&str> {
     (!text.is_empty()).then_some(text)
 }
@@ -90,7 +90,7 @@ pub fn last_failure(queue: &QueueInfo) -> Option<&str> {
     failures.filter_map(some).next_back()
 }
 
-/// Jobs of a queue that ended a second.
+/// A queue's throughput, in jobs per second.
 #[must_use]
 pub fn rate(queue: &QueueInfo) -> f64 {
     queue.ended_lately as f64 / 10.0
@@ -118,7 +118,7 @@ pub fn owner(owner: &OwnerInfo) -> Value {
     })
 }
 
-/// What an elector does.
+/// The name of an elector's state.
 #[must_use]
 pub fn elector_state(state: ElectorState) -> &'static str {
     match state {
@@ -140,23 +140,23 @@ pub struct MessageLine<'a> {
     origin: &'a str,
     epoch: u64,
     seq: Option<u64>,
-    /// Its position, if it is in one order with those of all senders.
+    /// Its position, if it was sent in total order.
     #[serde(skip_serializing_if = "Option::is_none")]
     position: Option<u64>,
-    /// With what it is answered over HTTP.
+    /// The number under which a reader replies over HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     request: Option<u64>,
-    /// What was sent, if it is UTF-8.
+    /// The payload, if it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<&'a str>,
-    /// What was sent otherwise.
+    /// The payload in hexadecimal, if it is not UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload_hex: Option<String>,
     unix_ms: u64,
 }
 
 impl<'a> MessageLine<'a> {
-    /// A message; `origin` is its sender's id in hexadecimal digits, which come in rows.
+    /// Describes a message. `origin` is the sender's id in hexadecimal, which callers can reuse for consecutive messages.
     #[must_use]
     pub fn new(message: &'a Message, origin: &'a str, unix_ms: u64) -> Self {
         let text = std::str::from_utf8(message.payload()).ok();
@@ -175,7 +175,7 @@ impl<'a> MessageLine<'a> {
         }
     }
 
-    /// With the number under which it is answered.
+    /// Sets the number under which a reader replies.
     #[must_use]
     pub fn request(self, request: Option<u64>) -> Self {
         MessageLine { request, ..self }
@@ -193,7 +193,7 @@ pub fn kind(message: &Message) -> &'static str {
     }
 }
 
-/// Messages that will never come.
+/// Messages that will never arrive.
 #[must_use]
 pub fn gap(role: &RoleName, gap: &Gap, unix_ms: u64) -> Value {
     match gap {
@@ -214,7 +214,7 @@ pub fn gap(role: &RoleName, gap: &Gap, unix_ms: u64) -> Value {
     }
 }
 
-/// What a sender left out because this node was slow.
+/// Messages that a sender skipped because this node was slow.
 #[must_use]
 pub fn lagged(role: &RoleName, lagged: Lagged, unix_ms: u64) -> Value {
     json!({
@@ -225,7 +225,7 @@ pub fn lagged(role: &RoleName, lagged: Lagged, unix_ms: u64) -> Value {
     })
 }
 
-/// From where on a sender's messages come.
+/// The start of a sender's messages.
 #[must_use]
 pub fn started(role: &RoleName, started: Started, unix_ms: u64) -> Value {
     json!({
@@ -246,7 +246,7 @@ pub fn lost_reason(reason: LostReason) -> String {
     }
 }
 
-/// Adds a payload as text, or as hexadecimal digits if it is none.
+/// Adds a payload as text, or in hexadecimal if it is not UTF-8.
 pub fn add_payload(object: &mut Value, payload: &[u8]) {
     match std::str::from_utf8(payload) {
         Ok(text) => object["payload"] = text.into(),
@@ -260,13 +260,13 @@ pub fn hex(bytes: &[u8]) -> String {
     data_encoding::HEXLOWER.encode(bytes)
 }
 
-/// Role names one by one.
+/// Role names as strings.
 #[must_use]
 pub fn role_names(roles: &[RoleName]) -> Vec<&str> {
     roles.iter().map(RoleName::as_str).collect()
 }
 
-/// The time of day, in milliseconds since 1970.
+/// The wall-clock time, in milliseconds since 1970.
 #[must_use]
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);

@@ -7,13 +7,13 @@ use ring::digest::{SHA256, digest};
 use crate::problem::Problem;
 use crate::public_url::PublicUrl;
 
-/// Says what kind of page sends a request; browsers set it, and pages cannot.
+/// Tells which site a request comes from; browsers set it, and pages cannot.
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
-/// What a request has to show.
+/// The checks that a request must pass.
 #[derive(Clone, Debug)]
 pub(crate) struct Guard {
-    /// The hash of the token, which takes equally long to compare whatever is sent.
+    /// The token's hash, so that the time of a comparison reveals nothing about the token.
     token: Option<[u8; 32]>,
     public_url: Option<PublicUrl>,
 }
@@ -26,7 +26,7 @@ impl Guard {
         }
     }
 
-    /// Refuses what a foreign web page may have sent.
+    /// Refuses cross-origin requests from browsers.
     pub(crate) fn check_origin(&self, headers: &HeaderMap) -> Result<(), Problem> {
         let text = |name| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let refused = |what: String| {
@@ -44,7 +44,7 @@ impl Guard {
         let Some(host) = text(HOST) else {
             return Err(Problem::malformed("the request names no Host"));
         };
-        // Where a token is wanted, a name that leads here by deceit is of no use.
+        // With a token, DNS rebinding gains an attacker nothing.
         let public = self.public_url.as_ref();
         if self.token.is_none()
             && !is_loopback(host)
@@ -73,7 +73,7 @@ impl Guard {
     }
 }
 
-/// The token that a request brings.
+/// A request's bearer token.
 pub(crate) fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let given = headers.get(AUTHORIZATION)?.as_bytes();
     let (kind, token) = given.split_at_checked(BEARER.len())?;
@@ -88,7 +88,7 @@ fn hash(bytes: &[u8]) -> [u8; 32] {
     hash.as_ref().try_into().expect("it has 32 bytes")
 }
 
-/// Whether a `Host` names this machine's loopback interface; other names could lead here through a foreign name server.
+/// Whether a `Host` names the loopback interface. Other names could lead here through DNS rebinding.
 fn is_loopback(host: &str) -> bool {
     let name = match host.strip_prefix('[') {
         Some(rest) => rest.split(']').next().unwrap_or_default(),

@@ -11,25 +11,25 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::backlog::{Backlog, Closed, Cursor, KEEP_ALIVE, KEEP_ALIVE_INTERVAL, Recipient};
 
-/// So many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
+/// How many bytes of multicasts may wait in an inbox without a reader: half of a sender's default window.
 const UNREAD_BYTES_MAX: usize = 2 << 20;
 /// How often such an inbox is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The events of one connection, as they are sent.
+/// The encoded events of one connection.
 pub(crate) type Events = BoxStream<'static, Bytes>;
 
 /// A [`Backlog`] that tasks share.
 pub(crate) struct Hub {
     backlog: Mutex<Backlog>,
-    /// Rises whenever a reader may find something.
+    /// Incremented whenever a reader may have something to read.
     changes: watch::Sender<u64>,
     /// How many readers are connected. It changes under the backlog's lock.
     readers: watch::Sender<usize>,
     greeting: Bytes,
 }
 
-/// What [`Hub::next_item`] has found.
+/// The result of [`Hub::next_item`].
 pub(crate) enum Next {
     Item(InboxItem),
     /// The inbox has ended.

@@ -1,6 +1,6 @@
 //! Jobs that workers take over HTTP.
 //!
-//! A worker has no connection while it works, so it is known from what it says: a job of which nothing is heard for too long has failed.
+//! A worker has no connection while it works, so it sends heartbeats: a job without one for too long has failed.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,21 +17,21 @@ use crate::pollers::{Offer, Poller, serve};
 use crate::problem::Problem;
 use crate::requests::next_id;
 
-/// So many jobs may be in the hands of workers.
+/// The limit on jobs that workers hold.
 const JOBS_MAX: usize = 4_096;
-/// Without a time to wait, a job comes within this time or not at all.
+/// The shortest wait for a job, which also applies without `wait`.
 const WAIT_MIN: Duration = Duration::from_millis(200);
 
-/// A node that is leaving ends each of its workers at once.
+/// Avoids a busy loop while the node is leaving and ends each of its workers at once.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The queues that have workers over HTTP, and the jobs that these have taken.
 pub(crate) struct Jobs {
     node: Node,
     budget: MemoryBudget,
-    /// Where to ask for a job of each queue.
+    /// The channel to each queue's polling task.
     queues: tokio::sync::Mutex<BTreeMap<RoleName, mpsc::Sender<Poller>>>,
-    /// Where to say what becomes of each job that a worker has.
+    /// The channel to the task that supervises each taken job.
     taken: Mutex<BTreeMap<u64, mpsc::Sender<JobUpdate>>>,
     /// Whether the node is about to leave.
     is_draining: watch::Sender<bool>,
@@ -41,23 +41,23 @@ pub(crate) struct Jobs {
     unfinished: watch::Sender<()>,
 }
 
-/// What a worker asks for when it takes a job.
+/// The parameters of a worker's request for a job.
 #[derive(Clone, Copy)]
 pub(crate) struct TakeOptions {
     pub(crate) wait: Duration,
-    /// The job has failed if nothing is heard of it for this long.
+    /// The job fails after this long without a heartbeat.
     pub(crate) heartbeat_timeout: Duration,
     pub(crate) time_limit: Option<Duration>,
     /// The least time between the starts of two jobs of the queue.
     pub(crate) interval: Option<Duration>,
 }
 
-/// What is said of a job.
+/// A message to the task that supervises a job.
 enum JobUpdate {
-    /// Its worker still works on it.
+    /// The worker is still working on the job.
     Heartbeat,
     Ended(JobEnd, oneshot::Sender<Result<(), ReplyError>>),
-    /// Its worker did not get it.
+    /// The worker did not receive the job.
     Requeue,
 }
 
@@ -66,14 +66,14 @@ pub(crate) enum JobEnd {
     Done(Bytes),
     Failed(String),
     Rejected(String),
-    /// It was not done, and is for another worker.
+    /// The worker returned the job for another worker.
     Requeued,
 }
 
 /// A job in flight to its worker. If this is dropped before the worker has it, the job goes back to the queue.
 pub(crate) struct Handoff {
     updates: mpsc::Sender<JobUpdate>,
-    /// Whether it is the worker's from here on.
+    /// Whether the response was written to the worker.
     is_delivered: bool,
 }
 
@@ -86,7 +86,7 @@ impl Handoff {
 impl Drop for Handoff {
     fn drop(&mut self) {
         if !self.is_delivered {
-            // Nothing else was said of it, so there is room for one word.
+            // No other update was sent, so the channel has capacity.
             let _ = self.updates.try_send(JobUpdate::Requeue);
         }
     }
@@ -120,14 +120,14 @@ impl Jobs {
         *self.is_draining.borrow()
     }
 
-    /// Resolves when the workers have no job, to whether they had any. Cancel safe.
+    /// Waits until the workers have no job; returns whether they had any. Cancel safe.
     pub(crate) async fn drained(&self) -> bool {
         let had_jobs = !self.unfinished.is_closed();
         self.unfinished.closed().await;
         had_jobs
     }
 
-    /// Takes the next job of a queue, if one comes in time; `describe` says what the worker is to know of it.
+    /// Takes the next job of a queue, if one arrives in time; `describe` builds the response for the worker.
     pub(crate) async fn take<T>(
         self: &Arc<Self>,
         queue: &RoleName,
@@ -152,7 +152,7 @@ impl Jobs {
         if self.is_draining() {
             return Err(Problem::draining());
         }
-        // Without room, it goes back as it is dropped.
+        // If the budget is exhausted, dropping the offer requeues the job.
         let permit = self.budget.reserve(offer.job().payload().len())?;
         let number = next_id();
         let described = describe(number, offer.job());
@@ -181,7 +181,7 @@ impl Jobs {
         loop {
             let (offer, offered) = oneshot::channel();
             let pollers = self.pollers_of(queue, interval).await?;
-            // After a while without requests, the node stops to work for the queue, perhaps at this very moment.
+            // The queue's task exits when it is idle, which may race with this request.
             if pollers.send(Poller { offer, interval }).await.is_ok()
                 && let Ok(offer) = offered.await
             {
@@ -191,7 +191,7 @@ impl Jobs {
         }
     }
 
-    /// Works for a queue, unless this node does already.
+    /// Returns the channel to a queue's polling task, and starts that task if necessary.
     async fn pollers_of(
         &self,
         queue: &RoleName,
@@ -213,7 +213,7 @@ impl Jobs {
         Ok(pollers)
     }
 
-    /// A worker has ended its job; resolves when its client was told.
+    /// Ends a job; resolves when its client has been told.
     pub(crate) async fn end(&self, number: u64, end: JobEnd) -> Result<(), Problem> {
         let (outcome_tx, outcome_rx) = oneshot::channel();
         self.send_update(number, JobUpdate::Ended(end, outcome_tx))
@@ -221,7 +221,7 @@ impl Jobs {
         outcome_rx.await.map_err(|_| gone())?.map_err(Problem::from)
     }
 
-    /// A worker still has its job.
+    /// Records a worker's heartbeat for a job.
     pub(crate) async fn heartbeat(&self, number: u64) -> Result<(), Problem> {
         self.send_update(number, JobUpdate::Heartbeat).await
     }
@@ -237,14 +237,13 @@ impl Jobs {
     }
 }
 
-/// What a worker hears that was too slow, or whose job was cancelled.
+/// The error for a worker that was too slow, or whose job was cancelled.
 fn gone() -> Problem {
-    let detail =
-        "nobody waits for this job any more, its time limit has passed, or another worker has it";
+    let detail = "this job was cancelled, its time limit has passed, or another worker has it";
     Problem::new(StatusCode::NOT_FOUND, "gone", detail)
 }
 
-/// Keeps a job until its worker has ended it, was silent or slow for too long, or its client no longer waits.
+/// Holds a job until its worker ends it, misses a heartbeat or exceeds the time limit, or its client cancels it.
 async fn supervise(
     job: Job,
     options: TakeOptions,
@@ -294,7 +293,7 @@ async fn supervise(
                         Ok(())
                     }
                 };
-                // The worker may not wait to hear of it.
+                // The worker may have disconnected.
                 let _ = outcome_tx.send(outcome);
                 return;
             }

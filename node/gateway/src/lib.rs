@@ -1,8 +1,8 @@
 //! The mesh over HTTP: an API for programs in any language, a live page and metrics.
 //!
 //! [`Gateway`] serves what `docs/http.md` describes, for one [`rolecast::Node`], with nothing but the library's public interface.
-//! A request passes these modules: `server` (listeners and their limits), `connection` and `guard` (which requests are allowed), `tenants` (for which instance of a daemon's program), `api` (which resource, and those that only look), then `sending`, `submitting` or `queues`.
-//! What outlives a request is kept in `readers` (roles held for event streams), `claims` (unique roles), `requests` (which wait for a reply), `jobs` (in the hands of workers) and `tickets` (jobs that no request waits for).
+//! A request passes through these modules: `server` (listeners and their limits), `connection` and `guard` (authorization), `tenants` (which instance of a daemon's program it acts for), `api` (routing and the read-only resources), then `sending`, `submitting` or `queues`.
+//! State that outlives a request is kept in `readers` (roles held for event streams), `claims` (unique roles), `requests` (awaiting a reply), `jobs` (taken by workers) and `tickets` (jobs that no request waits for).
 
 mod api;
 mod arrivals;

@@ -1,4 +1,4 @@
-//! What Prometheus reads: the node's own metrics, and those of queues, electors and this gateway.
+//! The Prometheus endpoint: the node's own metrics, and those of queues, electors and this gateway.
 
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
@@ -10,17 +10,17 @@ use serde_json::Value;
 
 use crate::recorder::{self, Family, Kind, Registry};
 
-/// So many queues that have gone keep their figures.
+/// How many vanished queues keep their counters.
 const QUEUES_MAX: usize = 10_000;
 
-/// What the gateway counts itself.
+/// The gateway's own counters, and its state between scrapes.
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     /// Requests that were answered, by the first digit of their status.
     by_class: [AtomicU64; 6],
     /// How many seats of electors there were at the last scrape.
     seats: AtomicU8,
-    /// The figures of every queue at the last scrape.
+    /// Every queue's metrics at the last scrape.
     queues: Mutex<BTreeMap<String, QueueInfo>>,
 }
 
@@ -58,7 +58,7 @@ impl Counters {
     }
 }
 
-/// How much the gateway has at this moment.
+/// The gateway's current load.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Gauges {
     pub(crate) connections: usize,
@@ -69,7 +69,7 @@ pub(crate) struct Gauges {
     pub(crate) tickets: usize,
 }
 
-/// All figures as text.
+/// Renders all metrics in Prometheus's text format.
 pub(crate) async fn text(
     node: &Node,
     counters: &Counters,
@@ -137,7 +137,7 @@ fn add_electors(
     writer.add("rolecast_electors_leader", Kind::Gauge, leader);
 }
 
-/// Adds the figures of the daemon's programs.
+/// Adds the metrics of the daemon's programs.
 fn add_programs(writer: &mut MetricWriter<'_, impl Display>, programs: &[Value]) {
     let label = |program: &Value, key| (key, program[key].as_str().unwrap_or_default().to_owned());
     for (name, kind, field) in [
@@ -167,7 +167,7 @@ fn add_programs(writer: &mut MetricWriter<'_, impl Display>, programs: &[Value])
     );
 }
 
-/// Adds the figures of the queues.
+/// Adds the metrics of the queues.
 fn add_queues(writer: &mut MetricWriter<'_, impl Display>, queues: &[QueueInfo]) {
     let mut add = |name, kind, value: fn(&QueueInfo) -> f64| {
         let row = |queue: &QueueInfo| (vec![("queue", queue.name.clone())], value(queue));
@@ -199,7 +199,7 @@ fn add_queues(writer: &mut MetricWriter<'_, impl Display>, queues: &[QueueInfo])
     });
 }
 
-/// Writes figures, each with the node's id.
+/// Writes metrics, each labelled with the node's id.
 struct MetricWriter<'a, Id> {
     text: &'a mut String,
     node: Id,
@@ -227,7 +227,7 @@ impl<Id: Display> MetricWriter<'_, Id> {
     }
 }
 
-/// What one of the gateway's own metrics means.
+/// The help text of one of the gateway's own metrics.
 fn help(name: &str) -> &'static str {
     match name.trim_start_matches("rolecast_") {
         "queue_waiting" => "Jobs that wait for a worker.",
@@ -287,7 +287,7 @@ fn write_family(text: &mut String, family: &Family) {
     }
 }
 
-/// A label's text, which another node may have chosen.
+/// Escapes a label's value, which another node may have chosen.
 fn escape(text: &str) -> String {
     let text = text.replace('\\', "\\\\").replace('"', "\\\"");
     text.replace('\n', "\\n")

@@ -1,4 +1,4 @@
-//! The live page: one file, which may do nothing but what its own code does.
+//! The live page: one file, with a content security policy that allows only its own code.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! Payloads that are too long for an event: a reader fetches them as they come.
+//! Payloads that are too long for an event, which a reader fetches as a stream.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -32,7 +32,7 @@ impl Payloads {
         }
     }
 
-    /// Keeps a payload for the first reader that fetches it; gives its number.
+    /// Stores a payload for the first reader that fetches it; returns its number.
     pub(crate) fn insert(self: &Arc<Self>, large: LargeMessage) -> u64 {
         let number = next_id();
         self.open().insert(number, large);
@@ -44,7 +44,7 @@ impl Payloads {
         number
     }
 
-    /// Answers with a payload as it comes. It can be fetched only once.
+    /// Streams a payload. It can be fetched only once.
     pub(crate) async fn fetch(
         &self,
         number: u64,
@@ -52,7 +52,7 @@ impl Payloads {
         budget: &MemoryBudget,
     ) -> Result<Response<Body>, Problem> {
         let gone = || {
-            let detail = "somebody has fetched this payload, or it was given up after 30 s";
+            let detail = "this payload was already fetched, or has expired after 30 s";
             Problem::new(StatusCode::NOT_FOUND, "gone", detail)
         };
         let large = self.take(number).ok_or_else(gone)?;
@@ -80,7 +80,7 @@ impl Payloads {
     }
 }
 
-/// A payload as it comes. An error breaks the response off, so that the reader does not take a part for the whole.
+/// A payload as a stream. An error aborts the response, so that the reader does not mistake a part for the whole.
 fn read(large: LargeMessage) -> impl Stream<Item = Result<Bytes, PayloadError>> + Send + 'static {
     stream::unfold(Some(large.into_reader()), |reader| async {
         let mut reader = reader?;

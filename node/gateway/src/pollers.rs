@@ -1,6 +1,6 @@
-//! The workers of one queue that ask for jobs over HTTP.
+//! The workers of one queue that long-poll for jobs over HTTP.
 //!
-//! To the mesh they are one worker, which takes as many jobs at once as there are of them: so it hoards none.
+//! To the mesh they are one worker whose concurrency is their number, so it prefetches no jobs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use rolecast::{Job, Worker};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-/// This node counts as a worker of a queue for so long after the last request for a job.
+/// How long this node remains a worker of a queue after the last poll.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// A rate holds for so long after the last request that asked for it: longer than a request waits.
+/// How long a rate applies after the last poll that asked for it: longer than a poll waits.
 const RATE_TTL: Duration = Duration::from_secs(120);
 
 /// A worker's request for a job.
@@ -30,7 +30,7 @@ struct Rate {
 }
 
 impl Rate {
-    /// A worker asks for a job.
+    /// Records the rate of a poll.
     fn record(&mut self, interval: Option<Duration>) {
         let now = Instant::now();
         if interval >= self.interval || now >= self.until {
@@ -61,11 +61,11 @@ impl Drop for Offer {
     }
 }
 
-/// Counts a job as worked on until this is dropped.
+/// Counts a job as running until this is dropped.
 #[derive(Debug)]
 pub(crate) struct RunningGuard(Arc<RunningJobs>);
 
-/// How many jobs of the queue are in the hands of workers.
+/// How many of the queue's jobs the workers hold.
 #[derive(Debug, Default)]
 struct RunningJobs {
     count: AtomicU32,
@@ -86,7 +86,7 @@ impl Drop for RunningGuard {
     }
 }
 
-/// Gives jobs to the workers that ask, in their order, until there was no request for a while or the node is closed.
+/// Hands jobs to pollers in arrival order, until the idle timeout passes or the node closes.
 pub(crate) async fn serve(
     mut worker: Worker,
     interval: Option<Duration>,
@@ -124,7 +124,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Gives a job to the first one who still waits; without one, it goes back to the queue.
+/// Hands a job to the first poller that is still waiting, or requeues it.
 fn hand_out(job: Job, jobs: &Arc<RunningJobs>, waiting: &mut VecDeque<Poller>) {
     let mut offer = Offer(Some((job, RunningGuard::new(jobs))));
     while let Some(poller) = waiting.pop_front() {
@@ -135,7 +135,7 @@ fn hand_out(job: Job, jobs: &Arc<RunningJobs>, waiting: &mut VecDeque<Poller>) {
     }
 }
 
-/// Resolves when the first one no longer waits.
+/// Resolves when the first poller has gone.
 async fn first_gone(waiting: &mut VecDeque<Poller>) {
     if let Some(first) = waiting.front_mut() {
         first.offer.closed().await;

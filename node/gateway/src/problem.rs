@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::body::{Body, full};
 
-/// Why a request was not answered as its sender hoped.
+/// An error response.
 #[derive(Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
@@ -27,7 +27,7 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    /// Nothing was done.
+    /// An error after which nothing was sent or changed.
     pub(crate) fn new(status: StatusCode, name: &'static str, detail: impl Into<String>) -> Self {
         Problem {
             status,
@@ -39,7 +39,7 @@ impl Problem {
         }
     }
 
-    /// Why the client may not do this, if that is the problem.
+    /// The detail, if this is an authorization error.
     pub(crate) fn refusal(&self) -> Option<&str> {
         matches!(
             self.status,
@@ -48,12 +48,12 @@ impl Problem {
         .then_some(&self.detail)
     }
 
-    /// The request makes no sense.
+    /// The request is invalid.
     pub(crate) fn malformed(detail: impl Into<String>) -> Self {
         Problem::new(StatusCode::BAD_REQUEST, "malformed", detail)
     }
 
-    /// A limit is reached. The connection is closed, since connections may be what is lacking.
+    /// A limit is reached. The connection is closed, since connections may be the scarce resource.
     pub(crate) fn busy(detail: impl Into<String>) -> Self {
         Problem {
             header: Some(Box::new((CONNECTION, HeaderValue::from_static("close")))),
@@ -70,12 +70,12 @@ impl Problem {
         }
     }
 
-    /// There is no such thing.
+    /// The resource does not exist.
     pub(crate) fn not_found(detail: impl Into<String>) -> Self {
         Problem::new(StatusCode::NOT_FOUND, "not-found", detail)
     }
 
-    /// A resource does not know the method, but these.
+    /// The resource allows only these methods.
     pub(crate) fn method(allowed: &'static str) -> Self {
         let detail = format!("this resource takes {allowed}");
         let header = (ALLOW, HeaderValue::from_static(allowed));
@@ -88,7 +88,7 @@ impl Problem {
     /// The token is missing or wrong.
     pub(crate) fn unauthorized() -> Self {
         let detail =
-            "this node wants the token of its --http-token-file: Authorization: Bearer TOKEN";
+            "this node requires the token of its --http-token-file: Authorization: Bearer TOKEN";
         let header = (WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
         Problem {
             header: Some(Box::new(header)),
@@ -96,16 +96,16 @@ impl Problem {
         }
     }
 
-    /// The address of a daemon's programs wants the token of one that runs.
+    /// The listener for instances requires the token of a running instance.
     pub(crate) fn no_instance() -> Self {
-        let detail = "this address is for the daemon's programs, and wants the token of one that runs: Authorization: Bearer $ROLECAST_TOKEN";
+        let detail = "this address is for the daemon's programs, and requires the token of a running one: Authorization: Bearer $ROLECAST_TOKEN";
         Problem {
             header: Problem::unauthorized().header,
             ..Problem::new(StatusCode::UNAUTHORIZED, "unauthorized", detail)
         }
     }
 
-    /// The body is longer than what is taken.
+    /// The body exceeds the limit.
     pub(crate) fn too_large(bytes_max: usize) -> Self {
         let detail = format!("the body has more than {bytes_max} bytes");
         Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", detail)
@@ -132,7 +132,7 @@ impl Problem {
         }
     }
 
-    /// As it is sent.
+    /// Builds the response.
     pub(crate) fn response(&self) -> Response<Body> {
         let mut object = json!({
             "type": format!("urn:rolecast:{}", self.name),

@@ -1,6 +1,6 @@
 //! The programs of this node's machine, if the node is their daemon.
 //!
-//! The gateway knows them as JSON only, and asks through a function that the command gives it.
+//! The gateway sees them only as JSON, through a callback that the command provides.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,16 +14,16 @@ use serde_json::{Value, json};
 use crate::problem::Problem;
 use crate::query::decode;
 
-/// Asks the daemon to do an action, such as `stop`, to a program, or with `None` for the state of all.
+/// Asks the daemon to apply an action, such as `stop`, to a program: `Some((program, action))`. `None` asks for the status of all programs.
 ///
-/// The answer has the programs as `rolecast programs --json` shows them, or is a sentence.
+/// Returns the programs as `rolecast programs --json` shows them, or an error message.
 pub type AskDaemon = Arc<
     dyn Fn(Option<(String, String)>) -> BoxFuture<'static, Result<Vec<Value>, String>>
         + Send
         + Sync,
 >;
 
-/// Logs a sentence that says whose change of a program was refused, and why.
+/// Logs which client was refused a change to a program, and why.
 pub type LogRefusal = Arc<dyn Fn(String) + Send + Sync>;
 
 /// What the gateway may do with programs.
@@ -31,7 +31,7 @@ pub type LogRefusal = Arc<dyn Fn(String) + Send + Sync>;
 pub(crate) struct Programs {
     pub(crate) daemon: Option<AskDaemon>,
     pub(crate) log_refusal: Option<LogRefusal>,
-    /// Whether requests have shown a token; without one nothing is changed.
+    /// Whether requests need a token; without one, changes are refused.
     pub(crate) has_token: bool,
     /// Whether the clients that reach the gateway are allowed to change programs.
     pub(crate) is_allowed: bool,
@@ -47,7 +47,7 @@ impl Programs {
         ask(None).await.map_err(unavailable)
     }
 
-    /// Whether clients may do what only an operator may; `what` says what that is.
+    /// Checks that clients may perform an operator's action, which `what` describes.
     pub(crate) fn authorize(&self, what: &str) -> Result<(), Problem> {
         self.require_token(what)?;
         if !self.is_allowed {
@@ -83,7 +83,7 @@ impl Programs {
             .ok_or_else(missing)
     }
 
-    /// Logs a request that has failed, if it was to change a program and its client may not.
+    /// Logs a request to change a program if it failed authorization.
     pub(crate) fn on_problem(&self, client: SocketAddr, request: &Parts, problem: &Problem) {
         let Some((log, why)) = self.log_refusal.as_ref().zip(problem.refusal()) else {
             return;

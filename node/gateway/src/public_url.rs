@@ -39,7 +39,7 @@ impl PublicUrl {
 }
 
 impl FromStr for PublicUrl {
-    /// A sentence.
+    /// An error message.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {

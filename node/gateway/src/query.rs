@@ -1,4 +1,4 @@
-//! The parameters behind the `?` of an address.
+//! The query string of a URL.
 
 use std::borrow::Cow;
 use std::fmt::Display;
@@ -10,12 +10,12 @@ use percent_encoding::percent_decode_str;
 use crate::problem::Problem;
 use crate::units::parse_time;
 
-/// Parameters, each of which the resource knows and has once.
+/// Validated parameters: each is known to the resource and occurs once.
 #[derive(Debug, Default)]
 pub(crate) struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Reads parameters; the resource knows these.
+    /// Parses a query string, and refuses parameters that are not `known`.
     pub(crate) fn parse(text: Option<&str>, known: &[&str]) -> Result<Self, Problem> {
         let mut query = Query::default();
         let pairs = text.unwrap_or_default().split('&');
@@ -59,7 +59,7 @@ impl Query {
         self.text(name).map(number).transpose()
     }
 
-    /// A value with a parser of its own, whose error is a sentence.
+    /// Parses a value with a function that returns an error message.
     pub(crate) fn parsed<T>(
         &self,
         name: &str,
@@ -93,7 +93,7 @@ impl Query {
     }
 }
 
-/// One part of an address, without its escapes.
+/// Percent-decodes one component of a URL.
 pub(crate) fn decode(text: &str) -> Result<Cow<'_, str>, Problem> {
     let decoded = percent_decode_str(text).decode_utf8();
     decoded.map_err(|_| Problem::malformed("the address is not UTF-8"))

@@ -17,7 +17,7 @@ use crate::problem::Problem;
 use crate::query::Query;
 use crate::units::{parse_duration, parse_rate};
 
-/// A worker is taken to be alive for so long, unless it asks for another time.
+/// The heartbeat timeout of a worker that does not set `alive`.
 const DEFAULT_HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(600);
 
 const JOB: HeaderName = HeaderName::from_static("rolecast-job");

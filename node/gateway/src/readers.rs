@@ -20,9 +20,9 @@ use crate::hub::{Events, Hub, Next};
 use crate::problem::Problem;
 use crate::requests::next_id;
 
-/// So many roles are held for readers at once.
+/// The limit on roles that are held for readers.
 const ROLES_MAX: usize = 1_024;
-/// A role that was given up a moment ago can be taken up again so soon.
+/// How long to wait for a role that this node is still releasing.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// All ordinary roles that are held for readers.
@@ -30,7 +30,7 @@ pub(crate) struct Readers {
     node: Node,
     arrivals: Arc<Arrivals>,
     hubs: Mutex<BTreeMap<RoleName, Arc<Hub>>>,
-    /// Each role is taken up once, though several readers want it at the same moment.
+    /// Ensures that a role is registered once when several readers connect at the same time.
     opening: Mutex<BTreeMap<RoleName, Arc<tokio::sync::Mutex<()>>>>,
     /// How long a role without a reader is held.
     grace: watch::Sender<Duration>,
@@ -47,7 +47,7 @@ impl Readers {
         }
     }
 
-    /// Holds a role for a reader, which may come back with the id of its last event; gives what it reads.
+    /// Holds a role for a reader, which may resume after `last_id`; returns the reader's events.
     pub(crate) async fn read(
         self: &Arc<Self>,
         role: RoleName,
@@ -94,11 +94,11 @@ impl Readers {
         inbox.ok_or(RegisterError::Held { role })
     }
 
-    /// Brings what comes to the readers, until the last one has gone.
+    /// Delivers the inbox's items to the readers, until the last reader has gone.
     async fn feed(self: Arc<Self>, role: RoleName, hub: Arc<Hub>, mut inbox: Inbox) {
         loop {
             let has_ended = self.feed_while_wanted(&role, &hub, &mut inbox).await;
-            // A reader may have come at this very moment.
+            // A reader may have connected in the meantime.
             let mut hubs = self.hubs();
             if has_ended || hub.readers() == 0 {
                 hubs.remove(&role);
@@ -112,7 +112,7 @@ impl Readers {
         self.arrivals.refuse_lost(&hub);
     }
 
-    /// Returns true if the inbox has ended, and false if the role is to be given up for want of a reader.
+    /// Returns true if the inbox has ended, and false if the role should be released because it has no reader.
     async fn feed_while_wanted(&self, role: &RoleName, hub: &Arc<Hub>, inbox: &mut Inbox) -> bool {
         let mut abandoned = pin!(self.abandoned(hub));
         loop {
@@ -145,7 +145,7 @@ impl Readers {
     }
 }
 
-/// Registers a role, and waits for a moment if this node is just giving it up.
+/// Registers a role, retrying briefly while this node is still releasing it.
 pub(crate) async fn retry_while_held<T, Registering>(
     register: impl Fn() -> Registering,
 ) -> Result<T, RegisterError>

@@ -1,4 +1,4 @@
-//! Requests that came as events and wait for an answer.
+//! Requests that were delivered as events and await a reply.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -10,24 +10,24 @@ use tokio::sync::oneshot;
 
 use crate::describe::unix_ms;
 
-/// So many requests may wait; more are refused.
+/// The limit on waiting requests; more are refused.
 const REQUESTS_MAX: usize = 65_536;
 
-/// A number that no earlier process has given out: a late answer must not be taken for another one.
+/// Returns an id that no earlier process has issued, so that a late reply cannot match another request.
 pub(crate) fn next_id() -> u64 {
-    // As long as there are fewer than a hundred a millisecond, and JSON can hold them.
+    // This holds below a hundred ids a millisecond, and keeps ids exact in JSON.
     static NEXT: LazyLock<AtomicU64> = LazyLock::new(|| AtomicU64::new(unix_ms() * 100));
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// An answer, and where to say what became of it.
+/// A reply, and the channel that reports whether it was sent.
 #[derive(Debug)]
 struct Reply {
     payload: Bytes,
     outcome_tx: oneshot::Sender<Result<(), ReplyError>>,
 }
 
-/// Those that wait, by their numbers.
+/// The waiting requests, by number.
 #[derive(Debug)]
 pub(crate) struct Requests {
     open: Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>,
@@ -40,7 +40,7 @@ impl Requests {
         }
     }
 
-    /// Keeps a request until it is answered or its sender no longer waits. Gives false if there are too many: the request is refused.
+    /// Stores a request until it is answered or cancelled. Returns false, and refuses the request, if too many are waiting.
     pub(crate) fn insert(self: &Arc<Self>, number: u64, responder: Responder) -> bool {
         let (replies, mut reply) = oneshot::channel();
         {
@@ -92,7 +92,7 @@ impl Requests {
         self.open().len()
     }
 
-    /// Refuses a request, of which its sender hears at once.
+    /// Refuses a request; its sender is told at once.
     pub(crate) fn refuse(&self, number: u64) {
         drop(self.open().remove(&number));
     }

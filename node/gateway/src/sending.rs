@@ -16,11 +16,11 @@ use crate::describe;
 use crate::problem::Problem;
 use crate::query::Query;
 
-/// A longer multicast is sent as it comes.
+/// A longer multicast is streamed.
 const BUFFERED_BYTES_MAX: usize = 64 << 10;
-/// Without a time of its own, a message or a request may take so long.
+/// The timeout of a message or a request that does not set one.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// What was sent has a name within this time, or the answer has none.
+/// How long to wait for a multicast's id before responding without it.
 const ID_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The parameters of a message.
@@ -141,7 +141,7 @@ impl Api {
     }
 }
 
-/// Sends a short body in one piece, and a longer one as it comes.
+/// Sends a short body as one message, and streams a longer one.
 async fn multicast(
     channel: &Channel,
     limit: Duration,

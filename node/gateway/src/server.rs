@@ -1,4 +1,4 @@
-//! Listens, and gives each connection its limits.
+//! The listeners, their connection limits, and draining.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,19 +26,19 @@ use crate::public_url::PublicUrl;
 use crate::socket::enable_keepalive;
 use crate::tenants::{Host, Tenants};
 
-/// So many requests may wait for a job's result, a reply or a receipt; more are refused.
+/// How many requests may wait for a job's result, a reply or a receipt; more are refused.
 const CALLERS_MAX: usize = 4_096;
-/// So many more connections may be open, so that workers, readers and health checks always find one.
+/// Additional connections, so that workers, readers and health checks can always connect.
 const SPARE_CONNECTIONS: usize = 512;
-/// So many file descriptors are left to the rest of the process.
+/// File descriptors that are left to the rest of the process.
 const RESERVED_FILES: usize = 128;
-/// The response to the last job's client is written within this time.
+/// The time allowed for writing the response to the last job's client.
 const FLUSH_DELAY: Duration = Duration::from_millis(200);
 /// When the daemon stops, its instances have this long to answer the requests that they have.
 const INSTANCE_DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// A client that is refused may read for so long why.
+/// How long a refused client has to read the response.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often the readers' backlogs are held to their common limit.
+/// How often the readers' backlogs are trimmed to their shared limit.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How the gateway is reached, and by whom.
@@ -46,13 +46,13 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Settings {
     /// Where it listens, such as `127.0.0.1:7480`.
     pub address: String,
-    /// What every request has to bring; without it only this machine's programs may use the gateway.
+    /// The bearer token that requests must carry; without one, only this machine's programs may use the gateway.
     pub token: Option<String>,
     /// The files of a certificate and its key, for HTTPS.
     pub certificate: Option<(PathBuf, PathBuf)>,
     /// The address under which a reverse proxy serves it.
     pub public_url: Option<PublicUrl>,
-    /// Whether the node is to find others before it is ready.
+    /// Whether the node must find other nodes before it is ready.
     pub expects_others: bool,
 }
 
@@ -60,12 +60,12 @@ pub struct Settings {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// The address cannot be listened at.
+    /// The address cannot be bound.
     #[error("cannot listen for HTTP at {address}: {source}")]
     Listen {
         /// The address.
         address: String,
-        /// Why not.
+        /// The cause.
         source: io::Error,
     },
     /// Other machines could use it, and there is no token.
@@ -90,14 +90,14 @@ pub enum OpenError {
 #[derive(Default)]
 pub struct Gateway {
     public: Option<Listener>,
-    /// Where a daemon's instances connect, and who they are.
+    /// The listener for a daemon's instances, and those instances.
     private: Option<(Listener, Arc<Tenants>)>,
     expects_others: bool,
     public_url: Option<PublicUrl>,
     programs: Programs,
 }
 
-/// One address at which it listens.
+/// One listening socket, with its TLS and authorization settings.
 struct Listener {
     socket: TcpListener,
     address: SocketAddr,
@@ -185,7 +185,7 @@ impl Gateway {
         Ok(())
     }
 
-    /// Where its page is, if it has one.
+    /// The URL of the live page, if the gateway has a public listener.
     #[must_use]
     pub fn url(&self) -> Option<String> {
         let listener = self.public.as_ref()?;
@@ -197,13 +197,13 @@ impl Gateway {
         Some(format!("{scheme}://{}/", listener.address))
     }
 
-    /// Returns a future that answers for a node until that is closed, and a handle to drain it first.
+    /// Returns a future that serves a node until it closes, and a handle to drain it first.
     pub fn serve(self, node: Node) -> (impl Future<Output = ()>, Drain) {
         let (private, tenants) = self.private.unzip();
         let listeners: Vec<Listener> = self.public.into_iter().chain(private).collect();
         let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
         let files = usize::try_from(files).unwrap_or(usize::MAX);
-        // A daemon keeps a share for its programs, and idle clients at one address leave the other one its own.
+        // A daemon keeps a share for its programs. Each listener has its own, so idle clients at one cannot starve the other.
         let shares = listeners.len() + usize::from(tenants.is_some());
         let (connections, callers) = limits(files / shares.max(1));
         let api = Api::new(
@@ -261,7 +261,7 @@ impl Listener {
         shared: &Drain,
         slot: OwnedSemaphorePermit,
     ) {
-        // Small answers are not to wait for more.
+        // Small responses must not wait for Nagle's algorithm.
         let _ = stream.set_nodelay(true);
         // It fails only if the client has gone already.
         let _ = enable_keepalive(&stream);
@@ -289,7 +289,7 @@ impl Listener {
     }
 }
 
-/// How many connections may be open, and how many of them may wait as callers, in a process that may open so many files.
+/// Returns the limits on connections and on waiting callers, for a process that may open `files` files.
 fn limits(files: usize) -> (usize, usize) {
     let connections = files - RESERVED_FILES.min(files / 2);
     let connections = connections.min(CALLERS_MAX + SPARE_CONNECTIONS);
@@ -307,7 +307,7 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Takes and hands out no more jobs; returns how many the workers have, or have a ticket.
+    /// Stops accepting and handing out jobs; returns how many are held by workers or have a ticket.
     #[must_use]
     pub fn begin(&self) -> usize {
         let taken: usize = self.apis().map(|api| api.begin_drain()).sum();
@@ -344,20 +344,20 @@ impl Drain {
     }
 }
 
-/// Tells a client that there are too many.
+/// Responds with 503 to a connection beyond the limit.
 async fn refuse(mut stream: TcpStream) {
     let text = "HTTP/1.1 503 Service Unavailable\r\nContent-Type: text/plain\r\nConnection: close\r\n\r\ntoo many connections are open at once\n";
     let responding = async {
         stream.write_all(text.as_bytes()).await?;
         stream.shutdown().await?;
-        // What it sends is read, or it would be cut off before it has read this.
+        // Unread input would reset the connection before the client has read the response.
         tokio::io::copy(&mut stream, &mut tokio::io::sink()).await
     };
-    // It may not listen.
+    // The client may not read it.
     let _ = timeout(REFUSAL_TIMEOUT, responding).await;
 }
 
-/// Reads a certificate with what leads to its authority, and its key.
+/// Loads a certificate chain and its key.
 fn acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor, OpenError> {
     let failed = |path: &Path, problem: String| OpenError::Certificate {
         path: path.to_owned(),

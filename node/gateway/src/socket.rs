@@ -1,4 +1,4 @@
-//! One connection: what it may cost, and whether a job has gone out over it.
+//! A client's socket: timeouts, and confirming that a job was written to it.
 
 use std::io;
 use std::pin::Pin;
@@ -13,16 +13,16 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::jobs::Handoff;
 
-/// A client that takes nothing for so long is cut off.
+/// A client that reads nothing for this long is disconnected.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A client whose machine acknowledges nothing for so long is cut off. With a stream's keep-alive comments, that is noticed within 30 s.
+/// A client whose machine acknowledges nothing for this long is disconnected. With a stream's keep-alive comments, that is noticed within 30 s.
 #[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(20);
 /// A silent connection is probed after this long.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);
 
-/// Has the system end a connection whose client has vanished.
+/// Makes the kernel close a connection whose client has vanished.
 pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     let socket = SockRef::from(stream);
     #[cfg(target_os = "linux")]
@@ -31,12 +31,12 @@ pub(crate) fn enable_keepalive(stream: &TcpStream) -> io::Result<()> {
     socket.set_tcp_keepalive(&probes.with_interval(KEEPALIVE_IDLE / 2))
 }
 
-/// Jobs that are in responses, until all of these are written.
+/// The jobs in responses that are not flushed yet.
 #[derive(Clone, Default)]
 pub(crate) struct PendingHandoffs(Arc<Mutex<Vec<Handoff>>>);
 
 impl PendingHandoffs {
-    /// The next response has this job in it.
+    /// Adds the job that the next response carries.
     pub(crate) fn add(&self, handoff: Option<Handoff>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.extend(handoff);
@@ -48,11 +48,11 @@ impl PendingHandoffs {
     }
 }
 
-/// A stream to a client that must not keep this side waiting for ever.
+/// A stream whose writes time out, and which confirms handoffs when it is flushed.
 pub(crate) struct WriteTimeout<S> {
     stream: S,
     handoffs: PendingHandoffs,
-    /// When it is cut off, while it takes nothing.
+    /// Runs while a write is blocked.
     deadline: Option<Pin<Box<Sleep>>>,
 }
 
@@ -65,7 +65,7 @@ impl<S> WriteTimeout<S> {
         }
     }
 
-    /// Passes on what writing gave, unless that has waited for too long.
+    /// Returns a write's result, or an error if it has been blocked for too long.
     fn with_timeout<T>(
         &mut self,
         cx: &mut Context<'_>,

@@ -24,9 +24,9 @@ use crate::query::Query;
 use crate::tickets::{Outcome, PendingJob, TicketStatus, Tickets, compact};
 use crate::units::parse_back_off;
 
-/// A part of at most so many bytes is kept, and sent again if its job starts over.
+/// A part up to this size is buffered, and sent again if its job starts over.
 const BUFFERED_PART_BYTES_MAX: usize = 1 << 20;
-/// The library has room for another waiting job within this time, or the job is refused.
+/// How long a job may wait for the library to admit it before it is refused.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 
 const ATTEMPTS: HeaderName = HeaderName::from_static("rolecast-attempts");
@@ -90,7 +90,7 @@ impl Api {
         }
     }
 
-    /// Gives a ticket's result, or its state if the job does not end within the query's `wait`.
+    /// Returns a ticket's result, or its state if the job does not end within the query's `wait`.
     pub(crate) async fn follow_ticket(
         &self,
         headers: &HeaderMap,
@@ -179,7 +179,7 @@ impl Api {
     }
 }
 
-/// Deletes a ticket whose number no client has, because the client has gone or has got the result.
+/// On drop, deletes a ticket that was never issued, because the client disconnected or got the result.
 struct Unissued<'a> {
     tickets: &'a Tickets,
     number: Option<u64>,

@@ -35,7 +35,7 @@ pub trait Host: Send + Sync + 'static {
     /// The client may be a restricted instance, and cannot be identified.
     fn by_connection(&self, client: SocketAddr, server: SocketAddr) -> io::Result<Option<Tenant>>;
 
-    /// Starts a node that acts for an instance; the error is a sentence.
+    /// Starts a node that acts for an instance, or returns an error message.
     fn start_node<'a>(&'a self, tenant: &'a Tenant) -> BoxFuture<'a, Result<Node, String>>;
 }
 
@@ -46,11 +46,11 @@ pub struct Tenant {
     pub mark: String,
     /// Whether it may use only some roles and queues.
     pub is_restricted: bool,
-    /// Whether it is to get no new work. The channel closes when the instance has ended.
+    /// Whether it is stopping, and so gets no new work. The channel closes when the instance has ended.
     pub is_stopping: watch::Receiver<bool>,
     /// The roles whose messages it may still be working through.
     ///
-    /// Nothing answers such messages. But a stopping instance's stream ends, and a reader that asks for the next one has read it all.
+    /// Such messages have no reply. A stopping instance's stream ends, so a reader that reconnects has processed them all.
     pub unread: watch::Sender<BTreeSet<RoleName>>,
 }
 
@@ -63,14 +63,14 @@ impl Tenant {
     }
 }
 
-/// For whom a request does what it does.
+/// On whose behalf a request acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Scope {
     /// It sends, receives or names a node, which is the instance's own.
     Instance,
     /// It changes programs or electors, which an instance's token does not allow.
     Operator,
-    /// It only looks.
+    /// It is read-only.
     Anyone,
 }
 
@@ -95,7 +95,7 @@ impl Scope {
 pub(crate) struct Tenants {
     pub(crate) host: Arc<dyn Host>,
     by_mark: Mutex<BTreeMap<String, Arc<Api>>>,
-    /// An instance gets one node, though several of its requests come at the same moment.
+    /// Ensures that concurrent requests of an instance start only one node.
     starting: tokio::sync::Mutex<()>,
 }
 

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::problem::Problem;
 use crate::requests::next_id;
 
-/// So many jobs with tickets may be unfinished, and so many outcomes are kept.
+/// The limit on unfinished jobs with tickets, and on stored outcomes.
 const TICKETS_MAX: usize = 65_536;
 const RESULT_BYTES_MAX: usize = 256 << 20;
 const RETENTION: Duration = Duration::from_secs(3_600);
@@ -37,7 +37,7 @@ pub(crate) struct PendingJob {
     pub(crate) ticket: Option<Ticket>,
 }
 
-/// What a ticket's holder finds.
+/// The result of looking up a ticket.
 pub(crate) enum TicketStatus {
     Ended(Outcome),
     Unfinished(TicketState),

@@ -1,9 +1,9 @@
-//! Durations, ranges of them and rates, as people write them in flags and parameters. An error is a sentence.
+//! Parses durations, ranges of them and rates, as people write them in flags and parameters. Errors are messages for the user.
 
 use std::ops::Range;
 use std::time::Duration;
 
-/// A longer duration is taken for a mistake.
+/// A longer duration is rejected as a mistake.
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// Reads `500ms`, `2s`, `1.5s`, `3m`, `1h`, `7d`, or a plain number of seconds; zero too.
@@ -25,7 +25,7 @@ pub(crate) fn parse_time(text: &str) -> Option<Duration> {
 /// Reads a duration above zero, such as `500ms`, `1.5s` or `3m`; a plain number means seconds.
 ///
 /// # Errors
-/// The text is none.
+/// The text is not such a duration.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_time(text).filter(|time| !time.is_zero() && *time <= LONGEST);
     let expected = "a duration is a number above zero with a unit, such as 500ms, 2s or 1m";
@@ -35,7 +35,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
 /// Reads the first and the longest pause, such as `1s..10m`; a single duration is a constant pause.
 ///
 /// # Errors
-/// The text is none, or the range is backwards.
+/// The text is not a back-off, or the range is backwards.
 pub fn parse_back_off(text: &str) -> Result<Range<Duration>, String> {
     let (first, longest) = text.split_once("..").unwrap_or((text, text));
     match [first, longest].map(|time| parse_time(time).filter(|time| *time <= LONGEST)) {
@@ -48,7 +48,7 @@ pub fn parse_back_off(text: &str) -> Result<Range<Duration>, String> {
 /// Reads a rate, such as `100` a second, `30/m` or `1/10s`, as the interval between two jobs.
 ///
 /// # Errors
-/// The text is none.
+/// The text is not a rate.
 pub fn parse_rate(text: &str) -> Result<Duration, String> {
     let interval = || {
         let (jobs, period) = text.split_once('/').unwrap_or((text, "s"));
