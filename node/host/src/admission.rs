@@ -51,7 +51,7 @@ impl Signer {
 
 /// How a process names its node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Applicant {
+pub(crate) enum Identity {
     /// By a key, for which it wants a certificate.
     Key([u8; 32]),
     /// By the id in its own certificate.
@@ -112,7 +112,7 @@ impl Admissions {
     pub(crate) fn admit(
         &self,
         peer: &Peer,
-        applicant: Applicant,
+        identity: Identity,
         programs: &Programs,
     ) -> Result<(NodeId, Admission, Option<String>), String> {
         let lineage = match peer.acts_for.clone() {
@@ -137,12 +137,12 @@ impl Admissions {
             None if self.users.contains(&peer.uid) => May::ALL,
             None => may_of_user(peer.uid, programs),
         };
-        let (node, signed) = match applicant {
-            Applicant::Key(key) => {
+        let (node, signed) = match identity {
+            Identity::Key(key) => {
                 self.authority
-                    .admit(key, SystemTime::now() + CERTIFICATE_VALID, &may)
+                    .admit(key, SystemTime::now() + CERTIFICATE_LIFETIME, &may)
             }
-            Applicant::Node(node) => (node, Admission::default()),
+            Identity::Node(node) => (node, Admission::default()),
         };
         let mut admission = Admission {
             cas: signed.cas,
@@ -192,4 +192,4 @@ pub(crate) fn users_of(settings: &Settings) -> Result<BTreeSet<u32>, String> {
     Ok(users)
 }
 
-const CERTIFICATE_VALID: Duration = Duration::from_secs(24 * 3_600);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(24 * 3_600);

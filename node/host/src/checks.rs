@@ -8,12 +8,12 @@ use tokio::net::TcpStream;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::guardian::service::{News, Service};
+use crate::guardian::service::{GuardianStatus, Service};
 
 /// The longest status line that is read.
 const STATUS_BYTES_MAX: u64 = 256;
 /// How much of the rest of an answer is read, so that the server logs no broken connection.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// A check of one instance that is due.
 #[derive(Debug)]
@@ -89,7 +89,7 @@ async fn get(address: &str, path: &str) -> Result<(), String> {
     let status = line
         .strip_prefix("HTTP/")
         .and_then(|rest| rest.split_whitespace().nth(1)?.parse().ok());
-    let (mut rest, mut sink) = (stream.take(ANSWER_BYTES_MAX), tokio::io::sink());
+    let (mut rest, mut sink) = (stream.take(RESPONSE_BYTES_MAX), tokio::io::sink());
     // The status decides, whether or not the rest comes.
     let _ = timeout(
         Duration::from_millis(100),
@@ -106,7 +106,7 @@ async fn get(address: &str, path: &str) -> Result<(), String> {
 }
 
 fn run(service: &Service) -> Result<(), String> {
-    let News::Ended(exit) = service.start(&[])?.news() else {
+    let GuardianStatus::MainExited(exit) = service.start(&[])?.poll_status() else {
         return Err("the guardian of its command was killed".to_owned());
     };
     let command = service.command.first().map_or("", String::as_str);

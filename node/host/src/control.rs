@@ -53,7 +53,7 @@ pub enum Action {
 }
 
 /// The programs that a request concerned, or why it failed, as a sentence.
-pub type Answer = Result<Vec<Status>, String>;
+pub type Response = Result<Vec<Status>, String>;
 
 /// How a program is.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -162,7 +162,7 @@ impl std::fmt::Display for Exit {
 ///
 /// # Errors
 /// Why there is no answer, or why the request failed, as a sentence.
-pub async fn ask(socket: &Path, request: &Request) -> Answer {
+pub async fn ask(socket: &Path, request: &Request) -> Response {
     let stream = UnixStream::connect(socket).await.map_err(|error| {
         let socket = socket.display();
         match error.kind() {
@@ -178,7 +178,7 @@ pub async fn ask(socket: &Path, request: &Request) -> Answer {
     let _ = stream
         .write_all(ToDaemon::Control(json).encode().as_bytes())
         .await;
-    let line = read_line(&mut stream, &mut Vec::new(), ANSWER_BYTES_MAX).await;
+    let line = read_line(&mut stream, &mut Vec::new(), RESPONSE_BYTES_MAX).await;
     match line.ok().flatten().as_deref().and_then(ToProcess::decode) {
         Some(ToProcess::Control(json)) => serde_json::from_str(&json)
             .map_err(|_| "the daemon is of another version than this command".to_owned())?,
@@ -187,4 +187,4 @@ pub async fn ask(socket: &Path, request: &Request) -> Answer {
     }
 }
 
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;

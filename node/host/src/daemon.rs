@@ -19,15 +19,15 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-use crate::admission::{Admissions, Applicant, Mesh, users_of};
+use crate::admission::{Admissions, Identity, Mesh, users_of};
 use crate::checks::Probe;
-use crate::control::{Action, Answer, Exit, ProcessStatus, Request, State};
+use crate::control::{Action, Exit, ProcessStatus, Request, Response, State};
 use crate::demand::Demand;
-use crate::guardian::tree::Table;
-use crate::instance::{Attached, Attachments, Processes};
+use crate::guardian::tree::ProcessTable;
+use crate::instance::{AttachedNode, AttachedNodes, Processes};
 use crate::operator::Operator;
 use crate::process;
-use crate::program::{Step, Supervised};
+use crate::program::{ReconcileContext, Supervised};
 use crate::refusals::Refusals;
 use crate::remote::serve::Server;
 use crate::settings::Settings;
@@ -94,26 +94,26 @@ pub(crate) enum Input {
     /// In these queues jobs wait for a worker.
     Backlogs(BTreeSet<String>),
     /// A request from another machine that is to be carried out.
-    Request(Request, oneshot::Sender<Answer>),
+    Request(Request, oneshot::Sender<Response>),
     /// For [`Event::Ordered`].
     Ordered(String),
     /// For [`Event::Refused`].
     Refused(String),
-    Checked {
+    CheckFinished {
         mark: String,
         outcome: Result<(), String>,
     },
     /// The file of a version is in the store.
-    Copied {
+    VersionCopied {
         name: String,
         action: Action,
         version: u32,
-        answer: oneshot::Sender<Answer>,
+        reply: oneshot::Sender<Response>,
     },
 }
 
 /// The state of a daemon that runs.
-struct Running<R> {
+struct Supervisor<R> {
     node: Node,
     settings: Settings,
     read_settings: R,
@@ -123,15 +123,15 @@ struct Running<R> {
     demand: Demand,
     /// The queues in which jobs waited, until the next step.
     backlogs: BTreeSet<String>,
-    attached: Attachments,
+    attached: AttachedNodes,
     tenants: Tenants,
     inputs: mpsc::Sender<Input>,
     events: Vec<Event>,
     tasks: JoinSet<()>,
     /// Refusals at the socket.
-    refused_here: Refusals,
+    local_refusals: Refusals,
     /// Refusals of orders from other machines.
-    refused_afar: Refusals,
+    remote_refusals: Refusals,
 }
 
 impl Daemon {
@@ -157,7 +157,7 @@ impl Daemon {
         let file = file.map_err(|error| format!("the directory {shown} cannot be written: {error}; name another one with `state-dir`"))?;
         let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock)
             .map_err(|_| format!("another daemon runs the programs in {shown}: stop it, or give this one its own `state-dir`"))?;
-        let (mut programs, mut events, table) = (BTreeMap::new(), Vec::new(), Table::read());
+        let (mut programs, mut events, table) = (BTreeMap::new(), Vec::new(), ProcessTable::read());
         for (name, program) in &settings.programs {
             programs.insert(
                 name.clone(),
@@ -180,7 +180,7 @@ impl Daemon {
             format!("the daemon cannot listen on loopback for its programs: {error}")
         })?;
         for program in programs.values_mut() {
-            program.introduce(&tenants);
+            program.register_tenants(&tenants);
         }
         let daemon = Daemon {
             settings,
@@ -221,7 +221,7 @@ impl Daemon {
     ) {
         let _lock = self.lock;
         let (inputs, mut next_input) = self.inputs;
-        let (mut end, mut is_ending) = (std::pin::pin!(end), false);
+        let (mut end, mut is_shutting_down) = (std::pin::pin!(end), false);
         let mut mesh_events = node.watch();
         let (operators, known) = watch::channel(self.settings.operators.clone());
         let server = Server::new(
@@ -230,7 +230,7 @@ impl Daemon {
             inputs.clone(),
             &self.settings.directory,
         );
-        let mut running = Running {
+        let mut supervisor = Supervisor {
             admissions: Admissions::new(&node, mesh, self.users).await,
             operators,
             demand: Demand::default(),
@@ -239,74 +239,74 @@ impl Daemon {
             settings: self.settings,
             read_settings,
             programs: self.programs,
-            attached: Attachments::new(),
+            attached: AttachedNodes::new(),
             tenants: self.tenants,
             inputs: inputs.clone(),
             events: self.events,
             tasks: JoinSet::new(),
-            refused_here: Refusals::default(),
-            refused_afar: Refusals::default(),
+            local_refusals: Refusals::default(),
+            remote_refusals: Refusals::default(),
         };
-        running.tasks.spawn(socket::keep(
+        supervisor.tasks.spawn(socket::serve_and_rebind(
             self.listener,
-            running.settings.socket.clone(),
+            supervisor.settings.socket.clone(),
             inputs,
         ));
-        running.tasks.spawn(server.run());
+        supervisor.tasks.spawn(server.run());
         loop {
-            running.step();
-            for event in running.events.drain(..) {
+            supervisor.reconcile();
+            for event in supervisor.events.drain(..) {
                 // Programs are not held up by an output that is not read.
                 let _ = events.try_send(event);
             }
-            if is_ending && running.programs.values().all(Supervised::is_idle) {
+            if is_shutting_down && supervisor.programs.values().all(Supervised::is_inactive) {
                 return;
             }
             tokio::select! {
                 biased;
-                () = &mut end, if !is_ending => {
+                () = &mut end, if !is_shutting_down => {
                     if !process::ends_container() {
                         return;
                     }
-                    is_ending = true;
-                    for program in running.programs.values_mut() {
+                    is_shutting_down = true;
+                    for program in supervisor.programs.values_mut() {
                         program.cancel_change("was not changed, because the daemon is stopping");
-                        program.is_ending = true;
+                        program.is_shutting_down = true;
                     }
                 }
                 _ = self.children.recv() => {}
                 event = mesh_events.next() => match event {
-                    Some(event) => running.on_mesh_event(&event).await,
+                    Some(event) => supervisor.on_mesh_event(&event).await,
                     None => return,
                 },
-                Some(input) = next_input.recv() => running.on_input(input).await,
-                () = sleep(running.tick()) => {}
+                Some(input) = next_input.recv() => supervisor.on_input(input).await,
+                () = sleep(supervisor.tick_interval()) => {}
             }
         }
     }
 }
 
-impl<R: Fn() -> Result<Settings, String>> Running<R> {
+impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
     /// Reaps the children that have ended, and lets every program take a step.
-    fn step(&mut self) {
+    fn reconcile(&mut self) {
         process::reap_all();
         self.renew_certificates();
         let mut probes = Vec::new();
-        let mut step = Step {
+        let mut cx = ReconcileContext {
             now: Instant::now(),
             settings: &self.settings,
             attached: &self.attached,
             tenants: &self.tenants,
-            processes: &Processes::new(Table::read),
+            processes: &Processes::new(ProcessTable::read),
             backlogs: &std::mem::take(&mut self.backlogs),
             events: &mut self.events,
             probes: &mut probes,
         };
-        let winding_down = self
+        let stopping = self
             .programs
             .values()
-            .filter(|program| program.is_winding_down());
-        let needed: BTreeSet<String> = winding_down
+            .filter(|program| program.is_stopping_all());
+        let needed: BTreeSet<String> = stopping
             .flat_map(|program| program.program().after.clone())
             .collect();
         let not_ready = self
@@ -315,27 +315,31 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             .filter(|(_, program)| !program.is_serving());
         let not_ready: BTreeSet<String> = not_ready.map(|(name, _)| name.clone()).collect();
         for (name, program) in &mut self.programs {
-            let awaited = program
+            let pending_dependency = program
                 .program()
                 .after
                 .iter()
                 .find(|other| not_ready.contains(*other))
                 .cloned();
-            program.step(&mut step, awaited.as_deref(), needed.contains(name));
+            program.reconcile(
+                &mut cx,
+                pending_dependency.as_deref(),
+                needed.contains(name),
+            );
         }
         let configured = &self.settings.programs;
         self.programs
-            .retain(|name, program| configured.contains_key(name) || !program.is_idle());
+            .retain(|name, program| configured.contains_key(name) || !program.is_inactive());
         while self.tasks.try_join_next().is_some() {}
         for probe in probes {
             self.tasks
                 .spawn(check(self.node.clone(), probe, self.inputs.clone()));
         }
-        self.follow_demand();
+        self.update_demand();
     }
 
     /// Starts the on-demand programs that others wait for, and listens for what the mesh wants.
-    fn follow_demand(&mut self) {
+    fn update_demand(&mut self) {
         let waiting = self
             .programs
             .values()
@@ -350,27 +354,31 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         }
         let mesh = (&self.node, &self.inputs);
         let roles = self.programs.values().flat_map(Supervised::offered_roles);
-        let retiring = self
+        let idle_stopping = self
             .programs
             .values()
-            .flat_map(|program| program.retiring_nodes(&self.attached));
-        self.demand
-            .offer(roles.collect(), retiring.collect(), mesh, &mut self.tasks);
-        if self.programs.values().any(Supervised::may_grow) {
-            self.demand.look_at_queues(mesh, &mut self.tasks);
+            .flat_map(|program| program.idle_stopping_nodes(&self.attached));
+        self.demand.offer(
+            roles.collect(),
+            idle_stopping.collect(),
+            mesh,
+            &mut self.tasks,
+        );
+        if self.programs.values().any(Supervised::can_scale_up) {
+            self.demand.poll_queues(mesh, &mut self.tasks);
         }
     }
 
     /// How long it may sleep when nothing happens.
-    fn tick(&self) -> Duration {
-        let is_calm = |program: &Supervised| {
+    fn tick_interval(&self) -> Duration {
+        let is_steady = |program: &Supervised| {
             matches!(program.state(), State::Ready | State::Idle | State::Stopped)
                 && program.runs().all(|run| !run.is_stopping)
         };
-        if self.programs.values().all(is_calm) {
-            TICK_CALM
+        if self.programs.values().all(is_steady) {
+            TICK_STEADY
         } else {
-            TICK
+            TICK_BUSY
         }
     }
 
@@ -389,11 +397,11 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             .values()
             .any(|attached| node.is_none_or(|node| node == attached.node))
         {
-            self.look_up_roles().await;
+            self.refresh_roles().await;
         }
     }
 
-    async fn look_up_roles(&mut self) {
+    async fn refresh_roles(&mut self) {
         let members = self.node.members().await.into_iter();
         let roles: BTreeMap<_, _> = members.map(|member| (member.id, member.roles)).collect();
         for attached in self.attached.values_mut() {
@@ -420,20 +428,20 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             }
             Input::Connected(_) => {}
             Input::Message(peer, ToDaemon::Attach { key }) => {
-                self.admit(&peer, Applicant::Key(key)).await;
+                self.admit(&peer, Identity::Key(key)).await;
             }
             Input::Message(peer, ToDaemon::Announce(node)) => {
-                self.admit(&peer, Applicant::Node(node)).await;
+                self.admit(&peer, Identity::Node(node)).await;
             }
             Input::Message(peer, ToDaemon::Work { delivered, open }) => {
-                self.on_work(&peer, delivered, open);
+                self.on_work_report(&peer, delivered, open);
             }
             Input::Message(peer, ToDaemon::Claims(claims)) => {
                 if let Some(attached) = self.attached.get_mut(&peer.connection) {
                     attached.claims = claims;
                 }
             }
-            Input::Message(peer, ToDaemon::Control(json)) => self.on_request(&peer, &json),
+            Input::Message(peer, ToDaemon::Control(json)) => self.on_control_message(&peer, &json),
             Input::Disconnected(connection) => drop(self.attached.remove(&connection)),
             Input::Demanded(role) => {
                 let mut programs = self.programs.values_mut();
@@ -444,32 +452,32 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
                 }
             }
             Input::Backlogs(queues) => self.backlogs = queues,
-            Input::Request(request, answer) => self.carry_out(request, answer),
-            Input::Ordered(sentence) => self.events.push(Event::Ordered(sentence)),
-            Input::Refused(sentence) => self
+            Input::Request(request, reply) => self.handle_request(request, reply),
+            Input::Ordered(message) => self.events.push(Event::Ordered(message)),
+            Input::Refused(message) => self
                 .events
-                .extend(self.refused_afar.note(sentence).map(Event::Refused)),
-            Input::Checked { mark, outcome } => {
+                .extend(self.remote_refusals.note(message).map(Event::Refused)),
+            Input::CheckFinished { mark, outcome } => {
                 for program in self.programs.values_mut() {
-                    program.on_checked(Instant::now(), &mark, &outcome);
+                    program.on_check_finished(Instant::now(), &mark, &outcome);
                 }
             }
-            Input::Copied {
+            Input::VersionCopied {
                 name,
                 action,
                 version,
-                answer,
+                reply,
             } => {
                 if let Some(program) = self.programs.get_mut(&name) {
-                    program.begin(action, version, answer);
+                    program.begin_change(action, version, reply);
                 }
             }
         }
     }
 
     /// Admits a process, and notes which instance it belongs to.
-    async fn admit(&mut self, peer: &Peer, applicant: Applicant) {
-        let (node, admission, mark) = match self.admissions.admit(peer, applicant, &self.programs) {
+    async fn admit(&mut self, peer: &Peer, identity: Identity) {
+        let (node, admission, mark) = match self.admissions.admit(peer, identity, &self.programs) {
             Ok(admitted) => admitted,
             Err(why) => return self.refuse(peer, why),
         };
@@ -477,7 +485,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         let _ = peer
             .to_process
             .try_send(ToProcess::Admitted(Box::new(admission)));
-        let attached = Attached {
+        let attached = AttachedNode {
             node,
             mark,
             roles: Vec::new(),
@@ -485,7 +493,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             delivered: 0,
             open: 0,
             peer: peer.clone(),
-            applicant,
+            identity,
             admitted_at: SystemTime::now(),
         };
         self.attached
@@ -493,7 +501,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             .or_insert(attached)
             .admitted_at = SystemTime::now();
         // After a restart of the daemon, a node may be a member before it attaches again.
-        self.look_up_roles().await;
+        self.refresh_roles().await;
     }
 
     /// Sends a new certificate to the nodes that have not asked for one in time: their timers stand still while the machine sleeps.
@@ -506,7 +514,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             if age > CERTIFICATE_AGE_MAX
                 && let Ok((_, admission, _)) =
                     self.admissions
-                        .admit(&attached.peer, attached.applicant, &self.programs)
+                        .admit(&attached.peer, attached.identity, &self.programs)
                 && attached
                     .peer
                     .to_process
@@ -519,14 +527,14 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
     }
 
     /// Has the nodes of users that may no longer attach leave the mesh.
-    fn expel(&mut self) {
+    fn evict_unauthorized(&mut self) {
         let peers = self.attached.values().map(|attached| attached.peer.clone());
         let peers: Vec<Peer> = peers
             .filter(|peer| !self.admissions.admits(peer.uid, &self.programs))
             .collect();
         for peer in peers {
             // A process that reads nothing is disconnected.
-            let _ = peer.to_process.try_send(ToProcess::Leave(EXPELLED_WITHIN));
+            let _ = peer.to_process.try_send(ToProcess::Leave(EVICTION_TIMEOUT));
             self.refuse(
                 &peer,
                 format!(
@@ -537,7 +545,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         }
     }
 
-    fn on_work(&mut self, peer: &Peer, delivered: u64, open: usize) {
+    fn on_work_report(&mut self, peer: &Peer, delivered: u64, open: usize) {
         let Some(attached) = self.attached.get_mut(&peer.connection) else {
             return;
         };
@@ -550,13 +558,13 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
     }
 
     fn refuse(&mut self, peer: &Peer, why: String) {
-        let sentence = format!("the process {} was refused: {why}", peer.pid);
+        let message = format!("the process {} was refused: {why}", peer.pid);
         self.events
-            .extend(self.refused_here.note(sentence).map(Event::Warning));
+            .extend(self.local_refusals.note(message).map(Event::Warning));
         let _ = peer.to_process.try_send(ToProcess::Refused(why));
     }
 
-    fn on_request(&mut self, peer: &Peer, json: &str) {
+    fn on_control_message(&mut self, peer: &Peer, json: &str) {
         let Ok(request) = serde_json::from_str(json) else {
             return self.refuse(
                 peer,
@@ -570,32 +578,32 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             );
             return self.refuse(peer, why);
         }
-        let (answer, answered) = oneshot::channel();
-        self.carry_out(request, answer);
+        let (reply, response) = oneshot::channel();
+        self.handle_request(request, reply);
         let to_process = peer.to_process.clone();
         self.tasks.spawn(async move {
-            let answer = answered
+            let response = response
                 .await
                 .unwrap_or_else(|_| Err("the program has been removed".to_owned()));
-            let json = serde_json::to_string(&answer).expect("an answer is plain data");
+            let json = serde_json::to_string(&response).expect("an answer is plain data");
             // A change goes on if its command is interrupted.
             let _ = to_process.send(ToProcess::Control(json)).await;
         });
     }
 
-    fn carry_out(&mut self, request: Request, answer: oneshot::Sender<Answer>) {
+    fn handle_request(&mut self, request: Request, reply: oneshot::Sender<Response>) {
         match request {
             Request::Programs => {
-                drop(answer.send(Ok(self.programs.values().map(Supervised::status).collect())));
+                drop(reply.send(Ok(self.programs.values().map(Supervised::status).collect())));
             }
-            Request::Reload => self.reload(answer),
-            Request::Change(name, action) => self.change(name, action, answer),
-            Request::StartAll => self.change_all(&Action::Start, answer),
-            Request::StopAll => self.change_all(&Action::Stop, answer),
+            Request::Reload => self.reload(reply),
+            Request::Change(name, action) => self.change(name, action, reply),
+            Request::StartAll => self.change_all(&Action::Start, reply),
+            Request::StopAll => self.change_all(&Action::Stop, reply),
         }
     }
 
-    fn change(&mut self, name: String, action: Action, answer: oneshot::Sender<Answer>) {
+    fn change(&mut self, name: String, action: Action, reply: oneshot::Sender<Response>) {
         let configured = self.settings.programs.contains_key(&name);
         let Some(program) = self.programs.get_mut(&name).filter(|_| configured) else {
             let names: Vec<&str> = self.settings.programs.keys().map(String::as_str).collect();
@@ -604,15 +612,15 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             } else {
                 names.join(", ")
             };
-            return drop(answer.send(Err(format!(
+            return drop(reply.send(Err(format!(
                 "there is no program {name}; this machine has {names}"
             ))));
         };
         let is_deploy = matches!(action, Action::Deploy { .. } | Action::DeployCopy { .. });
         if !is_deploy || program.refusal(&action).is_some() {
-            return program.begin(action, 0, answer);
+            return program.begin_change(action, 0, reply);
         }
-        let ((version, store), user) = (program.next_version(), program.program().user.clone());
+        let ((version, store), user) = (program.reserve_version(), program.program().user.clone());
         let copy = move || copy_version(&store, version, action, user.as_deref());
         let inputs = self.inputs.clone();
         self.tasks.spawn(async move {
@@ -622,45 +630,45 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
             {
                 Ok(action) => drop(
                     inputs
-                        .send(Input::Copied {
+                        .send(Input::VersionCopied {
                             name,
                             action,
                             version,
-                            answer,
+                            reply,
                         })
                         .await,
                 ),
-                Err(why) => drop(answer.send(Err(why))),
+                Err(why) => drop(reply.send(Err(why))),
             }
         });
     }
 
     /// Reads the configuration again, and answers when every program that differs has been changed.
-    fn reload(&mut self, answer: oneshot::Sender<Answer>) {
+    fn reload(&mut self, reply: oneshot::Sender<Response>) {
         let changes = match self.begin_reload() {
             Ok(changes) => changes,
-            Err(why) => return drop(answer.send(Err(format!("nothing was changed: {why}")))),
+            Err(why) => return drop(reply.send(Err(format!("nothing was changed: {why}")))),
         };
-        self.expel();
-        self.answer_after(changes, answer);
+        self.evict_unauthorized();
+        self.reply_after(changes, reply);
     }
 
-    fn change_all(&mut self, action: &Action, answer: oneshot::Sender<Answer>) {
+    fn change_all(&mut self, action: &Action, reply: oneshot::Sender<Response>) {
         let names: Vec<String> = self.settings.programs.keys().cloned().collect();
         let changes = names.into_iter().map(|name| {
-            let (answer, answered) = oneshot::channel();
-            self.change(name, action.clone(), answer);
-            answered
+            let (reply, response) = oneshot::channel();
+            self.change(name, action.clone(), reply);
+            response
         });
         let changes = changes.collect();
-        self.answer_after(changes, answer);
+        self.reply_after(changes, reply);
     }
 
     /// Answers when all these changes have ended.
-    fn answer_after(
+    fn reply_after(
         &mut self,
-        changes: Vec<oneshot::Receiver<Answer>>,
-        answer: oneshot::Sender<Answer>,
+        changes: Vec<oneshot::Receiver<Response>>,
+        reply: oneshot::Sender<Response>,
     ) {
         self.tasks.spawn(async move {
             let (mut changed, mut failures) = (Vec::new(), Vec::new());
@@ -670,7 +678,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
                     Err(failure) => failures.push(failure),
                 }
             }
-            drop(answer.send(if failures.is_empty() {
+            drop(reply.send(if failures.is_empty() {
                 Ok(changed)
             } else {
                 Err(failures.join("; "))
@@ -678,7 +686,7 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
         });
     }
 
-    fn begin_reload(&mut self) -> Result<Vec<oneshot::Receiver<Answer>>, String> {
+    fn begin_reload(&mut self) -> Result<Vec<oneshot::Receiver<Response>>, String> {
         let settings = (self.read_settings)()?;
         if (&settings.socket, &settings.directory)
             != (&self.settings.socket, &self.settings.directory)
@@ -708,20 +716,20 @@ impl<R: Fn() -> Result<Settings, String>> Running<R> {
                     name,
                     program.without_instances(),
                     &settings.directory,
-                    &Table::read(),
+                    &ProcessTable::read(),
                     &mut Vec::new(),
                 )?,
             ));
         }
         self.programs.extend(added);
         let mut changes = Vec::new();
-        for (name, running) in &mut self.programs {
+        for (name, supervised) in &mut self.programs {
             let program = settings.programs.get(name).cloned();
-            let program = program.unwrap_or_else(|| running.program().without_instances());
-            if program != *running.program() {
-                let (answer, answered) = oneshot::channel();
-                running.reconfigure(program, Some(answer));
-                changes.push(answered);
+            let program = program.unwrap_or_else(|| supervised.program().without_instances());
+            if program != *supervised.program() {
+                let (reply, response) = oneshot::channel();
+                supervised.reconfigure(program, Some(reply));
+                changes.push(response);
             }
         }
         self.operators.send_replace(settings.operators.clone());
@@ -764,14 +772,14 @@ fn copy_version(
 
 async fn check(node: Node, probe: Probe, inputs: mpsc::Sender<Input>) {
     let (mark, outcome) = (probe.mark, probe.target.check(&node, probe.within).await);
-    let _ = inputs.send(Input::Checked { mark, outcome }).await;
+    let _ = inputs.send(Input::CheckFinished { mark, outcome }).await;
 }
 
 /// The tick while some program starts, fails or stops.
-const TICK: Duration = Duration::from_millis(50);
+const TICK_BUSY: Duration = Duration::from_millis(50);
 /// The tick otherwise, for checks, logs, and processes that are not this one's children.
-const TICK_CALM: Duration = Duration::from_millis(250);
+const TICK_STEADY: Duration = Duration::from_millis(250);
 const INPUTS_MAX: usize = 64;
 /// A node asks for a certificate every hour.
 const CERTIFICATE_AGE_MAX: Duration = Duration::from_secs(2 * 3_600);
-const EXPELLED_WITHIN: Duration = Duration::from_secs(2);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(2);

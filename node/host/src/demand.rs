@@ -17,7 +17,7 @@ pub(crate) struct Demand {
     /// The tasks that hold `rolecast:start:ROLE` and `rolecast:stop:NODE`, by those names.
     offers: BTreeMap<String, AbortHandle>,
     /// The task that looks at the queues, and when it was started.
-    look: Option<(AbortHandle, Instant)>,
+    queue_poll: Option<(AbortHandle, Instant)>,
 }
 
 impl Demand {
@@ -25,14 +25,14 @@ impl Demand {
     pub(crate) fn offer(
         &mut self,
         roles: BTreeSet<&RoleName>,
-        retiring: Vec<NodeId>,
+        idle_stopping: Vec<NodeId>,
         (node, inputs): (&Node, &mpsc::Sender<Input>),
         tasks: &mut JoinSet<()>,
     ) {
         let starts = roles
             .into_iter()
             .map(|role| (format!("{START_PREFIX}{role}"), Some(role)));
-        let stops = retiring
+        let stops = idle_stopping
             .iter()
             .map(|node| (format!("{STOP_PREFIX}{}", node.to_hex()), None));
         let held: BTreeMap<String, Option<&RoleName>> = starts.chain(stops).collect();
@@ -55,25 +55,27 @@ impl Demand {
     }
 
     /// Finds out in which queues jobs wait, unless that was done a moment ago.
-    pub(crate) fn look_at_queues(
+    pub(crate) fn poll_queues(
         &mut self,
         (node, inputs): (&Node, &mpsc::Sender<Input>),
         tasks: &mut JoinSet<()>,
     ) {
-        let is_due =
-            |(task, at): &(AbortHandle, Instant)| task.is_finished() && at.elapsed() >= LOOK_EVERY;
-        if !self.look.as_ref().is_none_or(is_due) {
+        let is_due = |(task, at): &(AbortHandle, Instant)| {
+            task.is_finished() && at.elapsed() >= POLL_INTERVAL
+        };
+        if !self.queue_poll.as_ref().is_none_or(is_due) {
             return;
         }
         let (node, inputs) = (node.clone(), inputs.clone());
         let task = tasks.spawn(async move {
             let queues = node.queues().await.into_iter();
-            let behind = queues.filter(|queue| queue.waiting > 0 && queue.oldest >= WAITS_TOO_LONG);
+            let behind =
+                queues.filter(|queue| queue.waiting > 0 && queue.oldest >= BACKLOG_AGE_MIN);
             let _ = inputs
                 .send(Input::Backlogs(behind.map(|queue| queue.name).collect()))
                 .await;
         });
-        self.look = Some((task, Instant::now()));
+        self.queue_poll = Some((task, Instant::now()));
     }
 }
 
@@ -83,7 +85,7 @@ async fn offer(node: Node, name: String, role: Option<RoleName>, inputs: mpsc::S
         match node.register(&name).await {
             Ok(inbox) => break inbox,
             // The task of an earlier offer may still hold the role.
-            Err(_) => sleep(LOOK_EVERY / 10).await,
+            Err(_) => sleep(POLL_INTERVAL / 10).await,
         }
     };
     while inbox.next().await.is_some() {
@@ -93,6 +95,6 @@ async fn offer(node: Node, name: String, role: Option<RoleName>, inputs: mpsc::S
     }
 }
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A job that waits for less than this is no reason for another worker.
-const WAITS_TOO_LONG: Duration = Duration::from_secs(1);
+const BACKLOG_AGE_MIN: Duration = Duration::from_secs(1);

@@ -62,7 +62,7 @@ impl Deadline {
 
 /// What a caller tells its guardian, one line each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Order {
+enum Instruction {
     /// No process of the tree runs after this moment.
     Until(Deadline),
     /// Send this signal to the command.
@@ -71,24 +71,24 @@ enum Order {
     EndInput,
 }
 
-impl Order {
+impl Instruction {
     fn line(self) -> String {
         match self {
-            Order::Until(Deadline(at)) => format!("until {}\n", at.as_millis()),
-            Order::Signal(signal) => format!("signal {}\n", signal as i32),
-            Order::EndInput => "end input\n".to_owned(),
+            Instruction::Until(Deadline(at)) => format!("until {}\n", at.as_millis()),
+            Instruction::Signal(signal) => format!("signal {}\n", signal as i32),
+            Instruction::EndInput => "end input\n".to_owned(),
         }
     }
 
     fn parse(line: &str) -> Option<Self> {
         match line.split_once(' ')? {
-            ("until", ms) => Some(Order::Until(Deadline(Duration::from_millis(
+            ("until", ms) => Some(Instruction::Until(Deadline(Duration::from_millis(
                 ms.parse().ok()?,
             )))),
             ("signal", number) => Signal::try_from(number.parse::<i32>().ok()?)
                 .ok()
-                .map(Order::Signal),
-            ("end", "input") => Some(Order::EndInput),
+                .map(Instruction::Signal),
+            ("end", "input") => Some(Instruction::EndInput),
             _ => None,
         }
     }
@@ -113,22 +113,22 @@ pub enum Leftovers {
 }
 
 impl Mode {
-    const WORDS: [(Mode, &str); 3] = [
+    const NAMES: [(Mode, &str); 3] = [
         (Mode::Foreground, "foreground"),
         (Mode::Filter(Leftovers::Killed), "filter"),
         (Mode::Filter(Leftovers::Stay), "filter-leaving"),
     ];
 
-    fn word(self) -> &'static str {
-        let mut words = Mode::WORDS.into_iter();
-        words
+    fn name(self) -> &'static str {
+        let mut names = Mode::NAMES.into_iter();
+        names
             .find(|(mode, _)| *mode == self)
-            .map_or("", |(_, word)| word)
+            .map_or("", |(_, name)| name)
     }
 
     fn parse(text: &OsStr) -> Option<Self> {
-        let mut words = Mode::WORDS.into_iter();
-        words.find(|(_, word)| text == *word).map(|(mode, _)| mode)
+        let mut names = Mode::NAMES.into_iter();
+        names.find(|(_, name)| text == *name).map(|(mode, _)| mode)
     }
 }
 
@@ -150,7 +150,7 @@ pub enum Ending {
 #[derive(Debug)]
 pub struct Guarded {
     guardian: Child,
-    orders: PipeWriter,
+    instructions: PipeWriter,
     report: PipeReader,
     mode: Mode,
 }
@@ -168,11 +168,11 @@ impl Guarded {
     /// # Errors
     /// The guardian cannot be started, so nothing runs.
     pub fn spawn(
-        words: &[OsString],
+        args: &[OsString],
         deadline: Deadline,
         prepare: impl FnOnce(&mut Command),
     ) -> io::Result<Self> {
-        Guarded::start(words, deadline, Mode::Foreground, None, prepare)
+        Guarded::start(args, deadline, Mode::Foreground, None, prepare)
     }
 
     /// Starts a command that reads its input from the caller, in a process group of its own; must be called inside a tokio runtime.
@@ -183,7 +183,7 @@ impl Guarded {
     /// # Errors
     /// The guardian cannot be started, so nothing runs.
     pub fn spawn_filter(
-        words: &[OsString],
+        args: &[OsString],
         leftovers: Leftovers,
         prepare: impl FnOnce(&mut Command),
     ) -> io::Result<(Self, Input)> {
@@ -191,7 +191,7 @@ impl Guarded {
         let prepare = |command: &mut Command| prepare(command.stdin(reader));
         let mode = Mode::Filter(leftovers);
         let guarded = Guarded::start(
-            words,
+            args,
             Deadline::NEVER,
             mode,
             Some(writer.try_clone()?),
@@ -201,7 +201,7 @@ impl Guarded {
     }
 
     fn start(
-        words: &[OsString],
+        args: &[OsString],
         deadline: Deadline,
         mode: Mode,
         input: Option<PipeWriter>,
@@ -209,17 +209,17 @@ impl Guarded {
     ) -> io::Result<Self> {
         /// While it is held, descriptors are inheritable that only one guardian is to have.
         static SPAWNING: Mutex<()> = Mutex::new(());
-        let (their_orders, mut orders) = io::pipe()?;
+        let (their_instructions, mut instructions) = io::pipe()?;
         let (report, their_report) = io::pipe()?;
         // Neither a stopped guardian nor a dead one may block the caller.
-        fcntl(&orders, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
+        fcntl(&instructions, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
         fcntl(&report, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
-        orders.write_all(Order::Until(deadline).line().as_bytes())?;
+        instructions.write_all(Instruction::Until(deadline).line().as_bytes())?;
 
         let mut command = Command::new(own_executable()?);
         prepare(&mut command);
         let numbers = [
-            their_orders.as_raw_fd(),
+            their_instructions.as_raw_fd(),
             their_report.as_raw_fd(),
             input.as_ref().map_or(-1, AsRawFd::as_raw_fd),
             getpgrp().as_raw(),
@@ -227,18 +227,18 @@ impl Guarded {
         command.arg0("guardian").arg(AS_GUARDIAN).process_group(0);
         command
             .args(numbers.map(|number| number.to_string()))
-            .arg(mode.word())
-            .args(words);
+            .arg(mode.name())
+            .args(args);
         let _alone = SPAWNING.lock().unwrap_or_else(PoisonError::into_inner);
-        let inherited = [their_orders.as_fd(), their_report.as_fd()];
+        let inherited = [their_instructions.as_fd(), their_report.as_fd()];
         for descriptor in inherited.into_iter().chain(input.as_ref().map(AsFd::as_fd)) {
             fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
         }
         let guardian = command.spawn();
-        drop((their_orders, their_report, input));
+        drop((their_instructions, their_report, input));
         Ok(Guarded {
             guardian: guardian?,
-            orders,
+            instructions,
             report,
             mode,
         })
@@ -258,17 +258,17 @@ impl Guarded {
     /// The command has got its whole input, and may read its end.
     pub fn end_input(&mut self, input: Input) {
         drop(input);
-        self.order(Order::EndInput);
+        self.send(Instruction::EndInput);
     }
 
     /// Moves the deadline. The tree gets SIGTERM 100 ms before it, and SIGKILL when it comes.
     pub fn run_until(&mut self, deadline: Deadline) {
-        self.order(Order::Until(deadline));
+        self.send(Instruction::Until(deadline));
     }
 
     /// Sends a signal to the command itself.
     pub fn signal(&mut self, signal: Signal) {
-        self.order(Order::Signal(signal));
+        self.send(Instruction::Signal(signal));
     }
 
     /// Kills the tree at once, also if the guardian has been stopped.
@@ -282,9 +282,9 @@ impl Guarded {
         }
     }
 
-    fn order(&mut self, order: Order) {
+    fn send(&mut self, send: Instruction) {
         // If the guardian takes no orders, the last deadline holds.
-        let _ = self.orders.write(order.line().as_bytes());
+        let _ = self.instructions.write(send.line().as_bytes());
     }
 
     /// Waits until the command and all its descendants have ended.

@@ -3,7 +3,7 @@
 //! ```text
 //! Starting ◄──► Ready        it holds its roles and answers its check, or does not any longer
 //!     └────┬──────┘
-//!       Leaving              its nodes finish what they have taken
+//!       Draining             its nodes finish what they have taken
 //!     Terminating            the stop signal; also for what a main process that has ended leaves behind
 //!        Killed              SIGKILL
 //! ```
@@ -17,44 +17,44 @@ use rolecast::{NodeId, RoleName};
 use rolecast_membership::WORKER_PREFIX;
 use rolecast_transport::attach::ToProcess;
 
-use crate::admission::Applicant;
+use crate::admission::Identity;
 use crate::checks::{Probe, Target};
 use crate::control::{ProcessStatus, State};
-use crate::guardian::service::{News, Purpose, Started};
-use crate::guardian::tree::{Process, Table};
+use crate::guardian::service::{GuardianHandle, GuardianStatus, Purpose};
+use crate::guardian::tree::{Process, ProcessTable};
 use crate::settings::{Check, Program, Test, signal_named};
 use crate::socket::Peer;
 use crate::store::Run;
 
 /// The processes of the machine, which are read when a step first needs them.
-pub(crate) type Processes = LazyCell<Table>;
+pub(crate) type Processes = LazyCell<ProcessTable>;
 
 /// An instance that the daemon has started or found again.
 #[derive(Debug)]
 pub(crate) struct Instance {
     pub(crate) run: Run,
     /// Its guardian's reports, if this process of the daemon started it.
-    started: Option<Started>,
+    handle: Option<GuardianHandle>,
     /// When the daemon started it or found it.
     pub(crate) since: Instant,
     /// How its main process has ended.
-    pub(crate) ended: Option<String>,
+    pub(crate) exit_reason: Option<String>,
     /// The processes that have had the stop signal.
-    asked: BTreeSet<Process>,
+    signalled: BTreeSet<Process>,
     /// Since when the mesh is told that it is about to be stopped as idle.
-    pub(crate) retiring_since: Option<Instant>,
+    pub(crate) idle_announced_at: Option<Instant>,
     /// Why the daemon stops it, if that is for a failure.
     pub(crate) failure: Option<String>,
     phase: Phase,
-    checks: Checks,
+    checks: CheckState,
     /// Until when the nodes of a process that was found again may still attach.
-    attaches_until: Option<Instant>,
+    reattach_deadline: Option<Instant>,
     /// The connections of the nodes that were told to leave.
-    leaving: Vec<u64>,
+    draining: Vec<u64>,
     /// Whether it was given work since the last step.
-    pub(crate) has_worked: bool,
+    pub(crate) had_activity: bool,
     /// Whether it is stopped only because it seemed idle. It may then finish what it has taken, however long that is.
-    pub(crate) is_spare: bool,
+    pub(crate) is_scaling_down: bool,
     /// Whether it may still be working through messages that it has got over HTTP.
     pub(crate) has_unread: bool,
 }
@@ -64,12 +64,12 @@ enum Phase {
     /// `well_since`: since when it holds its roles.
     Starting {
         since: Instant,
-        well_since: Option<Instant>,
+        holds_roles_since: Option<Instant>,
     },
     Ready {
         since: Instant,
     },
-    Leaving {
+    Draining {
         until: Instant,
     },
     /// The signal is sent `from` then on.
@@ -81,7 +81,7 @@ enum Phase {
 }
 
 #[derive(Debug, Default)]
-struct Checks {
+struct CheckState {
     /// `None` means at once.
     due: Option<Instant>,
     is_pending: bool,
@@ -98,7 +98,7 @@ struct Checks {
 
 /// A node that is attached to the daemon.
 #[derive(Debug)]
-pub(crate) struct Attached {
+pub(crate) struct AttachedNode {
     pub(crate) node: NodeId,
     /// The instance that its process belongs to.
     pub(crate) mark: Option<String>,
@@ -111,69 +111,76 @@ pub(crate) struct Attached {
     /// The requests and jobs that it has not answered, without the daemon's check.
     pub(crate) open: usize,
     pub(crate) peer: Peer,
-    pub(crate) applicant: Applicant,
+    pub(crate) identity: Identity,
     /// When it got its certificate.
     pub(crate) admitted_at: SystemTime,
 }
 
 /// The attached nodes, by the number of their connection.
-pub(crate) type Attachments = BTreeMap<u64, Attached>;
+pub(crate) type AttachedNodes = BTreeMap<u64, AttachedNode>;
 
 impl Instance {
-    pub(crate) fn new(run: Run, was_found: bool, now: Instant) -> Self {
+    pub(crate) fn new(run: Run, is_adopted: bool, now: Instant) -> Self {
         let phase = Phase::Starting {
             since: now,
-            well_since: None,
+            holds_roles_since: None,
         };
         Instance {
             run,
-            started: None,
+            handle: None,
             since: now,
-            ended: None,
-            asked: BTreeSet::new(),
-            retiring_since: None,
+            exit_reason: None,
+            signalled: BTreeSet::new(),
+            idle_announced_at: None,
             failure: None,
             phase,
-            checks: Checks::default(),
-            attaches_until: was_found.then(|| now + ATTACH_AGAIN_WITHIN),
-            leaving: Vec::new(),
-            has_worked: false,
-            is_spare: false,
+            checks: CheckState::default(),
+            reattach_deadline: is_adopted.then(|| now + REATTACH_TIMEOUT),
+            draining: Vec::new(),
+            had_activity: false,
+            is_scaling_down: false,
             has_unread: false,
         }
     }
 
     /// Its guardian has started it.
-    pub(crate) fn on_started(&mut self, started: Started) {
-        started.unblock();
-        (self.run.process, self.run.guardian) = (Some(started.main), Some(started.guardian));
-        self.started = Some(started);
+    pub(crate) fn on_started(&mut self, handle: GuardianHandle) {
+        handle.set_nonblocking();
+        (self.run.process, self.run.guardian) = (Some(handle.main), Some(handle.guardian));
+        self.handle = Some(handle);
     }
 
     /// Finds out whether its processes run; returns whether all of them have ended.
-    pub(crate) fn look(&mut self, now: Instant, program: &Program, processes: &Processes) -> bool {
+    pub(crate) fn poll_exit(
+        &mut self,
+        now: Instant,
+        program: &Program,
+        processes: &Processes,
+    ) -> bool {
         let runs = |process: Option<Process>| process.is_some_and(Process::is_running);
-        while let Some(started) = &mut self.started {
-            match started.news() {
-                News::Nothing => return false,
-                News::Ended(exit) => self.on_main_ended(now, program, exit.how, processes),
-                News::Gone => self.started = None,
+        while let Some(handle) = &mut self.handle {
+            match handle.poll_status() {
+                GuardianStatus::Running => return false,
+                GuardianStatus::MainExited(exit) => {
+                    self.on_main_exited(now, program, exit.how, processes)
+                }
+                GuardianStatus::GuardianExited => self.handle = None,
             }
         }
         let is_guarded = runs(self.run.guardian);
-        if self.ended.is_none() && !runs(self.run.process) {
+        if self.exit_reason.is_none() && !runs(self.run.process) {
             let how = "it ended, and only the daemon that started it could have known how";
-            self.on_main_ended(now, program, how.to_owned(), processes);
+            self.on_main_exited(now, program, how.to_owned(), processes);
         } else if self.run.guardian.is_some() && !is_guarded && !self.run.is_stopping {
             // Its output has no reader.
             self.failure = Some("its guardian process was killed".to_owned());
             self.run.is_stopping = true;
         }
         // The table of this step may have been read while they still ran, and not before they started.
-        self.ended.is_some() && !is_guarded && self.run.members(processes).is_empty()
+        self.exit_reason.is_some() && !is_guarded && self.run.members(processes).is_empty()
     }
 
-    fn on_main_ended(
+    fn on_main_exited(
         &mut self,
         now: Instant,
         program: &Program,
@@ -181,7 +188,7 @@ impl Instance {
         processes: &Processes,
     ) {
         let mut until = match self.phase {
-            Phase::Leaving { until } | Phase::Terminating { until, .. } => until,
+            Phase::Draining { until } | Phase::Terminating { until, .. } => until,
             Phase::Killed => now,
             Phase::Starting { .. } | Phase::Ready { .. } => now + program.stop_within,
         };
@@ -194,17 +201,17 @@ impl Instance {
                 ),
                 false => how.clone(),
             });
-            until = until.min(now + LEFTOVERS_STOP_WITHIN);
+            until = until.min(now + LEFTOVERS_STOP_TIMEOUT);
         }
         self.phase = Phase::Terminating {
             from: now,
             until: until.min(now + program.stop_within),
         };
-        self.ended = Some(how);
+        self.exit_reason = Some(how);
     }
 
     /// Whether it has all roles and claims that another instance has.
-    pub(crate) fn has_roles_of(&self, other: &Instance, attached: &Attachments) -> bool {
+    pub(crate) fn has_roles_of(&self, other: &Instance, attached: &AttachedNodes) -> bool {
         let held = other
             .nodes(attached)
             .flat_map(|node| node.roles.iter().map(RoleName::as_str));
@@ -214,7 +221,7 @@ impl Instance {
         let mut names = held
             .map(|role| role.strip_prefix(WORKER_PREFIX).unwrap_or(role))
             .chain(claimed);
-        names.all(|name| name.starts_with("rolecast:") || self.has(name, attached))
+        names.all(|name| name.starts_with("rolecast:") || self.has_role(name, attached))
     }
 
     pub(crate) fn is_ready(&self) -> bool {
@@ -222,8 +229,8 @@ impl Instance {
     }
 
     /// Whether it has been ready for so long that earlier failures do not count any longer.
-    pub(crate) fn is_proven(&self, now: Instant) -> bool {
-        matches!(self.phase, Phase::Ready { since } if since + PROVEN_AFTER <= now)
+    pub(crate) fn is_stable(&self, now: Instant) -> bool {
+        matches!(self.phase, Phase::Ready { since } if since + STABLE_AFTER <= now)
     }
 
     pub(crate) fn status(&self) -> ProcessStatus {
@@ -246,41 +253,41 @@ impl Instance {
         &mut self,
         now: Instant,
         program: &Program,
-        attached: &Attachments,
+        attached: &AttachedNodes,
         processes: &Processes,
     ) -> Option<Probe> {
-        let has_left = !self.leaving.iter().any(|id| attached.contains_key(id));
-        if let Phase::Leaving { until } = &mut self.phase
-            && (!self.is_spare || has_left)
+        let has_left = !self.draining.iter().any(|id| attached.contains_key(id));
+        if let Phase::Draining { until } = &mut self.phase
+            && (!self.is_scaling_down || has_left)
         {
             *until = (*until).min(now + program.stop_within);
         }
         match self.phase {
             Phase::Starting { .. } | Phase::Ready { .. } if self.run.is_stopping => {}
             Phase::Starting { .. } | Phase::Ready { .. } => {
-                return self.watch(now, program, attached);
+                return self.check_health(now, program, attached);
             }
-            Phase::Leaving { until } if until <= now || has_left && !self.has_unread => {
+            Phase::Draining { until } if until <= now || has_left && !self.has_unread => {
                 // A multicast may be in its hands, which nothing shows.
-                let from = if self.is_spare {
-                    now + SPARE_ENDS_WITHIN
+                let from = if self.is_scaling_down {
+                    now + SCALE_DOWN_EXIT_GRACE
                 } else {
                     now
                 };
                 let until = until.min(from + program.stop_within);
                 self.phase = Phase::Terminating {
                     from,
-                    until: until.max(from + TERMINATE_WITHIN_MIN),
+                    until: until.max(from + TERMINATE_TIMEOUT_MIN),
                 };
             }
             Phase::Terminating { until, .. } if until <= now => self.phase = Phase::Killed,
-            Phase::Leaving { .. } | Phase::Terminating { .. } | Phase::Killed => {}
+            Phase::Draining { .. } | Phase::Terminating { .. } | Phase::Killed => {}
         }
         // Processes come and go meanwhile, so each step looks again.
         match self.phase {
             Phase::Terminating { from, .. } if from <= now => {
                 let signal = signal_named(&program.stop_signal).unwrap_or(Signal::SIGTERM);
-                self.run.ask_to_end(signal, processes, &mut self.asked);
+                self.run.terminate(signal, processes, &mut self.signalled);
             }
             Phase::Killed => self.run.kill(processes),
             _ => {}
@@ -289,24 +296,24 @@ impl Instance {
     }
 
     /// Has its nodes leave the mesh, after which it is terminated. It must be called again until they can be told.
-    pub(crate) fn stop(&mut self, now: Instant, program: &Program, attached: &Attachments) {
+    pub(crate) fn stop(&mut self, now: Instant, program: &Program, attached: &AttachedNodes) {
         if !matches!(self.phase, Phase::Starting { .. } | Phase::Ready { .. }) {
             return;
         }
         // An instance that has failed would not finish what it has taken.
         let within = match self.failure {
-            Some(_) if self.nodes(attached).next().is_some() && !program.is_checked_as_server() => {
-                program.stop_within.min(FAILED_STOP_WITHIN)
+            Some(_) if self.nodes(attached).next().is_some() && !program.has_server_check() => {
+                program.stop_within.min(FAILED_STOP_TIMEOUT)
             }
-            None if self.is_spare => SPARE_STOP_WITHIN,
+            None if self.is_scaling_down => SCALE_DOWN_DRAIN_TIMEOUT,
             _ => program.stop_within,
         };
         self.run.is_stopping = true;
-        if self.attaches_until.is_some_and(|until| now < until) {
+        if self.reattach_deadline.is_some_and(|until| now < until) {
             return;
         }
         // Nodes without roles stay while others finish: they may be commands that a handler runs.
-        let serves = |node: &Attached| !node.roles.is_empty() || !node.claims.is_empty();
+        let serves = |node: &AttachedNode| !node.roles.is_empty() || !node.claims.is_empty();
         let some_serve = self.nodes(attached).any(serves);
         for (&id, node) in attached {
             // The gateway's node for an instance that only sends stays as long as the instance.
@@ -314,10 +321,10 @@ impl Instance {
             if node.mark.as_ref() == Some(&self.run.mark) && leaves {
                 // A node that reads nothing is terminated when the time is over.
                 let _ = node.peer.to_process.try_send(ToProcess::Leave(within));
-                self.leaving.push(id);
+                self.draining.push(id);
             }
         }
-        self.phase = Phase::Leaving {
+        self.phase = Phase::Draining {
             until: now + within,
         };
     }
@@ -327,19 +334,24 @@ impl Instance {
     /// The daemon's checks are no work.
     pub(crate) fn on_delivered(&mut self, now: Instant, deliveries: u64) -> bool {
         let checks = &mut self.checks;
-        self.has_worked |= deliveries > checks.unreported;
+        self.had_activity |= deliveries > checks.unreported;
         checks.unreported = checks.unreported.saturating_sub(deliveries);
         checks.is_request
             && (checks.is_pending || checks.answered_at.is_some_and(|at| now < at + REPORT_LAG))
     }
 
     /// Whether it has a request or a job to answer.
-    pub(crate) fn is_busy(&self, attached: &Attachments) -> bool {
+    pub(crate) fn is_busy(&self, attached: &AttachedNodes) -> bool {
         self.nodes(attached).any(|node| node.open > 0)
     }
 
     /// Takes in the outcome of a check.
-    pub(crate) fn on_checked(&mut self, now: Instant, check: &Check, outcome: Result<(), String>) {
+    pub(crate) fn on_check_finished(
+        &mut self,
+        now: Instant,
+        check: &Check,
+        outcome: Result<(), String>,
+    ) {
         let checks = &mut self.checks;
         (checks.is_pending, checks.answered_at) = (false, Some(now));
         match outcome {
@@ -350,42 +362,53 @@ impl Instance {
             // A server has `ready-within` to come up.
             Err(error) if !checks.has_passed && !checks.is_request => {
                 (checks.last_error, checks.due) =
-                    (error, Some(now + check.every.min(STARTING_CHECK_EVERY)));
+                    (error, Some(now + check.every.min(STARTUP_CHECK_INTERVAL)));
             }
             Err(error) => {
                 (checks.last_error, checks.failures) = (error, checks.failures + 1);
                 // It may not have arrived.
                 checks.unreported = 0;
-                checks.due = Some(now + check.every.min(CHECK_AGAIN_AFTER));
+                checks.due = Some(now + check.every.min(CHECK_RETRY_DELAY));
             }
         }
     }
 
     /// Follows whether a running instance is well.
-    fn watch(&mut self, now: Instant, program: &Program, attached: &Attachments) -> Option<Probe> {
+    fn check_health(
+        &mut self,
+        now: Instant,
+        program: &Program,
+        attached: &AttachedNodes,
+    ) -> Option<Probe> {
         let missing = program
             .roles
             .iter()
-            .find(|role| !self.has(role.as_str(), attached));
-        let has_check = program.is_checked_as_server()
+            .find(|role| !self.has_role(role.as_str(), attached));
+        let has_check = program.has_server_check()
             || program.check.is_some() && self.holder(program, attached).is_some();
         let is_checked = !has_check || self.checks.has_passed && self.checks.failures == 0;
         self.phase = match (self.phase, missing) {
             (Phase::Ready { .. }, Some(_)) => Phase::Starting {
                 since: now,
-                well_since: None,
+                holds_roles_since: None,
             },
             (Phase::Starting { since, .. }, Some(_)) => Phase::Starting {
                 since,
-                well_since: None,
+                holds_roles_since: None,
             },
-            (Phase::Starting { since, well_since }, None) => match well_since.unwrap_or(now) {
-                well_since if is_checked && well_since + SETTLE <= now => {
+            (
+                Phase::Starting {
+                    since,
+                    holds_roles_since,
+                },
+                None,
+            ) => match holds_roles_since.unwrap_or(now) {
+                holds_roles_since if is_checked && holds_roles_since + READY_DELAY <= now => {
                     Phase::Ready { since: now }
                 }
-                well_since => Phase::Starting {
+                holds_roles_since => Phase::Starting {
                     since,
-                    well_since: Some(well_since),
+                    holds_roles_since: Some(holds_roles_since),
                 },
             },
             (phase, _) => phase,
@@ -406,7 +429,7 @@ impl Instance {
                     program.ready_within
                 ),
             }),
-            None if is_late && program.is_checked_as_server() && !self.checks.has_passed => {
+            None if is_late && program.has_server_check() && !self.checks.has_passed => {
                 Some(format!(
                     "it did not pass its check within {:?}: {}",
                     program.ready_within, self.checks.last_error
@@ -424,7 +447,7 @@ impl Instance {
             .as_ref()
             .filter(|_| is_due && missing.is_none())?;
         let target = self.target(check, program, attached)?;
-        (self.checks.is_pending, self.checks.is_request) = (true, !program.is_checked_as_server());
+        (self.checks.is_pending, self.checks.is_request) = (true, !program.has_server_check());
         self.checks.unreported += u64::from(self.checks.is_request);
         Some(Probe {
             mark: self.run.mark.clone(),
@@ -434,7 +457,7 @@ impl Instance {
     }
 
     /// What a check tries; `None` if it is a request, and the instance holds no role that takes one.
-    fn target(&self, check: &Check, program: &Program, attached: &Attachments) -> Option<Target> {
+    fn target(&self, check: &Check, program: &Program, attached: &AttachedNodes) -> Option<Target> {
         Some(match check.test.clone() {
             Test::Request(request) => {
                 let (node, role) = self.holder(program, attached)?;
@@ -467,7 +490,7 @@ impl Instance {
     fn holder<'a>(
         &self,
         program: &'a Program,
-        attached: &Attachments,
+        attached: &AttachedNodes,
     ) -> Option<(NodeId, &'a RoleName)> {
         program.roles.iter().find_map(|role| {
             let holder = self
@@ -477,19 +500,19 @@ impl Instance {
         })
     }
 
-    fn has(&self, role: &str, attached: &Attachments) -> bool {
-        let is_it = |held: &RoleName| {
+    fn has_role(&self, role: &str, attached: &AttachedNodes) -> bool {
+        let is_match = |held: &RoleName| {
             held.as_str() == role || held.as_str().strip_prefix(WORKER_PREFIX) == Some(role)
         };
         self.nodes(attached).any(|node| {
-            node.roles.iter().any(is_it) || node.claims.iter().any(|claim| claim == role)
+            node.roles.iter().any(is_match) || node.claims.iter().any(|claim| claim == role)
         })
     }
 
     pub(crate) fn nodes<'a>(
         &self,
-        attached: &'a Attachments,
-    ) -> impl Iterator<Item = &'a Attached> {
+        attached: &'a AttachedNodes,
+    ) -> impl Iterator<Item = &'a AttachedNode> {
         attached
             .values()
             .filter(|node| node.mark.as_ref() == Some(&self.run.mark))
@@ -497,21 +520,21 @@ impl Instance {
 }
 
 /// An instance is ready when it has held its roles for this long: by then the whole mesh knows of them, and a program that ends at once has ended.
-const SETTLE: Duration = Duration::from_secs(1);
+const READY_DELAY: Duration = Duration::from_secs(1);
 /// Attached nodes look for their daemon four times a second.
-const ATTACH_AGAIN_WITHIN: Duration = Duration::from_millis(1_500);
-const PROVEN_AFTER: Duration = Duration::from_secs(10);
+const REATTACH_TIMEOUT: Duration = Duration::from_millis(1_500);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// One lost reply does not restart a program; Kubernetes' probes have the same threshold.
 const CHECK_FAILURES_MAX: u32 = 3;
-const CHECK_AGAIN_AFTER: Duration = Duration::from_secs(1);
-const STARTING_CHECK_EVERY: Duration = Duration::from_millis(250);
+const CHECK_RETRY_DELAY: Duration = Duration::from_secs(1);
+const STARTUP_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// What a crashed main process has left behind gets this long, since it delays the restart.
-const LEFTOVERS_STOP_WITHIN: Duration = Duration::from_secs(4);
+const LEFTOVERS_STOP_TIMEOUT: Duration = Duration::from_secs(4);
 /// An idle instance whose nodes have left has this long to end by itself.
-const SPARE_ENDS_WITHIN: Duration = Duration::from_secs(2);
-const FAILED_STOP_WITHIN: Duration = Duration::from_secs(2);
-const SPARE_STOP_WITHIN: Duration = Duration::from_secs(24 * 3_600);
+const SCALE_DOWN_EXIT_GRACE: Duration = Duration::from_secs(2);
+const FAILED_STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const SCALE_DOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// A report of work that comes this soon after the answer to a check may still count that check as open.
 const REPORT_LAG: Duration = Duration::from_millis(100);
 /// The stop signal gets this long even if leaving took all the time.
-const TERMINATE_WITHIN_MIN: Duration = Duration::from_secs(1);
+const TERMINATE_TIMEOUT_MIN: Duration = Duration::from_secs(1);

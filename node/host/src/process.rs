@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::guardian::cgroup;
 use crate::guardian::service::{Purpose, Service};
-use crate::guardian::tree::{Process, Stat, Table, command_line};
+use crate::guardian::tree::{Process, ProcessTable, Stat, command_line};
 use crate::store::Run;
 
 /// The variable with an instance's mark.
@@ -108,7 +108,7 @@ impl Launch {
 
 impl Run {
     /// Its processes that run, without the guardian.
-    pub(crate) fn members(&self, table: &Table) -> Vec<Stat> {
+    pub(crate) fn members(&self, table: &ProcessTable) -> Vec<Stat> {
         let mut members = match self.guardian.filter(|guardian| guardian.is_running()) {
             Some(guardian) => table.descendants(guardian.pid),
             None => self.unguarded_members(table),
@@ -117,7 +117,7 @@ impl Run {
         members
     }
 
-    fn unguarded_members(&self, table: &Table) -> Vec<Stat> {
+    fn unguarded_members(&self, table: &ProcessTable) -> Vec<Stat> {
         let in_cgroup = self
             .cgroup
             .as_deref()
@@ -151,7 +151,12 @@ impl Run {
     /// Asks its processes to end, each at most once: the main process first, and the others when their parents have ended.
     ///
     /// So a master can drain its workers. A shell passes no signal on to the command that it waits for, so that command is asked with it.
-    pub(crate) fn ask_to_end(&self, signal: Signal, table: &Table, asked: &mut BTreeSet<Process>) {
+    pub(crate) fn terminate(
+        &self,
+        signal: Signal,
+        table: &ProcessTable,
+        signalled: &mut BTreeSet<Process>,
+    ) {
         let mut members = self.members(table);
         let pids: BTreeSet<i32> = members.iter().map(|stat| stat.process.pid).collect();
         match members
@@ -162,12 +167,12 @@ impl Run {
             None => members.retain(|stat| !pids.contains(&stat.parent)),
         }
         while let Some(stat) = members.pop() {
-            let is_shell = !asked.contains(&stat.process) && is_shell(stat.process.pid);
-            if asked.contains(&stat.process) || !stat.process.signal(signal) {
+            let is_shell = !signalled.contains(&stat.process) && is_shell(stat.process.pid);
+            if signalled.contains(&stat.process) || !stat.process.signal(signal) {
                 continue;
             }
             stat.process.signal(Signal::SIGCONT);
-            asked.insert(stat.process);
+            signalled.insert(stat.process);
             // A shell has the commands that it runs in the background ignore SIGINT.
             let children = table.children(stat.process.pid).iter().filter(|_| is_shell);
             members.extend(children.filter(|child| !child.ignores_interrupts));
@@ -175,7 +180,7 @@ impl Run {
     }
 
     /// Kills its processes.
-    pub(crate) fn kill(&self, table: &Table) {
+    pub(crate) fn kill(&self, table: &ProcessTable) {
         for stat in self.members(table) {
             stat.process.signal(Signal::SIGKILL);
         }
@@ -298,7 +303,7 @@ pub(crate) fn ends_container() -> bool {
     .contains(&init.trim());
     // An orphan has the same parent, and is not the first child.
     let is_first = |own| {
-        Table::read()
+        ProcessTable::read()
             .children(1)
             .iter()
             .map(|stat| stat.process)

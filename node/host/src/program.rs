@@ -20,11 +20,11 @@ use crate::checks::Probe;
 use crate::control::{Exit, State, Status};
 use crate::daemon::Event;
 use crate::guardian::cgroup;
-use crate::instance::{Attachments, Instance, Processes};
+use crate::instance::{AttachedNodes, Instance, Processes};
 use crate::process::{self, Launch};
 use crate::scale::{Load, Scale};
 use crate::settings::{Program, Replace, Settings};
-use crate::store::{FORMAT, Release, Run, Saved, Store, Version};
+use crate::store::{FORMAT, Release, Run, SavedState, Store, Version};
 use crate::tenants::Tenants;
 use crate::versions::Original;
 
@@ -33,7 +33,7 @@ use crate::versions::Original;
 pub(crate) struct Supervised {
     name: String,
     store: Store,
-    wanted: Wanted,
+    desired: DesiredState,
     /// The settings of a reload that was rolled back.
     rejected: Option<Program>,
     /// Whether an instance has attached or used the gateway.
@@ -41,7 +41,7 @@ pub(crate) struct Supervised {
     originals: BTreeMap<u32, Original>,
     stopped: bool,
     /// Whether it is stopped only because the daemon ends its container.
-    pub(crate) is_ending: bool,
+    pub(crate) is_shutting_down: bool,
     scale: Scale,
     last_version: u32,
     instances: Vec<Instance>,
@@ -53,29 +53,29 @@ pub(crate) struct Supervised {
     restarts: u64,
     last_exit: Option<Exit>,
     state: (State, u64),
-    saved: Option<Saved>,
+    saved: Option<SavedState>,
     /// Why the state is not on disk.
-    unsaved: Option<String>,
+    save_error: Option<String>,
 }
 
 /// What should run.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Wanted {
+struct DesiredState {
     program: Program,
     release: Release,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Backoff {
-    pause: Duration,
+    delay: Duration,
     until: Instant,
 }
 
 /// What a step needs of the daemon, and what it leaves for the daemon to do.
-pub(crate) struct Step<'a> {
+pub(crate) struct ReconcileContext<'a> {
     pub(crate) now: Instant,
     pub(crate) settings: &'a Settings,
-    pub(crate) attached: &'a Attachments,
+    pub(crate) attached: &'a AttachedNodes,
     pub(crate) tenants: &'a Tenants,
     pub(crate) processes: &'a Processes,
     /// The queues in which jobs wait for a worker.
@@ -86,7 +86,7 @@ pub(crate) struct Step<'a> {
 
 impl Supervised {
     pub(crate) fn program(&self) -> &Program {
-        &self.wanted.program
+        &self.desired.program
     }
 
     pub(crate) fn state(&self) -> State {
@@ -100,20 +100,20 @@ impl Supervised {
                 .iter()
                 .any(|i| i.run.instance == number && i.is_ready())
         };
-        self.count() > 0 && (1..=self.wanted.program.instances).all(has)
+        self.count() > 0 && (1..=self.desired.program.instances).all(has)
     }
 
     /// The roles for which it would be started. A program that keeps failing or waiting leaves that to other machines.
     pub(crate) fn offered_roles(&self) -> &[RoleName] {
-        let program = &self.wanted.program;
+        let program = &self.desired.program;
         let is_long = |(since, _): &(Instant, String)| since.elapsed() > program.ready_within;
         let keeps_failing = self
             .backoffs
             .values()
-            .any(|backoff| backoff.pause >= PAUSE_LONG);
+            .any(|backoff| backoff.delay >= BACKOFF_CRASH_LOOP);
         let is_stuck = self.state() == State::Failing && keeps_failing
             || self.waiting.as_ref().is_some_and(is_long);
-        match program.is_on_demand && !self.stopped && !self.is_ending && !is_stuck {
+        match program.is_on_demand && !self.stopped && !self.is_shutting_down && !is_stuck {
             true => &program.roles,
             false => &[],
         }
@@ -125,8 +125,8 @@ impl Supervised {
     }
 
     /// Whether it would get another instance if jobs waited.
-    pub(crate) fn may_grow(&self) -> bool {
-        self.count() > 0 && self.wanted.program.instances < self.wanted.program.instances_max()
+    pub(crate) fn can_scale_up(&self) -> bool {
+        self.count() > 0 && self.desired.program.instances < self.desired.program.instances_max()
     }
 
     /// Starts it if it runs on demand.
@@ -142,7 +142,7 @@ impl Supervised {
     }
 
     /// Whether nothing runs and no command waits.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(crate) fn is_inactive(&self) -> bool {
         self.instances.is_empty() && self.change.is_none()
     }
 
@@ -153,7 +153,7 @@ impl Supervised {
             .iter()
             .map(|instance| &instance.run.launch.user);
         running
-            .chain([&self.wanted.program.user])
+            .chain([&self.desired.program.user])
             .flatten()
             .map(String::as_str)
     }
@@ -163,26 +163,26 @@ impl Supervised {
     }
 
     /// Whether all its instances are to stop, and some still run.
-    pub(crate) fn is_winding_down(&self) -> bool {
+    pub(crate) fn is_stopping_all(&self) -> bool {
         self.count() == 0 && !self.instances.is_empty()
     }
 
     /// The nodes of the instances that are about to be stopped as idle, or are being stopped so.
-    pub(crate) fn retiring_nodes<'a>(
+    pub(crate) fn idle_stopping_nodes<'a>(
         &'a self,
-        attached: &'a Attachments,
+        attached: &'a AttachedNodes,
     ) -> impl Iterator<Item = NodeId> {
         let retiring = self
             .instances
             .iter()
-            .filter(|instance| instance.retiring_since.is_some());
+            .filter(|instance| instance.idle_announced_at.is_some());
         retiring
             .flat_map(|instance| instance.nodes(attached))
             .map(|node| node.node)
     }
 
     pub(crate) fn status(&self) -> Status {
-        let program = &self.wanted.program;
+        let program = &self.desired.program;
         let ready = self.instances.iter().filter(|instance| instance.is_ready());
         let instances = program.instances.max(self.count());
         Status {
@@ -190,7 +190,7 @@ impl Supervised {
             state: self.state.0,
             instances,
             ready: u32::try_from(ready.count()).expect("instances are few"),
-            version: self.committed().release.present().number,
+            version: self.committed().release.current().number,
             since_ms: self.state.1,
             restarts: self.restarts,
             last_exit: self.last_exit.clone(),
@@ -203,112 +203,123 @@ impl Supervised {
     }
 
     /// Reserves the number of a version, and says where its file goes.
-    pub(crate) fn next_version(&mut self) -> (u32, Store) {
+    pub(crate) fn reserve_version(&mut self) -> (u32, Store) {
         self.last_version += 1;
         (self.last_version, self.store.clone())
     }
 
-    pub(crate) fn on_checked(&mut self, now: Instant, mark: &str, outcome: &Result<(), String>) {
+    pub(crate) fn on_check_finished(
+        &mut self,
+        now: Instant,
+        mark: &str,
+        outcome: &Result<(), String>,
+    ) {
         let instance = self
             .instances
             .iter_mut()
             .find(|instance| instance.run.mark == mark);
         if let Some(instance) = instance {
-            let check = self.wanted.program.check.clone().unwrap_or_default();
-            instance.on_checked(now, &check, outcome.clone());
+            let check = self.desired.program.check.clone().unwrap_or_default();
+            instance.on_check_finished(now, &check, outcome.clone());
         }
     }
 
     /// Takes a step towards what should run.
     ///
     /// `awaited` is a program that it needs and that is not ready. It `is_needed` while a program that starts after it is being stopped.
-    pub(crate) fn step(&mut self, step: &mut Step<'_>, awaited: Option<&str>, is_needed: bool) {
-        for place in (0..self.instances.len()).rev() {
-            if self.instances[place].look(step.now, &self.wanted.program, step.processes) {
-                self.on_ended(step, place);
+    pub(crate) fn reconcile(
+        &mut self,
+        cx: &mut ReconcileContext<'_>,
+        pending_dependency: Option<&str>,
+        is_needed: bool,
+    ) {
+        for index in (0..self.instances.len()).rev() {
+            if self.instances[index].poll_exit(cx.now, &self.desired.program, cx.processes) {
+                self.on_exited(cx, index);
             }
         }
-        self.follow_load(step);
-        self.advance_instances(step, is_needed);
+        self.autoscale(cx);
+        self.advance_instances(cx, is_needed);
         let waited_since = self.waiting.take().map(|(since, _)| since);
         let mut is_done = true;
         for number in 1..=self.count() {
-            is_done &= self.step_instance(step, number, (is_done, awaited));
+            is_done &= self.reconcile_instance(cx, number, (is_done, pending_dependency));
         }
         if let Some((since, other)) = &mut self.waiting {
             *since = waited_since.unwrap_or(*since);
-            if *since + self.wanted.program.ready_within <= step.now {
+            if *since + self.desired.program.ready_within <= cx.now {
                 let why = format!("it needs the program {other}, which is not ready");
-                self.fail_change(step, &why);
+                self.fail_change(cx, &why);
             }
         }
         is_done &= self.instances.len() == self.count() as usize;
-        self.conclude(step, is_done);
+        self.finish_step(cx, is_done);
     }
 
-    fn follow_load(&mut self, step: &Step<'_>) {
-        let (count, program) = (self.count(), &self.wanted.program);
+    fn autoscale(&mut self, cx: &ReconcileContext<'_>) {
+        let (count, program) = (self.count(), &self.desired.program);
         let mut load = Load {
             is_steady: self.state() == State::Ready && self.change.is_none(),
             has_backlog: program
                 .roles
                 .iter()
-                .any(|role| step.backlogs.contains(role.as_str())),
+                .any(|role| cx.backlogs.contains(role.as_str())),
             has_work: self.change.is_some() || self.state() == State::Starting,
             are_all_busy: true,
             is_last_busy: false,
         };
         for instance in &mut self.instances {
-            let is_busy = instance.is_busy(step.attached);
-            load.has_work |= std::mem::take(&mut instance.has_worked) || is_busy;
+            let is_busy = instance.is_busy(cx.attached);
+            load.has_work |= std::mem::take(&mut instance.had_activity) || is_busy;
             load.are_all_busy &= is_busy || self.change.is_some();
             load.is_last_busy |= is_busy && instance.run.instance == count;
         }
-        self.scale.follow(step.now, program, load);
+        self.scale.adjust(cx.now, program, load);
         let count = self.count();
         self.backoffs.retain(|number, _| *number <= count);
     }
 
-    fn advance_instances(&mut self, step: &mut Step<'_>, is_needed: bool) {
-        let (count, wanted) = (self.count(), self.launch());
-        let before = self.committed().program.clone();
+    fn advance_instances(&mut self, cx: &mut ReconcileContext<'_>, is_needed: bool) {
+        let (count, desired) = (self.count(), self.launch());
+        let previous = self.committed().program.clone();
         let follows_load = self.change.is_none()
             && !self.stopped
-            && !self.is_ending
-            && self.wanted.program.is_elastic();
+            && !self.is_shutting_down
+            && self.desired.program.is_elastic();
         for instance in &mut self.instances {
             // An instance that is about to be replaced is judged by the settings with which it was started.
-            let program = if instance.run.launch == wanted {
-                &self.wanted.program
+            let program = if instance.run.launch == desired {
+                &self.desired.program
             } else {
-                &before
+                &previous
             };
             let is_surplus = instance.run.instance > count && !instance.run.is_stopping;
-            instance.is_spare = follows_load && (instance.is_spare || is_surplus);
+            instance.is_scaling_down = follows_load && (instance.is_scaling_down || is_surplus);
             if !instance.run.is_stopping {
-                let since = instance.retiring_since.unwrap_or(step.now);
-                instance.is_spare &= is_surplus;
-                instance.retiring_since = Some(since).filter(|_| instance.is_spare && count == 0);
+                let since = instance.idle_announced_at.unwrap_or(cx.now);
+                instance.is_scaling_down &= is_surplus;
+                instance.idle_announced_at =
+                    Some(since).filter(|_| instance.is_scaling_down && count == 0);
             }
             let is_announced = instance
-                .retiring_since
-                .is_none_or(|since| since + ANNOUNCED_FOR <= step.now);
+                .idle_announced_at
+                .is_none_or(|since| since + IDLE_STOP_NOTICE <= cx.now);
             if instance.run.is_stopping || is_surplus && is_announced && !(is_needed && count == 0)
             {
-                instance.stop(step.now, program, step.attached);
+                instance.stop(cx.now, program, cx.attached);
             }
-            self.is_meshed |= instance.nodes(step.attached).next().is_some();
-            instance.has_unread = step.tenants.has_unread(&instance.run.mark);
+            self.is_meshed |= instance.nodes(cx.attached).next().is_some();
+            instance.has_unread = cx.tenants.has_unread(&instance.run.mark);
             let was_ready = instance.is_ready();
-            step.probes
-                .extend(instance.advance(step.now, program, step.attached, step.processes));
+            cx.probes
+                .extend(instance.advance(cx.now, program, cx.attached, cx.processes));
             if instance.is_ready() && !was_ready {
-                step.events.push(Event::Ready {
+                cx.events.push(Event::Ready {
                     program: self.name.clone(),
                     process: instance.status(),
                 });
             }
-            if instance.is_proven(step.now) && instance.run.launch == wanted {
+            if instance.is_stable(cx.now) && instance.run.launch == desired {
                 self.backoffs.remove(&instance.run.instance);
             }
             if instance.run.guardian.is_none() {
@@ -321,11 +332,11 @@ impl Supervised {
     /// Takes a step for one instance number; returns whether exactly the wanted process runs there, and is ready.
     ///
     /// A running process is only replaced in its turn, which is when all lower numbers are done.
-    fn step_instance(
+    fn reconcile_instance(
         &mut self,
-        step: &mut Step<'_>,
+        cx: &mut ReconcileContext<'_>,
         number: u32,
-        (is_turn, awaited): (bool, Option<&str>),
+        (may_replace, pending_dependency): (bool, Option<&str>),
     ) -> bool {
         let launch = self.launch();
         let overlaps = self.starts_first();
@@ -333,47 +344,47 @@ impl Supervised {
             .change
             .as_ref()
             .filter(|_| number == 1 && !overlaps)
-            .and_then(|change| change.probation(&self.wanted));
-        let here = self
+            .and_then(|change| change.probation(&self.desired));
+        let in_slot = self
             .instances
             .iter_mut()
             .filter(|instance| instance.run.instance == number);
         let (current, mut others): (Vec<_>, Vec<_>) =
-            here.partition(|i| i.run.launch == launch && !i.run.is_stopping);
+            in_slot.partition(|i| i.run.launch == launch && !i.run.is_stopping);
         let stop_others = |others: &mut Vec<&mut Instance>| {
             for other in others {
-                other.stop(step.now, &self.wanted.program, step.attached);
+                other.stop(cx.now, &self.desired.program, cx.attached);
             }
         };
         if let Some(current) = current.first() {
             // Without `roles`, those of its predecessor say when it has come up.
-            let has_roles = !self.wanted.program.roles.is_empty()
-                || current.since + self.wanted.program.ready_within.min(ROLES_WITHIN) <= step.now
+            let has_roles = !self.desired.program.roles.is_empty()
+                || current.since + self.desired.program.ready_within.min(ROLE_TAKEOVER_TIMEOUT)
+                    <= cx.now
                 || others
                     .iter()
-                    .all(|other| current.has_roles_of(other, step.attached));
+                    .all(|other| current.has_roles_of(other, cx.attached));
             if current.is_ready() && has_roles {
                 stop_others(&mut others);
             }
-            let is_on_probation = probation.is_some_and(|began| {
-                began <= current.since && step.now < current.since + PROBATION
-            });
+            let is_on_probation = probation
+                .is_some_and(|began| began <= current.since && cx.now < current.since + PROBATION);
             return current.is_ready() && others.is_empty() && !is_on_probation;
         }
-        let is_paused = self
+        let is_backing_off = self
             .backoffs
             .get(&number)
-            .is_some_and(|backoff| step.now < backoff.until);
+            .is_some_and(|backoff| cx.now < backoff.until);
         // A spare instance has left its roles, or is about to, so a message must not wait for its end.
-        others.retain(|other| !other.is_spare);
+        others.retain(|other| !other.is_scaling_down);
         let is_stopping = others.iter().any(|other| other.run.is_stopping);
-        if is_paused || is_stopping || !others.is_empty() && !is_turn {
+        if is_backing_off || is_stopping || !others.is_empty() && !may_replace {
             return false;
         }
-        if let Some(awaited) = awaited {
-            self.waiting = Some((step.now, awaited.to_owned()));
+        if let Some(pending_dependency) = pending_dependency {
+            self.waiting = Some((cx.now, pending_dependency.to_owned()));
         } else if others.is_empty() || overlaps {
-            self.start(step, number, launch);
+            self.start(cx, number, launch);
         } else {
             stop_others(&mut others);
         }
@@ -382,21 +393,21 @@ impl Supervised {
 
     /// Whether a successor starts beside the instance that it replaces. A program that is not in the mesh may need a port or a file to itself.
     fn starts_first(&self) -> bool {
-        let program = &self.wanted.program;
-        let usual = self.is_meshed || !program.roles.is_empty();
+        let program = &self.desired.program;
+        let default = self.is_meshed || !program.roles.is_empty();
         program
             .replace
-            .map_or(usual, |replace| replace == Replace::StartFirst)
+            .map_or(default, |replace| replace == Replace::StartFirst)
     }
 
     /// Cleans up after an instance that has ended or could not start.
-    fn on_ended(&mut self, step: &mut Step<'_>, place: usize) {
-        let instance = self.instances.remove(place);
+    fn on_exited(&mut self, cx: &mut ReconcileContext<'_>, index: usize) {
+        let instance = self.instances.remove(index);
         let (program, process) = (self.name.clone(), instance.status());
-        step.tenants.remove(&instance.run.mark);
+        cx.tenants.remove(&instance.run.mark);
         instance.run.cgroup.as_deref().map(cgroup::remove);
         let Some(reason) = instance.failure else {
-            return step.events.push(Event::Stopped { program, process });
+            return cx.events.push(Event::Stopped { program, process });
         };
         let number = instance.run.instance;
         let output = self.store.last_lines(number, instance.run.log_offset);
@@ -406,21 +417,21 @@ impl Supervised {
             at_ms: unix_ms(),
         };
         self.restarts += 1;
-        let pause = self
+        let delay = self
             .backoffs
             .get(&number)
-            .map_or(PAUSE_MIN, |backoff| PAUSE_MAX.min(2 * backoff.pause));
+            .map_or(BACKOFF_MIN, |backoff| BACKOFF_MAX.min(2 * backoff.delay));
         self.backoffs.insert(
             number,
             Backoff {
-                pause,
-                until: step.now + pause,
+                delay,
+                until: cx.now + delay,
             },
         );
         if number <= self.count() && instance.run.launch == self.launch() {
-            self.fail_change(step, &exit.to_string());
+            self.fail_change(cx, &exit.to_string());
         }
-        step.events.push(Event::Failed {
+        cx.events.push(Event::Failed {
             program,
             process,
             exit: exit.clone(),
@@ -429,11 +440,11 @@ impl Supervised {
     }
 
     /// Ends a step: notes the state, writes it to disk, and answers the command if its change is complete.
-    fn conclude(&mut self, step: &mut Step<'_>, is_done: bool) {
+    fn finish_step(&mut self, cx: &mut ReconcileContext<'_>, is_done: bool) {
         let launch = self.launch();
         let is_outdated = |instance: &Instance| instance.run.launch != launch;
         let state = match self.count() {
-            0 if is_done && self.wanted.program.is_on_demand && !self.stopped => State::Idle,
+            0 if is_done && self.desired.program.is_on_demand && !self.stopped => State::Idle,
             0 if is_done => State::Stopped,
             0 => State::Stopping,
             _ if is_done => State::Ready,
@@ -446,37 +457,37 @@ impl Supervised {
             self.state = (state, unix_ms());
         }
         for instance in &self.instances {
-            match instance.ended {
-                None => step.tenants.update(&instance.run),
-                Some(_) => step.tenants.remove(&instance.run.mark),
+            match instance.exit_reason {
+                None => cx.tenants.update(&instance.run),
+                Some(_) => cx.tenants.remove(&instance.run.mark),
             }
         }
         match self.change.take_if(|_| is_done) {
-            Some(change) => self.complete(step, change),
-            None => self.save(step),
+            Some(change) => self.commit_change(cx, change),
+            None => self.save(cx),
         }
     }
 
     /// Deletes the copies that no kept version needs.
-    fn tidy(&mut self) {
-        let versions = &self.wanted.release.versions;
+    fn prune_versions(&mut self) {
+        let versions = &self.desired.release.versions;
         self.originals
             .retain(|number, _| versions.iter().any(|version| version.number == *number));
         let deployed = versions
             .iter()
             .flat_map(|version| [version.file.clone(), version.data.clone()]);
-        let configured = Path::new(&self.wanted.release.configured);
+        let configured = Path::new(&self.desired.release.configured);
         let originals = self
             .originals
             .values()
             .map(|original| self.store.original_path(&original.ran, configured));
         let kept: Vec<PathBuf> = deployed.flatten().chain(originals).collect();
-        self.store.keep_versions(&kept);
+        self.store.retain_versions(&kept);
     }
 
     /// Writes the state if it has changed. A version is written only when its change is complete.
-    fn save(&mut self, step: &mut Step<'_>) {
-        let saved = Saved {
+    fn save(&mut self, cx: &mut ReconcileContext<'_>) {
+        let saved = SavedState {
             format: FORMAT,
             boot: process::boot_id(),
             stopped: self.stopped,
@@ -498,37 +509,37 @@ impl Supervised {
         } else {
             self.store.save(&saved)
         }) else {
-            (self.saved, self.unsaved) = (Some(saved), None);
+            (self.saved, self.save_error) = (Some(saved), None);
             return;
         };
         let why = format!(
             "the state of {} cannot be written, so a restart of the daemon would undo the last changes: {error}",
             self.name
         );
-        if self.unsaved.replace(why.clone()).is_none() {
-            step.events.push(Event::Warning(why));
+        if self.save_error.replace(why.clone()).is_none() {
+            cx.events.push(Event::Warning(why));
         }
     }
 
     /// What ran before the change that is under way.
-    fn committed(&self) -> &Wanted {
+    fn committed(&self) -> &DesiredState {
         self.change
             .as_ref()
-            .map_or(&self.wanted, |change| &change.before)
+            .map_or(&self.desired, |change| &change.previous)
     }
 
     /// How many instances should run.
     fn count(&self) -> u32 {
-        if self.stopped || self.is_ending {
+        if self.stopped || self.is_shutting_down {
             0
         } else {
-            self.scale.count(&self.wanted.program)
+            self.scale.count(&self.desired.program)
         }
     }
 
     fn launch(&self) -> Launch {
-        let Wanted { program, release } = &self.wanted;
-        let version = release.present();
+        let DesiredState { program, release } = &self.desired;
+        let version = release.current();
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let mut launch = Launch {
             command: program.command.clone(),
@@ -553,7 +564,7 @@ impl Supervised {
 }
 
 impl Release {
-    fn present(&self) -> &Version {
+    fn current(&self) -> &Version {
         self.versions.last().expect("a release has a version")
     }
 }
@@ -566,11 +577,11 @@ fn unix_ms() -> u64 {
 /// After a stop-first deploy, the new version has to run for this long before the old one is given up.
 const PROBATION: Duration = Duration::from_secs(5);
 /// How long a successor without `roles` is given to take up those of its predecessor.
-const ROLES_WITHIN: Duration = Duration::from_secs(10);
+const ROLE_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// By this time the mesh knows that an idle instance is about to be stopped.
-const ANNOUNCED_FOR: Duration = Duration::from_secs(1);
+const IDLE_STOP_NOTICE: Duration = Duration::from_secs(1);
 /// The pause before a failed instance starts again; it doubles with each failure.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The pause after the fourth failure in a row.
-const PAUSE_LONG: Duration = Duration::from_millis(800);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const BACKOFF_CRASH_LOOP: Duration = Duration::from_millis(800);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);

@@ -7,25 +7,25 @@ use std::time::{Duration, Instant};
 pub struct Refusals {
     /// When the refusals so far would all have been logged at the fixed rate.
     until: Option<Instant>,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl Refusals {
     /// The sentence for the log, unless there are too many.
-    pub fn note(&mut self, sentence: String) -> Option<String> {
+    pub fn note(&mut self, message: String) -> Option<String> {
         let now = Instant::now();
         let until = self.until.map_or(now, |until| until.max(now));
-        if until > now + AT_ONCE * APART {
-            self.left_out += 1;
+        if until > now + BURST * INTERVAL {
+            self.suppressed += 1;
             return None;
         }
-        self.until = Some(until + APART);
-        Some(match std::mem::take(&mut self.left_out) {
-            0 => sentence,
-            more => format!("{sentence} ({more} refusals before it are not shown)"),
+        self.until = Some(until + INTERVAL);
+        Some(match std::mem::take(&mut self.suppressed) {
+            0 => message,
+            more => format!("{message} ({more} refusals before it are not shown)"),
         })
     }
 }
 
-const APART: Duration = Duration::from_millis(100);
-const AT_ONCE: u32 = 10;
+const INTERVAL: Duration = Duration::from_millis(100);
+const BURST: u32 = 10;

@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt as _, AsyncSeekExt as _};
 
-use crate::control::{Action, Answer, Request, Status};
+use crate::control::{Action, Request, Response, Status};
 use crate::operator::OperatorKey;
 
 /// The role that every daemon holds.
@@ -29,7 +29,7 @@ pub const HOST_ROLE: &str = "rolecast:host";
 /// The first line of a request to a daemon, in JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Asked {
+enum RemoteRequest {
     Programs,
     Challenge,
     /// An `Order` in JSON, as it was signed; the key and the signature are empty if there is no key.
@@ -46,15 +46,15 @@ enum Asked {
 struct Order {
     challenge: String,
     request: Request,
-    file: Option<Announced>,
+    file: Option<FileHeader>,
     /// The archive of the data, which follows the file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    archive: Option<Announced>,
+    archive: Option<FileHeader>,
 }
 
 /// A file that follows an order.
 #[derive(Debug, Serialize, Deserialize)]
-struct Announced {
+struct FileHeader {
     name: String,
     bytes: u64,
     sha256: String,
@@ -66,7 +66,7 @@ struct Announced {
 /// What a daemon answers, unless it refuses.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-enum Said {
+enum RemoteResponse {
     Programs(Vec<Status>),
     Challenge(String),
     /// The order's challenge has been used or has expired.
@@ -94,13 +94,16 @@ impl Remote {
     ///
     /// # Errors
     /// Why there is no answer, or why the request was refused or failed, as a sentence.
-    pub async fn ask(&self, request: &Request, key: Option<&OperatorKey>) -> Answer {
-        let said = match request {
-            Request::Programs => self.send(&Asked::Programs, &[], ANSWER_WITHIN).await?,
+    pub async fn ask(&self, request: &Request, key: Option<&OperatorKey>) -> Response {
+        let response = match request {
+            Request::Programs => {
+                self.send(&RemoteRequest::Programs, &[], RESPONSE_TIMEOUT)
+                    .await?
+            }
             _ => self.change(request.clone(), key).await?,
         };
-        match said {
-            Said::Programs(programs) => Ok(programs),
+        match response {
+            RemoteResponse::Programs(programs) => Ok(programs),
             _ => Err(OTHER_VERSION.to_owned()),
         }
     }
@@ -110,7 +113,7 @@ impl Remote {
         &self,
         mut request: Request,
         key: Option<&OperatorKey>,
-    ) -> Result<Said, String> {
+    ) -> Result<RemoteResponse, String> {
         let (file, data) = match &mut request {
             Request::Change(_, Action::Deploy { file, .. }) => (file.take(), None),
             Request::Change(_, Action::DeployCopy { file, data }) => {
@@ -130,7 +133,7 @@ impl Remote {
                 .await
                 .map_err(|error| unreadable(&path, &error))?;
             order.file = Some(
-                announce(&path, &mut file)
+                read_header(&path, &mut file)
                     .await
                     .map_err(|error| unreadable(&path, &error))?,
             );
@@ -141,23 +144,30 @@ impl Remote {
                 .await
                 .map_err(|error| unreadable(&path, &error))?;
             order.archive = Some(
-                announce(&path, &mut file)
+                read_header(&path, &mut file)
                     .await
                     .map_err(|error| unreadable(&path, &error))?,
             );
             uploads.push((path, file));
         }
-        let mut said = self.order(order, key).await?;
+        let mut response = self.order(order, key).await?;
         for (path, file) in uploads {
-            said = self.send_file(&path, file).await?;
+            response = self.send_file(&path, file).await?;
         }
-        Ok(said)
+        Ok(response)
     }
 
-    async fn order(&self, mut unsigned: Order, key: Option<&OperatorKey>) -> Result<Said, String> {
-        for _ in 0..ORDER_TRIES {
-            match self.send(&Asked::Challenge, &[], ANSWER_WITHIN).await? {
-                Said::Challenge(challenge) => unsigned.challenge = challenge,
+    async fn order(
+        &self,
+        mut unsigned: Order,
+        key: Option<&OperatorKey>,
+    ) -> Result<RemoteResponse, String> {
+        for _ in 0..ORDER_ATTEMPTS {
+            match self
+                .send(&RemoteRequest::Challenge, &[], RESPONSE_TIMEOUT)
+                .await?
+            {
+                RemoteResponse::Challenge(challenge) => unsigned.challenge = challenge,
                 _ => return Err(OTHER_VERSION.to_owned()),
             }
             // A daemon that handed on another one's challenge would get an order for that one.
@@ -165,38 +175,43 @@ impl Remote {
                 return Err("the daemon's challenge is that of another node".to_owned());
             }
             let order = serde_json::to_string(&unsigned).map_err(|error| error.to_string())?;
-            let asked = Asked::Order {
+            let request = RemoteRequest::Order {
                 operator: key
                     .map(|key| key.operator().to_string())
                     .unwrap_or_default(),
                 signature: key.map(|key| key.sign(&order)).unwrap_or_default(),
                 order,
             };
-            match self.send(&asked, &[], CHANGE_WITHIN).await? {
-                Said::Stale => {}
-                said => return Ok(said),
+            match self.send(&request, &[], CHANGE_TIMEOUT).await? {
+                RemoteResponse::Stale => {}
+                response => return Ok(response),
             }
         }
         Err("other operators keep the daemon busy: try again".to_owned())
     }
 
-    async fn send_file(&self, path: &Path, mut file: File) -> Result<Said, String> {
+    async fn send_file(&self, path: &Path, mut file: File) -> Result<RemoteResponse, String> {
         let unread = |error| unreadable(path, &error);
         file.rewind().await.map_err(unread)?;
         let mut piece = vec![0; PIECE_BYTES];
         loop {
             match file.read(&mut piece).await.map_err(unread)? {
-                0 => return self.send(&Asked::Piece, &[], CHANGE_WITHIN).await,
+                0 => return self.send(&RemoteRequest::Piece, &[], CHANGE_TIMEOUT).await,
                 bytes => {
-                    self.send(&Asked::Piece, &piece[..bytes], ANSWER_WITHIN)
+                    self.send(&RemoteRequest::Piece, &piece[..bytes], RESPONSE_TIMEOUT)
                         .await?
                 }
             };
         }
     }
 
-    async fn send(&self, asked: &Asked, rest: &[u8], within: Duration) -> Result<Said, String> {
-        let mut payload = serde_json::to_vec(asked).map_err(|error| error.to_string())?;
+    async fn send(
+        &self,
+        request: &RemoteRequest,
+        rest: &[u8],
+        within: Duration,
+    ) -> Result<RemoteResponse, String> {
+        let mut payload = serde_json::to_vec(request).map_err(|error| error.to_string())?;
         payload.push(b'\n');
         payload.extend_from_slice(rest);
         let reply = self
@@ -237,14 +252,14 @@ async fn pack(directory: PathBuf) -> io::Result<File> {
     tokio::task::spawn_blocking(pack).await?
 }
 
-async fn announce(path: &Path, file: &mut File) -> io::Result<Announced> {
+async fn read_header(path: &Path, file: &mut File) -> io::Result<FileHeader> {
     file.rewind().await?;
     let (mut digest, mut bytes, mut piece) = (Context::new(&SHA256), 0, vec![0; PIECE_BYTES]);
     while let read @ 1.. = file.read(&mut piece).await? {
         digest.update(&piece[..read]);
         bytes += read as u64;
     }
-    Ok(Announced {
+    Ok(FileHeader {
         name: path
             .file_name()
             .unwrap_or_default()
@@ -261,8 +276,8 @@ fn unreadable(path: &Path, error: &io::Error) -> String {
 }
 
 const OTHER_VERSION: &str = "the daemon is of another version than this command";
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A change takes as long as its program needs; a daemon's death ends the wait before.
-const CHANGE_WITHIN: Duration = Duration::from_secs(24 * 3_600);
-const ORDER_TRIES: usize = 5;
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const ORDER_ATTEMPTS: usize = 5;
 const PIECE_BYTES: usize = 256 << 10;

@@ -56,7 +56,7 @@ impl Scale {
     }
 
     /// Changes the number by one, or to none.
-    pub(crate) fn follow(&mut self, now: Instant, program: &Program, load: Load) {
+    pub(crate) fn adjust(&mut self, now: Instant, program: &Program, load: Load) {
         let count = self.count(program);
         if load.has_work || load.has_backlog {
             self.needed_at = now;
@@ -65,14 +65,15 @@ impl Scale {
             self.full_at = now;
         }
         // Work is reported this much later.
-        let is_over = |since: Instant, usual| {
-            now.duration_since(since) > program.idle_stop.unwrap_or(usual) + WORK_PERIOD
+        let has_elapsed = |since: Instant, default| {
+            now.duration_since(since) > program.idle_stop.unwrap_or(default) + WORK_PERIOD
         };
-        self.count = if count == 0 || program.is_on_demand && is_over(self.needed_at, IDLE_STOP) {
+        self.count = if count == 0 || program.is_on_demand && has_elapsed(self.needed_at, IDLE_STOP)
+        {
             0
         } else if load.has_backlog && load.is_steady {
             program.instances_max().min(count + 1)
-        } else if is_over(self.full_at, SHRINK_AFTER) && !load.is_last_busy {
+        } else if has_elapsed(self.full_at, SCALE_DOWN_AFTER) && !load.is_last_busy {
             self.full_at = now;
             program.instances.max(count - 1)
         } else {
@@ -84,7 +85,7 @@ impl Scale {
 /// Without `idle-stop`, an on-demand program stops after this time without work.
 const IDLE_STOP: Duration = Duration::from_secs(600);
 /// Without `idle-stop`, an instance stops when the others were enough for this long.
-const SHRINK_AFTER: Duration = Duration::from_secs(30);
+const SCALE_DOWN_AFTER: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -150,7 +151,7 @@ mod tests {
             (50, idle, 0),
             (51, backlog, 0),
         ] {
-            scale.follow(start + Duration::from_secs(second), &program, load);
+            scale.adjust(start + Duration::from_secs(second), &program, load);
             assert_eq!(scale.count(&program), count, "at second {second}");
         }
     }

@@ -138,7 +138,7 @@ impl Program {
     }
 
     /// Whether its check is one for a server, which may take long to start and to stop.
-    pub(crate) fn is_checked_as_server(&self) -> bool {
+    pub(crate) fn has_server_check(&self) -> bool {
         self.check
             .as_ref()
             .is_some_and(|check| !matches!(check.test, Test::Request(_)))

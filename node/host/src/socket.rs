@@ -55,11 +55,15 @@ pub(crate) async fn bind(path: &Path) -> Result<UnixListener, String> {
 }
 
 /// Serves the daemon's socket for ever, and recreates it if it is deleted, as cleaners of `/tmp` and `/run` do.
-pub(crate) async fn keep(mut listener: UnixListener, path: PathBuf, inputs: mpsc::Sender<Input>) {
+pub(crate) async fn serve_and_rebind(
+    mut listener: UnixListener,
+    path: PathBuf,
+    inputs: mpsc::Sender<Input>,
+) {
     loop {
         let replaced = async {
             loop {
-                sleep(LOOK_EVERY).await;
+                sleep(REBIND_INTERVAL).await;
                 if !path.exists()
                     && let Ok(listener) = bind(&path).await
                 {
@@ -91,7 +95,7 @@ pub(crate) async fn serve(
             accepted.and_then(|(stream, _)| Ok((stream.peer_cred()?, stream)))
         else {
             // Most likely there are no file descriptors left.
-            sleep(ACCEPT_AGAIN_AFTER).await;
+            sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         by_process.retain(|_, count| Arc::strong_count(count) > 1);
@@ -106,7 +110,9 @@ pub(crate) async fn serve(
             by_user.entry(uid).or_default().clone(),
         ];
         let [of_process, of_user] = counts.each_ref().map(|count| Arc::strong_count(count) - 1);
-        if pid != 0 && of_process > OF_ONE_PROCESS_MAX || of_user > OF_ONE_USER_MAX {
+        if pid != 0 && of_process > CONNECTIONS_PER_PROCESS_MAX
+            || of_user > CONNECTIONS_PER_USER_MAX
+        {
             let refusal = ToProcess::Refused(
                 "this process or its user has too many connections to the daemon".to_owned(),
             );
@@ -128,7 +134,7 @@ pub(crate) async fn serve(
         );
         tokio::spawn(async move {
             // However it ends, the peer is gone.
-            let _ = converse(stream, peer, outbox, &inputs).await;
+            let _ = serve_connection(stream, peer, outbox, &inputs).await;
             let _ = inputs.send(Input::Disconnected(connection)).await;
             drop(counts);
         });
@@ -136,7 +142,7 @@ pub(crate) async fn serve(
 }
 
 /// Passes messages between a connection and the daemon, until either ends it.
-async fn converse(
+async fn serve_connection(
     stream: UnixStream,
     peer: Peer,
     mut outbox: mpsc::Receiver<ToProcess>,
@@ -147,33 +153,33 @@ async fn converse(
         .send(Input::Connected(peer.clone()))
         .await
         .map_err(io::Error::other)?;
-    let mut has_spoken = false;
-    let mut silence = std::pin::pin!(sleep(SPEAK_WITHIN));
+    let mut has_sent = false;
+    let mut first_message_timeout = std::pin::pin!(sleep(IO_TIMEOUT));
     loop {
         tokio::select! {
             biased;
             Some(message) = outbox.recv() => {
-                timeout(SPEAK_WITHIN, stream.write_all(message.encode().as_bytes())).await??;
+                timeout(IO_TIMEOUT, stream.write_all(message.encode().as_bytes())).await??;
                 if matches!(message, ToProcess::Refused(_) | ToProcess::Control(_)) {
                     return Ok(());
                 }
             }
-            () = &mut silence, if !has_spoken => return Ok(()),
+            () = &mut first_message_timeout, if !has_sent => return Ok(()),
             read = read_line(&mut stream, &mut line, LINE_BYTES_MAX) => {
                 let Some(read) = read? else { return Ok(()) };
                 let Some(message) = ToDaemon::decode(&read) else { continue };
-                has_spoken |= !matches!(message, ToDaemon::Claims(_));
+                has_sent |= !matches!(message, ToDaemon::Claims(_));
                 inputs.send(Input::Message(peer.clone(), message)).await.map_err(io::Error::other)?;
             }
         }
     }
 }
 
-const OF_ONE_PROCESS_MAX: usize = 32;
-const OF_ONE_USER_MAX: usize = 768;
+const CONNECTIONS_PER_PROCESS_MAX: usize = 32;
+const CONNECTIONS_PER_USER_MAX: usize = 768;
 const OUTBOX_MAX: usize = 8;
 const LINE_BYTES_MAX: usize = 64 << 10;
 /// A peer that says nothing at first, or reads nothing, for this long is disconnected.
-const SPEAK_WITHIN: Duration = Duration::from_secs(5);
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const IO_TIMEOUT: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const REBIND_INTERVAL: Duration = Duration::from_millis(500);

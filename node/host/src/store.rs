@@ -28,7 +28,7 @@ pub(crate) struct Store(pub(crate) PathBuf);
 
 /// The content of `state.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Saved {
+pub(crate) struct SavedState {
     pub(crate) format: u32,
     /// The boot of the machine in which `runs` were started.
     pub(crate) boot: String,
@@ -114,7 +114,7 @@ impl Store {
     }
 
     /// An error is a sentence.
-    pub(crate) fn load(&self) -> Result<Option<Saved>, String> {
+    pub(crate) fn load(&self) -> Result<Option<SavedState>, String> {
         let path = self.0.join(STATE);
         let unusable = |why: &dyn std::fmt::Display| {
             format!(
@@ -122,7 +122,7 @@ impl Store {
                 path.display()
             )
         };
-        let saved: Saved = match fs::read(&path) {
+        let saved: SavedState = match fs::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| unusable(&error))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(unusable(&error)),
@@ -134,7 +134,7 @@ impl Store {
     }
 
     /// Replaces the state in one step. Only the daemon's user may read it, since it holds the programs' environments.
-    pub(crate) fn save(&self, saved: &Saved) -> io::Result<()> {
+    pub(crate) fn save(&self, saved: &SavedState) -> io::Result<()> {
         create_public(&self.0)?;
         replace_private(&self.0.join(STATE), &serde_json::to_vec_pretty(saved)?)
     }

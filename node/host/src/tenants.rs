@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::daemon::Input;
 use crate::guardian::service::find_user;
-use crate::guardian::tree::Table;
+use crate::guardian::tree::ProcessTable;
 use crate::socket;
 use crate::store::{Run, replace_private};
 
@@ -37,11 +37,11 @@ struct Inner {
     url: String,
     key: hmac::Key,
     inputs: mpsc::Sender<Input>,
-    by_mark: Mutex<BTreeMap<String, Known>>,
+    by_mark: Mutex<BTreeMap<String, Entry>>,
 }
 
 #[derive(Debug)]
-struct Known {
+struct Entry {
     run: Run,
     is_stopping: watch::Sender<bool>,
     unread: watch::Sender<BTreeSet<RoleName>>,
@@ -116,14 +116,14 @@ impl Tenants {
     /// Records what is known of an instance.
     pub(crate) fn update(&self, run: &Run) {
         let mut by_mark = self.by_mark();
-        let known = by_mark.entry(run.mark.clone()).or_insert_with(|| Known {
+        let entry = by_mark.entry(run.mark.clone()).or_insert_with(|| Entry {
             run: run.clone(),
             is_stopping: watch::Sender::new(run.is_stopping),
             unread: watch::Sender::default(),
         });
-        if known.run != *run {
-            known.run.clone_from(run);
-            known.is_stopping.send_replace(run.is_stopping);
+        if entry.run != *run {
+            entry.run.clone_from(run);
+            entry.is_stopping.send_replace(run.is_stopping);
         }
     }
 
@@ -131,7 +131,7 @@ impl Tenants {
         let by_mark = self.by_mark();
         by_mark
             .get(mark)
-            .is_some_and(|known| !known.unread.borrow().is_empty())
+            .is_some_and(|entry| !entry.unread.borrow().is_empty())
     }
 
     pub(crate) fn remove(&self, mark: &str) {
@@ -139,11 +139,11 @@ impl Tenants {
     }
 
     fn tenant(&self, mark: &str) -> Option<Tenant> {
-        self.by_mark().get(mark).map(|known| Tenant {
+        self.by_mark().get(mark).map(|entry| Tenant {
             mark: mark.to_owned(),
-            is_restricted: known.run.launch.may.is_some(),
-            is_stopping: known.is_stopping.subscribe(),
-            unread: known.unread.clone(),
+            is_restricted: entry.run.launch.may.is_some(),
+            is_stopping: entry.is_stopping.subscribe(),
+            unread: entry.unread.clone(),
         })
     }
 
@@ -168,7 +168,7 @@ impl Tenants {
         let mut runs: Vec<Run> = self
             .by_mark()
             .values()
-            .map(|known| known.run.clone())
+            .map(|entry| entry.run.clone())
             .collect();
         if runs.is_empty() {
             return Ok(None);
@@ -179,7 +179,7 @@ impl Tenants {
             Err(_) => return Ok(None),
             Ok(socket) => socket,
         };
-        let (table, socket) = (Table::read(), format!("socket:[{inode}]"));
+        let (table, socket) = (ProcessTable::read(), format!("socket:[{inode}]"));
         let has_it = |run: &Run| {
             run.members(&table)
                 .iter()
@@ -237,7 +237,7 @@ impl Tenants {
         Ok(node)
     }
 
-    fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Known>> {
+    fn by_mark(&self) -> MutexGuard<'_, BTreeMap<String, Entry>> {
         // The map is well-formed at every point.
         self.0
             .by_mark

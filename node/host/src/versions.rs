@@ -38,17 +38,17 @@ pub(crate) struct Original {
 /// Tells one build of a file from the next; empty if there is no such file.
 pub(crate) fn stamp(file: &Path) -> String {
     fs::metadata(file)
-        .map(|about| stamp_of(&about))
+        .map(|metadata| stamp_of(&metadata))
         .unwrap_or_default()
 }
 
-fn stamp_of(about: &Metadata) -> String {
+fn stamp_of(metadata: &Metadata) -> String {
     format!(
         "{}-{}-{}.{}",
-        about.ino(),
-        about.len(),
-        about.mtime(),
-        about.mtime_nsec()
+        metadata.ino(),
+        metadata.len(),
+        metadata.mtime(),
+        metadata.mtime_nsec()
     )
 }
 
@@ -88,18 +88,18 @@ impl Store {
     }
 
     /// Copies the present build of the configured file in the background, unless that has been done; returns its stamp.
-    pub(crate) fn keep_original(
+    pub(crate) fn back_up_original(
         &self,
         file: &Path,
         user: Option<String>,
         known: Option<&str>,
     ) -> Option<String> {
         // Opening a named pipe would wait for its writer.
-        let about = fs::metadata(file).ok().filter(Metadata::is_file)?;
-        let stamp = stamp_of(&about);
+        let metadata = fs::metadata(file).ok().filter(Metadata::is_file)?;
+        let stamp = stamp_of(&metadata);
         let path = self.original_path(&stamp, file);
         if known != Some(&stamp)
-            && about.len() <= ORIGINAL_BYTES_MAX
+            && metadata.len() <= ORIGINAL_BYTES_MAX
             && let Ok(source) = File::open(file)
         {
             // Without the copy, `revert` says that it cannot bring this build back.
@@ -138,12 +138,12 @@ impl Store {
         } else {
             unpack(&mut io::BufReader::new(File::open(source)?))?;
         }
-        hand_over(&directory, owner(user).as_ref())?;
+        sync_and_chown(&directory, owner(user).as_ref())?;
         Ok(directory)
     }
 
     /// Deletes all copies but those of these paths.
-    pub(crate) fn keep_versions(&self, kept: &[PathBuf]) {
+    pub(crate) fn retain_versions(&self, kept: &[PathBuf]) {
         // The state directory may have been spelled in another way before.
         let names: Vec<_> = kept
             .iter()
@@ -172,7 +172,7 @@ pub(crate) fn pack(directory: &Path, archive: impl io::Write) -> io::Result<()> 
 
 /// Copies a file durably. The copy is executable, and readable for the program's user and for those who could read the file.
 fn copy(mut source: File, path: &Path, user: Option<&str>) -> io::Result<()> {
-    let about = source.metadata()?;
+    let metadata = source.metadata()?;
     path.parent().map_or(Ok(()), create_public)?;
     let unfinished = path.with_file_name(".unfinished");
     // Nothing else has that name.
@@ -184,12 +184,12 @@ fn copy(mut source: File, path: &Path, user: Option<&str>) -> io::Result<()> {
         .open(&unfinished)?;
     let written = io::copy(&mut source, &mut copy).and_then(|_| copy.sync_all());
     written.inspect_err(|_| drop(fs::remove_file(&unfinished)))?;
-    if stamp_of(&source.metadata()?) != stamp_of(&about) {
+    if stamp_of(&source.metadata()?) != stamp_of(&metadata) {
         return Err(io::Error::other("it has changed while it was copied"));
     }
-    let readers = match fchown(&copy, None, Some(about.gid())) {
-        Ok(()) => about.mode() & 0o044,
-        Err(_) => about.mode() & 0o004,
+    let readers = match fchown(&copy, None, Some(metadata.gid())) {
+        Ok(()) => metadata.mode() & 0o044,
+        Err(_) => metadata.mode() & 0o004,
     };
     copy.set_permissions(Permissions::from_mode(0o700 | readers | readers >> 2))?;
     if let Some(owner) = owner(user).filter(|_| readers & 0o004 == 0) {
@@ -201,11 +201,11 @@ fn copy(mut source: File, path: &Path, user: Option<&str>) -> io::Result<()> {
 }
 
 /// Syncs a tree, and gives it to its owner.
-fn hand_over(path: &Path, owner: Option<&User>) -> io::Result<()> {
+fn sync_and_chown(path: &Path, owner: Option<&User>) -> io::Result<()> {
     let kind = fs::symlink_metadata(path)?.file_type();
     if kind.is_dir() {
         for entry in fs::read_dir(path)? {
-            hand_over(&entry?.path(), owner)?;
+            sync_and_chown(&entry?.path(), owner)?;
         }
     }
     if kind.is_dir() || kind.is_file() {

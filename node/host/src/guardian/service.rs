@@ -24,20 +24,20 @@ use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::log::Log;
-use super::tree::{self, Process, Table};
+use super::tree::{self, Process, ProcessTable};
 use super::{cgroup, own_executable};
 
 /// The first argument with which this executable becomes such a guardian.
 pub(super) const AS_SERVICE: &str = "--as-service";
 /// What the daemon may have been given, and its programs must not inherit.
-const WITHHELD: [&str; 4] = [
+const WITHHELD_VARIABLES: [&str; 4] = [
     "ROLECAST_SECRET",
     "ROLECAST_SECRET_FILE",
     "ROLECAST_SEED",
     "ROLECAST_DATA",
 ];
 /// How long the rest of the output is awaited after the last descendant has ended.
-const OUTPUT_WITHIN: Duration = Duration::from_secs(1);
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of a check's output is kept.
 const TAIL_BYTES: usize = 512;
 
@@ -68,12 +68,12 @@ pub(crate) enum Purpose {
 enum Report {
     Started(i32),
     NotStarted(String),
-    Ended(Exit),
+    Ended(ExitReport),
 }
 
 /// How the main process has ended.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Exit {
+pub(crate) struct ExitReport {
     /// As a sentence.
     pub(crate) how: String,
     pub(crate) is_success: bool,
@@ -83,30 +83,30 @@ pub(crate) struct Exit {
 
 /// The daemon's end of a guardian that it has started.
 #[derive(Debug)]
-pub(crate) struct Started {
+pub(crate) struct GuardianHandle {
     pub(crate) guardian: Process,
     pub(crate) main: Process,
     reports: BufReader<PipeReader>,
 }
 
 /// What a guardian has to say at this moment.
-pub(crate) enum News {
-    Nothing,
-    Ended(Exit),
+pub(crate) enum GuardianStatus {
+    Running,
+    MainExited(ExitReport),
     /// The guardian itself has ended.
-    Gone,
+    GuardianExited,
 }
 
 impl Service {
     /// Starts the guardian, with this label as its arguments, and blocks until the program runs. An error is a sentence.
     ///
     /// The caller reaps the guardian.
-    pub(crate) fn start(&self, label: &[String]) -> Result<Started, String> {
+    pub(crate) fn start(&self, label: &[String]) -> Result<GuardianHandle, String> {
         let spawn = || -> io::Result<_> {
             let (reports, theirs) = io::pipe()?;
             let mut command = Command::new(own_executable()?);
             command.arg0("guardian").arg(AS_SERVICE).args(label);
-            for variable in WITHHELD {
+            for variable in WITHHELD_VARIABLES {
                 command.env_remove(variable);
             }
             let mut guardian = command
@@ -126,7 +126,7 @@ impl Service {
         let (guardian, mut reports) =
             spawn().map_err(|error| format!("its guardian process cannot be started: {error}"))?;
         match next_report(&mut reports) {
-            Ok(Some(Report::Started(pid))) => Ok(Started {
+            Ok(Some(Report::Started(pid))) => Ok(GuardianHandle {
                 guardian,
                 main: Process::of(pid),
                 reports,
@@ -137,18 +137,18 @@ impl Service {
     }
 }
 
-impl Started {
-    /// From here on, [`news`](Self::news) does not wait.
-    pub(crate) fn unblock(&self) {
+impl GuardianHandle {
+    /// From here on, [`poll_status`](Self::news) does not wait.
+    pub(crate) fn set_nonblocking(&self) {
         // It is an open pipe.
         let _ = fcntl(self.reports.get_ref(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK));
     }
 
-    pub(crate) fn news(&mut self) -> News {
+    pub(crate) fn poll_status(&mut self) -> GuardianStatus {
         match next_report(&mut self.reports) {
-            Ok(Some(Report::Ended(exit))) => News::Ended(exit),
-            Ok(None) => News::Gone,
-            _ => News::Nothing,
+            Ok(Some(Report::Ended(exit))) => GuardianStatus::MainExited(exit),
+            Ok(None) => GuardianStatus::GuardianExited,
+            _ => GuardianStatus::Running,
         }
     }
 }
@@ -163,7 +163,7 @@ fn next_report(reports: &mut BufReader<PipeReader>) -> io::Result<Option<Report>
 }
 
 /// The guardians of this user that run, each with its label.
-pub(crate) fn find_all(table: &Table) -> Vec<(Process, Vec<String>)> {
+pub(crate) fn find_all(table: &ProcessTable) -> Vec<(Process, Vec<String>)> {
     let is_own = |pid| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let ids = status.lines().find_map(|line| line.strip_prefix("Uid:"));
@@ -209,7 +209,7 @@ pub(super) fn run() -> ExitCode {
                 let _ = kill(daemon, Signal::SIGCHLD);
             }
             while waitpid(None, None) != Err(Errno::ECHILD) {}
-            let _ = tail.recv_timeout(OUTPUT_WITHIN);
+            let _ = tail.recv_timeout(OUTPUT_TIMEOUT);
             cgroup.as_deref().map(cgroup::remove);
         }
         Purpose::Check { within } => {
@@ -217,7 +217,7 @@ pub(super) fn run() -> ExitCode {
             std::thread::spawn(move || {
                 std::thread::sleep(within);
                 let (how, output) = (format!("it took more than {within:?}"), String::new());
-                report(&Report::Ended(Exit {
+                report(&Report::Ended(ExitReport {
                     how,
                     is_success: false,
                     output,
@@ -226,7 +226,7 @@ pub(super) fn run() -> ExitCode {
             });
             let mut exit = wait_for(main);
             super::kill_descendants();
-            exit.output = tail.recv_timeout(OUTPUT_WITHIN).unwrap_or_default();
+            exit.output = tail.recv_timeout(OUTPUT_TIMEOUT).unwrap_or_default();
             report(&Report::Ended(exit));
         }
     }
@@ -278,7 +278,7 @@ fn detach() {
 }
 
 /// Reaps children until the main process has ended.
-fn wait_for(main: Pid) -> Exit {
+fn wait_for(main: Pid) -> ExitReport {
     let (how, is_success) = loop {
         match waitpid(None, None) {
             Ok(WaitStatus::Exited(pid, code)) if pid == main => {
@@ -294,7 +294,7 @@ fn wait_for(main: Pid) -> Exit {
             _ => {}
         }
     };
-    Exit {
+    ExitReport {
         how,
         is_success,
         output: String::new(),

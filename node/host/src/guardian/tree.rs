@@ -77,13 +77,13 @@ impl Stat {
 
 /// The processes of this machine at one moment.
 #[derive(Debug, Default)]
-pub(crate) struct Table {
+pub(crate) struct ProcessTable {
     by_parent: BTreeMap<i32, Vec<Stat>>,
 }
 
-impl Table {
+impl ProcessTable {
     pub(crate) fn read() -> Self {
-        let mut table = Table::default();
+        let mut table = ProcessTable::default();
         for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
             let pid = entry.file_name().to_str().and_then(|pid| pid.parse().ok());
             if let Some(stat) = pid.and_then(|pid| Stat::of(pid).ok()) {
@@ -138,7 +138,7 @@ pub(super) fn kill_at_once(root: Pid) -> usize {
 ///
 /// A process that forks meanwhile may be missed, so a caller that kills repeats this until it returns 0.
 pub(super) fn signal_descendants(root: Pid, signal: Signal) -> usize {
-    let descendants = Table::read().descendants(root.as_raw()).into_iter();
+    let descendants = ProcessTable::read().descendants(root.as_raw()).into_iter();
     let running = descendants.filter(|stat| !stat.has_ended);
     running
         .filter(|stat| kill(Pid::from_raw(stat.process.pid), signal).is_ok())

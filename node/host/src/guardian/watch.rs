@@ -15,13 +15,15 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::unix::pipe;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{AS_COMMAND, AS_GUARDIAN, Deadline, Leftovers, Mode, Order, own_executable, tree};
+use super::{
+    AS_COMMAND, AS_GUARDIAN, Deadline, Instruction, Leftovers, Mode, own_executable, tree,
+};
 
 /// The report, after a line with the command's id, for a command that was ended by its deadline. Any other report is a raw wait status, and how many processes were left behind.
 pub(super) const EXPIRED: &str = "expired";
 
 /// The tree gets SIGTERM this long before its deadline.
-const WARNING: Duration = Duration::from_millis(100);
+const TERM_LEAD: Duration = Duration::from_millis(100);
 /// A tree whose command or caller has ended has this long between SIGTERM and SIGKILL.
 const GRACE: Duration = Duration::from_secs(2);
 /// The descendants of a command that has ended have this long to finish, as `tee >(gzip >file)` needs.
@@ -29,7 +31,7 @@ const LINGER: Duration = Duration::from_secs(1);
 /// The same for a filter, whose result waits meanwhile.
 const FILTER_LINGER: Duration = Duration::from_millis(500);
 /// How often the clock is read: timers stand still while the machine sleeps.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a guardian sleeps that has no deadline.
 const IDLE: Duration = Duration::from_secs(3_600);
 
@@ -38,22 +40,22 @@ const IDLE: Duration = Duration::from_secs(3_600);
 /// An executable that uses [`Guarded`](super::Guarded) calls this before anything else.
 #[must_use]
 pub fn run_if_asked() -> Option<ExitCode> {
-    let mut words = std::env::args_os().skip(1);
-    let first = words.next()?;
-    let words: Vec<OsString> = words.collect();
-    let number = |index: usize| words.get(index)?.to_str()?.parse::<i32>().ok();
+    let mut args = std::env::args_os().skip(1);
+    let first = args.next()?;
+    let args: Vec<OsString> = args.collect();
+    let number = |index: usize| args.get(index)?.to_str()?.parse::<i32>().ok();
     if first == super::service::AS_SERVICE {
         return Some(super::service::run());
     }
     if first == AS_COMMAND {
-        return Some(exec(Pid::from_raw(number(0)?), &words[1..]));
+        return Some(exec(Pid::from_raw(number(0)?), &args[1..]));
     }
     let (pipes, group) = ([number(0)?, number(1)?, number(2)?], number(3)?);
-    let mode = Mode::parse(words.get(4)?)?;
-    (first == AS_GUARDIAN).then(|| match guard(pipes, group, mode, &words[5..]) {
+    let mode = Mode::parse(args.get(4)?)?;
+    (first == AS_GUARDIAN).then(|| match guard(pipes, group, mode, &args[5..]) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            complain(format_args!(
+            print_error(format_args!(
                 "the guardian of the command has failed: {error}"
             ));
             ExitCode::FAILURE
@@ -62,15 +64,15 @@ pub fn run_if_asked() -> Option<ExitCode> {
 }
 
 /// Becomes the command, which dies with its guardian.
-fn exec(guardian: Pid, words: &[OsString]) -> ExitCode {
+fn exec(guardian: Pid, args: &[OsString]) -> ExitCode {
     // Without it, only a guardian that is killed leaves the command running.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
-    let Some((program, arguments)) = words.split_first().filter(|_| getppid() == guardian) else {
+    let Some((program, arguments)) = args.split_first().filter(|_| getppid() == guardian) else {
         return ExitCode::FAILURE;
     };
     let error = Command::new(program).args(arguments).exec();
-    complain(format_args!(
+    print_error(format_args!(
         "{} cannot be started: {error}",
         program.display()
     ));
@@ -81,9 +83,9 @@ fn exec(guardian: Pid, words: &[OsString]) -> ExitCode {
     })
 }
 
-fn complain(sentence: std::fmt::Arguments<'_>) {
+fn print_error(message: std::fmt::Arguments<'_>) {
     // Who closed the standard error does not want to know.
-    let _ = writeln!(io::stderr(), "error: {sentence}");
+    let _ = writeln!(io::stderr(), "error: {message}");
 }
 
 /// Takes over an inherited pipe, so that the command does not inherit it in turn.
@@ -94,10 +96,10 @@ fn inherit(descriptor: i32, writes: bool) -> io::Result<File> {
     Ok(file)
 }
 
-fn guard(pipes: [i32; 3], callers_group: i32, mode: Mode, words: &[OsString]) -> io::Result<()> {
-    let [orders, report, input] = pipes;
+fn guard(pipes: [i32; 3], callers_group: i32, mode: Mode, args: &[OsString]) -> io::Result<()> {
+    let [instructions, report, input] = pipes;
     let mut input = (input >= 0).then(|| inherit(input, true)).transpose()?;
-    let (orders, mut report) = (inherit(orders, false)?, inherit(report, true)?);
+    let (instructions, mut report) = (inherit(instructions, false)?, inherit(report, true)?);
     // `pkill rolecast` and `killall rolecast` spare a process of another name.
     #[cfg(target_os = "linux")]
     let _ = nix::sys::prctl::set_name(c"guardian");
@@ -109,7 +111,7 @@ fn guard(pipes: [i32; 3], callers_group: i32, mode: Mode, words: &[OsString]) ->
         let mut command = Command::new(own_executable()?);
         command
             .args([AS_COMMAND, &Pid::this().to_string()])
-            .args(words);
+            .args(args);
         let group = if mode == Mode::Foreground {
             callers_group
         } else {
@@ -120,7 +122,7 @@ fn guard(pipes: [i32; 3], callers_group: i32, mode: Mode, words: &[OsString]) ->
         let _ = writeln!(report, "{id}");
         Ok(Pid::from_raw(id.cast_signed()))
     };
-    let outcome = runtime.block_on(watch(orders, &mut input, mode, start));
+    let outcome = runtime.block_on(watch(instructions, &mut input, mode, start));
     // The input stays open for as long as anything may read it.
     let outcome = outcome.inspect_err(|_| super::kill_descendants())?;
     // The caller may have gone.
@@ -129,7 +131,7 @@ fn guard(pipes: [i32; 3], callers_group: i32, mode: Mode, words: &[OsString]) ->
 }
 
 /// What the guardian knows of its tree.
-struct Supervised {
+struct GuardedTree {
     mode: Mode,
     command: Pid,
     /// The raw wait status of the command, once it has ended.
@@ -145,15 +147,15 @@ struct Supervised {
 
 /// Starts the command, and returns the report when its tree has ended.
 async fn watch(
-    orders: File,
+    instructions: File,
     input: &mut Option<File>,
     mode: Mode,
     start: impl FnOnce() -> io::Result<Pid>,
 ) -> io::Result<String> {
-    let mut orders = BufReader::new(pipe::Receiver::from_file(orders)?).lines();
-    let first = orders.next_line().await?;
-    let deadline = match first.as_deref().and_then(Order::parse) {
-        Some(Order::Until(deadline)) if Deadline::now() < deadline => deadline,
+    let mut instructions = BufReader::new(pipe::Receiver::from_file(instructions)?).lines();
+    let first = instructions.next_line().await?;
+    let deadline = match first.as_deref().and_then(Instruction::parse) {
+        Some(Instruction::Until(deadline)) if Deadline::now() < deadline => deadline,
         _ => return Ok(EXPIRED.to_owned()),
     };
     let mut ended = signal(SignalKind::child())?;
@@ -168,7 +170,7 @@ async fn watch(
     ] {
         drop(signal(SignalKind::from_raw(caught as i32))?);
     }
-    let mut supervised = Supervised {
+    let mut guarded = GuardedTree {
         mode,
         command,
         status: None,
@@ -179,35 +181,33 @@ async fn watch(
         has_expired: false,
     };
     let mut has_caller = true;
-    while supervised.reap() {
-        let pause = supervised.enforce(Deadline::now());
+    while guarded.reap() {
+        let pause = guarded.enforce(Deadline::now());
         tokio::select! {
             biased;
-            line = orders.next_line(), if has_caller => match line {
-                Ok(Some(line)) => match Order::parse(&line) {
-                    Some(Order::Until(deadline)) => supervised.deadline = deadline,
-                    Some(Order::Signal(signal)) => supervised.signal_command(signal),
-                    Some(Order::EndInput) => *input = None,
+            line = instructions.next_line(), if has_caller => match line {
+                Ok(Some(line)) => match Instruction::parse(&line) {
+                    Some(Instruction::Until(deadline)) => guarded.deadline = deadline,
+                    Some(Instruction::Signal(signal)) => guarded.signal_command(signal),
+                    Some(Instruction::EndInput) => *input = None,
                     None => {}
                 },
                 Ok(None) | Err(_) => {
                     has_caller = false;
-                    supervised.ask_to_end();
+                    guarded.terminate();
                 }
             },
             _ = ended.recv() => {}
             () = tokio::time::sleep(pause) => {}
         }
     }
-    Ok(
-        match supervised.status.filter(|_| !supervised.has_expired) {
-            Some(status) => format!("{status} {}", supervised.left_behind),
-            None => EXPIRED.to_owned(),
-        },
-    )
+    Ok(match guarded.status.filter(|_| !guarded.has_expired) {
+        Some(status) => format!("{status} {}", guarded.left_behind),
+        None => EXPIRED.to_owned(),
+    })
 }
 
-impl Supervised {
+impl GuardedTree {
     /// Collects the children that have ended; returns whether any is left to guard.
     fn reap(&mut self) -> bool {
         loop {
@@ -255,7 +255,7 @@ impl Supervised {
         reached
     }
 
-    fn ask_to_end(&mut self) {
+    fn terminate(&mut self) {
         if self.kill_at.is_some() {
             return;
         }
@@ -274,15 +274,15 @@ impl Supervised {
 
     /// Ends the tree if it is time; returns how long to wait before the next look.
     fn enforce(&mut self, now: Deadline) -> Duration {
-        let is_expiring = now.plus(WARNING) >= self.deadline;
+        let is_expiring = now.plus(TERM_LEAD) >= self.deadline;
         if self.kill_at.is_none() && (is_expiring || self.lingers_until.is_some_and(|at| now >= at))
         {
             self.has_expired = self.status.is_none();
-            self.ask_to_end();
+            self.terminate();
         }
         let next = match self.kill_at {
             Some(at) => at.min(self.deadline).0,
-            None => self.deadline.0.saturating_sub(WARNING),
+            None => self.deadline.0.saturating_sub(TERM_LEAD),
         };
         if self.kill_at.is_some() && now.0 >= next {
             self.signal_tree(Signal::SIGKILL);
@@ -292,6 +292,6 @@ impl Supervised {
             || self.lingers_until.is_some()
             || self.kill_at.is_some();
         next.saturating_sub(now.0)
-            .min(if is_timed { LOOK_EVERY } else { IDLE })
+            .min(if is_timed { POLL_INTERVAL } else { IDLE })
     }
 }

@@ -5,8 +5,8 @@ use std::time::Instant;
 
 use tokio::sync::oneshot;
 
-use super::{Step, Supervised, Wanted};
-use crate::control::{Action, Answer};
+use super::{DesiredState, ReconcileContext, Supervised};
+use crate::control::{Action, Response};
 use crate::daemon::Event;
 use crate::settings::Program;
 use crate::store::Version;
@@ -16,13 +16,13 @@ use crate::versions::{Original, stamp};
 #[derive(Debug)]
 pub(super) struct Change {
     /// What should run if the change fails.
-    pub(super) before: Wanted,
+    pub(super) previous: DesiredState,
     cause: Cause,
     began: Instant,
     /// Set when it has failed; the command is answered when the program is back.
     failure: Option<String>,
     /// `None` if the daemon has found the configuration changed when it started.
-    answer: Option<oneshot::Sender<Answer>>,
+    reply: Option<oneshot::Sender<Response>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,21 +35,21 @@ enum Cause {
 
 impl Change {
     /// A program that a reload adds has nothing to go back to, and is tried again like any that fails.
-    fn can_go_back(&self) -> bool {
-        self.before.program.instances > 0
+    fn can_roll_back(&self) -> bool {
+        self.previous.program.instances > 0
     }
 
     /// When the change began, if the instances that it starts have to prove themselves.
-    pub(super) fn probation(&self, wanted: &Wanted) -> Option<Instant> {
-        let is_new = self.cause != Cause::SameVersion || self.before.program != wanted.program;
-        (is_new && self.can_go_back() && self.failure.is_none()).then_some(self.began)
+    pub(super) fn probation(&self, desired: &DesiredState) -> Option<Instant> {
+        let is_new = self.cause != Cause::SameVersion || self.previous.program != desired.program;
+        (is_new && self.can_roll_back() && self.failure.is_none()).then_some(self.began)
     }
 
-    fn end(self, step: &mut Step<'_>, answer: Answer) {
-        match (self.answer, answer) {
+    fn finish(self, cx: &mut ReconcileContext<'_>, response: Response) {
+        match (self.reply, response) {
             // A change goes on if its command is interrupted.
-            (Some(command), answer) => drop(command.send(answer)),
-            (None, Err(why)) => step.events.push(Event::Warning(why)),
+            (Some(reply), response) => drop(reply.send(response)),
+            (None, Err(why)) => cx.events.push(Event::Warning(why)),
             (None, Ok(_)) => {}
         }
     }
@@ -61,7 +61,7 @@ impl Supervised {
         let name = &self.name;
         match action {
             Action::Stop => None,
-            _ if self.is_ending => Some("the daemon is stopping".to_owned()),
+            _ if self.is_shutting_down => Some("the daemon is stopping".to_owned()),
             _ if self.change.is_some() => Some(format!(
                 "{name} is being changed by another command: wait until that has ended, or end it with `rolecast stop {name}`"
             )),
@@ -70,7 +70,7 @@ impl Supervised {
                     "{name} is stopped, so no version can be tried: `rolecast start {name}` starts it"
                 ))
             }
-            Action::Revert if self.wanted.release.versions.len() < 2 => {
+            Action::Revert if self.desired.release.versions.len() < 2 => {
                 Some(format!("{name} has no earlier version"))
             }
             _ => None,
@@ -78,29 +78,34 @@ impl Supervised {
     }
 
     /// Begins a change. `version` is the number of a deployed version, whose files are in the store.
-    pub(crate) fn begin(&mut self, action: Action, version: u32, answer: oneshot::Sender<Answer>) {
+    pub(crate) fn begin_change(
+        &mut self,
+        action: Action,
+        version: u32,
+        reply: oneshot::Sender<Response>,
+    ) {
         if let Some(refusal) = self.refusal(&action) {
-            return drop(answer.send(Err(refusal)));
+            return drop(reply.send(Err(refusal)));
         }
         self.cancel_change("was stopped by another command");
         let cause = match action {
             Action::Start | Action::Stop | Action::Restart => Cause::SameVersion,
             _ => Cause::OtherVersion,
         };
-        self.await_change(cause, Some(answer));
+        self.record_change(cause, Some(reply));
         self.stopped = action == Action::Stop;
         // A version is tried even if the program is idle.
         self.scale.wake(Instant::now());
         match action {
             Action::Stop => {}
             Action::Start if !self.instances.is_empty() => {}
-            Action::Start => self.turn_to_present_files(),
+            Action::Start => self.refresh_paths(),
             Action::Restart => {
-                self.turn_to_present_files();
-                self.wanted.release.generation += 1;
+                self.refresh_paths();
+                self.desired.release.generation += 1;
                 self.add_new_build();
             }
-            Action::Revert => drop(self.wanted.release.versions.pop()),
+            Action::Revert => drop(self.desired.release.versions.pop()),
             Action::Deploy { file, data } => self.add_version(Version {
                 number: version,
                 file,
@@ -117,34 +122,34 @@ impl Supervised {
     /// Gives up the change that is under way, if there is one.
     pub(crate) fn cancel_change(&mut self, why: &str) {
         if let Some(change) = self.change.take() {
-            if change.can_go_back() {
-                self.wanted = change.before;
+            if change.can_roll_back() {
+                self.desired = change.previous;
             }
             change
-                .answer
-                .map(|answer| answer.send(Err(format!("{} {why}", self.name))));
+                .reply
+                .map(|reply| reply.send(Err(format!("{} {why}", self.name))));
         }
     }
 
     /// Follows links that have been switched, and takes a build of the configured file that is newer than the last deploy.
-    fn turn_to_present_files(&mut self) {
-        let mut program = self.wanted.program.clone();
+    fn refresh_paths(&mut self) {
+        let mut program = self.desired.program.clone();
         program.resolve();
         self.configure(program);
-        let present = self.configured_file().map(|file| stamp(&file));
+        let current = self.configured_file().map(|file| stamp(&file));
         if let Some(original) = self
             .originals
-            .get_mut(&self.wanted.release.present().number)
+            .get_mut(&self.desired.release.current().number)
         {
             original
                 .superseded_at
-                .take_if(|stamp| Some(&*stamp) != present.as_ref());
+                .take_if(|stamp| Some(&*stamp) != current.as_ref());
         }
     }
 
     /// Makes a version of a build in place, so that the build before it can be brought back.
     fn add_new_build(&mut self) {
-        let original = self.originals.get(&self.wanted.release.present().number);
+        let original = self.originals.get(&self.desired.release.current().number);
         let is_new = |(original, file): (&Original, PathBuf)| {
             original.superseded_at.is_none() && original.ran != stamp(&file)
         };
@@ -162,24 +167,24 @@ impl Supervised {
 
     /// What the version does not name is the present one's.
     fn add_version(&mut self, version: Version) {
-        let present = self.wanted.release.present().clone();
+        let current = self.desired.release.current().clone();
         let stamp = self.configured_file().map(|file| stamp(&file));
-        if let Some(original) = self.originals.get_mut(&present.number) {
+        if let Some(original) = self.originals.get_mut(&current.number) {
             let inherited = version.file.is_none().then(|| original.clone());
             original.superseded_at = stamp;
             self.originals
                 .extend(inherited.map(|original| (version.number, original)));
         }
-        self.wanted.release.versions.push(Version {
+        self.desired.release.versions.push(Version {
             number: version.number,
-            file: version.file.or(present.file),
-            data: version.data.or(present.data),
+            file: version.file.or(current.file),
+            data: version.data.or(current.data),
         });
         self.drop_old_versions();
     }
 
     fn drop_old_versions(&mut self) {
-        let Wanted { program, release } = &mut self.wanted;
+        let DesiredState { program, release } = &mut self.desired;
         let too_many = release
             .versions
             .len()
@@ -191,19 +196,19 @@ impl Supervised {
     pub(crate) fn reconfigure(
         &mut self,
         program: Program,
-        answer: Option<oneshot::Sender<Answer>>,
+        reply: Option<oneshot::Sender<Response>>,
     ) {
-        self.await_change(Cause::Configuration, answer);
+        self.record_change(Cause::Configuration, reply);
         // Other roles or another check are tried on a successor, so that a mistake in them ends no instance that works.
-        let before = &self.wanted.program;
-        if (&before.roles, &before.check) != (&program.roles, &program.check) {
-            self.wanted.release.generation += 1;
+        let previous = &self.desired.program;
+        if (&previous.roles, &previous.check) != (&program.roles, &program.check) {
+            self.desired.release.generation += 1;
         }
-        if before.instances > 0
+        if previous.instances > 0
             && (self
                 .change
                 .as_ref()
-                .is_some_and(|change| change.answer.is_some())
+                .is_some_and(|change| change.reply.is_some())
                 || !self.instances.is_empty())
         {
             self.scale.wake(Instant::now());
@@ -214,11 +219,11 @@ impl Supervised {
 
     /// Takes over a program's settings. Deployed files stand in for one configured file only.
     pub(super) fn configure(&mut self, program: Program) {
-        let (release, home) = (&mut self.wanted.release, &program.resolved.home);
+        let (release, home) = (&mut self.desired.release, &program.resolved.home);
         let has_moved = release.home.is_some() && home.is_some() && release.home != *home;
         if release.configured != program.command[0] || has_moved {
             self.last_version += 1;
-            let data = release.present().data.clone();
+            let data = release.current().data.clone();
             release.versions = vec![Version {
                 number: self.last_version,
                 file: None,
@@ -228,37 +233,37 @@ impl Supervised {
             release.home = None;
         }
         release.home = home.clone().or(release.home.take());
-        self.wanted.program = program;
+        self.desired.program = program;
         self.drop_old_versions();
     }
 
-    fn await_change(&mut self, cause: Cause, answer: Option<oneshot::Sender<Answer>>) {
+    fn record_change(&mut self, cause: Cause, reply: Option<oneshot::Sender<Response>>) {
         self.backoffs.clear();
         self.waiting = None;
         self.change = Some(Change {
-            before: self.wanted.clone(),
+            previous: self.desired.clone(),
             cause,
             began: Instant::now(),
             failure: None,
-            answer,
+            reply,
         });
     }
 
     /// Sets back what should run. The command is answered at once if there is nothing to go back to, or if going back fails too.
-    pub(super) fn fail_change(&mut self, step: &mut Step<'_>, why: &str) {
+    pub(super) fn fail_change(&mut self, cx: &mut ReconcileContext<'_>, why: &str) {
         let Some(mut change) = self.change.take() else {
             return;
         };
         let name = &self.name;
-        let goes_back = change.before != self.wanted && change.can_go_back();
+        let rolls_back = change.previous != self.desired && change.can_roll_back();
         let failure = match change.failure.take() {
             Some(failure) => format!("{failure}; but that fails too: {why}"),
-            None if goes_back => {
-                let tried = std::mem::replace(&mut self.wanted, change.before.clone());
+            None if rolls_back => {
+                let tried = std::mem::replace(&mut self.desired, change.previous.clone());
                 if change.cause == Cause::Configuration {
                     self.rejected = Some(tried.program);
                 }
-                let version = self.wanted.release.present().number;
+                let version = self.desired.release.current().number;
                 change.failure = Some(format!(
                     "{name} stays as it was, at version {version}, because the new process failed: {why}"
                 ));
@@ -267,20 +272,20 @@ impl Supervised {
             }
             None => format!("{name} is not ready, and the daemon keeps trying: {why}"),
         };
-        change.end(step, Err(failure));
+        change.finish(cx, Err(failure));
     }
 
     /// What should run does: stores that, and answers the command.
-    pub(super) fn complete(&mut self, step: &mut Step<'_>, mut change: Change) {
-        self.save(step);
-        if let Some(unsaved) = self.unsaved.clone() {
-            return change.end(step, Err(unsaved));
+    pub(super) fn commit_change(&mut self, cx: &mut ReconcileContext<'_>, mut change: Change) {
+        self.save(cx);
+        if let Some(save_error) = self.save_error.clone() {
+            return change.finish(cx, Err(save_error));
         }
-        self.tidy();
-        let answer = change
+        self.prune_versions();
+        let response = change
             .failure
             .take()
             .map_or_else(|| Ok(vec![self.status()]), Err);
-        change.end(step, answer);
+        change.finish(cx, response);
     }
 }

@@ -6,17 +6,17 @@ use std::time::{Duration, Instant, SystemTime};
 
 use rolecast_transport::attach::SOCKET_VARIABLE;
 
-use super::{Step, Supervised, Wanted, unix_ms};
+use super::{DesiredState, ReconcileContext, Supervised, unix_ms};
 use crate::control::State;
 use crate::daemon::Event;
 use crate::guardian::cgroup;
-use crate::guardian::service::{Purpose, Started, find_all};
-use crate::guardian::tree::Table;
+use crate::guardian::service::{GuardianHandle, Purpose, find_all};
+use crate::guardian::tree::ProcessTable;
 use crate::instance::Instance;
 use crate::process::{self, Launch, MARK_VARIABLE};
 use crate::scale::Scale;
 use crate::settings::Program;
-use crate::store::{Release, Run, Saved, Store, Version, create_public};
+use crate::store::{Release, Run, SavedState, Store, Version, create_public};
 use crate::tenants::Tenants;
 use crate::versions::{Original, stamp};
 
@@ -35,12 +35,12 @@ impl Supervised {
         Supervised {
             name: name.to_owned(),
             store,
-            wanted: Wanted { program, release },
+            desired: DesiredState { program, release },
             rejected: None,
             is_meshed: false,
             originals: BTreeMap::new(),
             stopped: false,
-            is_ending: false,
+            is_shutting_down: false,
             scale: Scale::new(Instant::now(), 0),
             last_version: 1,
             instances: Vec::new(),
@@ -51,7 +51,7 @@ impl Supervised {
             last_exit: None,
             state: (State::Starting, unix_ms()),
             saved: None,
-            unsaved: None,
+            save_error: None,
         }
     }
 
@@ -60,7 +60,7 @@ impl Supervised {
         name: &str,
         program: Program,
         directory: &Path,
-        table: &Table,
+        table: &ProcessTable,
         events: &mut Vec<Event>,
     ) -> Result<Self, String> {
         let mut this = Supervised::new(name, program.clone(), Store::new(directory, name));
@@ -69,7 +69,7 @@ impl Supervised {
             this.adopt(Vec::new(), table);
             return Ok(this);
         };
-        let Saved {
+        let SavedState {
             boot,
             release,
             runs,
@@ -79,7 +79,7 @@ impl Supervised {
         } = saved;
         (this.stopped, this.last_version) = (saved.stopped, saved.last_version);
         (this.is_meshed, this.originals) = (saved.is_meshed, saved.originals);
-        this.wanted.release = release;
+        this.desired.release = release;
         this.configure(good.clone().unwrap_or_else(|| program.clone()));
         this.adopt(
             if boot == process::boot_id() {
@@ -94,7 +94,7 @@ impl Supervised {
             events.push(Event::Warning(format!(
                 "{name} runs with its former settings, because a reload of those in the file has failed; `rolecast reload` tries them again"
             )));
-        } else if this.wanted.program != program
+        } else if this.desired.program != program
             && !this.instances.is_empty()
             && program.instances > 0
         {
@@ -109,7 +109,7 @@ impl Supervised {
     pub(crate) fn open_removed(
         name: &str,
         directory: &Path,
-        table: &Table,
+        table: &ProcessTable,
     ) -> Result<Option<Self>, String> {
         let Some(saved) = Store::new(directory, name).load()? else {
             return Ok(None);
@@ -120,18 +120,18 @@ impl Supervised {
         };
         let program = saved.program.unwrap_or_else(unknown).without_instances();
         let removed = Supervised::open(name, program, directory, table, &mut Vec::new())?;
-        Ok(Some(removed).filter(|removed| !removed.is_idle()))
+        Ok(Some(removed).filter(|removed| !removed.is_inactive()))
     }
 
     /// Takes over the stored runs, and those whose guardians run although a full disk or a crash has kept them from being stored.
-    fn adopt(&mut self, mut runs: Vec<Run>, table: &Table) {
+    fn adopt(&mut self, mut runs: Vec<Run>, table: &ProcessTable) {
         let (launch, own) = (self.launch(), self.store.0.to_string_lossy());
         for (guardian, label) in find_all(table) {
             let [directory, instance, mark, fingerprint] = &label[..] else {
                 continue;
             };
             let stored = runs.iter().position(|run| run.mark == *mark);
-            if *directory != own || stored.is_some_and(|place| runs[place].guardian.is_some()) {
+            if *directory != own || stored.is_some_and(|index| runs[index].guardian.is_some()) {
                 continue;
             }
             let unknown = || Run {
@@ -149,7 +149,7 @@ impl Supervised {
                 since_ms: unix_ms(),
                 ..Run::default()
             };
-            let run = stored.map_or_else(unknown, |place| runs.remove(place));
+            let run = stored.map_or_else(unknown, |index| runs.remove(index));
             let children = table.children(guardian.pid).iter().map(|stat| stat.process);
             let process = children.min_by_key(|child| (child.start_time, child.pid));
             runs.push(Run {
@@ -181,36 +181,38 @@ impl Supervised {
     }
 
     /// Tells the gateway of the instances that were found, and has those replaced that look for it at another address.
-    pub(crate) fn introduce(&mut self, tenants: &Tenants) {
+    pub(crate) fn register_tenants(&mut self, tenants: &Tenants) {
         self.runs().for_each(|run| tenants.update(run));
         let has_moved = |run: &Run| run.url.as_deref().is_some_and(|url| url != tenants.url());
         if self.is_meshed && self.runs().any(has_moved) {
-            self.wanted.release.generation += 1;
+            self.desired.release.generation += 1;
         }
     }
 
     /// The configured file, if the present version runs it and it is named by a path.
     pub(super) fn configured_file(&self) -> Option<PathBuf> {
-        let Wanted { program, release } = &self.wanted;
-        let is_run = release.present().file.is_none() && program.command[0].contains('/');
+        let DesiredState { program, release } = &self.desired;
+        let is_run = release.current().file.is_none() && program.command[0].contains('/');
         let spelled = || program.resolved.working_dir.join(&program.command[0]);
-        is_run.then(|| self.file_left_behind().unwrap_or_else(spelled))
+        is_run.then(|| self.previously_resolved_file().unwrap_or_else(spelled))
     }
 
     /// Where the configured file was when it was resolved, if it is still there and a link on the way has been switched since.
-    fn file_left_behind(&self) -> Option<PathBuf> {
-        let Wanted { program, release } = &self.wanted;
+    fn previously_resolved_file(&self) -> Option<PathBuf> {
+        let DesiredState { program, release } = &self.desired;
         let home = program.resolved.home.as_ref()?;
         let spelled = program.resolved.working_dir.join(&program.command[0]);
         let has_moved = spelled.parent()?.canonicalize().ok().as_ref() != Some(home);
         Some(home.join(spelled.file_name()?))
-            .filter(|file| has_moved && release.present().file.is_none() && file.exists())
+            .filter(|file| has_moved && release.current().file.is_none() && file.exists())
     }
 
     /// The copy to run instead of the configured file, if that has been rebuilt since this version was superseded. An error is a sentence.
     fn file_to_run(&mut self) -> Result<Option<PathBuf>, String> {
-        let (Some(file), number) = (self.configured_file(), self.wanted.release.present().number)
-        else {
+        let (Some(file), number) = (
+            self.configured_file(),
+            self.desired.release.current().number,
+        ) else {
             return Ok(None);
         };
         let original = self.originals.get(&number);
@@ -232,7 +234,7 @@ impl Supervised {
         let known = original.map(|original| original.ran.clone());
         let ran =
             self.store
-                .keep_original(&file, self.wanted.program.user.clone(), known.as_deref());
+                .back_up_original(&file, self.desired.program.user.clone(), known.as_deref());
         if let Some(ran) = ran.filter(|ran| Some(ran) != known.as_ref()) {
             self.originals.insert(
                 number,
@@ -245,10 +247,10 @@ impl Supervised {
         Ok(None)
     }
 
-    pub(super) fn start(&mut self, step: &mut Step<'_>, number: u32, mut launch: Launch) {
+    pub(super) fn start(&mut self, cx: &mut ReconcileContext<'_>, number: u32, mut launch: Launch) {
         // The release that a link led to may have been deleted.
         if !launch.working_dir.is_dir() && self.change.is_none() {
-            let mut program = self.wanted.program.clone();
+            let mut program = self.desired.program.clone();
             program.resolve();
             self.configure(program);
             launch = self.launch();
@@ -264,37 +266,42 @@ impl Supervised {
             mark,
             instance: number,
             launch,
-            url: Some(step.tenants.url().to_owned()),
+            url: Some(cx.tenants.url().to_owned()),
             since_ms: unix_ms(),
             log_offset: self.store.log_length(number),
             ..Run::default()
         };
-        step.tenants.update(&run);
-        let place = self.instances.len();
-        self.instances.push(Instance::new(run, false, step.now));
+        cx.tenants.update(&run);
+        let index = self.instances.len();
+        self.instances.push(Instance::new(run, false, cx.now));
         // The mark is on disk before the process exists, unless the disk is full.
-        self.save(step);
-        match file.and_then(|file| self.spawn(step, &self.instances[place].run, file)) {
+        self.save(cx);
+        match file.and_then(|file| self.spawn(cx, &self.instances[index].run, file)) {
             Ok(started) => {
-                let instance = &mut self.instances[place];
+                let instance = &mut self.instances[index];
                 instance.on_started(started);
-                step.tenants.update(&instance.run);
-                step.events.push(Event::Started {
+                cx.tenants.update(&instance.run);
+                cx.events.push(Event::Started {
                     program: self.name.clone(),
                     process: instance.status(),
                 });
             }
             Err(why) => {
-                self.instances[place].failure = Some(why);
-                self.on_ended(step, place);
+                self.instances[index].failure = Some(why);
+                self.on_exited(cx, index);
             }
         }
     }
 
-    fn spawn(&self, step: &Step<'_>, run: &Run, file: Option<PathBuf>) -> Result<Started, String> {
+    fn spawn(
+        &self,
+        cx: &ReconcileContext<'_>,
+        run: &Run,
+        file: Option<PathBuf>,
+    ) -> Result<GuardianHandle, String> {
         let text = |path: &Path| path.to_string_lossy().into_owned();
         let mut variables = vec![
-            (SOCKET_VARIABLE, text(&step.settings.socket)),
+            (SOCKET_VARIABLE, text(&cx.settings.socket)),
             (MARK_VARIABLE, run.mark.clone()),
             ("ROLECAST_PROGRAM", self.name.clone()),
             ("ROLECAST_INSTANCE", run.instance.to_string()),
@@ -302,8 +309,8 @@ impl Supervised {
         ];
         // A program that has been given another gateway keeps it.
         if !run.launch.env.contains_key("ROLECAST_URL") {
-            variables.push(("ROLECAST_URL", step.tenants.url().to_owned()));
-            variables.push(("ROLECAST_TOKEN", step.tenants.token(&run.mark)));
+            variables.push(("ROLECAST_URL", cx.tenants.url().to_owned()));
+            variables.push(("ROLECAST_TOKEN", cx.tenants.token(&run.mark)));
         }
         // Without the directory it has no log.
         let _ = create_public(&self.store.0);
@@ -312,7 +319,7 @@ impl Supervised {
             cgroup: run.cgroup.clone(),
         };
         let mut service = run.launch.service(variables, purpose);
-        if let Some(file) = file.or_else(|| self.file_left_behind()) {
+        if let Some(file) = file.or_else(|| self.previously_resolved_file()) {
             service.command[0] = text(&file);
         }
         service.start(&[

@@ -15,7 +15,7 @@ use tokio::fs::{self, File};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{Announced, Asked, HOST_ROLE, OTHER_VERSION, Order, Said};
+use super::{FileHeader, HOST_ROLE, OTHER_VERSION, Order, RemoteRequest, RemoteResponse};
 use crate::control::{Action, Request};
 use crate::daemon::Input;
 use crate::operator::Operator;
@@ -36,23 +36,23 @@ pub(crate) struct Server {
 struct Upload {
     /// The order, without the files that have begun to come.
     order: Order,
-    announced: Announced,
+    header: FileHeader,
     file: File,
     /// Those files, this one last.
-    paths: Vec<Temporary>,
+    paths: Vec<TempFile>,
     digest: Context,
     bytes: u64,
-    heard_at: Instant,
+    last_piece_at: Instant,
 }
 
 /// A file in a directory of its own, which is removed with this.
-struct Temporary(PathBuf);
+struct TempFile(PathBuf);
 
 /// What becomes of a request that is not refused.
 enum Outcome {
-    Say(Said),
+    Respond(RemoteResponse),
     /// The daemon's task answers.
-    Do(Request, Vec<Temporary>),
+    Forward(Request, Vec<TempFile>),
 }
 
 impl Server {
@@ -89,49 +89,51 @@ impl Server {
                 continue;
             };
             self.uploads
-                .retain(|_, upload| upload.heard_at.elapsed() < SILENT_MAX);
-            match self.take(from, &payload).await {
-                Ok(Outcome::Do(request, file)) => self.hand_on(request, file, responder).await,
-                Ok(Outcome::Say(said)) => reply(responder, &Ok(said)),
-                Err(why) => reply(responder, &Err(why)),
+                .retain(|_, upload| upload.last_piece_at.elapsed() < EXPIRY);
+            match self.handle(from, &payload).await {
+                Ok(Outcome::Forward(request, file)) => self.forward(request, file, responder).await,
+                Ok(Outcome::Respond(response)) => respond(responder, &Ok(response)),
+                Err(why) => respond(responder, &Err(why)),
             }
         }
     }
 
-    async fn take(&mut self, from: NodeId, payload: &[u8]) -> Result<Outcome, String> {
+    async fn handle(&mut self, from: NodeId, payload: &[u8]) -> Result<Outcome, String> {
         let line = payload
             .iter()
             .take(LINE_BYTES_MAX)
             .position(|byte| *byte == b'\n');
         let (line, rest) = payload.split_at(line.ok_or(OTHER_VERSION)? + 1);
         match serde_json::from_slice(line).map_err(|_| OTHER_VERSION)? {
-            Asked::Programs => Ok(Outcome::Do(Request::Programs, Vec::new())),
-            Asked::Challenge => Ok(Outcome::Say(Said::Challenge(self.challenge()?))),
-            Asked::Order {
+            RemoteRequest::Programs => Ok(Outcome::Forward(Request::Programs, Vec::new())),
+            RemoteRequest::Challenge => Ok(Outcome::Respond(RemoteResponse::Challenge(
+                self.challenge()?,
+            ))),
+            RemoteRequest::Order {
                 order,
                 operator,
                 signature,
             } => {
                 let parsed: Order = serde_json::from_str(&order).map_err(|_| OTHER_VERSION)?;
-                let checked = self.check(&order, &operator, &signature);
-                if checked.is_ok() && parsed.challenge != self.challenge()? {
+                let verified = self.verify(&order, &operator, &signature);
+                if verified.is_ok() && parsed.challenge != self.challenge()? {
                     let why = Err("the order has been used before, or is too old".to_owned());
                     self.report(from, &parsed.request, &why).await;
-                    return Ok(Outcome::Say(Said::Stale));
+                    return Ok(Outcome::Respond(RemoteResponse::Stale));
                 }
-                self.report(from, &parsed.request, &checked).await;
-                checked?;
+                self.report(from, &parsed.request, &verified).await;
+                verified?;
                 self.challenge = None;
                 let request = parsed.request.clone();
-                let begun = self.begin(from, parsed, Vec::new()).await;
+                let begun = self.begin_upload(from, parsed, Vec::new()).await;
                 self.report_failure(from, Some(request), begun).await
             }
-            Asked::Piece => {
+            RemoteRequest::Piece => {
                 let request = self
                     .uploads
                     .get(&from)
                     .map(|upload| upload.order.request.clone());
-                let taken = self.take_piece(from, rest).await;
+                let taken = self.receive_piece(from, rest).await;
                 self.report_failure(from, request, taken).await
             }
         }
@@ -152,7 +154,7 @@ impl Server {
 
     fn challenge(&mut self) -> Result<String, String> {
         self.challenge
-            .take_if(|(_, since)| since.elapsed() > SILENT_MAX);
+            .take_if(|(_, since)| since.elapsed() > EXPIRY);
         let mut random = [0; 16];
         SystemRandom::new()
             .fill(&mut random)
@@ -167,7 +169,7 @@ impl Server {
     }
 
     /// The operator who has signed an order, or why it is refused.
-    fn check(&self, order: &str, operator: &str, signature: &str) -> Result<Operator, String> {
+    fn verify(&self, order: &str, operator: &str, signature: &str) -> Result<Operator, String> {
         let operators = self.operators.borrow();
         match operator.parse::<Operator>() {
             _ if operators.is_empty() => Err(
@@ -187,7 +189,7 @@ impl Server {
     }
 
     /// Logs who has asked for what.
-    async fn report(&self, from: NodeId, request: &Request, checked: &Result<Operator, String>) {
+    async fn report(&self, from: NodeId, request: &Request, verified: &Result<Operator, String>) {
         let members = self.node.members().await;
         let member = members.iter().find(|member| member.id == from);
         let at = member.map(|member| format!(" at {}", member.addr));
@@ -195,7 +197,7 @@ impl Server {
             "the node {from}{} asked to {request}",
             at.unwrap_or_default()
         );
-        let input = match checked {
+        let input = match verified {
             Ok(operator) => Input::Ordered(format!("{who}, signed by the operator {operator}")),
             Err(why) => Input::Refused(format!("{who}, and was refused: {why}")),
         };
@@ -203,17 +205,17 @@ impl Server {
     }
 
     /// Begins to receive the next file of an order, if there is one.
-    async fn begin(
+    async fn begin_upload(
         &mut self,
         from: NodeId,
         mut order: Order,
-        mut paths: Vec<Temporary>,
+        mut paths: Vec<TempFile>,
     ) -> Result<Outcome, String> {
         let is_archive = order.file.is_none();
-        let Some(announced) = order.file.take().or_else(|| order.archive.take()) else {
-            return Ok(Outcome::Do(order.request, paths));
+        let Some(header) = order.file.take().or_else(|| order.archive.take()) else {
+            return Ok(Outcome::Forward(order.request, paths));
         };
-        if announced.bytes > FILE_BYTES_MAX {
+        if header.bytes > FILE_BYTES_MAX {
             return Err(format!(
                 "a file, or a directory, has at most {} GiB",
                 FILE_BYTES_MAX >> 30
@@ -221,19 +223,19 @@ impl Server {
         }
         self.uploads_begun += 1;
         let directory = self.directory.join(self.uploads_begun.to_string());
-        let name = Path::new(&announced.name).file_name();
-        let path = Temporary(directory.join(name.unwrap_or("program".as_ref())));
+        let name = Path::new(&header.name).file_name();
+        let path = TempFile(directory.join(name.unwrap_or("program".as_ref())));
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&directory)
             .await
-            .map_err(unwritten)?;
-        let file = File::create(&path.0).await.map_err(unwritten)?;
-        let mode = announced.mode.unwrap_or(0o755) & 0o777 | 0o600;
+            .map_err(write_failed)?;
+        let file = File::create(&path.0).await.map_err(write_failed)?;
+        let mode = header.mode.unwrap_or(0o755) & 0o777 | 0o600;
         file.set_permissions(Permissions::from_mode(mode))
             .await
-            .map_err(unwritten)?;
+            .map_err(write_failed)?;
         match &mut order.request {
             Request::Change(_, Action::DeployCopy { data, .. }) if is_archive => {
                 data.clone_from(&path.0);
@@ -246,72 +248,72 @@ impl Server {
         paths.push(path);
         let upload = Upload {
             order,
-            announced,
+            header,
             file,
             paths,
             digest: Context::new(&SHA256),
             bytes: 0,
-            heard_at: Instant::now(),
+            last_piece_at: Instant::now(),
         };
         self.uploads.insert(from, upload);
-        Ok(Outcome::Say(Said::More))
+        Ok(Outcome::Respond(RemoteResponse::More))
     }
 
-    async fn take_piece(&mut self, from: NodeId, piece: &[u8]) -> Result<Outcome, String> {
+    async fn receive_piece(&mut self, from: NodeId, piece: &[u8]) -> Result<Outcome, String> {
         let upload = self.uploads.remove(&from);
         let mut upload = upload.ok_or("the daemon expects no file from this node")?;
         upload.bytes += piece.len() as u64;
-        if upload.bytes > upload.announced.bytes {
+        if upload.bytes > upload.header.bytes {
             return Err(NOT_AS_SIGNED.to_owned());
         }
         if !piece.is_empty() {
-            upload.file.write_all(piece).await.map_err(unwritten)?;
+            upload.file.write_all(piece).await.map_err(write_failed)?;
             upload.digest.update(piece);
-            upload.heard_at = Instant::now();
+            upload.last_piece_at = Instant::now();
             self.uploads.insert(from, upload);
-            return Ok(Outcome::Say(Said::More));
+            return Ok(Outcome::Respond(RemoteResponse::More));
         }
-        if HEXLOWER.encode(upload.digest.finish().as_ref()) != upload.announced.sha256 {
+        if HEXLOWER.encode(upload.digest.finish().as_ref()) != upload.header.sha256 {
             return Err(NOT_AS_SIGNED.to_owned());
         }
-        upload.file.flush().await.map_err(unwritten)?;
-        self.begin(from, upload.order, upload.paths).await
+        upload.file.flush().await.map_err(write_failed)?;
+        self.begin_upload(from, upload.order, upload.paths).await
     }
 
-    async fn hand_on(&self, request: Request, file: Vec<Temporary>, responder: Responder) {
-        let (answer, answered) = oneshot::channel();
-        let _ = self.inputs.send(Input::Request(request, answer)).await;
+    async fn forward(&self, request: Request, file: Vec<TempFile>, responder: Responder) {
+        let (reply, response) = oneshot::channel();
+        let _ = self.inputs.send(Input::Request(request, reply)).await;
         tokio::spawn(async move {
-            let answer = answered.await;
+            let response = response.await;
             drop(file);
-            let answer = answer.unwrap_or_else(|_| Err("the daemon has ended".to_owned()));
-            reply(responder, &answer.map(Said::Programs));
+            let response = response.unwrap_or_else(|_| Err("the daemon has ended".to_owned()));
+            respond(responder, &response.map(RemoteResponse::Programs));
         });
     }
 }
 
-impl Drop for Temporary {
+impl Drop for TempFile {
     fn drop(&mut self) {
         // The next daemon removes what stays.
         let _ = self.0.parent().map(std::fs::remove_dir_all);
     }
 }
 
-fn reply(responder: Responder, said: &Result<Said, String>) {
-    let json = serde_json::to_vec(said).expect("an answer is plain data");
+fn respond(responder: Responder, response: &Result<RemoteResponse, String>) {
+    let json = serde_json::to_vec(response).expect("an answer is plain data");
     // A change goes on if its command is interrupted.
     let _ = responder.send_reply(json);
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "it is passed to `map_err`")]
-fn unwritten(error: io::Error) -> String {
+fn write_failed(error: io::Error) -> String {
     format!("the daemon cannot write the file: {error}")
 }
 
 const NOT_AS_SIGNED: &str =
     "the file is not the one that was signed: has it changed while it was sent?";
 /// A challenge expires after this time, and so does a file of which no piece comes.
-const SILENT_MAX: Duration = Duration::from_secs(60);
+const EXPIRY: Duration = Duration::from_secs(60);
 const LINE_BYTES_MAX: usize = 16 << 10;
 const FILE_BYTES_MAX: u64 = 4 << 30;
 
@@ -335,7 +337,7 @@ mod tests {
         )
     }
 
-    fn signed(server: &mut Server, key: &OperatorKey, file: Option<Announced>) -> Vec<u8> {
+    fn signed(server: &mut Server, key: &OperatorKey, file: Option<FileHeader>) -> Vec<u8> {
         let action = Action::Deploy {
             file: None,
             data: None,
@@ -350,7 +352,7 @@ mod tests {
         let order = serde_json::to_string(&order).unwrap();
         let (operator, signature) = (key.operator().to_string(), key.sign(&order));
         line(
-            &Asked::Order {
+            &RemoteRequest::Order {
                 order,
                 operator,
                 signature,
@@ -359,8 +361,8 @@ mod tests {
         )
     }
 
-    fn line(asked: &Asked, rest: &[u8]) -> Vec<u8> {
-        [&serde_json::to_vec(asked).unwrap(), &b"\n"[..], rest].concat()
+    fn line(request: &RemoteRequest, rest: &[u8]) -> Vec<u8> {
+        [&serde_json::to_vec(request).unwrap(), &b"\n"[..], rest].concat()
     }
 
     #[tokio::test]
@@ -372,15 +374,15 @@ mod tests {
         let altered = String::from_utf8(order.clone())
             .unwrap()
             .replace(r#"\"db\""#, r#"\"web\""#);
-        let refusal = server.take(from, altered.as_bytes()).await.err().unwrap();
+        let refusal = server.handle(from, altered.as_bytes()).await.err().unwrap();
         assert!(refusal.contains("signature"), "{refusal}");
         assert!(matches!(
-            server.take(from, &order).await,
-            Ok(Outcome::Do(..))
+            server.handle(from, &order).await,
+            Ok(Outcome::Forward(..))
         ));
         assert!(matches!(
-            server.take(from, &order).await,
-            Ok(Outcome::Say(Said::Stale))
+            server.handle(from, &order).await,
+            Ok(Outcome::Respond(RemoteResponse::Stale))
         ));
     }
 
@@ -391,17 +393,22 @@ mod tests {
         let from = server.node.id();
         for (sent, is_taken) in [(b"evil", false), (b"good", true)] {
             let sha256 = HEXLOWER.encode(ring::digest::digest(&SHA256, b"good").as_ref());
-            let file = Announced {
+            let file = FileHeader {
                 name: "../../db".to_owned(),
                 bytes: 4,
                 sha256,
                 mode: None,
             };
             let order = signed(&mut server, &key, Some(file));
-            assert!(server.take(from, &order).await.is_ok());
-            assert!(server.take(from, &line(&Asked::Piece, sent)).await.is_ok());
-            match server.take(from, &line(&Asked::Piece, b"")).await {
-                Ok(Outcome::Do(_, files)) => {
+            assert!(server.handle(from, &order).await.is_ok());
+            assert!(
+                server
+                    .handle(from, &line(&RemoteRequest::Piece, sent))
+                    .await
+                    .is_ok()
+            );
+            match server.handle(from, &line(&RemoteRequest::Piece, b"")).await {
+                Ok(Outcome::Forward(_, files)) => {
                     assert!(is_taken);
                     assert_eq!(files[0].0, directory.path().join(".uploads/2/db"));
                 }
