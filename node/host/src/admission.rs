@@ -68,6 +68,15 @@ pub(crate) struct Admissions {
     pub(crate) users: BTreeSet<u32>,
 }
 
+/// A process that was admitted.
+pub(crate) struct Admitted {
+    pub(crate) node: NodeId,
+    /// What the process is told.
+    pub(crate) admission: Admission,
+    /// The instance that it belongs to, if any.
+    pub(crate) mark: Option<String>,
+}
+
 type Programs = BTreeMap<String, Supervised>;
 
 impl Admissions {
@@ -114,7 +123,7 @@ impl Admissions {
         peer: &Peer,
         identity: Identity,
         programs: &Programs,
-    ) -> Result<(NodeId, Admission, Option<String>), String> {
+    ) -> Result<Admitted, String> {
         let lineage = match peer.acts_for.clone() {
             Some(mark) => Lineage::marked(mark),
             None => Lineage::of(peer.pid).map_err(|error| {
@@ -157,7 +166,12 @@ impl Admissions {
             // No other node would let it in.
             admission.seeds.truncate(1);
         }
-        Ok((node, admission, run.map(|(_, run)| run.mark.clone())))
+        let mark = run.map(|(_, run)| run.mark.clone());
+        Ok(Admitted {
+            node,
+            admission,
+            mark,
+        })
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-use crate::admission::{Admissions, Identity, Mesh, users_of};
+use crate::admission::{Admissions, Admitted, Identity, Mesh, users_of};
 use crate::checks::Probe;
 use crate::control::{Action, Exit, ProcessStatus, Request, Response, State};
 use crate::demand::Demand;
@@ -352,7 +352,6 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
                 program.wake(Instant::now());
             }
         }
-        let mesh = (&self.node, &self.inputs);
         let roles = self.programs.values().flat_map(Supervised::offered_roles);
         let idle_stopping = self
             .programs
@@ -361,11 +360,13 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         self.demand.offer(
             roles.collect(),
             idle_stopping.collect(),
-            mesh,
+            &self.node,
+            &self.inputs,
             &mut self.tasks,
         );
         if self.programs.values().any(Supervised::can_scale_up) {
-            self.demand.poll_queues(mesh, &mut self.tasks);
+            self.demand
+                .poll_queues(&self.node, &self.inputs, &mut self.tasks);
         }
     }
 
@@ -477,7 +478,11 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
 
     /// Admits a process, and notes which instance it belongs to.
     async fn admit(&mut self, peer: &Peer, identity: Identity) {
-        let (node, admission, mark) = match self.admissions.admit(peer, identity, &self.programs) {
+        let Admitted {
+            node,
+            admission,
+            mark,
+        } = match self.admissions.admit(peer, identity, &self.programs) {
             Ok(admitted) => admitted,
             Err(why) => return self.refuse(peer, why),
         };
@@ -512,7 +517,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
                 .elapsed()
                 .unwrap_or_else(|set_back| set_back.duration());
             if age > CERTIFICATE_AGE_MAX
-                && let Ok((_, admission, _)) =
+                && let Ok(Admitted { admission, .. }) =
                     self.admissions
                         .admit(&attached.peer, attached.identity, &self.programs)
                 && attached

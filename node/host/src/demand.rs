@@ -26,7 +26,8 @@ impl Demand {
         &mut self,
         roles: BTreeSet<&RoleName>,
         idle_stopping: Vec<NodeId>,
-        (node, inputs): (&Node, &mpsc::Sender<Input>),
+        node: &Node,
+        inputs: &mpsc::Sender<Input>,
         tasks: &mut JoinSet<()>,
     ) {
         let starts = roles
@@ -57,7 +58,8 @@ impl Demand {
     /// Finds out in which queues jobs wait, unless that was done a moment ago.
     pub(crate) fn poll_queues(
         &mut self,
-        (node, inputs): (&Node, &mpsc::Sender<Input>),
+        node: &Node,
+        inputs: &mpsc::Sender<Input>,
         tasks: &mut JoinSet<()>,
     ) {
         let is_due = |(task, at): &(AbortHandle, Instant)| {

@@ -52,7 +52,9 @@ pub(crate) struct Supervised {
     waiting: Option<(Instant, String)>,
     restarts: u64,
     last_exit: Option<Exit>,
-    state: (State, u64),
+    state: State,
+    /// When it entered that state, in milliseconds since 1970.
+    state_since_ms: u64,
     saved: Option<SavedState>,
     /// Why the state is not on disk.
     save_error: Option<String>,
@@ -90,7 +92,7 @@ impl Supervised {
     }
 
     pub(crate) fn state(&self) -> State {
-        self.state.0
+        self.state
     }
 
     /// Whether other programs can rely on it: its least number of instances are ready, of whichever version.
@@ -187,11 +189,11 @@ impl Supervised {
         let instances = program.instances.max(self.count());
         Status {
             program: self.name.clone(),
-            state: self.state.0,
+            state: self.state,
             instances,
             ready: u32::try_from(ready.count()).expect("instances are few"),
             version: self.committed().release.current().number,
-            since_ms: self.state.1,
+            since_ms: self.state_since_ms,
             restarts: self.restarts,
             last_exit: self.last_exit.clone(),
             roles: program.roles.iter().map(ToString::to_string).collect(),
@@ -243,7 +245,7 @@ impl Supervised {
         let waited_since = self.waiting.take().map(|(since, _)| since);
         let mut is_done = true;
         for number in 1..=self.count() {
-            is_done &= self.reconcile_instance(cx, number, (is_done, pending_dependency));
+            is_done &= self.reconcile_instance(cx, number, is_done, pending_dependency);
         }
         if let Some((since, other)) = &mut self.waiting {
             *since = waited_since.unwrap_or(*since);
@@ -336,7 +338,8 @@ impl Supervised {
         &mut self,
         cx: &mut ReconcileContext<'_>,
         number: u32,
-        (may_replace, pending_dependency): (bool, Option<&str>),
+        may_replace: bool,
+        pending_dependency: Option<&str>,
     ) -> bool {
         let launch = self.launch();
         let overlaps = self.starts_first();
@@ -453,8 +456,9 @@ impl Supervised {
             _ if !self.backoffs.is_empty() => State::Failing,
             _ => State::Starting,
         };
-        if state != self.state.0 {
-            self.state = (state, unix_ms());
+        if state != self.state {
+            self.state = state;
+            self.state_since_ms = unix_ms();
         }
         for instance in &self.instances {
             match instance.exit_reason {

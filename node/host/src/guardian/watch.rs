@@ -50,7 +50,12 @@ pub fn run_if_asked() -> Option<ExitCode> {
     if first == AS_COMMAND {
         return Some(exec(Pid::from_raw(number(0)?), &args[1..]));
     }
-    let (pipes, group) = ([number(0)?, number(1)?, number(2)?], number(3)?);
+    let pipes = Pipes {
+        instructions: number(0)?,
+        report: number(1)?,
+        input: number(2)?,
+    };
+    let group = number(3)?;
     let mode = Mode::parse(args.get(4)?)?;
     (first == AS_GUARDIAN).then(|| match guard(pipes, group, mode, &args[5..]) {
         Ok(()) => ExitCode::SUCCESS,
@@ -96,8 +101,21 @@ fn inherit(descriptor: i32, writes: bool) -> io::Result<File> {
     Ok(file)
 }
 
-fn guard(pipes: [i32; 3], callers_group: i32, mode: Mode, args: &[OsString]) -> io::Result<()> {
-    let [instructions, report, input] = pipes;
+/// The descriptors that a guardian inherits from its caller.
+#[derive(Clone, Copy)]
+struct Pipes {
+    instructions: i32,
+    report: i32,
+    /// Negative unless the command is a filter.
+    input: i32,
+}
+
+fn guard(pipes: Pipes, callers_group: i32, mode: Mode, args: &[OsString]) -> io::Result<()> {
+    let Pipes {
+        instructions,
+        report,
+        input,
+    } = pipes;
     let mut input = (input >= 0).then(|| inherit(input, true)).transpose()?;
     let (instructions, mut report) = (inherit(instructions, false)?, inherit(report, true)?);
     // `pkill rolecast` and `killall rolecast` spare a process of another name.

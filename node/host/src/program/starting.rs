@@ -49,7 +49,8 @@ impl Supervised {
             waiting: None,
             restarts: 0,
             last_exit: None,
-            state: (State::Starting, unix_ms()),
+            state: State::Starting,
+            state_since_ms: unix_ms(),
             saved: None,
             save_error: None,
         }
