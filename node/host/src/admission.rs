@@ -42,14 +42,14 @@ impl Signer {
     /// An authority whose certificates only the daemon with these files accepts.
     ///
     /// # Errors
-    /// What is wrong with a text.
+    /// The certificate or the key is invalid.
     pub fn of_certificates(ca_pem: &str, key_pem: &str) -> Result<Self, String> {
         let authority = Authority::vouching(ca_pem, key_pem);
         authority.map(Signer).map_err(|error| error.to_string())
     }
 }
 
-/// How a process names its node.
+/// How a process identifies its node.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Identity {
     /// By a key, for which it wants a certificate.
@@ -58,13 +58,13 @@ pub(crate) enum Identity {
     Node(NodeId),
 }
 
-/// The daemon's means of admitting processes.
+/// Admits processes to the mesh.
 #[derive(Debug)]
 pub(crate) struct Admissions {
     authority: Authority,
-    /// What every attached process is told, but for its certificate and service.
+    /// The part of an admission that is the same for all processes.
     common: Admission,
-    /// The users that may attach, but for those of programs.
+    /// The users that may attach, besides those of programs.
     pub(crate) users: BTreeSet<u32>,
 }
 
@@ -84,7 +84,7 @@ impl Admissions {
         let mut members = node.members().await.into_iter();
         let own = members.find(|member| member.id == node.id());
         let (site, host) = own.map(|own| (own.site, own.host)).unwrap_or_default();
-        // An address that is advertised and is not this machine's, as behind NAT, cannot be listened at.
+        // An advertised address that is not this machine's, as behind NAT, cannot be bound.
         let addr = SocketAddr::new(node.addr().ip(), 0);
         let listen = match std::net::UdpSocket::bind(addr) {
             Ok(_) => addr.to_string(),
@@ -115,9 +115,9 @@ impl Admissions {
         self.users.contains(&uid) || of_programs().into_iter().any(|name| is_user(name, uid))
     }
 
-    /// What a process is told, with its node and the mark of the instance that it belongs to.
+    /// Admits a process, and finds the instance that it belongs to.
     ///
-    /// An error is a sentence: the process may belong to a restricted instance, and that cannot be told.
+    /// Fails if the process cannot be identified, since it may belong to a restricted instance.
     pub(crate) fn admit(
         &self,
         peer: &Peer,
@@ -163,7 +163,7 @@ impl Admissions {
             ..self.common.clone()
         };
         if admission.is_vouched {
-            // No other node would let it in.
+            // No other node would accept its certificate.
             admission.seeds.truncate(1);
         }
         let mark = run.map(|(_, run)| run.mark.clone());
@@ -175,7 +175,7 @@ impl Admissions {
     }
 }
 
-/// What a process may do that belongs to no instance, and is admitted only because programs run as its user.
+/// The permissions of a process that belongs to no instance, and is admitted only because programs run as its user.
 fn may_of_user(uid: u32, programs: &Programs) -> May {
     let programs = programs.values().map(Supervised::program);
     let own = programs.filter(|program| {
@@ -191,12 +191,12 @@ fn may_of_user(uid: u32, programs: &Programs) -> May {
     widest.cloned().unwrap_or_else(May::nothing)
 }
 
-/// A program's user that does not exist is that program's failure alone.
+/// A user that does not exist fails only its own program.
 fn is_user(name: &str, uid: u32) -> bool {
     find_user(name).is_ok_and(|user| user.uid.as_raw() == uid)
 }
 
-/// The users that may attach, but for those of programs.
+/// The users that may attach, besides those of programs.
 pub(crate) fn users_of(settings: &Settings) -> Result<BTreeSet<u32>, String> {
     let mut users = BTreeSet::from([0, geteuid().as_raw()]);
     for name in &settings.users {

@@ -12,7 +12,7 @@ use crate::guardian::service::{GuardianStatus, Service};
 
 /// The longest status line that is read.
 const STATUS_BYTES_MAX: u64 = 256;
-/// How much of the rest of an answer is read, so that the server logs no broken connection.
+/// How much of a response's body is read, so that the server logs no broken connection.
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
 
 /// A check of one instance that is due.
@@ -39,7 +39,7 @@ pub(crate) enum Target {
 }
 
 impl Target {
-    /// Makes the check. An error is the end of a sentence.
+    /// Runs the check. The error is the reason for its failure.
     pub(crate) async fn check(self, daemon: &Node, within: Duration) -> Result<(), String> {
         let late = |address: &str| format!("{address} did not answer within {within:?}");
         match self {

@@ -1,4 +1,4 @@
-//! What commands such as `rolecast programs` ask the daemon of their machine, and what it answers.
+//! The control protocol between commands such as `rolecast programs` and the daemon of their machine.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,30 +32,30 @@ pub enum Action {
     Start,
     /// Stops it until it is started.
     Stop,
-    /// Replaces its instances by others of the same version.
+    /// Replaces its instances with new ones of the same version.
     Restart,
-    /// Replaces its instances by those of a further version.
+    /// Replaces its instances with those of a new version.
     Deploy {
-        /// The file that takes the place of the command's.
+        /// The file that replaces the command's executable.
         file: Option<PathBuf>,
         /// The directory with the data.
         data: Option<PathBuf>,
     },
     /// The same, with a copy of the data.
     DeployCopy {
-        /// The file that takes the place of the command's.
+        /// The file that replaces the command's executable.
         file: Option<PathBuf>,
         /// The directory with the data, or a tar archive of it.
         data: PathBuf,
     },
-    /// Goes back to the good version before the present one.
+    /// Rolls back to the previous good version.
     Revert,
 }
 
-/// The programs that a request concerned, or why it failed, as a sentence.
+/// The programs that a request concerned, or an error message.
 pub type Response = Result<Vec<Status>, String>;
 
-/// How a program is.
+/// The status of a program.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Status {
     /// The program's name.
@@ -94,9 +94,9 @@ pub enum State {
     Ready,
     /// Its instances are being replaced.
     Replacing,
-    /// It has failed, and is started again after a pause.
+    /// It has failed, and restarts after a back-off.
     Failing,
-    /// It was asked to end.
+    /// It was told to stop.
     Stopping,
     /// It starts when a message is sent to one of its roles.
     Idle,
@@ -104,7 +104,7 @@ pub enum State {
     Stopped,
 }
 
-/// How one process is.
+/// The status of one process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProcessStatus {
     /// The number of the instance, from 1.
@@ -122,7 +122,7 @@ pub struct ProcessStatus {
 /// How an instance failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// What happened, as a sentence.
+    /// What happened.
     pub reason: String,
     /// The last lines that it printed.
     pub output: String,
@@ -161,7 +161,7 @@ impl std::fmt::Display for Exit {
 /// Asks the daemon at this socket.
 ///
 /// # Errors
-/// Why there is no answer, or why the request failed, as a sentence.
+/// The daemon cannot be reached, or the request failed.
 pub async fn ask(socket: &Path, request: &Request) -> Response {
     let stream = UnixStream::connect(socket).await.map_err(|error| {
         let socket = socket.display();
@@ -174,7 +174,7 @@ pub async fn ask(socket: &Path, request: &Request) -> Response {
     })?;
     let json = serde_json::to_string(request).map_err(|error| error.to_string())?;
     let mut stream = BufReader::new(stream);
-    // A daemon that refuses says why and closes, so its answer counts even if this fails.
+    // A daemon that refuses sends its reason and closes, so read the response even if the write fails.
     let _ = stream
         .write_all(ToDaemon::Control(json).encode().as_bytes())
         .await;

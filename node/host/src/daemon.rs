@@ -1,6 +1,6 @@
 //! The one task that owns the programs and the attached nodes.
 //!
-//! It sleeps until a child ends, a message comes over the socket, the mesh changes or a tick is due, and then lets every program take a step.
+//! It sleeps until a child exits, a message arrives on the socket, the mesh changes or a tick is due, and then reconciles every program.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -35,7 +35,7 @@ use crate::socket::{self, Peer};
 use crate::store::{Store, create_public};
 use crate::tenants::Tenants;
 
-/// A daemon that has its directory and its socket, and does nothing yet.
+/// A daemon that has locked its directory and bound its socket, and is not running yet.
 #[derive(Debug)]
 pub struct Daemon {
     settings: Settings,
@@ -46,7 +46,7 @@ pub struct Daemon {
     lock: Flock<File>,
     tenants: Tenants,
     inputs: (mpsc::Sender<Input>, mpsc::Receiver<Input>),
-    /// What there is to say about the programs that were found.
+    /// Events from adopting the programs that were already running.
     events: Vec<Event>,
 }
 
@@ -64,7 +64,7 @@ pub enum Event {
         program: String,
         process: ProcessStatus,
     },
-    /// It has ended, as it was asked to.
+    /// It has exited after it was told to stop.
     Stopped {
         program: String,
         process: ProcessStatus,
@@ -75,15 +75,15 @@ pub enum Event {
         process: ProcessStatus,
         exit: Exit,
     },
-    /// An operator has ordered a change from another machine: who and what, as a sentence.
+    /// An operator has ordered a change from another machine; the text says who and what.
     Ordered(String),
-    /// Another machine has asked for a change in vain: who, what and why, as a sentence.
+    /// A change from another machine was refused; the text says who, what and why.
     Refused(String),
-    /// A sentence for the operator.
+    /// A warning for the operator.
     Warning(String),
 }
 
-/// What other tasks tell the daemon's.
+/// What other tasks send to the daemon's task.
 #[derive(Debug)]
 pub(crate) enum Input {
     Connected(Peer),
@@ -93,7 +93,7 @@ pub(crate) enum Input {
     Demanded(RoleName),
     /// In these queues jobs wait for a worker.
     Backlogs(BTreeSet<String>),
-    /// A request from another machine that is to be carried out.
+    /// An authorized request from another machine.
     Request(Request, oneshot::Sender<Response>),
     /// For [`Event::Ordered`].
     Ordered(String),
@@ -112,7 +112,7 @@ pub(crate) enum Input {
     },
 }
 
-/// The state of a daemon that runs.
+/// The state of a running daemon.
 struct Supervisor<R> {
     node: Node,
     settings: Settings,
@@ -135,13 +135,13 @@ struct Supervisor<R> {
 }
 
 impl Daemon {
-    /// Takes the directory and the socket, and finds the programs that an earlier daemon left running.
+    /// Locks the directory, binds the socket, and adopts the programs that an earlier daemon left running.
     ///
     /// From here on this process inherits the orphans of its programs, and no other part of it may wait for children.
     /// The listener is where its instances look for the gateway, which serves them as [`tenants`](Self::tenants).
     ///
     /// # Errors
-    /// Why it cannot, as a sentence.
+    /// The directory, the socket, a stored state or a configured user cannot be used.
     pub async fn open(settings: Settings) -> Result<(Self, TcpListener), String> {
         let (directory, shown) = (&settings.directory, settings.directory.display());
         let users = users_of(&settings)?;
@@ -256,7 +256,7 @@ impl Daemon {
         loop {
             supervisor.reconcile();
             for event in supervisor.events.drain(..) {
-                // Programs are not held up by an output that is not read.
+                // An output that is not read must not block supervision.
                 let _ = events.try_send(event);
             }
             if is_shutting_down && supervisor.programs.values().all(Supervised::is_inactive) {
@@ -287,7 +287,7 @@ impl Daemon {
 }
 
 impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
-    /// Reaps the children that have ended, and lets every program take a step.
+    /// Reaps the children that have exited, and reconciles every program.
     fn reconcile(&mut self) {
         process::reap_all();
         self.renew_certificates();
@@ -509,7 +509,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         self.refresh_roles().await;
     }
 
-    /// Sends a new certificate to the nodes that have not asked for one in time: their timers stand still while the machine sleeps.
+    /// Sends a new certificate to the nodes that have not asked for one in time: their timers stall while the machine is suspended.
     fn renew_certificates(&mut self) {
         for attached in self.attached.values_mut() {
             let age = attached
@@ -531,7 +531,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
         }
     }
 
-    /// Has the nodes of users that may no longer attach leave the mesh.
+    /// Tells the nodes of users that are not allowed to attach to leave the mesh.
     fn evict_unauthorized(&mut self) {
         let peers = self.attached.values().map(|attached| attached.peer.clone());
         let peers: Vec<Peer> = peers
@@ -743,7 +743,7 @@ impl<R: Fn() -> Result<Settings, String>> Supervisor<R> {
     }
 }
 
-/// Copies what a deploy names into the store, and returns the deploy of the copies. An error is a sentence.
+/// Copies a deploy's file and data into the store, and returns an action that names the copies.
 fn copy_version(
     store: &Store,
     version: u32,
@@ -754,7 +754,7 @@ fn copy_version(
     let (file, data) = match action {
         Action::Deploy {
             data: Some(data), ..
-        } if !data.is_dir() => return Err(format!("{} is no directory", data.display())),
+        } if !data.is_dir() => return Err(format!("{} is not a directory", data.display())),
         Action::Deploy { file, data } => (file, data),
         Action::DeployCopy { file, data } => {
             let copy = store

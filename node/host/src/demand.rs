@@ -1,4 +1,4 @@
-//! What the mesh wants of this machine's programs: holders for roles that have none, and workers for jobs that wait.
+//! Demand for this machine's programs: roles without a holder, and jobs that wait for a worker.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ use crate::daemon::Input;
 pub(crate) struct Demand {
     /// The tasks that hold `rolecast:start:ROLE` and `rolecast:stop:NODE`, by those names.
     offers: BTreeMap<String, AbortHandle>,
-    /// The task that looks at the queues, and when it was started.
+    /// The task that polls the queues, and when it was started.
     queue_poll: Option<(AbortHandle, Instant)>,
 }
 
@@ -55,7 +55,7 @@ impl Demand {
         }
     }
 
-    /// Finds out in which queues jobs wait, unless that was done a moment ago.
+    /// Polls the queues for waiting jobs, at most once per interval.
     pub(crate) fn poll_queues(
         &mut self,
         node: &Node,
@@ -98,5 +98,5 @@ async fn offer(node: Node, name: String, role: Option<RoleName>, inputs: mpsc::S
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A job that waits for less than this is no reason for another worker.
+/// A job must have waited this long to cause a scale-up.
 const BACKLOG_AGE_MIN: Duration = Duration::from_secs(1);

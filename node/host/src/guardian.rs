@@ -43,7 +43,7 @@ pub struct Deadline(Duration);
 impl Deadline {
     const NEVER: Deadline = Deadline(Duration::from_millis(u64::MAX));
 
-    /// The present moment.
+    /// The current time.
     #[must_use]
     pub fn now() -> Self {
         #[cfg(target_os = "linux")]
@@ -53,14 +53,14 @@ impl Deadline {
         Deadline(clock_gettime(clock).map_or(Duration::ZERO, Duration::from))
     }
 
-    /// So much later.
+    /// This deadline plus a duration.
     #[must_use]
     pub fn plus(self, time: Duration) -> Self {
         Deadline(self.0.saturating_add(time))
     }
 }
 
-/// What a caller tells its guardian, one line each.
+/// An instruction from the caller to its guardian, one line each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Instruction {
     /// No process of the tree runs after this moment.
@@ -103,7 +103,7 @@ enum Mode {
     Filter(Leftovers),
 }
 
-/// What becomes of the descendants that outlive a filter which has ended by itself.
+/// What happens to the descendants that outlive a filter which has exited by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Leftovers {
     /// They are killed after half a second.
@@ -137,12 +137,12 @@ impl Mode {
 pub enum Ending {
     /// It ended before its deadline.
     Exited {
-        /// How. A command that could not be started has the code 127 or 126, as in a shell.
+        /// The exit status. A command that could not be started has the code 127 or 126, as in a shell.
         status: ExitStatus,
         /// How many of its descendants went on running, and were ended.
         left_behind: usize,
     },
-    /// The guardian ended it, because its deadline had come.
+    /// The guardian killed it at its deadline.
     Expired,
 }
 
@@ -178,7 +178,7 @@ impl Guarded {
     /// Starts a command that reads its input from the caller, in a process group of its own; must be called inside a tokio runtime.
     ///
     /// The input ends only with [`end_input`](Self::end_input).
-    /// If the caller dies or drops this, the tree is stopped and then killed, so that none of it takes a part of the input for the whole.
+    /// If the caller dies or drops this, the tree is stopped and then killed, so that no process mistakes partial input for the whole.
     ///
     /// # Errors
     /// The guardian cannot be started, so nothing runs.
@@ -207,7 +207,7 @@ impl Guarded {
         input: Option<PipeWriter>,
         prepare: impl FnOnce(&mut Command),
     ) -> io::Result<Self> {
-        /// While it is held, descriptors are inheritable that only one guardian is to have.
+        /// Held while descriptors that only one guardian may get are inheritable.
         static SPAWNING: Mutex<()> = Mutex::new(());
         let (their_instructions, mut instructions) = io::pipe()?;
         let (report, their_report) = io::pipe()?;
@@ -255,7 +255,7 @@ impl Guarded {
         (self.guardian.stdout.take(), self.guardian.stderr.take())
     }
 
-    /// The command has got its whole input, and may read its end.
+    /// Closes the command's input, which is complete.
     pub fn end_input(&mut self, input: Input) {
         drop(input);
         self.send(Instruction::EndInput);
@@ -283,7 +283,7 @@ impl Guarded {
     }
 
     fn send(&mut self, send: Instruction) {
-        // If the guardian takes no orders, the last deadline holds.
+        // If the guardian does not read it, the last deadline applies.
         let _ = self.instructions.write(send.line().as_bytes());
     }
 
@@ -301,7 +301,7 @@ impl Guarded {
         let report = String::from_utf8_lossy(&report[..length]);
         let (command, report) = report.split_once('\n').unwrap_or(("", &report));
         if let (Mode::Filter(_), Ok(group), "") = (self.mode, command.parse(), report) {
-            // A group that is gone needs no end.
+            // The group may already be gone.
             let _ = killpg(Pid::from_raw(group), Signal::SIGKILL);
         }
         let exited = report.split_once(' ').and_then(|(raw, left_behind)| {
@@ -320,7 +320,7 @@ impl Guarded {
     }
 }
 
-/// Has this process inherit what a killed guardian leaves behind, for [`kill_descendants`].
+/// Makes this process inherit the orphans of a killed guardian, for [`kill_descendants`].
 pub fn adopt_orphans() {
     tree::become_subreaper();
 }

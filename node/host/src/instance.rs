@@ -1,10 +1,10 @@
-//! One instance of a program, from its start to its end.
+//! One instance of a program, from its start to its exit.
 //!
 //! ```text
-//! Starting ◄──► Ready        it holds its roles and answers its check, or does not any longer
+//! Starting ◄──► Ready        ready while it holds its roles and passes its health check
 //!     └────┬──────┘
 //!       Draining             its nodes finish what they have taken
-//!     Terminating            the stop signal; also for what a main process that has ended leaves behind
+//!     Terminating            the stop signal; also for processes that outlive the main process
 //!        Killed              SIGKILL
 //! ```
 
@@ -29,25 +29,25 @@ use crate::store::Run;
 /// The processes of the machine, which are read when a step first needs them.
 pub(crate) type Processes = LazyCell<ProcessTable>;
 
-/// An instance that the daemon has started or found again.
+/// An instance that the daemon has started or adopted.
 #[derive(Debug)]
 pub(crate) struct Instance {
     pub(crate) run: Run,
     /// Its guardian's reports, if this process of the daemon started it.
     handle: Option<GuardianHandle>,
-    /// When the daemon started it or found it.
+    /// When the daemon started or adopted it.
     pub(crate) since: Instant,
-    /// How its main process has ended.
+    /// How its main process exited.
     pub(crate) exit_reason: Option<String>,
-    /// The processes that have had the stop signal.
+    /// The processes that were sent the stop signal.
     signalled: BTreeSet<Process>,
-    /// Since when the mesh is told that it is about to be stopped as idle.
+    /// When the mesh was told that it is about to be stopped as idle.
     pub(crate) idle_announced_at: Option<Instant>,
     /// Why the daemon stops it, if that is for a failure.
     pub(crate) failure: Option<String>,
     phase: Phase,
     checks: CheckState,
-    /// Until when the nodes of a process that was found again may still attach.
+    /// Until when the nodes of an adopted process may still reattach.
     reattach_deadline: Option<Instant>,
     /// The connections of the nodes that were told to leave.
     draining: Vec<u64>,
@@ -61,7 +61,7 @@ pub(crate) struct Instance {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// `well_since`: since when it holds its roles.
+    /// `holds_roles_since` is `None` while a role is missing.
     Starting {
         since: Instant,
         holds_roles_since: Option<Instant>,
@@ -72,7 +72,7 @@ enum Phase {
     Draining {
         until: Instant,
     },
-    /// The signal is sent `from` then on.
+    /// The stop signal is sent at `from`, and SIGKILL at `until`.
     Terminating {
         from: Instant,
         until: Instant,
@@ -143,14 +143,14 @@ impl Instance {
         }
     }
 
-    /// Its guardian has started it.
+    /// Records that its guardian has started it.
     pub(crate) fn on_started(&mut self, handle: GuardianHandle) {
         handle.set_nonblocking();
         (self.run.process, self.run.guardian) = (Some(handle.main), Some(handle.guardian));
         self.handle = Some(handle);
     }
 
-    /// Finds out whether its processes run; returns whether all of them have ended.
+    /// Polls its processes; returns whether all of them have exited.
     pub(crate) fn poll_exit(
         &mut self,
         now: Instant,
@@ -228,7 +228,7 @@ impl Instance {
         matches!(self.phase, Phase::Ready { .. })
     }
 
-    /// Whether it has been ready for so long that earlier failures do not count any longer.
+    /// Whether it has been ready for long enough to reset its back-off.
     pub(crate) fn is_stable(&self, now: Instant) -> bool {
         matches!(self.phase, Phase::Ready { since } if since + STABLE_AFTER <= now)
     }
@@ -268,7 +268,7 @@ impl Instance {
                 return self.check_health(now, program, attached);
             }
             Phase::Draining { until } if until <= now || has_left && !self.has_unread => {
-                // A multicast may be in its hands, which nothing shows.
+                // It may still be processing a multicast, which the daemon cannot see.
                 let from = if self.is_scaling_down {
                     now + SCALE_DOWN_EXIT_GRACE
                 } else {
@@ -283,7 +283,7 @@ impl Instance {
             Phase::Terminating { until, .. } if until <= now => self.phase = Phase::Killed,
             Phase::Draining { .. } | Phase::Terminating { .. } | Phase::Killed => {}
         }
-        // Processes come and go meanwhile, so each step looks again.
+        // Processes start and exit meanwhile, so each step signals again.
         match self.phase {
             Phase::Terminating { from, .. } if from <= now => {
                 let signal = signal_named(&program.stop_signal).unwrap_or(Signal::SIGTERM);
@@ -295,7 +295,7 @@ impl Instance {
         None
     }
 
-    /// Has its nodes leave the mesh, after which it is terminated. It must be called again until they can be told.
+    /// Tells its nodes to leave the mesh, after which it is terminated. Call it repeatedly: an adopted instance's nodes may not have reattached yet.
     pub(crate) fn stop(&mut self, now: Instant, program: &Program, attached: &AttachedNodes) {
         if !matches!(self.phase, Phase::Starting { .. } | Phase::Ready { .. }) {
             return;
@@ -329,9 +329,9 @@ impl Instance {
         };
     }
 
-    /// Takes in that a node of the instance has had further deliveries; returns whether a check may be among its open requests.
+    /// Records further deliveries to a node of the instance; returns whether a check may be among its open requests.
     ///
-    /// The daemon's checks are no work.
+    /// Health checks do not count as activity for `idle-stop`.
     pub(crate) fn on_delivered(&mut self, now: Instant, deliveries: u64) -> bool {
         let checks = &mut self.checks;
         self.had_activity |= deliveries > checks.unreported;
@@ -345,7 +345,7 @@ impl Instance {
         self.nodes(attached).any(|node| node.open > 0)
     }
 
-    /// Takes in the outcome of a check.
+    /// Records the outcome of a health check.
     pub(crate) fn on_check_finished(
         &mut self,
         now: Instant,
@@ -373,7 +373,7 @@ impl Instance {
         }
     }
 
-    /// Follows whether a running instance is well.
+    /// Updates a running instance's readiness, stops it if it has failed, and returns a check that is due.
     fn check_health(
         &mut self,
         now: Instant,
@@ -456,7 +456,7 @@ impl Instance {
         })
     }
 
-    /// What a check tries; `None` if it is a request, and the instance holds no role that takes one.
+    /// The target of a check; `None` if it is a request, and the instance holds no role that takes one.
     fn target(&self, check: &Check, program: &Program, attached: &AttachedNodes) -> Option<Target> {
         Some(match check.test.clone() {
             Test::Request(request) => {
@@ -519,7 +519,7 @@ impl Instance {
     }
 }
 
-/// An instance is ready when it has held its roles for this long: by then the whole mesh knows of them, and a program that ends at once has ended.
+/// An instance is ready when it has held its roles for this long: by then the whole mesh knows of them, and a program that crashes on start has exited.
 const READY_DELAY: Duration = Duration::from_secs(1);
 /// Attached nodes look for their daemon four times a second.
 const REATTACH_TIMEOUT: Duration = Duration::from_millis(1_500);
@@ -536,5 +536,5 @@ const FAILED_STOP_TIMEOUT: Duration = Duration::from_secs(2);
 const SCALE_DOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// A report of work that comes this soon after the answer to a check may still count that check as open.
 const REPORT_LAG: Duration = Duration::from_millis(100);
-/// The stop signal gets this long even if leaving took all the time.
+/// The least time between the stop signal and SIGKILL, even if draining used up `stop-within`.
 const TERMINATE_TIMEOUT_MIN: Duration = Duration::from_secs(1);

@@ -1,22 +1,22 @@
-//! The host daemon: it starts, watches and replaces the programs of one machine, and lets processes into the mesh.
+//! The host daemon: it starts, supervises and replaces the programs of one machine, and admits processes to the mesh.
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `settings` | what the configuration file says |
+//! | `settings` | the configuration |
 //! | `daemon` | the one task that owns all state; begin here |
-//! | `program` | brings the instances of one program to the wanted number and version |
+//! | `program` | reconciles the instances of one program with the desired number and version |
 //! | `scale`, `demand` | how many instances should run, and what the mesh asks for |
 //! | `instance` | the phases of one process: starting, ready, stopping |
 //! | `checks` | health checks |
-//! | `process` | which processes belong to an instance, and how they are asked to end |
+//! | `process` | which processes belong to an instance, and how they are signalled |
 //! | [`guardian`] | runs a command, so that none of its processes escapes |
 //! | `tenants` | instances that work over HTTP: their tokens, and the nodes that act for them |
 //! | `versions` | copies of deployed files and data |
-//! | `store` | what outlasts the daemon: the state, running processes, logs |
+//! | `store` | what persists across restarts: the state, running processes, logs |
 //! | `socket` | the Unix socket, for processes that attach and for commands |
 //! | `admission` | which processes may attach, and what they are told |
 //! | `remote`, `operator` | signed orders from other machines |
-//! | [`control`] | what commands ask, and the answers |
+//! | [`control`] | the requests and responses of control commands |
 
 mod admission;
 mod checks;

@@ -11,7 +11,7 @@ use rolecast_transport::NodeKey;
 #[derive(Clone, Debug)]
 pub struct OperatorKey(NodeKey);
 
-/// An operator's public key, as it stands in a daemon's configuration.
+/// An operator's public key, as listed in a daemon's configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Operator([u8; 32]);
 
@@ -25,7 +25,7 @@ impl OperatorKey {
     /// Reads an Ed25519 key in PEM.
     ///
     /// # Errors
-    /// Why the text is no such key.
+    /// The text is not such a key.
     pub fn from_pem(pem: &str) -> Result<Self, String> {
         let key = NodeKey::from_pem(pem.trim_start_matches('\u{feff}'));
         key.map(OperatorKey).map_err(|why| why.to_string())

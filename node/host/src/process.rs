@@ -25,9 +25,9 @@ use crate::store::Run;
 /// The variable with an instance's mark.
 pub(crate) const MARK_VARIABLE: &str = "ROLECAST_RUN";
 const SHELLS: [&str; 7] = ["sh", "ash", "bash", "dash", "ksh", "mksh", "zsh"];
-/// No more files are needed, and a limit without bounds is refused.
+/// Enough open files; the kernel refuses an unlimited value.
 const FILES_MAX: u64 = 1 << 20;
-/// No chain of parents is longer.
+/// Bounds the walk up the process tree.
 const ANCESTORS_MAX: usize = 1_024;
 
 /// The limit of open files with which this process was started, if it has raised that.
@@ -42,7 +42,7 @@ pub fn raise_file_limit() {
     }
 }
 
-/// All that decides what a process is: an instance is replaced when this changes.
+/// Everything that defines a process: an instance is replaced when this changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Launch {
     pub(crate) command: Vec<String>,
@@ -63,7 +63,7 @@ impl Launch {
         May::try_from(self.may.clone()).unwrap_or_else(|_| May::nothing())
     }
 
-    /// Tells it from every other launch, and gives nothing of it away.
+    /// A short hash that identifies this launch without revealing its environment.
     pub(crate) fn fingerprint(&self) -> String {
         let json = serde_json::to_vec(self).unwrap_or_default();
         HEXLOWER.encode(&digest(&SHA256, &json).as_ref()[..4])
@@ -148,9 +148,9 @@ impl Run {
         all.into_values().collect()
     }
 
-    /// Asks its processes to end, each at most once: the main process first, and the others when their parents have ended.
+    /// Sends the stop signal to each process at most once: to the main process first, and to the others when their parents have exited.
     ///
-    /// So a master can drain its workers. A shell passes no signal on to the command that it waits for, so that command is asked with it.
+    /// This lets a master drain its workers. A shell does not forward signals to the command that it waits for, so that command is signalled too.
     pub(crate) fn terminate(
         &self,
         signal: Signal,
@@ -173,7 +173,7 @@ impl Run {
             }
             stat.process.signal(Signal::SIGCONT);
             signalled.insert(stat.process);
-            // A shell has the commands that it runs in the background ignore SIGINT.
+            // A shell's background commands ignore SIGINT.
             let children = table.children(stat.process.pid).iter().filter(|_| is_shell);
             members.extend(children.filter(|child| !child.ignores_interrupts));
         }
@@ -197,7 +197,7 @@ fn is_shell(pid: i32) -> bool {
         .is_some_and(|name| SHELLS.contains(&name))
 }
 
-/// What says which instance a process belongs to.
+/// The evidence for which instance a process belongs to.
 #[derive(Debug, Default)]
 pub(crate) struct Lineage {
     ancestors: Vec<Process>,
@@ -206,7 +206,7 @@ pub(crate) struct Lineage {
 }
 
 impl Lineage {
-    /// That of a process. One in another namespace of ids has the id 0, and no lineage.
+    /// The lineage of a process. One in another PID namespace has the id 0, and no lineage.
     pub(crate) fn of(pid: i32) -> io::Result<Self> {
         let mut lineage = Lineage::default();
         let mut next = pid;
@@ -224,7 +224,7 @@ impl Lineage {
         Ok(lineage)
     }
 
-    /// That of a node which the daemon runs for an instance.
+    /// The lineage of a node that the daemon runs for an instance.
     pub(crate) fn marked(mark: String) -> Self {
         Lineage {
             mark: Some(mark),
@@ -240,7 +240,7 @@ impl Lineage {
             .any(|root| self.ancestors.contains(root))
     }
 
-    /// Whether it says that it belongs to this run.
+    /// Whether its environment or process group claims this run.
     pub(crate) fn names(&self, run: &Run) -> bool {
         self.mark.as_ref() == Some(&run.mark)
             || run.process.is_some_and(|main| Some(main.pid) == self.group)
@@ -269,7 +269,7 @@ fn mark_of(pid: i32) -> io::Result<Option<String>> {
     Ok(mark.map(|mark| String::from_utf8_lossy(mark).into_owned()))
 }
 
-/// Lets the kernel forget the children that have ended: guardians, and orphans.
+/// Reaps the children that have exited: guardians and orphans.
 pub(crate) fn reap_all() {
     // A real-time signal has no name in `nix`, which reaps that child and then fails.
     while let Ok(WaitStatus::Exited(..) | WaitStatus::Signaled(..)) | Err(Errno::EINVAL) =
@@ -277,7 +277,7 @@ pub(crate) fn reap_all() {
     {}
 }
 
-/// What tells this boot of the machine from all others: start times count from it.
+/// Identifies this boot of the machine, from which start times count.
 pub(crate) fn boot_id() -> String {
     static ID: OnceLock<String> = OnceLock::new();
     let read = || {

@@ -1,10 +1,10 @@
-//! One program: it compares the instances that run with those that should, and takes one step towards them.
+//! Reconciles one program: compares the running instances with the desired state, and takes one step towards it.
 //!
-//! Every command only changes what should run.
-//! An instance that runs anything else is replaced, one after the other: its successor starts beside it, or when it has ended.
-//! If a successor fails, what should run is set back, and the same rule brings back the instances that were replaced already.
+//! Commands only change the desired state.
+//! Outdated instances are replaced one at a time: a successor starts beside its predecessor, or after that has exited.
+//! If a successor fails, the desired state is rolled back, and the same rule restores the instances that were already replaced.
 //!
-//! `change.rs` has the commands, and `starting.rs` starts instances and finds them again.
+//! `change.rs` has the commands, and `starting.rs` starts and adopts instances.
 
 mod change;
 mod starting;
@@ -45,7 +45,7 @@ pub(crate) struct Supervised {
     scale: Scale,
     last_version: u32,
     instances: Vec<Instance>,
-    /// For the instances that have failed lately, by number.
+    /// The restart back-off of each recently failed instance, by number.
     backoffs: BTreeMap<u32, Backoff>,
     change: Option<Change>,
     /// Since when it waits for a program that it needs, and for which.
@@ -95,7 +95,7 @@ impl Supervised {
         self.state
     }
 
-    /// Whether other programs can rely on it: its least number of instances are ready, of whichever version.
+    /// Whether other programs can rely on it: its minimum number of instances are ready, of any version.
     pub(crate) fn is_serving(&self) -> bool {
         let has = |number| {
             self.instances
@@ -169,7 +169,7 @@ impl Supervised {
         self.count() == 0 && !self.instances.is_empty()
     }
 
-    /// The nodes of the instances that are about to be stopped as idle, or are being stopped so.
+    /// The nodes of the instances that are being stopped as idle, or are about to be.
     pub(crate) fn idle_stopping_nodes<'a>(
         &'a self,
         attached: &'a AttachedNodes,
@@ -226,9 +226,9 @@ impl Supervised {
         }
     }
 
-    /// Takes a step towards what should run.
+    /// Takes one step towards the desired state.
     ///
-    /// `awaited` is a program that it needs and that is not ready. It `is_needed` while a program that starts after it is being stopped.
+    /// `pending_dependency` is a program in its `after` that is not ready. It `is_needed` while a program that depends on it is being stopped.
     pub(crate) fn reconcile(
         &mut self,
         cx: &mut ReconcileContext<'_>,
@@ -331,9 +331,9 @@ impl Supervised {
         }
     }
 
-    /// Takes a step for one instance number; returns whether exactly the wanted process runs there, and is ready.
+    /// Reconciles one instance number; returns whether only the desired process runs there, and is ready.
     ///
-    /// A running process is only replaced in its turn, which is when all lower numbers are done.
+    /// A running process is replaced only if `may_replace`, which holds when all lower numbers are done.
     fn reconcile_instance(
         &mut self,
         cx: &mut ReconcileContext<'_>,
@@ -360,7 +360,7 @@ impl Supervised {
             }
         };
         if let Some(current) = current.first() {
-            // Without `roles`, those of its predecessor say when it has come up.
+            // Without `roles`, a successor is up when it holds its predecessor's roles.
             let has_roles = !self.desired.program.roles.is_empty()
                 || current.since + self.desired.program.ready_within.min(ROLE_TAKEOVER_TIMEOUT)
                     <= cx.now
@@ -378,7 +378,7 @@ impl Supervised {
             .backoffs
             .get(&number)
             .is_some_and(|backoff| cx.now < backoff.until);
-        // A spare instance has left its roles, or is about to, so a message must not wait for its end.
+        // An instance that is scaled down has left its roles, or is about to, so a message must not wait for its exit.
         others.retain(|other| !other.is_scaling_down);
         let is_stopping = others.iter().any(|other| other.run.is_stopping);
         if is_backing_off || is_stopping || !others.is_empty() && !may_replace {
@@ -442,7 +442,7 @@ impl Supervised {
         self.last_exit = Some(exit);
     }
 
-    /// Ends a step: notes the state, writes it to disk, and answers the command if its change is complete.
+    /// Updates the state, writes it to disk, and replies to the command if its change is complete.
     fn finish_step(&mut self, cx: &mut ReconcileContext<'_>, is_done: bool) {
         let launch = self.launch();
         let is_outdated = |instance: &Instance| instance.run.launch != launch;
@@ -525,7 +525,7 @@ impl Supervised {
         }
     }
 
-    /// What ran before the change that is under way.
+    /// The desired state before the change that is under way.
     fn committed(&self) -> &DesiredState {
         self.change
             .as_ref()
@@ -578,14 +578,14 @@ fn unix_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// After a stop-first deploy, the new version has to run for this long before the old one is given up.
+/// After a stop-first deploy, the new version must run for this long before the deploy succeeds.
 const PROBATION: Duration = Duration::from_secs(5);
 /// How long a successor without `roles` is given to take up those of its predecessor.
 const ROLE_TAKEOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// By this time the mesh knows that an idle instance is about to be stopped.
+/// How long the mesh is notified before an idle instance is stopped.
 const IDLE_STOP_NOTICE: Duration = Duration::from_secs(1);
-/// The pause before a failed instance starts again; it doubles with each failure.
+/// The first back-off before a failed instance restarts; it doubles with each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
-/// The pause after the fourth failure in a row.
+/// The back-off after the fourth failure in a row.
 const BACKOFF_CRASH_LOOP: Duration = Duration::from_millis(800);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);

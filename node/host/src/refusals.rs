@@ -1,4 +1,4 @@
-//! Keeps a peer that is refused again and again from filling the log.
+//! Rate-limits the log lines about refused peers.
 
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// The sentence for the log, unless there are too many.
+    /// Returns the line to log, or `None` if it is suppressed.
     pub fn note(&mut self, message: String) -> Option<String> {
         let now = Instant::now();
         let until = self.until.map_or(now, |until| until.max(now));

@@ -1,8 +1,8 @@
-//! Asking the daemon of another machine, over the mesh.
+//! Remote control of another machine's daemon, over the mesh.
 //!
 //! Every daemon holds the role `rolecast:host`, and shows its programs to every member.
 //! It changes them only on an order that one of its operators has signed.
-//! An order contains the daemon's present challenge, so it is valid once and at that daemon alone, and the digest of a file that follows it.
+//! An order contains the daemon's current challenge, so it is valid only once and only at that daemon. It also contains the digest of each file that follows it.
 //!
 //! This file has the messages and the operator's side; `serve` has the daemon's.
 
@@ -52,7 +52,7 @@ struct Order {
     archive: Option<FileHeader>,
 }
 
-/// A file that follows an order.
+/// Describes a file that follows an order.
 #[derive(Debug, Serialize, Deserialize)]
 struct FileHeader {
     name: String,
@@ -71,11 +71,11 @@ enum RemoteResponse {
     Challenge(String),
     /// The order's challenge has been used or has expired.
     Stale,
-    /// The next piece of the file may come.
+    /// The daemon is ready for the next piece of the file.
     More,
 }
 
-/// The daemon of some machine.
+/// A client for the daemon of any machine.
 #[derive(Debug)]
 pub struct Remote {
     channel: Channel,
@@ -93,7 +93,7 @@ impl Remote {
     /// Asks the daemon, and waits until a change is complete. The file of a deployment, and data that is to be copied, are on this machine, and are sent.
     ///
     /// # Errors
-    /// Why there is no answer, or why the request was refused or failed, as a sentence.
+    /// The daemon did not answer, or the request was refused or failed.
     pub async fn ask(&self, request: &Request, key: Option<&OperatorKey>) -> Response {
         let response = match request {
             Request::Programs => {
@@ -170,7 +170,7 @@ impl Remote {
                 RemoteResponse::Challenge(challenge) => unsigned.challenge = challenge,
                 _ => return Err(OTHER_VERSION.to_owned()),
             }
-            // A daemon that handed on another one's challenge would get an order for that one.
+            // Otherwise a daemon could relay another daemon's challenge, and obtain an order for that daemon.
             if !unsigned.challenge.starts_with(&self.daemon.to_hex()) {
                 return Err("the daemon's challenge is that of another node".to_owned());
             }
@@ -228,13 +228,13 @@ impl Remote {
 async fn open(path: &Path) -> io::Result<File> {
     if !tokio::fs::metadata(path).await?.is_file() {
         return Err(io::Error::other(
-            "it is no file; for a directory with data, use --data",
+            "it is not a file; for a directory with data, use --data",
         ));
     }
     File::open(path).await
 }
 
-/// A directory as a tar archive, in a file without a name.
+/// Packs a directory into an unlinked temporary tar archive.
 async fn pack(directory: PathBuf) -> io::Result<File> {
     let pack = move || {
         let path = std::env::temp_dir().join(format!("rolecast-{}.tar", std::process::id()));
@@ -277,7 +277,7 @@ fn unreadable(path: &Path, error: &io::Error) -> String {
 
 const OTHER_VERSION: &str = "the daemon is of another version than this command";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A change takes as long as its program needs; a daemon's death ends the wait before.
+/// A change takes as long as its program needs; if the daemon dies, the request fails sooner.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const ORDER_ATTEMPTS: usize = 5;
 const PIECE_BYTES: usize = 256 << 10;

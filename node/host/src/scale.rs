@@ -6,7 +6,7 @@ use rolecast_transport::attach::WORK_PERIOD;
 
 use crate::settings::Program;
 
-/// The number of instances, and what it follows from.
+/// The desired number of instances, and the times that it depends on.
 #[derive(Debug)]
 pub(crate) struct Scale {
     count: u32,
@@ -55,7 +55,7 @@ impl Scale {
         self.needed_at = now;
     }
 
-    /// Changes the number by one, or to none.
+    /// Scales up or down by one instance, or to zero.
     pub(crate) fn adjust(&mut self, now: Instant, program: &Program, load: Load) {
         let count = self.count(program);
         if load.has_work || load.has_backlog {
@@ -64,7 +64,7 @@ impl Scale {
         if load.has_backlog || load.are_all_busy {
             self.full_at = now;
         }
-        // Work is reported this much later.
+        // Reports of work lag by up to `WORK_PERIOD`.
         let has_elapsed = |since: Instant, default| {
             now.duration_since(since) > program.idle_stop.unwrap_or(default) + WORK_PERIOD
         };

@@ -1,4 +1,4 @@
-//! What the daemon is told by its configuration file.
+//! The daemon's configuration.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,11 +16,11 @@ use crate::operator::Operator;
 /// The daemon's part of the configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Where processes attach and commands ask.
+    /// The socket for attaching processes and for control commands.
     pub socket: PathBuf,
     /// The users that may attach, besides root, the daemon's own and those of its programs.
     pub users: Vec<String>,
-    /// Whose signed orders from other machines are carried out.
+    /// The operators whose signed orders from other machines are accepted.
     pub operators: Vec<Operator>,
     /// Where versions, logs and the list of running processes are kept.
     pub directory: PathBuf,
@@ -40,7 +40,7 @@ pub struct Program {
     pub instances_up_to: Option<u32>,
     /// Whether it runs only after a message was sent to one of its roles that had no holder.
     pub is_on_demand: bool,
-    /// After how long without work it stops, or has one instance less.
+    /// How long without work before it stops, or scales down by one instance.
     pub idle_stop: Option<Duration>,
     /// The roles that it may hold and send to.
     pub may: May,
@@ -52,25 +52,25 @@ pub struct Program {
     pub check: Option<Check>,
     /// An instance that is not ready after this time has failed.
     pub ready_within: Duration,
-    /// An instance that has not ended this long after it was asked to is killed.
+    /// An instance that has not exited this long after it was told to stop is killed.
     pub stop_within: Duration,
     /// Variables besides those of the daemon.
     pub env: BTreeMap<String, String>,
     /// The user to run as, if not the daemon's.
     pub user: Option<String>,
-    /// The directory to run in, as it is spelled: it may lead through a link that is switched.
+    /// The working directory as configured: it may lead through a symlink that is switched.
     pub directory: PathBuf,
     /// Where `directory` and the command's file led when they were last [resolved](Program::resolve).
     pub resolved: Resolved,
-    /// The name of the signal that asks an instance to end, such as `SIGTERM`.
+    /// The name of the stop signal, such as `SIGTERM`.
     pub stop_signal: String,
     /// How an instance is replaced, if the configuration says.
     pub replace: Option<Replace>,
-    /// How many good versions are kept, with the present one.
+    /// How many good versions are kept, with the current one.
     pub keep_versions: usize,
 }
 
-/// Directories without links.
+/// Directories with their symlinks resolved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resolved {
     pub(crate) working_dir: PathBuf,
@@ -87,7 +87,7 @@ pub enum Replace {
     StopFirst,
 }
 
-/// How an instance shows that it works.
+/// What a health check tests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Test {
     /// It replies to a request with this payload.
@@ -108,7 +108,7 @@ pub enum Test {
 /// A health check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// What is tried.
+    /// What is tested.
     pub test: Test,
     /// The time between two checks.
     pub every: Duration,
@@ -126,7 +126,7 @@ pub fn signal_named(name: &str) -> Option<Signal> {
 }
 
 impl Program {
-    /// Follows the links on the way to its directory and to its file, as they are at this moment.
+    /// Resolves the symlinks in the paths of its directory and its file.
     pub fn resolve(&mut self) {
         let working_dir = self
             .directory
@@ -205,7 +205,7 @@ impl Default for Check {
 /// Checks that `after` names programs that exist, and has no cycle.
 ///
 /// # Errors
-/// What is wrong, as the end of a sentence.
+/// `after` names an unknown program, or has a cycle.
 pub fn check_order(programs: &BTreeMap<String, Program>) -> Result<(), String> {
     for (name, program) in programs {
         if let Some(unknown) = program

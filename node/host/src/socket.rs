@@ -1,6 +1,6 @@
-//! The daemon's Unix socket: processes attach over it, and commands ask over it.
+//! The daemon's Unix socket, for processes that attach and for control commands.
 //!
-//! Any user can connect; the kernel says who it is, and the daemon decides.
+//! Any user can connect; the daemon authorizes the peer credentials that the kernel reports.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -32,7 +32,7 @@ pub(crate) struct Peer {
     pub(crate) to_process: mpsc::Sender<ToProcess>,
 }
 
-/// Listens at a path, in place of a daemon that has ended. An error is a sentence.
+/// Binds the socket, replacing a stale one.
 pub(crate) async fn bind(path: &Path) -> Result<UnixListener, String> {
     let shown = path.display();
     if UnixStream::connect(path).await.is_ok() {
@@ -100,7 +100,7 @@ pub(crate) async fn serve(
         };
         by_process.retain(|_, count| Arc::strong_count(count) > 1);
         by_user.retain(|_, count| Arc::strong_count(count) > 1);
-        // A process in another namespace of ids has none here, and only its user's limit applies.
+        // A process in another PID namespace has no id here, and only its user's limit applies.
         let (uid, pid) = (credentials.uid(), credentials.pid().unwrap_or(0));
         if acts_for.is_some() && pid != std::process::id().cast_signed() {
             continue;
@@ -179,7 +179,7 @@ const CONNECTIONS_PER_PROCESS_MAX: usize = 32;
 const CONNECTIONS_PER_USER_MAX: usize = 768;
 const OUTBOX_MAX: usize = 8;
 const LINE_BYTES_MAX: usize = 64 << 10;
-/// A peer that says nothing at first, or reads nothing, for this long is disconnected.
+/// A peer that sends no first message, or reads nothing, for this long is disconnected.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const REBIND_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! What outlasts the daemon, in a directory for each program.
+//! The persistent state, in a directory for each program.
 //!
 //! | file | holds |
 //! | --- | --- |
@@ -51,7 +51,7 @@ pub(crate) struct SavedState {
     pub(crate) originals: BTreeMap<u32, Original>,
 }
 
-/// What a program should run as.
+/// A program's version history and restart generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Release {
     /// The configured file that deployed files stand in for. If the configuration names another one, that one runs.
@@ -59,7 +59,7 @@ pub(crate) struct Release {
     /// The directory of that file, without links.
     #[serde(default)]
     pub(crate) home: Option<PathBuf>,
-    /// The last good versions, the present one last; never empty.
+    /// The last good versions, the current one last; never empty.
     pub(crate) versions: Vec<Version>,
     /// Rises with each `restart`.
     pub(crate) generation: u32,
@@ -77,7 +77,7 @@ pub(crate) struct Version {
 /// One start of an instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Run {
-    /// Unique on this machine; the process has it in its environment.
+    /// The run's id, unique on this machine. The process has it in `ROLECAST_RUN`.
     pub(crate) mark: String,
     pub(crate) instance: u32,
     pub(crate) launch: Launch,
@@ -113,7 +113,7 @@ impl Store {
             .collect()
     }
 
-    /// An error is a sentence.
+    /// Reads `state.json`, if it exists.
     pub(crate) fn load(&self) -> Result<Option<SavedState>, String> {
         let path = self.0.join(STATE);
         let unusable = |why: &dyn std::fmt::Display| {
@@ -133,7 +133,7 @@ impl Store {
         }
     }
 
-    /// Replaces the state in one step. Only the daemon's user may read it, since it holds the programs' environments.
+    /// Replaces the state atomically. Only the daemon's user may read it, since it holds the programs' environments.
     pub(crate) fn save(&self, saved: &SavedState) -> io::Result<()> {
         create_public(&self.0)?;
         replace_private(&self.0.join(STATE), &serde_json::to_vec_pretty(saved)?)
@@ -188,7 +188,7 @@ impl Store {
             .truncate(true)
             .mode(0o640)
             .open(path.with_extension("log.1"));
-        // On a full disk the copy fails, and cutting is what helps.
+        // On a full disk the copy fails, but truncating still frees space.
         let _ = before
             .and_then(|mut before| io::copy(&mut (&log).take(3 * LOG_BYTES_MAX), &mut before));
         log.set_len(0)
@@ -209,7 +209,7 @@ pub fn create_public(directory: &Path) -> io::Result<()> {
     sync_entry(directory)
 }
 
-/// Replaces a file in one step, durably. Only this user may read it.
+/// Replaces a file atomically and durably. Only this user may read it.
 pub(crate) fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut next = path.as_os_str().to_owned();
     next.push(".next");
@@ -225,7 +225,7 @@ pub(crate) fn replace_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
     sync_entry(path)
 }
 
-/// Makes it durable that a file is in its directory.
+/// Syncs the directory that contains a file.
 pub(crate) fn sync_entry(path: &Path) -> io::Result<()> {
     path.parent()
         .map_or(Ok(()), |directory| File::open(directory)?.sync_all())

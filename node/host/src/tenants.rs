@@ -54,7 +54,7 @@ pub struct Tenant {
     pub mark: String,
     /// Whether its program has a `may`.
     pub is_restricted: bool,
-    /// Whether it is to get no new work. The channel closes when the instance has ended.
+    /// Whether it is stopping, and so gets no new work. The channel closes when the instance has ended.
     pub is_stopping: watch::Receiver<bool>,
     /// The roles whose messages it may still be working through. It is not signalled while there is one, up to `stop-within`.
     pub unread: watch::Sender<BTreeSet<RoleName>>,
@@ -159,7 +159,7 @@ impl Tenants {
     /// The instance to which the client of a connection on this machine belongs. This blocks for some milliseconds.
     ///
     /// # Errors
-    /// It may be a restricted instance, and cannot be told.
+    /// The client may be a restricted instance, and cannot be identified.
     pub fn by_connection(
         &self,
         client: SocketAddr,
@@ -188,7 +188,7 @@ impl Tenants {
         if let Some(run) = runs.iter().find(|run| has_it(run)) {
             return Ok(self.tenant(&run.mark));
         }
-        // Root in a container may not look into the processes of other users.
+        // Root in a container may be unable to inspect the processes of other users.
         runs.retain(|run| {
             let user = run
                 .launch
@@ -210,7 +210,7 @@ impl Tenants {
     /// Starts a node that acts for an instance. Cancel safe.
     ///
     /// # Errors
-    /// Why it cannot, as a sentence.
+    /// The node cannot start or attach.
     pub async fn start_node(&self, mark: &str) -> Result<Node, String> {
         let bind = || -> io::Result<_> {
             // The name is in the abstract namespace, so it needs no disk.

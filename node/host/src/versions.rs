@@ -31,11 +31,11 @@ const ORIGINAL_BYTES_MAX: u64 = 1 << 30;
 pub(crate) struct Original {
     /// The stamp of the build that was started last.
     pub(crate) ran: String,
-    /// The stamp that the file had when a later version was deployed. From then on, the version keeps to its build.
+    /// The stamp that the file had when a later version was deployed. From then on, the version is pinned to its build.
     pub(crate) superseded_at: Option<String>,
 }
 
-/// Tells one build of a file from the next; empty if there is no such file.
+/// Identifies one build of a file; empty if there is no such file.
 pub(crate) fn stamp(file: &Path) -> String {
     fs::metadata(file)
         .map(|metadata| stamp_of(&metadata))
@@ -52,7 +52,7 @@ fn stamp_of(metadata: &Metadata) -> String {
     )
 }
 
-/// The user of a program, if the daemon has to give it the copies.
+/// The user of a program, if the daemon must make it the owner of the copies.
 fn owner(user: Option<&str>) -> Option<User> {
     find_user(user?)
         .ok()
@@ -74,7 +74,7 @@ impl Store {
     ) -> io::Result<PathBuf> {
         if !fs::metadata(file)?.is_file() {
             return Err(io::Error::other(
-                "it is no file; for a directory with data, use --data",
+                "it is not a file; for a directory with data, use --data",
             ));
         }
         let path = self.version_path(&number.to_string(), file);
@@ -87,7 +87,7 @@ impl Store {
         self.version_path(stamp, file)
     }
 
-    /// Copies the present build of the configured file in the background, unless that has been done; returns its stamp.
+    /// Copies the current build of the configured file in the background, unless that has been done; returns its stamp.
     pub(crate) fn back_up_original(
         &self,
         file: &Path,
@@ -155,7 +155,7 @@ impl Store {
             .flatten()
         {
             if !names.contains(&entry.file_name().as_os_str()) {
-                // What stays goes with the next change.
+                // If this fails, the next change tries again.
                 let _ = fs::remove_dir_all(entry.path());
             }
         }
@@ -200,7 +200,7 @@ fn copy(mut source: File, path: &Path, user: Option<&str>) -> io::Result<()> {
     sync_entry(path)
 }
 
-/// Syncs a tree, and gives it to its owner.
+/// Syncs a tree, and changes its owner.
 fn sync_and_chown(path: &Path, owner: Option<&User>) -> io::Result<()> {
     let kind = fs::symlink_metadata(path)?.file_type();
     if kind.is_dir() {

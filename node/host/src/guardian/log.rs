@@ -8,7 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
-/// A log is rotated when it is longer.
+/// A longer log is rotated.
 pub(crate) const LOG_BYTES_MAX: u64 = 8 << 20;
 
 /// A log that rotates itself. What cannot be written is dropped.
@@ -27,7 +27,7 @@ impl Log {
         if named.take_if(|named| named.len() > LOG_BYTES_MAX).is_some() {
             fs::rename(&self.path, self.path.with_extension("log.1"))?;
         }
-        // The file may have been rotated or deleted by someone else.
+        // Another process may have rotated or deleted the file.
         let is_named = |file: &File| {
             file.metadata()
                 .ok()

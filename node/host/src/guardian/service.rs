@@ -1,6 +1,6 @@
 //! The guardian of one of the daemon's programs, or of its check.
 //!
-//! It outlives the daemon, so it takes no orders: it starts the program, copies its output to the log, and ends when no descendant is left.
+//! It outlives the daemon, so it takes no instructions: it starts the program, copies its output to the log, and exits when no descendant is left.
 //! So the processes of an instance are the descendants of its guardian, whatever they do to their group, session or environment.
 //! The guardian's command line says which instance it guards, for a daemon whose state on disk is stale.
 
@@ -29,7 +29,7 @@ use super::{cgroup, own_executable};
 
 /// The first argument with which this executable becomes such a guardian.
 pub(super) const AS_SERVICE: &str = "--as-service";
-/// What the daemon may have been given, and its programs must not inherit.
+/// Variables that the daemon may have, and its programs must not inherit.
 const WITHHELD_VARIABLES: [&str; 4] = [
     "ROLECAST_SECRET",
     "ROLECAST_SECRET_FILE",
@@ -74,7 +74,7 @@ enum Report {
 /// How the main process has ended.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct ExitReport {
-    /// As a sentence.
+    /// A description, such as "it ended with code 1".
     pub(crate) how: String,
     pub(crate) is_success: bool,
     /// The end of a check's output.
@@ -89,7 +89,7 @@ pub(crate) struct GuardianHandle {
     reports: BufReader<PipeReader>,
 }
 
-/// What a guardian has to say at this moment.
+/// The status of a guardian and its main process.
 pub(crate) enum GuardianStatus {
     Running,
     MainExited(ExitReport),
@@ -98,7 +98,7 @@ pub(crate) enum GuardianStatus {
 }
 
 impl Service {
-    /// Starts the guardian, with this label as its arguments, and blocks until the program runs. An error is a sentence.
+    /// Starts the guardian, with this label as its arguments, and blocks until the program runs.
     ///
     /// The caller reaps the guardian.
     pub(crate) fn start(&self, label: &[String]) -> Result<GuardianHandle, String> {
@@ -138,7 +138,7 @@ impl Service {
 }
 
 impl GuardianHandle {
-    /// From here on, [`poll_status`](Self::news) does not wait.
+    /// Makes [`poll_status`](Self::poll_status) non-blocking.
     pub(crate) fn set_nonblocking(&self) {
         // It is an open pipe.
         let _ = fcntl(self.reports.get_ref(), FcntlArg::F_SETFL(OFlag::O_NONBLOCK));
@@ -153,7 +153,7 @@ impl GuardianHandle {
     }
 }
 
-/// Each report is written at once, and is shorter than what a pipe keeps together.
+/// Each report is one write below `PIPE_BUF`, and so is atomic.
 fn next_report(reports: &mut BufReader<PipeReader>) -> io::Result<Option<Report>> {
     let mut line = String::new();
     match reports.read_line(&mut line)? {
@@ -181,7 +181,7 @@ pub(crate) fn find_all(table: &ProcessTable) -> Vec<(Process, Vec<String>)> {
         .collect()
 }
 
-/// Does the work of the guardian.
+/// The guardian's main function.
 pub(super) fn run() -> ExitCode {
     let daemon = getppid();
     let Ok(service) = serde_json::from_reader::<_, Service>(io::stdin().lock()) else {
@@ -205,7 +205,7 @@ pub(super) fn run() -> ExitCode {
             });
             report(&Report::Ended(wait_for(main)));
             if getppid() == daemon {
-                // It looks anyway, a little later.
+                // If this fails, the daemon notices at its next tick.
                 let _ = kill(daemon, Signal::SIGCHLD);
             }
             while waitpid(None, None) != Err(Errno::ECHILD) {}
@@ -311,7 +311,7 @@ fn read_tail(mut output: PipeReader) -> String {
 }
 
 impl Service {
-    /// Starts the program, and returns its id and its output. An error is a sentence.
+    /// Starts the program, and returns its id and its output.
     fn spawn(&self) -> Result<(Pid, PipeReader), String> {
         let (file, arguments) = self.command.split_first().ok_or("its command is empty")?;
         let user = self.user.as_deref().map(find_user).transpose()?;
@@ -424,7 +424,7 @@ fn as_user<T>(user: Option<&User>, spawn: impl FnOnce() -> Result<T, String>) ->
     spawned
 }
 
-/// A user by name or number. An error is a sentence.
+/// Finds a user by name or number.
 pub(crate) fn find_user(name: &str) -> Result<User, String> {
     let by_number = || User::from_uid(unistd::Uid::from_raw(name.parse().ok()?)).ok()?;
     let user = User::from_name(name).ok().flatten().or_else(by_number);

@@ -10,7 +10,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
-/// One process, which no later one with the same id is taken for.
+/// A process identity that is safe against the reuse of ids.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Process {
     pub(crate) pid: i32,
@@ -28,7 +28,7 @@ impl Process {
     pub(crate) fn is_running(self) -> bool {
         match Stat::of(self.pid) {
             Ok(stat) => stat.process == self && !stat.has_ended,
-            // Without a free file descriptor nothing can be read, and that is not the process's end.
+            // The read also fails without a free file descriptor, which does not mean that the process has exited.
             Err(_) => Path::new("/proc").join(self.pid.to_string()).exists(),
         }
     }
@@ -114,7 +114,7 @@ impl ProcessTable {
     }
 }
 
-/// The words of a process's command line.
+/// The arguments of a process's command line.
 pub(crate) fn command_line(pid: i32) -> Vec<String> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let line = String::from_utf8_lossy(&line);

@@ -30,12 +30,12 @@ const GRACE: Duration = Duration::from_secs(2);
 const LINGER: Duration = Duration::from_secs(1);
 /// The same for a filter, whose result waits meanwhile.
 const FILTER_LINGER: Duration = Duration::from_millis(500);
-/// How often the clock is read: timers stand still while the machine sleeps.
+/// How often the clock is read: timers stall while the machine is suspended.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a guardian sleeps that has no deadline.
+/// How long a guardian without a deadline sleeps.
 const IDLE: Duration = Duration::from_secs(3_600);
 
-/// Does the work of a guardian if this process was started as one, and returns its exit code.
+/// Runs as a guardian if this process was started as one, and returns its exit code.
 ///
 /// An executable that uses [`Guarded`](super::Guarded) calls this before anything else.
 #[must_use]
@@ -89,7 +89,7 @@ fn exec(guardian: Pid, args: &[OsString]) -> ExitCode {
 }
 
 fn print_error(message: std::fmt::Arguments<'_>) {
-    // Who closed the standard error does not want to know.
+    // The standard error may be closed.
     let _ = writeln!(io::stderr(), "error: {message}");
 }
 
@@ -290,7 +290,7 @@ impl GuardedTree {
         self.left_behind = tree::kill_at_once(Pid::this());
     }
 
-    /// Ends the tree if it is time; returns how long to wait before the next look.
+    /// Stops the tree if that is due; returns how long to wait before the next check.
     fn enforce(&mut self, now: Deadline) -> Duration {
         let is_expiring = now.plus(TERM_LEAD) >= self.deadline;
         if self.kill_at.is_none() && (is_expiring || self.lingers_until.is_some_and(|at| now >= at))

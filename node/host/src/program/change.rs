@@ -1,4 +1,4 @@
-//! The commands that change what a program should run as, and the way back if that fails.
+//! The commands that change a program's desired state, and the rollback if a change fails.
 
 use std::path::PathBuf;
 use std::time::Instant;
@@ -15,11 +15,11 @@ use crate::versions::{Original, stamp};
 /// A change that is under way.
 #[derive(Debug)]
 pub(super) struct Change {
-    /// What should run if the change fails.
+    /// The state to roll back to.
     pub(super) previous: DesiredState,
     cause: Cause,
     began: Instant,
-    /// Set when it has failed; the command is answered when the program is back.
+    /// Set when it has failed; the command is answered when the rollback is complete.
     failure: Option<String>,
     /// `None` if the daemon has found the configuration changed when it started.
     reply: Option<oneshot::Sender<Response>>,
@@ -34,12 +34,12 @@ enum Cause {
 }
 
 impl Change {
-    /// A program that a reload adds has nothing to go back to, and is tried again like any that fails.
+    /// A program that a reload adds has nothing to roll back to, and is restarted like any that fails.
     fn can_roll_back(&self) -> bool {
         self.previous.program.instances > 0
     }
 
-    /// When the change began, if the instances that it starts have to prove themselves.
+    /// When the change began, if the instances that it starts are on probation.
     pub(super) fn probation(&self, desired: &DesiredState) -> Option<Instant> {
         let is_new = self.cause != Cause::SameVersion || self.previous.program != desired.program;
         (is_new && self.can_roll_back() && self.failure.is_none()).then_some(self.began)
@@ -56,7 +56,7 @@ impl Change {
 }
 
 impl Supervised {
-    /// Why the program cannot be changed so at this moment.
+    /// Why this action is refused at this moment, if it is.
     pub(crate) fn refusal(&self, action: &Action) -> Option<String> {
         let name = &self.name;
         match action {
@@ -119,7 +119,7 @@ impl Supervised {
         }
     }
 
-    /// Gives up the change that is under way, if there is one.
+    /// Cancels the change that is under way, if there is one.
     pub(crate) fn cancel_change(&mut self, why: &str) {
         if let Some(change) = self.change.take() {
             if change.can_roll_back() {
@@ -147,7 +147,7 @@ impl Supervised {
         }
     }
 
-    /// Makes a version of a build in place, so that the build before it can be brought back.
+    /// Records a file that was rebuilt in place as a version, so that the previous build can be restored.
     fn add_new_build(&mut self) {
         let original = self.originals.get(&self.desired.release.current().number);
         let is_new = |(original, file): (&Original, PathBuf)| {
@@ -165,7 +165,7 @@ impl Supervised {
         }
     }
 
-    /// What the version does not name is the present one's.
+    /// Adds a version, which inherits the current file or data if it names none.
     fn add_version(&mut self, version: Version) {
         let current = self.desired.release.current().clone();
         let stamp = self.configured_file().map(|file| stamp(&file));
@@ -192,14 +192,14 @@ impl Supervised {
         release.versions.drain(..too_many);
     }
 
-    /// Begins to run as the configuration says. No other change may be under way.
+    /// Begins to apply a changed configuration. No other change may be under way.
     pub(crate) fn reconfigure(
         &mut self,
         program: Program,
         reply: Option<oneshot::Sender<Response>>,
     ) {
         self.record_change(Cause::Configuration, reply);
-        // Other roles or another check are tried on a successor, so that a mistake in them ends no instance that works.
+        // Changed roles or checks are tried on a successor, so that a mistake in them stops no working instance.
         let previous = &self.desired.program;
         if (&previous.roles, &previous.check) != (&program.roles, &program.check) {
             self.desired.release.generation += 1;
@@ -217,7 +217,7 @@ impl Supervised {
         self.configure(program);
     }
 
-    /// Takes over a program's settings. Deployed files stand in for one configured file only.
+    /// Applies a program's settings. Deployed versions are dropped if the configured file is a different one.
     pub(super) fn configure(&mut self, program: Program) {
         let (release, home) = (&mut self.desired.release, &program.resolved.home);
         let has_moved = release.home.is_some() && home.is_some() && release.home != *home;
@@ -249,7 +249,7 @@ impl Supervised {
         });
     }
 
-    /// Sets back what should run. The command is answered at once if there is nothing to go back to, or if going back fails too.
+    /// Rolls back the desired state. The command is answered at once if there is nothing to roll back to, or if the rollback fails too.
     pub(super) fn fail_change(&mut self, cx: &mut ReconcileContext<'_>, why: &str) {
         let Some(mut change) = self.change.take() else {
             return;
@@ -275,7 +275,7 @@ impl Supervised {
         change.finish(cx, Err(failure));
     }
 
-    /// What should run does: stores that, and answers the command.
+    /// Saves the desired state once it is reached, and replies to the command.
     pub(super) fn commit_change(&mut self, cx: &mut ReconcileContext<'_>, mut change: Change) {
         self.save(cx);
         if let Some(save_error) = self.save_error.clone() {

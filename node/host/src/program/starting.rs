@@ -1,4 +1,4 @@
-//! Starts the instances of a program, and finds those again that an earlier daemon has started.
+//! Starts the instances of a program, and adopts those that an earlier daemon has started.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -56,7 +56,7 @@ impl Supervised {
         }
     }
 
-    /// Reads a program's state, and finds its processes again. An error is a sentence.
+    /// Loads a program's state, and adopts its processes.
     pub(crate) fn open(
         name: &str,
         program: Program,
@@ -106,7 +106,7 @@ impl Supervised {
         Ok(this)
     }
 
-    /// The same for a program that has gone from the configuration while the daemon was away: its processes are stopped.
+    /// Opens a program that was removed from the configuration while no daemon ran, so that its processes are stopped.
     pub(crate) fn open_removed(
         name: &str,
         directory: &Path,
@@ -124,7 +124,7 @@ impl Supervised {
         Ok(Some(removed).filter(|removed| !removed.is_inactive()))
     }
 
-    /// Takes over the stored runs, and those whose guardians run although a full disk or a crash has kept them from being stored.
+    /// Adopts the stored runs, and those with a running guardian that a full disk or a crash kept from being stored.
     fn adopt(&mut self, mut runs: Vec<Run>, table: &ProcessTable) {
         let (launch, own) = (self.launch(), self.store.0.to_string_lossy());
         for (guardian, label) in find_all(table) {
@@ -176,12 +176,12 @@ impl Supervised {
             .and_then(|file| file.metadata().ok()?.modified().ok());
         let began = began_ms.map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
         if !self.originals.contains_key(&launch.version) && built.is_some() && built <= began {
-            // Without an original, nothing stands against starting the file.
+            // Without an original, this cannot fail.
             let _ = self.file_to_run();
         }
     }
 
-    /// Tells the gateway of the instances that were found, and has those replaced that look for it at another address.
+    /// Registers the adopted instances with the gateway, and replaces those that expect it at another address.
     pub(crate) fn register_tenants(&mut self, tenants: &Tenants) {
         self.runs().for_each(|run| tenants.update(run));
         let has_moved = |run: &Run| run.url.as_deref().is_some_and(|url| url != tenants.url());
@@ -190,7 +190,7 @@ impl Supervised {
         }
     }
 
-    /// The configured file, if the present version runs it and it is named by a path.
+    /// The configured file, if the current version runs it and it is named by a path.
     pub(super) fn configured_file(&self) -> Option<PathBuf> {
         let DesiredState { program, release } = &self.desired;
         let is_run = release.current().file.is_none() && program.command[0].contains('/');
@@ -208,7 +208,7 @@ impl Supervised {
             .filter(|file| has_moved && release.current().file.is_none() && file.exists())
     }
 
-    /// The copy to run instead of the configured file, if that has been rebuilt since this version was superseded. An error is a sentence.
+    /// The copy to run instead of the configured file, if that has been rebuilt since this version was superseded.
     fn file_to_run(&mut self) -> Result<Option<PathBuf>, String> {
         let (Some(file), number) = (
             self.configured_file(),

@@ -34,7 +34,7 @@ pub(crate) struct Server {
 }
 
 struct Upload {
-    /// The order, without the files that have begun to come.
+    /// The order, without the files whose upload has begun.
     order: Order,
     header: FileHeader,
     file: File,
@@ -45,10 +45,10 @@ struct Upload {
     last_piece_at: Instant,
 }
 
-/// A file in a directory of its own, which is removed with this.
+/// A file in a directory of its own, which is removed on drop.
 struct TempFile(PathBuf);
 
-/// What becomes of a request that is not refused.
+/// How an accepted request is answered.
 enum Outcome {
     Respond(RemoteResponse),
     /// The daemon's task answers.
@@ -139,7 +139,7 @@ impl Server {
         }
     }
 
-    /// Logs it if the file of an order is refused.
+    /// Logs the failure if the upload of an order's file is refused.
     async fn report_failure(
         &self,
         from: NodeId,
@@ -312,7 +312,7 @@ fn write_failed(error: io::Error) -> String {
 
 const NOT_AS_SIGNED: &str =
     "the file is not the one that was signed: has it changed while it was sent?";
-/// A challenge expires after this time, and so does a file of which no piece comes.
+/// A challenge expires after this time, and so does a stalled upload.
 const EXPIRY: Duration = Duration::from_secs(60);
 const LINE_BYTES_MAX: usize = 16 << 10;
 const FILE_BYTES_MAX: u64 = 4 << 30;
