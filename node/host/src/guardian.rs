@@ -282,9 +282,9 @@ impl Guarded {
         }
     }
 
-    fn send(&mut self, send: Instruction) {
+    fn send(&mut self, instruction: Instruction) {
         // If the guardian does not read it, the last deadline applies.
-        let _ = self.instructions.write(send.line().as_bytes());
+        let _ = self.instructions.write(instruction.line().as_bytes());
     }
 
     /// Waits until the command and all its descendants have ended.

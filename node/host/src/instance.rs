@@ -162,7 +162,7 @@ impl Instance {
             match handle.poll_status() {
                 GuardianStatus::Running => return false,
                 GuardianStatus::MainExited(exit) => {
-                    self.on_main_exited(now, program, exit.how, processes)
+                    self.on_main_exited(now, program, exit.how, processes);
                 }
                 GuardianStatus::GuardianExited => self.handle = None,
             }
