@@ -13,8 +13,9 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::announcing::{Announcing, Waiting};
-use super::attempt::Avoids;
+use super::dispatching::ask_as_client;
 use super::info::SeenTotals;
+use super::retry::Avoids;
 use crate::Channel;
 use crate::node::layer::{Core, WeakCore};
 use crate::runtime::future_set::FutureSet;
@@ -154,39 +155,6 @@ struct State {
     told: Option<Reverse<u8>>,
 }
 
-impl State {
-    /// When the oldest job was submitted, whatever its priority.
-    fn oldest(&self) -> Option<Instant> {
-        let first = self.waiting.keys().next().copied()?;
-        let first_of_each_priority = std::iter::successors(Some(first), |(priority, ..)| {
-            let after = (*priority, Instant::now(), u64::MAX);
-            let mut rest = self.waiting.range(after..).map(|(place, _)| *place);
-            rest.find(|(next, ..)| next != priority)
-        });
-        first_of_each_priority.map(|(_, since, _)| since).min()
-    }
-
-    /// Removes the most urgent job that does not avoid this worker, among those that a demand lists.
-    fn take_next(&mut self, worker: NodeId) -> Option<Waiter> {
-        let avoids = |failed_at: &FailedAt| failed_at.avoids(worker, &self.alternatives);
-        let mut heads = self.waiting.iter().take(HEADS_MAX);
-        let (&place, _) = heads.find(|(_, waiter)| !waiter.avoided().is_some_and(avoids))?;
-        self.waiting.remove(&place)
-    }
-
-    /// A worker that may be used again.
-    fn take_free(&mut self) -> Option<Slot> {
-        let now = Instant::now();
-        let slot = self.free.pop()?;
-        if slot.until <= now {
-            // The other slots were freed earlier, and may have expired.
-            self.free.retain(|slot| slot.until > now);
-            return self.free.pop();
-        }
-        Some(slot)
-    }
-}
-
 impl Backlog {
     /// Queues a job that was submitted at this time.
     pub(super) fn enter(
@@ -231,181 +199,6 @@ impl Backlog {
             core.spawn(serve(Arc::clone(self), core.clone(), served));
         } else if is_news {
             self.changed.notify_one();
-        }
-    }
-
-    /// Records that a job has failed at a worker.
-    pub(super) fn note_failure(&self, failed_at: &mut FailedAt, worker: NodeId) {
-        failed_at.add(worker, &self.state().alternatives);
-    }
-
-    /// Waits until a job's next attempt is due or the node is closed, and counts the job meanwhile. Cancel safe.
-    pub(super) async fn pause_until(self: &Arc<Self>, core: &Core, due: Instant) {
-        let _counted = {
-            let mut state = self.state();
-            state.retrying += 1;
-            self.wake_task(state, true);
-            Counted {
-                backlog: self,
-                keyed: None,
-            }
-        };
-        let mut closed = core.watch_closed();
-        core.timeout_at(due, closed.wait_for(|closed| *closed))
-            .await;
-    }
-
-    /// Counts a keyed job as waiting, until the guard is dropped.
-    pub(super) fn count_keyed(&self, key: JobKey, since: Instant) -> Counted<'_> {
-        let mut state = self.state();
-        state.jobs += 1;
-        let number = state.jobs;
-        state.keyed.insert(number, (key, since));
-        Counted {
-            backlog: self,
-            keyed: Some(number),
-        }
-    }
-
-    /// What waits here.
-    pub(super) fn waiting(&self) -> Waiting {
-        let state = self.state();
-        let keyed = state.keyed.values();
-        let oldest = keyed.clone().map(|(_, since)| *since).chain(state.oldest());
-        Waiting {
-            jobs: state.waiting.len() as u64,
-            retrying: state.retrying,
-            oldest: oldest
-                .min()
-                .map(|since| since.elapsed())
-                .unwrap_or_default(),
-            keys: keyed
-                .take(Waiting::KEYS_MAX)
-                .map(|(key, _)| key.clone())
-                .collect(),
-        }
-    }
-
-    /// Offers the slot of a finished job to the next job, for a limited time.
-    pub(super) fn reuse(&self, slot: Slot) {
-        let slot = Slot {
-            is_granted: false,
-            ..slot
-        };
-        if slot.may_be_used_again() {
-            self.pass_on(slot);
-        }
-    }
-
-    /// Gives a worker to the next job, or keeps it for one that comes while it may be used.
-    fn pass_on(&self, slot: Slot) {
-        if !self.grant(slot) && slot.may_be_used_again() {
-            self.state().free.push(slot);
-        }
-    }
-
-    /// Gives a worker to the most urgent job; returns false if none takes it.
-    fn grant(&self, slot: Slot) -> bool {
-        loop {
-            let next = self.state().take_next(slot.worker);
-            let Some(Waiter { turn, .. }) = next else {
-                return false;
-            };
-            // If that job has stopped waiting, the next one gets the slot.
-            if turn.send(Box::new(slot)).is_ok() {
-                return true;
-            }
-        }
-    }
-
-    /// What to tell the dispatcher.
-    fn demand(&self, now: Instant) -> Demand {
-        let mut state = self.state();
-        let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
-        let next = state.waiting.iter().take(HEADS_MAX);
-        let heads = next.clone().map(|((Reverse(priority), since, _), _)| Head {
-            priority: *priority,
-            age_ms: age_ms(*since),
-        });
-        let heads = heads.collect();
-        let avoided = next.clone().map(|(_, waiter)| waiter.avoided());
-        let avoids = match avoided.clone().flatten().next() {
-            Some(_) => avoided.map(|at| at.cloned().unwrap_or_default()).collect(),
-            None => Vec::new(),
-        };
-        let takes_any = next.clone().find(|(_, waiter)| waiter.avoided().is_none());
-        state.told = takes_any.map(|((priority, ..), _)| *priority);
-        Demand {
-            oldest_ms: state.oldest().map_or(0, age_ms),
-            heads,
-            avoids,
-            waiting: state.waiting.len() as u64,
-            retrying: state.retrying,
-            ..Demand::default()
-        }
-    }
-
-    /// Whether a job waits that is more urgent than those of which the dispatcher knows.
-    fn has_news(&self) -> bool {
-        let state = self.state();
-        let first = state.waiting.first_key_value();
-        first.is_some_and(|((priority, ..), _)| state.told.is_none_or(|told| *priority < told))
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // A panic while the lock is held leaves a list that is still well-formed.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// A job that counts in the figures of its backlog: a keyed one, or one that pauses.
-pub(super) struct Counted<'a> {
-    backlog: &'a Backlog,
-    keyed: Option<u64>,
-}
-
-impl Drop for Counted<'_> {
-    fn drop(&mut self) {
-        let mut state = self.backlog.state();
-        match self.keyed {
-            Some(number) => drop(state.keyed.remove(&number)),
-            None => state.retrying -= 1,
-        }
-    }
-}
-
-/// A job that waits for its turn. Dropping it removes the job from the backlog.
-pub(super) struct Turn {
-    backlog: Arc<Backlog>,
-    place: Place,
-    worker: oneshot::Receiver<Box<Slot>>,
-}
-
-impl Turn {
-    /// The worker that is free for it; `None` if the node is closed. Cancel safe.
-    pub(super) async fn wait(&mut self) -> Option<Box<Slot>> {
-        (&mut self.worker).await.ok()
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        self.backlog.state().waiting.remove(&self.place);
-        // Another job may have the worker that came too late for this one.
-        self.worker.close();
-        if let Ok(slot) = self.worker.try_recv() {
-            self.backlog.pass_on(*slot);
-        }
-    }
-}
-
-/// Guards the task of a queue. Unless the task ends for lack of jobs, the node is closed, and no job gets a worker.
-struct Served(Option<Arc<Backlog>>);
-
-impl Drop for Served {
-    fn drop(&mut self) {
-        if let Some(backlog) = self.0.take() {
-            backlog.end();
         }
     }
 }
@@ -478,7 +271,133 @@ async fn serve(backlog: Arc<Backlog>, core: Core, mut served: Served) {
     }
 }
 
+/// Asks the dispatcher for workers; waits for one if there is none.
+async fn ask(dispatcher: Channel, backlog: Arc<Backlog>, demand: Demand) -> Answered {
+    match ask_as_client(&dispatcher, &backlog, &Query::Demand(demand)).await {
+        Some(Answer::Grants(grants)) => Some(grants),
+        _ => None,
+    }
+}
+
 impl Backlog {
+    /// What to tell the dispatcher.
+    fn demand(&self, now: Instant) -> Demand {
+        let mut state = self.state();
+        let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
+        let next = state.waiting.iter().take(HEADS_MAX);
+        let heads = next.clone().map(|((Reverse(priority), since, _), _)| Head {
+            priority: *priority,
+            age_ms: age_ms(*since),
+        });
+        let heads = heads.collect();
+        let avoided = next.clone().map(|(_, waiter)| waiter.avoided());
+        let avoids = match avoided.clone().flatten().next() {
+            Some(_) => avoided.map(|at| at.cloned().unwrap_or_default()).collect(),
+            None => Vec::new(),
+        };
+        let takes_any = next.clone().find(|(_, waiter)| waiter.avoided().is_none());
+        state.told = takes_any.map(|((priority, ..), _)| *priority);
+        Demand {
+            oldest_ms: state.oldest().map_or(0, age_ms),
+            heads,
+            avoids,
+            waiting: state.waiting.len() as u64,
+            retrying: state.retrying,
+            ..Demand::default()
+        }
+    }
+
+    /// Whether a job waits that is more urgent than those of which the dispatcher knows.
+    fn has_news(&self) -> bool {
+        let state = self.state();
+        let first = state.waiting.first_key_value();
+        first.is_some_and(|((priority, ..), _)| state.told.is_none_or(|told| *priority < told))
+    }
+
+    /// Gives a worker to the most urgent job; returns false if none takes it.
+    fn grant(&self, slot: Slot) -> bool {
+        loop {
+            let next = self.state().take_next(slot.worker);
+            let Some(Waiter { turn, .. }) = next else {
+                return false;
+            };
+            // If that job has stopped waiting, the next one gets the slot.
+            if turn.send(Box::new(slot)).is_ok() {
+                return true;
+            }
+        }
+    }
+
+    /// Offers the slot of a finished job to the next job, for a limited time.
+    pub(super) fn reuse(&self, slot: Slot) {
+        let slot = Slot {
+            is_granted: false,
+            ..slot
+        };
+        if slot.may_be_used_again() {
+            self.pass_on(slot);
+        }
+    }
+
+    /// Gives a worker to the next job, or keeps it for one that comes while it may be used.
+    fn pass_on(&self, slot: Slot) {
+        if !self.grant(slot) && slot.may_be_used_again() {
+            self.state().free.push(slot);
+        }
+    }
+
+    /// Records that a job has failed at a worker.
+    pub(super) fn note_failure(&self, failed_at: &mut FailedAt, worker: NodeId) {
+        failed_at.add(worker, &self.state().alternatives);
+    }
+
+    /// Waits until a job's next attempt is due or the node is closed, and counts the job meanwhile. Cancel safe.
+    pub(super) async fn pause_until(self: &Arc<Self>, core: &Core, due: Instant) {
+        let _counted = {
+            let mut state = self.state();
+            state.retrying += 1;
+            self.wake_task(state, true);
+            Counted {
+                backlog: self,
+                keyed: None,
+            }
+        };
+        let mut closed = core.watch_closed();
+        core.timeout_at(due, closed.wait_for(|closed| *closed))
+            .await;
+    }
+
+    /// Counts a keyed job as waiting, until the guard is dropped.
+    pub(super) fn count_keyed(&self, key: JobKey, since: Instant) -> Counted<'_> {
+        let mut state = self.state();
+        state.jobs += 1;
+        let number = state.jobs;
+        state.keyed.insert(number, (key, since));
+        Counted {
+            backlog: self,
+            keyed: Some(number),
+        }
+    }
+
+    /// What waits here.
+    pub(super) fn waiting(&self) -> Waiting {
+        let state = self.state();
+        let keyed = state.keyed.values();
+        let oldest = keyed.clone().map(|(_, since)| *since).chain(state.oldest());
+        Waiting {
+            jobs: state.waiting.len() as u64,
+            retrying: state.retrying,
+            oldest: oldest
+                .min()
+                .map(|since| since.elapsed())
+                .unwrap_or_default(),
+            keys: keyed
+                .take(Waiting::KEYS_MAX)
+                .map(|(key, _)| key.clone())
+                .collect(),
+        }
+    }
+
     /// Ends the task if no job waits.
     fn end_if_idle(&self) -> bool {
         let mut state = self.state();
@@ -495,12 +414,94 @@ impl Backlog {
         drop(state);
         drop(waiting);
     }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        // A panic while the lock is held leaves a list that is still well-formed.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
-/// Asks the dispatcher for workers; waits for one if there is none.
-async fn ask(dispatcher: Channel, backlog: Arc<Backlog>, demand: Demand) -> Answered {
-    match super::ask_as_client(&dispatcher, &backlog, &Query::Demand(demand)).await {
-        Some(Answer::Grants(grants)) => Some(grants),
-        _ => None,
+impl State {
+    /// When the oldest job was submitted, whatever its priority.
+    fn oldest(&self) -> Option<Instant> {
+        let first = self.waiting.keys().next().copied()?;
+        let first_of_each_priority = std::iter::successors(Some(first), |(priority, ..)| {
+            let after = (*priority, Instant::now(), u64::MAX);
+            let mut rest = self.waiting.range(after..).map(|(place, _)| *place);
+            rest.find(|(next, ..)| next != priority)
+        });
+        first_of_each_priority.map(|(_, since, _)| since).min()
+    }
+
+    /// Removes the most urgent job that does not avoid this worker, among those that a demand lists.
+    fn take_next(&mut self, worker: NodeId) -> Option<Waiter> {
+        let avoids = |failed_at: &FailedAt| failed_at.avoids(worker, &self.alternatives);
+        let mut heads = self.waiting.iter().take(HEADS_MAX);
+        let (&place, _) = heads.find(|(_, waiter)| !waiter.avoided().is_some_and(avoids))?;
+        self.waiting.remove(&place)
+    }
+
+    /// A worker that may be used again.
+    fn take_free(&mut self) -> Option<Slot> {
+        let now = Instant::now();
+        let slot = self.free.pop()?;
+        if slot.until <= now {
+            // The other slots were freed earlier, and may have expired.
+            self.free.retain(|slot| slot.until > now);
+            return self.free.pop();
+        }
+        Some(slot)
+    }
+}
+
+/// A job that counts in the figures of its backlog: a keyed one, or one that pauses.
+pub(super) struct Counted<'a> {
+    backlog: &'a Backlog,
+    keyed: Option<u64>,
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        let mut state = self.backlog.state();
+        match self.keyed {
+            Some(number) => drop(state.keyed.remove(&number)),
+            None => state.retrying -= 1,
+        }
+    }
+}
+
+/// A job that waits for its turn. Dropping it removes the job from the backlog.
+pub(super) struct Turn {
+    backlog: Arc<Backlog>,
+    place: Place,
+    worker: oneshot::Receiver<Box<Slot>>,
+}
+
+impl Turn {
+    /// The worker that is free for it; `None` if the node is closed. Cancel safe.
+    pub(super) async fn wait(&mut self) -> Option<Box<Slot>> {
+        (&mut self.worker).await.ok()
+    }
+}
+
+impl Drop for Turn {
+    fn drop(&mut self) {
+        self.backlog.state().waiting.remove(&self.place);
+        // Another job may have the worker that came too late for this one.
+        self.worker.close();
+        if let Ok(slot) = self.worker.try_recv() {
+            self.backlog.pass_on(*slot);
+        }
+    }
+}
+
+/// Guards the task of a queue. Unless the task ends for lack of jobs, the node is closed, and no job gets a worker.
+struct Served(Option<Arc<Backlog>>);
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        if let Some(backlog) = self.0.take() {
+            backlog.end();
+        }
     }
 }

@@ -10,9 +10,11 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
-use super::attempt::{Attempt, Avoids, Handed, back_off, is_dropped};
-use super::desk::Desk;
-use super::packet::{JobEnd, JobHead, Retries, ToWorker, pack, unpack};
+use super::packet::{JobEnd, JobHead, Retries, ToWorker, answer, pack, unpack};
+use super::retry::{Avoids, back_off};
+use super::submit::{Attempt, Handed, is_dropped};
+use super::worker::{Desk, Waiting};
+use crate::Responder;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
@@ -34,12 +36,7 @@ pub(super) struct Detached {
 
 impl Detached {
     /// `None` if this node has no room for the job.
-    pub(super) fn new(
-        core: &Core,
-        head: JobHead,
-        retries: Box<Retries>,
-        payload: Bytes,
-    ) -> Option<Box<Self>> {
+    fn new(core: &Core, head: JobHead, retries: Box<Retries>, payload: Bytes) -> Option<Box<Self>> {
         Some(Box::new(Detached {
             _room: core.backlogs().try_reserve(payload.len())?,
             end_by: deadline_in(Duration::from_millis(retries.left_ms)),
@@ -154,5 +151,48 @@ impl Detached {
             }
         }
         false
+    }
+}
+
+impl Desk {
+    /// Accepts a detached job, if this node has the capacity to retry it.
+    pub(super) fn receive_detached(
+        self: &Arc<Self>,
+        head: JobHead,
+        retries: Box<Retries>,
+        payload: Bytes,
+        responder: Responder,
+        now: Instant,
+    ) {
+        let from = retries.origin;
+        let Some(detached) = Detached::new(&self.core, head, retries, payload.clone()) else {
+            self.state().report.arrived += u64::from(head.is_granted);
+            return answer(responder, &JobEnd::Busy);
+        };
+        let job = Waiting::Single {
+            head,
+            payload,
+            from,
+            responder,
+            detached: Some(detached),
+        };
+        self.take_in(job, now);
+    }
+
+    /// Takes over the retries of a job from a worker that is stopping.
+    pub(super) fn adopt(
+        self: &Arc<Self>,
+        head: JobHead,
+        retries: Box<Retries>,
+        pause: Duration,
+        payload: Bytes,
+        responder: Responder,
+    ) {
+        let job = Detached::new(&self.core, head, retries, payload);
+        let Some(job) = job.filter(|_| !*self.stops.borrow()) else {
+            return answer(responder, &JobEnd::Busy);
+        };
+        job.resubmit(self, pause);
+        answer(responder, &JobEnd::Done);
     }
 }

@@ -5,24 +5,141 @@
 //! Of two dispatchers, the one with the smaller id stays.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName};
 use rolecast_protocol::Gap;
-use rolecast_queue::{Dispatcher, Predecessors, Query, QueryId};
+use rolecast_queue::{Answer, Dispatcher, Predecessors, Query, QueryId, WAIT_FOR};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use super::backlog::Backlog;
 use crate::Ownership;
 use crate::electors::claim;
+use crate::error::SendError;
 use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, encode};
-use crate::{Channel, HolderChange, Inbox, InboxItem, Responder};
+use crate::{Channel, HolderChange, Inbox, InboxItem, Reply, Responder};
 
 /// The worker that ranks first takes the role up within this time; after that any worker may.
 const TAKEN_WITHIN: Duration = Duration::from_millis(500);
 /// The most queries that one turn handles.
 const ITEMS_MAX: usize = 256;
+/// How long past its deadline a dispatcher's answer is awaited.
+const GRACE: Duration = Duration::from_millis(500);
+/// The pause between two attempts to reach a dispatcher.
+const PAUSE: Duration = Duration::from_millis(5);
+
+/// Queries a dispatcher as a client, after asking a daemon for a worker if the queue has none.
+pub(super) async fn ask_as_client(
+    dispatcher: &Channel,
+    backlog: &Arc<Backlog>,
+    query: &Query,
+) -> Option<Answer> {
+    let (core, queue) = (&dispatcher.core(), &backlog.queue);
+    let wants_worker = !matches!(query, Query::Demand(demand) if demand.heads.is_empty());
+    if wants_worker && core.is_startable(queue) {
+        let workers = super::workers(core, queue).holders().await;
+        if workers.is_ok_and(|workers| workers.is_empty()) {
+            core.request_start(queue, deadline_in(WAIT_FOR)).await;
+        }
+    }
+    let reply = dispatcher.request(encode(query));
+    let reply = reply.timeout(WAIT_FOR + GRACE).await;
+    backlog.note_dispatcher(core, reply.is_ok());
+    answer_in(dispatcher, reply).await
+}
+
+/// Queries a dispatcher as a worker. Returns `None` if there is none or it does not answer in time; the caller may then retry at once.
+pub(super) async fn ask(dispatcher: &Channel, query: &Query) -> Option<Answer> {
+    let reply = dispatcher.request(encode(query)).timeout(GRACE).await;
+    answer_in(dispatcher, reply).await
+}
+
+/// The answer in a reply; without one, returns when it is time to ask again.
+async fn answer_in(dispatcher: &Channel, reply: Result<Reply, SendError>) -> Option<Answer> {
+    match reply {
+        Ok(reply) => decode(&reply.payload),
+        Err(error) => {
+            if !error.may_have_arrived() {
+                // The queue has no worker yet, or is between two dispatchers.
+                let _ = dispatcher.wait_for_holders(1).timeout(WAIT_FOR).await;
+            }
+            dispatcher.core().pause(PAUSE).await;
+            None
+        }
+    }
+}
+
+/// Answers clients and workers until the inbox ends.
+async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: bool) {
+    let Ok(mut workers) = super::workers(core, queue).holder_changes() else {
+        return;
+    };
+    let mut dispatcher = Dispatcher::new();
+    let there = super::workers(core, queue).holders().await;
+    let clients = core.channel(super::role(BACKLOG_PREFIX, queue));
+    let Ok(mut announced) = clients.holder_changes() else {
+        return;
+    };
+    let before = Predecessors {
+        workers: there.unwrap_or_default(),
+        clients: clients.holders().await.unwrap_or_default(),
+        had_dispatcher,
+    };
+    dispatcher.expect(core.clock().now(), before);
+    let mut askers: BTreeMap<QueryId, Responder> = BTreeMap::new();
+    let (mut items, mut queries) = (Vec::new(), 0);
+    loop {
+        let wake = core.clock().instant(dispatcher.poll_timeout());
+        tokio::select! {
+            biased;
+            Some(change) = announced.next() => {
+                if let HolderChange::Came(node) = change {
+                    dispatcher.expect_client(core.clock().now(), node);
+                }
+            }
+            taken = inbox.next_many(&mut items, ITEMS_MAX) => {
+                if taken == 0 {
+                    return;
+                }
+            }
+            change = workers.next() => match change {
+                Some(HolderChange::Went(node)) => dispatcher.remove(node),
+                Some(HolderChange::Came(node)) => dispatcher.expect_worker(core.clock().now(), node),
+                None => return,
+            },
+            () = tokio::time::sleep_until(wake) => {}
+        }
+        let now = core.clock().now();
+        dispatcher.handle_timeout(now);
+        for item in items.drain(..) {
+            let message = match item {
+                InboxItem::Message(message) => message,
+                // This node was declared down, so its state is stale.
+                InboxItem::Gap(Gap::DeclaredDown { .. }) => return,
+                _ => continue,
+            };
+            let from = message.origin();
+            // A malformed query is refused when its responder is dropped.
+            if let (payload, Some(responder)) = message.into_parts()
+                && let Some(query) = decode::<Query>(&payload)
+            {
+                queries += 1;
+                askers.insert(QueryId(queries), responder);
+                dispatcher.handle_query(now, QueryId(queries), from, query);
+            }
+        }
+        while let Some((id, answer)) = dispatcher.poll_answer() {
+            if let Some(responder) = askers.remove(&id) {
+                // A client or worker without an answer asks again.
+                let _ = responder.send_reply(encode(&answer));
+            }
+        }
+    }
+}
 
 /// Serves as the dispatcher of a queue whenever it is this node's turn, until the worker has gone.
 pub(super) async fn dispatch(core: Core, queue: RoleName, over: oneshot::Receiver<()>) {
@@ -128,72 +245,4 @@ fn rank(queue: &RoleName, worker: &NodeId) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     })
-}
-
-/// Answers clients and workers until the inbox ends.
-async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: bool) {
-    let Ok(mut workers) = super::workers(core, queue).holder_changes() else {
-        return;
-    };
-    let mut dispatcher = Dispatcher::new();
-    let there = super::workers(core, queue).holders().await;
-    let clients = core.channel(super::role(BACKLOG_PREFIX, queue));
-    let Ok(mut announced) = clients.holder_changes() else {
-        return;
-    };
-    let before = Predecessors {
-        workers: there.unwrap_or_default(),
-        clients: clients.holders().await.unwrap_or_default(),
-        had_dispatcher,
-    };
-    dispatcher.expect(core.clock().now(), before);
-    let mut askers: BTreeMap<QueryId, Responder> = BTreeMap::new();
-    let (mut items, mut queries) = (Vec::new(), 0);
-    loop {
-        let wake = core.clock().instant(dispatcher.poll_timeout());
-        tokio::select! {
-            biased;
-            Some(change) = announced.next() => {
-                if let HolderChange::Came(node) = change {
-                    dispatcher.expect_client(core.clock().now(), node);
-                }
-            }
-            taken = inbox.next_many(&mut items, ITEMS_MAX) => {
-                if taken == 0 {
-                    return;
-                }
-            }
-            change = workers.next() => match change {
-                Some(HolderChange::Went(node)) => dispatcher.remove(node),
-                Some(HolderChange::Came(node)) => dispatcher.expect_worker(core.clock().now(), node),
-                None => return,
-            },
-            () = tokio::time::sleep_until(wake) => {}
-        }
-        let now = core.clock().now();
-        dispatcher.handle_timeout(now);
-        for item in items.drain(..) {
-            let message = match item {
-                InboxItem::Message(message) => message,
-                // This node was declared down, so its state is stale.
-                InboxItem::Gap(Gap::DeclaredDown { .. }) => return,
-                _ => continue,
-            };
-            let from = message.origin();
-            // A malformed query is refused when its responder is dropped.
-            if let (payload, Some(responder)) = message.into_parts()
-                && let Some(query) = decode::<Query>(&payload)
-            {
-                queries += 1;
-                askers.insert(QueryId(queries), responder);
-                dispatcher.handle_query(now, QueryId(queries), from, query);
-            }
-        }
-        while let Some((id, answer)) = dispatcher.poll_answer() {
-            if let Some(responder) = askers.remove(&id) {
-                // A client or worker without an answer asks again.
-                let _ = responder.send_reply(encode(&answer));
-            }
-        }
-    }
 }

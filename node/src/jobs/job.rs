@@ -9,17 +9,22 @@ use rolecast_membership::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use super::assembly::Assembly;
-use super::attempt::DROPPED;
-use super::desk::{Awaited, Desk, Ended};
-use super::packet::{HEAD_BYTES_MAX, JobHead, REASON_BYTES_MAX, pack, shorten};
-use super::parts::Parts;
+use super::detached::Detached;
+use super::keyed::{Assembly, Parts};
+use super::packet::{
+    HEAD_BYTES_MAX, JobEnd, JobHead, REASON_BYTES_MAX, REJECTED, answer, pack, shorten,
+};
+use super::submit::DROPPED;
+use super::worker::Desk;
+use crate::Responder;
 use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard};
 use crate::runtime::clock::deadline_in;
 
 /// How long after its time limit a job fails without the program. A program that stops at once does not run beside the retry.
 const STOPS_WITHIN: Duration = Duration::from_secs(1);
+/// How long a slot is kept for the next job of the same client.
+const KEPT_FOR: Duration = Duration::from_millis(1);
 
 /// A job to be done; see [`Node::worker`](crate::Node::worker).
 ///
@@ -38,87 +43,6 @@ pub struct Job {
     /// A job that no client awaits is no open request, for which a shutdown would wait.
     _unfinished: Option<ShutdownGuard>,
     _busy: Busy,
-}
-
-/// Who hears of a job's end; `None` once it has ended. The program and the time limit both may end it.
-struct Recipient(Mutex<Option<Awaited>>);
-
-impl Recipient {
-    fn lock(&self) -> MutexGuard<'_, Option<Awaited>> {
-        // The option is well-formed at every point.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The time limit of one job.
-struct Limit {
-    at: Instant,
-    /// Ends the timer's task when the job is dropped.
-    _timer: oneshot::Sender<()>,
-}
-
-impl Limit {
-    fn start(desk: &Arc<Desk>, awaited: &Arc<Recipient>, time: Duration) -> Self {
-        let (at, (timer, dropped)) = (deadline_in(time), oneshot::channel());
-        let (worker, awaited) = (Arc::clone(desk), Arc::clone(awaited));
-        desk.core.spawn(async move {
-            if timeout_at(at + STOPS_WITHIN, dropped).await.is_ok() {
-                return;
-            }
-            let awaited = awaited.lock().take().inspect(|_| worker.keep_slot());
-            if let Some(awaited) = awaited {
-                // Its client may have gone.
-                let _ = deliver(&worker, awaited, overdue(time), false).await;
-            }
-        });
-        Limit { at, _timer: timer }
-    }
-}
-
-fn overdue(limit: Duration) -> Ended {
-    Ended::Failed(format!("the time limit of {limit:?} was exceeded"))
-}
-
-/// Counts the end of a job, and notifies its waiters.
-async fn deliver(
-    desk: &Arc<Desk>,
-    awaited: Awaited,
-    ended: Ended,
-    is_followed: bool,
-) -> Result<(), ReplyError> {
-    match awaited {
-        Awaited::Keyed(assembly) => match desk.end_keyed(assembly, ended).await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(ReplyError::Gone),
-            Err(_) => Err(ReplyError::Closed(desk.core.closed_reason())),
-        },
-        Awaited::By(responder) => {
-            desk.note_end(&ended, is_followed);
-            let (end, result) = ended.as_answer();
-            responder.reply(pack(&end, result)).await
-        }
-        unawaited => {
-            end_at_once(desk, unawaited, ended);
-            Ok(())
-        }
-    }
-}
-
-/// The same without waiting until the answer is in flight.
-fn end_at_once(desk: &Arc<Desk>, awaited: Awaited, ended: Ended) {
-    if let Awaited::Keyed(assembly) = awaited {
-        return drop(desk.end_keyed(assembly, ended));
-    }
-    desk.note_end(&ended, false);
-    match awaited {
-        Awaited::By(responder) => {
-            let (end, result) = ended.as_answer();
-            // Its client may have gone.
-            let _ = responder.send_reply(pack(&end, result));
-        }
-        Awaited::Detached(job) if matches!(ended, Ended::Failed(_)) => job.retry(desk),
-        _ => {}
-    }
 }
 
 impl Job {
@@ -359,4 +283,160 @@ impl fmt::Debug for Job {
             .field("attempt", &self.head.attempt)
             .finish_non_exhaustive()
     }
+}
+
+/// Counts the end of a job, and notifies its waiters.
+async fn deliver(
+    desk: &Arc<Desk>,
+    awaited: Awaited,
+    ended: Ended,
+    is_followed: bool,
+) -> Result<(), ReplyError> {
+    match awaited {
+        Awaited::Keyed(assembly) => match desk.end_keyed(assembly, ended).await {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(ReplyError::Gone),
+            Err(_) => Err(ReplyError::Closed(desk.core.closed_reason())),
+        },
+        Awaited::By(responder) => {
+            desk.note_end(&ended, is_followed);
+            let (end, result) = ended.as_answer();
+            responder.reply(pack(&end, result)).await
+        }
+        unawaited => {
+            end_at_once(desk, unawaited, ended);
+            Ok(())
+        }
+    }
+}
+
+/// The same without waiting until the answer is in flight.
+fn end_at_once(desk: &Arc<Desk>, awaited: Awaited, ended: Ended) {
+    if let Awaited::Keyed(assembly) = awaited {
+        return drop(desk.end_keyed(assembly, ended));
+    }
+    desk.note_end(&ended, false);
+    match awaited {
+        Awaited::By(responder) => {
+            let (end, result) = ended.as_answer();
+            // Its client may have gone.
+            let _ = responder.send_reply(pack(&end, result));
+        }
+        Awaited::Detached(job) if matches!(ended, Ended::Failed(_)) => job.retry(desk),
+        _ => {}
+    }
+}
+
+impl Desk {
+    /// A job has ended that the program had.
+    pub(super) fn note_end(&self, ended: &Ended, is_followed: bool) {
+        let mut state = self.state();
+        if is_followed {
+            state.kept.push_back(Instant::now() + KEPT_FOR);
+        }
+        let report = &mut state.report;
+        report.running = report.running.saturating_sub(1);
+        match ended {
+            Ended::Done(_) => report.done += 1,
+            Ended::Failed(reason) | Ended::Rejected(reason) => {
+                report.failed += 1;
+                report.last_failure = shorten(reason.clone(), REASON_BYTES_MAX / 8);
+            }
+        }
+        drop(state);
+        self.changed.notify_one();
+    }
+
+    /// Keeps the slot of a job that is about to be ended without the program, until [`Desk::take_back`].
+    fn keep_slot(&self) {
+        self.state().report.running += 1;
+    }
+
+    /// The program gives a job back that it had.
+    fn take_back(self: &Arc<Self>, job: Awaited) {
+        let mut state = self.state();
+        state.report.running = state.report.running.saturating_sub(1);
+        drop(state);
+        self.hand_back(job);
+        self.changed.notify_one();
+    }
+
+    pub(super) fn hand_back(self: &Arc<Self>, job: Awaited) {
+        match job {
+            // Its client may have gone.
+            Awaited::By(responder) => answer(responder, &JobEnd::Busy),
+            Awaited::Keyed(assembly) => self.give_back_keyed(assembly),
+            Awaited::Detached(job) => job.resubmit(self, Duration::ZERO),
+            Awaited::Unawaited => {}
+        }
+    }
+}
+
+/// How a job has ended.
+pub(super) enum Ended {
+    Done(Bytes),
+    Failed(String),
+    /// It has failed, and is not to be tried again.
+    Rejected(String),
+}
+
+impl Ended {
+    /// What its client hears.
+    pub(super) fn as_answer(&self) -> (JobEnd, &[u8]) {
+        match self {
+            Ended::Done(result) => (JobEnd::Done, result),
+            Ended::Failed(reason) => (JobEnd::Failed(reason.clone()), &[]),
+            Ended::Rejected(reason) => (JobEnd::Failed(reason.clone()), REJECTED),
+        }
+    }
+}
+
+/// Who waits for the end of a job.
+pub(super) enum Awaited {
+    /// The client stopped waiting when the program took the job.
+    Unawaited,
+    /// The same, and this worker sees to the further attempts.
+    Detached(Box<Detached>),
+    By(Responder),
+    /// All clients that send parts of the job, or ask for its result.
+    Keyed(Arc<Assembly>),
+}
+
+/// Who hears of a job's end; `None` once it has ended. The program and the time limit both may end it.
+struct Recipient(Mutex<Option<Awaited>>);
+
+impl Recipient {
+    fn lock(&self) -> MutexGuard<'_, Option<Awaited>> {
+        // The option is well-formed at every point.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The time limit of one job.
+struct Limit {
+    at: Instant,
+    /// Ends the timer's task when the job is dropped.
+    _timer: oneshot::Sender<()>,
+}
+
+impl Limit {
+    fn start(desk: &Arc<Desk>, awaited: &Arc<Recipient>, time: Duration) -> Self {
+        let (at, (timer, dropped)) = (deadline_in(time), oneshot::channel());
+        let (worker, awaited) = (Arc::clone(desk), Arc::clone(awaited));
+        desk.core.spawn(async move {
+            if timeout_at(at + STOPS_WITHIN, dropped).await.is_ok() {
+                return;
+            }
+            let awaited = awaited.lock().take().inspect(|_| worker.keep_slot());
+            if let Some(awaited) = awaited {
+                // Its client may have gone.
+                let _ = deliver(&worker, awaited, overdue(time), false).await;
+            }
+        });
+        Limit { at, _timer: timer }
+    }
+}
+
+fn overdue(limit: Duration) -> Ended {
+    Ended::Failed(format!("the time limit of {limit:?} was exceeded"))
 }

@@ -1,5 +1,11 @@
 //! Jobs to which many clients send parts.
 
+mod assembly;
+mod participation;
+mod parts;
+mod source;
+mod worker;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,16 +22,21 @@ use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
-use super::attempt::{ATTEMPTS, Avoids, back_off};
+use super::dispatching::ask_as_client;
 use super::outcome::{JobError, JobResult};
 use super::packet::{Attend, LONG_HEAD_BYTES_MAX, PartName, REASON_BYTES_MAX, shorten};
-use super::participation::{End, Participation};
-use super::source::{Source, unreadable};
+use super::retry::{ATTEMPTS, Avoids, back_off};
 use super::submit::{Queue, closed};
 use super::{dispatcher, workers};
 use crate::error::NotSent;
 use crate::runtime::clock::deadline_in;
+
+pub(super) use assembly::Assembly;
+use assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
+use participation::{End, Participation};
+pub use parts::{Part, Parts};
+use source::{Source, unreadable};
+pub(super) use worker::KeyedJobs;
 
 impl Queue {
     /// A handle on the job with this key, to which many clients send parts. All parts go to one worker.
@@ -198,7 +209,7 @@ impl KeyedJob {
         KeyedJob { priority, ..self }
     }
 
-    /// Says how many parts all clients send together: after so many, the worker's [`Parts`](super::Parts) end.
+    /// Says how many parts all clients send together: after so many, the worker's [`Parts`] end.
     ///
     /// Without this, the worker's program has to know when the job is complete.
     #[must_use]
@@ -613,7 +624,7 @@ impl KeyedJob {
         });
         let name = self.name()?;
         let backlog = core.backlogs().of(core, name);
-        let answer = super::ask_as_client(&dispatcher(core, name), &backlog, &query).await;
+        let answer = ask_as_client(&dispatcher(core, name), &backlog, &query).await;
         if *core.watch_closed().borrow() {
             return Err(closed(core));
         }

@@ -9,6 +9,8 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
+use crate::Responder;
+
 /// The longest head, without a failure reason.
 pub(super) const HEAD_BYTES_MAX: usize = 64;
 /// The longest head with [`Retries`] or a [`PartName`].
@@ -161,6 +163,12 @@ pub(super) fn pack(head: &impl Serialize, payload: &[u8]) -> Bytes {
 pub(super) fn unpack<T: DeserializeOwned>(packet: &Bytes) -> Option<(T, Bytes)> {
     let (head, payload) = postcard::take_from_bytes(packet).ok()?;
     Some((head, packet.slice(packet.len() - payload.len()..)))
+}
+
+/// Tells a client at once.
+pub(super) fn answer(responder: Responder, end: &JobEnd) {
+    // The client may have gone.
+    let _ = responder.send_reply(pack(end, &[]));
 }
 
 /// The beginning of a text, of at most so many bytes.

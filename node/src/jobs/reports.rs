@@ -4,12 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_queue::{Answer, Details, Query, Report};
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::Instant;
 
-use super::desk::Desk;
-use crate::runtime::future_set::FutureSet;
-use crate::{Channel, Inbox, InboxItem};
+use super::dispatching::ask;
+use super::worker::Desk;
+use crate::Channel;
 
 /// While no client waits, free slots are reported at this interval.
 const UNWANTED_EVERY: Duration = Duration::from_millis(2);
@@ -19,94 +18,25 @@ const FIGURES_EVERY: Duration = Duration::from_millis(100);
 const NEW_FOR: Duration = Duration::from_secs(2);
 /// The interval of reports when nothing has changed.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-/// The most inbox items that one turn handles.
-const ITEMS_MAX: usize = 64;
-
-/// Takes jobs in, and tells the dispatcher how many more there may be, until the worker has stopped and all its jobs have ended.
-pub(super) async fn run(desk: Arc<Desk>, mut inbox: Inbox, _ends: oneshot::Sender<()>) {
-    let Ok(mut dispatchers) = desk.dispatcher.holder_changes() else {
-        return;
-    };
-    let mut closed = desk.core.watch_closed();
-    let mut stopping = desk.core.watch_stopping();
-    let mut is_stopping = false;
-    let mut items = Vec::new();
-    let mut telling = FutureSet::new();
-    let mut reports = Reports::new();
-    loop {
-        let now = Instant::now();
-        desk.give_back_late(now);
-        let (report, details) = desk.report(now);
-        if std::mem::replace(&mut reports.details, details) != details {
-            reports.told = None;
-        }
-        let news_at = reports.due_at(&desk, &report, now);
-        if !reports.is_in_flight && news_at.is_some_and(|at| at <= now) {
-            let full = reports.begin(&desk, report, now);
-            telling.push(tell(desk.dispatcher.clone(), full, details));
-        }
-        if desk.is_cleared() && !reports.is_in_flight {
-            return;
-        }
-        let look_at = desk.changes_at().filter(|at| *at > now);
-        let news_at = news_at.filter(|at| *at > now);
-        let look_at = look_at
-            .into_iter()
-            .chain(news_at)
-            .fold(reports.refresh_at, Instant::min);
-        tokio::select! {
-            biased;
-            _ = closed.wait_for(|closed| *closed) => return desk.stop(),
-            _ = stopping.wait_for(|stopping| *stopping), if !is_stopping => {
-                is_stopping = true;
-                desk.stop();
-            }
-            taken = inbox.next_many(&mut items, ITEMS_MAX) => {
-                if taken == 0 {
-                    return desk.stop();
-                }
-                let now = Instant::now();
-                for item in items.drain(..) {
-                    if let InboxItem::Message(message) = item {
-                        desk.receive(message, now);
-                    }
-                }
-            }
-            heard = telling.next() => {
-                reports.is_in_flight = false;
-                for answer in heard {
-                    reports.on_answer(&desk, answer);
-                }
-            }
-            // Another dispatcher knows nothing yet.
-            change = dispatchers.next() => match change {
-                Some(_) => reports.told = None,
-                None => return desk.stop(),
-            },
-            () = desk.changed.notified() => {}
-            () = sleep_until(look_at) => reports.refresh_if_due(Instant::now()),
-        }
-    }
-}
 
 /// What a worker has reported to its dispatcher, and when the next report is due.
-struct Reports {
+pub(super) struct Reports {
     /// The last report; `None` if a full report is due.
-    told: Option<Report>,
-    details: Details,
+    pub(super) told: Option<Report>,
+    pub(super) details: Details,
     told_at: Instant,
     /// Whether a report awaits its answer.
-    is_in_flight: bool,
+    pub(super) is_in_flight: bool,
     /// Whether the dispatcher's last answer asked for free workers.
     is_wanted: bool,
     /// Until then, full reports are more frequent: peers may learn late that a previous worker of this node has gone, and forget this worker with it.
     new_until: Instant,
     /// When the next full report is due.
-    refresh_at: Instant,
+    pub(super) refresh_at: Instant,
 }
 
 impl Reports {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Reports {
             told: None,
             details: Details::default(),
@@ -119,7 +49,7 @@ impl Reports {
     }
 
     /// When `report` should be sent; `None` if the dispatcher already has it.
-    fn due_at(&self, desk: &Desk, report: &Report, now: Instant) -> Option<Instant> {
+    pub(super) fn due_at(&self, desk: &Desk, report: &Report, now: Instant) -> Option<Instant> {
         match &self.told {
             None => Some(now),
             Some(told) if told == report => None,
@@ -133,7 +63,7 @@ impl Reports {
     }
 
     /// Records `report` as sent, and returns what to send.
-    fn begin(&mut self, desk: &Desk, report: Report, now: Instant) -> Report {
+    pub(super) fn begin(&mut self, desk: &Desk, report: Report, now: Instant) -> Report {
         // A full report lists the worker's keyed jobs, and the answer says which of them the worker has lost.
         let keys = self.told.is_none().then(|| desk.keys());
         let full = Report {
@@ -147,7 +77,7 @@ impl Reports {
         full
     }
 
-    fn on_answer(&mut self, desk: &Arc<Desk>, answer: Option<Answer>) {
+    pub(super) fn on_answer(&mut self, desk: &Arc<Desk>, answer: Option<Answer>) {
         match answer {
             Some(Answer::Noted { lost, is_wanted }) => {
                 desk.lose(&lost);
@@ -157,7 +87,7 @@ impl Reports {
         }
     }
 
-    fn refresh_if_due(&mut self, now: Instant) {
+    pub(super) fn refresh_if_due(&mut self, now: Instant) {
         if now >= self.refresh_at {
             self.told = None;
             self.schedule_refresh(now);
@@ -185,6 +115,6 @@ fn is_urgent(told: &Report, report: &Report) -> bool {
 }
 
 /// Sends a report to the dispatcher; `None` if it may not have arrived.
-async fn tell(dispatcher: Channel, report: Report, details: Details) -> Option<Answer> {
-    super::ask(&dispatcher, &Query::Report(report, details)).await
+pub(super) async fn tell(dispatcher: Channel, report: Report, details: Details) -> Option<Answer> {
+    ask(&dispatcher, &Query::Report(report, details)).await
 }

@@ -1,31 +1,41 @@
 //! Submitting jobs.
 
 use std::fmt;
-use std::future::{Future, IntoFuture, poll_fn};
+use std::future::{Future, IntoFuture};
 use std::ops::Range;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{RoleName, RoleNameError};
+use rolecast_membership::{NodeId, RoleName, RoleNameError};
+use rolecast_protocol::Refusal;
 use rolecast_queue::canary::{Canary, is_planted};
 use rolecast_queue::{BackOff, FailedAt};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
-use super::attempt::{ATTEMPTS, Attempt, Avoids, Handed, back_off};
 use super::backlog::{Backlog, Slot};
 use super::outcome::{JobError, JobResult};
-use super::packet::{HEAD_BYTES_MAX, JobHead, LONG_HEAD_BYTES_MAX, Retries};
-use super::ticket::{Ending, Ticket, TicketState};
-use crate::Node;
-use crate::error::NotSent;
+use super::packet::{
+    HEAD_BYTES_MAX, JobEnd, JobHead, LONG_HEAD_BYTES_MAX, REASON_BYTES_MAX, REJECTED, Retries,
+    ToWorker, pack, shorten, unpack,
+};
+use super::retry::{ATTEMPTS, Avoids, Failures, back_off};
+use super::ticket::TicketState;
+use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+use crate::{Channel, HolderChange, Node};
 
 /// Ten years, which the runtime's clock can still add up.
 const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+/// A worker that this node does not see within this time has gone.
+const SEEN_WITHIN: Duration = Duration::from_millis(500);
+/// The pause after a worker has refused a detached job, which it does for as long as its node has no room for retries.
+const REFUSED_PAUSE: Duration = Duration::from_millis(10);
+/// The reason of a job that its program has not ended.
+pub(super) const DROPPED: &str = "the worker's program dropped the job without a result";
 
 impl Node {
     /// A handle on a queue, to submit jobs to whichever of its [workers](Node::worker) is free.
@@ -115,7 +125,7 @@ impl fmt::Debug for Queue {
 #[must_use = "nothing is submitted before this is awaited"]
 #[derive(Clone, Debug)]
 pub struct Submit {
-    queue: Queue,
+    pub(super) queue: Queue,
     payload: Bytes,
     priority: u8,
     deadline: Option<Duration>,
@@ -189,100 +199,18 @@ impl Submit {
             ..self
         }
     }
+}
 
-    /// Submits the job without waiting for it; the ticket tracks its progress.
-    ///
-    /// Dropped before it resolved, nothing is submitted.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// use rolecast::{JobError, TicketState};
-    ///
-    /// let ticket = node.queue("resize").submit("a photo").later().await?;
-    /// assert_eq!(ticket.status(), TicketState::Waits);
-    /// ticket.cancel();
-    /// assert!(matches!(ticket.result().await, Err(JobError::Cancelled { .. })));
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// Nothing was submitted: the name of the queue is invalid, the payload is too large, or the node is closed.
-    pub async fn later(self) -> Result<Ticket, JobError> {
-        let core = self.queue.core.clone();
-        self.check()?;
-        if *core.watch_closed().borrow() {
-            return Err(closed(&core));
-        }
-        let submitted = Instant::now();
-        let room = self.reserve(submitted).await?;
-        let (ending, ticket) = Ending::with_ticket(core.clone());
-        core.spawn(async move {
-            let mut running = pin!(self.run_attempts(submitted, |state| ending.report(state)));
-            let result = poll_fn(|cx| match ending.poll_cancelled(cx) {
-                Some(may_have_run) => Poll::Ready(Err(JobError::Cancelled { may_have_run })),
-                None => running.as_mut().poll(cx),
-            });
-            let result = result.await;
-            drop(room);
-            ending.end(result);
-        });
-        Ok(ticket)
+impl IntoFuture for Submit {
+    type Output = Result<JobResult, JobError>;
+    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
+
+    fn into_future(self) -> Self::IntoFuture {
+        Box::pin(self.run())
     }
+}
 
-    fn check(&self) -> Result<&RoleName, JobError> {
-        let name = self.queue.name.as_ref();
-        let name = name.map_err(|error| NotSent::from(error.clone()))?;
-        self.queue.core.check_sending(name)?;
-        let head_bytes = match self.is_detached() {
-            true => LONG_HEAD_BYTES_MAX,
-            false => HEAD_BYTES_MAX,
-        };
-        let bytes = self.payload.len() + head_bytes;
-        self.queue.core.check_payload(bytes)?;
-        Ok(name)
-    }
-
-    fn attempts_max(&self) -> u32 {
-        self.attempts.unwrap_or(ATTEMPTS)
-    }
-
-    fn pauses(&self) -> BackOff {
-        self.back_off
-            .as_deref()
-            .copied()
-            .unwrap_or(BackOff::DEFAULT)
-    }
-
-    /// Whether the workers see to the retries.
-    fn is_detached(&self) -> bool {
-        let asks_for_retries = self.attempts.is_some() || self.back_off.is_some();
-        self.until_taken && asks_for_retries && self.attempts_max() > 1
-    }
-
-    /// Until when a worker has to have begun with an attempt.
-    fn begin_by(&self, submitted: Instant, attempt: u32) -> Option<Instant> {
-        let deadline = self.deadline.filter(|_| attempt == 1);
-        let times = [deadline, self.timeout].into_iter().flatten();
-        times.min().map(|time| submitted + time.min(FOR_EVER))
-    }
-
-    fn end_by(&self, submitted: Instant) -> Instant {
-        submitted + self.timeout.unwrap_or(FOR_EVER).min(FOR_EVER)
-    }
-
-    /// Waits until this process has room for the job.
-    async fn reserve(&self, submitted: Instant) -> Result<OwnedSemaphorePermit, JobError> {
-        let core = &self.queue.core;
-        let room = core.backlogs().reserve(self.payload.len());
-        let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOR_EVER);
-        let room = Box::pin(core.timeout_at(begin_by, room)).await;
-        room.flatten().ok_or_else(|| NotSent::Full.into())
-    }
-
+impl Submit {
     /// Waits for room in this process, and then for a worker.
     async fn run(self) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
@@ -297,7 +225,7 @@ impl Submit {
     /// Sends the job to workers until one has done it, and reports its progress.
     ///
     /// A million jobs may wait at a time, so state that few of them need is boxed.
-    async fn run_attempts(
+    pub(super) async fn run_attempts(
         &self,
         submitted: Instant,
         report: impl Fn(TicketState),
@@ -405,6 +333,170 @@ impl Submit {
             false => Err(failures.at_timeout(None)),
         }
     }
+}
+
+/// One attempt, on its way to a worker.
+pub(super) struct Attempt<'a> {
+    pub(super) workers: Channel,
+    pub(super) worker: NodeId,
+    pub(super) head: JobHead,
+    /// Set if the worker is to see to the further attempts.
+    pub(super) retries: Option<Box<Retries>>,
+    pub(super) payload: &'a [u8],
+    pub(super) end_by: Instant,
+}
+
+/// What has become of one attempt.
+pub(super) enum Handed {
+    Done(Bytes),
+    /// The worker has not begun with it.
+    Refused,
+    Failed(JobError),
+    /// It has failed, and is not to be tried again.
+    Rejected(JobError),
+}
+
+impl Attempt<'_> {
+    /// Gives the job to the worker, and waits for its end.
+    pub(super) async fn hand_over(mut self) -> Handed {
+        if let Some(retries) = self.retries.take() {
+            let reply = self.request(&ToWorker::Detached(self.head, retries)).await;
+            if !reply.as_ref().is_err_and(is_dropped) {
+                let handed = self.interpret(reply);
+                if matches!(handed, Handed::Refused) {
+                    self.workers.core().pause(REFUSED_PAUSE).await;
+                }
+                return handed;
+            }
+            tracing::warn!(worker = %self.worker, "the worker is too old to retry a job that its client does not wait for");
+        }
+        self.interpret(self.request(&ToWorker::Job(self.head)).await)
+    }
+
+    async fn request(&self, head: &ToWorker) -> Result<Bytes, SendError> {
+        let (workers, job) = (&self.workers, pack(head, self.payload));
+        let within = || self.end_by.saturating_duration_since(Instant::now());
+        let request = || {
+            workers
+                .request(job.clone())
+                .to(self.worker)
+                .timeout(within())
+        };
+        let mut reply = request().await;
+        if let Err(SendError::NotSent(NotSent::NoHolder { .. })) = reply {
+            is_seen(workers, self.worker).await;
+            reply = request().await;
+        }
+        reply.map(|reply| reply.payload)
+    }
+
+    fn interpret(&self, reply: Result<Bytes, SendError>) -> Handed {
+        let (worker, attempts) = (self.worker, self.head.attempt);
+        let failed = |reason: String| JobError::Failed {
+            worker,
+            attempts,
+            reason: shorten(reason, REASON_BYTES_MAX),
+        };
+        match reply {
+            Ok(reply) => match unpack::<JobEnd>(&reply) {
+                Some((JobEnd::Done, payload)) => Handed::Done(payload),
+                Some((JobEnd::Failed(reason), rest)) if rest == REJECTED => {
+                    Handed::Rejected(failed(reason))
+                }
+                Some((JobEnd::Failed(reason), _)) => Handed::Failed(failed(reason)),
+                Some(_) => Handed::Refused,
+                None => Handed::Failed(failed("the worker's answer is malformed".to_owned())),
+            },
+            Err(error) if is_dropped(&error) => Handed::Failed(failed(DROPPED.to_owned())),
+            Err(error) if error.is_timeout() => Handed::Failed(JobError::TooLate {
+                may_have_run: error.may_have_arrived() || attempts > 1,
+            }),
+            Err(error) if error.may_have_arrived() && !is_planted(Canary::LostIsRefused) => {
+                Handed::Failed(JobError::WorkerLost { worker, attempts })
+            }
+            Err(_) => Handed::Refused,
+        }
+    }
+}
+
+/// Whether the worker has dropped a request unanswered.
+pub(super) fn is_dropped(error: &SendError) -> bool {
+    matches!(
+        error,
+        SendError::Refused {
+            reason: Refusal::Dropped,
+            ..
+        }
+    )
+}
+
+/// Whether a worker is there, or comes at once: the dispatcher may have heard of it before this node.
+pub(super) async fn is_seen(workers: &Channel, worker: NodeId) -> bool {
+    let is_seen = async {
+        let mut changes = workers.holder_changes().ok()?;
+        while changes.next().await? != HolderChange::Came(worker) {}
+        Some(())
+    };
+    let seen = workers
+        .core()
+        .timeout_at(deadline_in(SEEN_WITHIN), is_seen)
+        .await;
+    seen.flatten().is_some()
+}
+
+impl Submit {
+    pub(super) fn check(&self) -> Result<&RoleName, JobError> {
+        let name = self.queue.name.as_ref();
+        let name = name.map_err(|error| NotSent::from(error.clone()))?;
+        self.queue.core.check_sending(name)?;
+        let head_bytes = match self.is_detached() {
+            true => LONG_HEAD_BYTES_MAX,
+            false => HEAD_BYTES_MAX,
+        };
+        let bytes = self.payload.len() + head_bytes;
+        self.queue.core.check_payload(bytes)?;
+        Ok(name)
+    }
+
+    fn attempts_max(&self) -> u32 {
+        self.attempts.unwrap_or(ATTEMPTS)
+    }
+
+    fn pauses(&self) -> BackOff {
+        self.back_off
+            .as_deref()
+            .copied()
+            .unwrap_or(BackOff::DEFAULT)
+    }
+
+    /// Whether the workers see to the retries.
+    fn is_detached(&self) -> bool {
+        let asks_for_retries = self.attempts.is_some() || self.back_off.is_some();
+        self.until_taken && asks_for_retries && self.attempts_max() > 1
+    }
+
+    /// Until when a worker has to have begun with an attempt.
+    fn begin_by(&self, submitted: Instant, attempt: u32) -> Option<Instant> {
+        let deadline = self.deadline.filter(|_| attempt == 1);
+        let times = [deadline, self.timeout].into_iter().flatten();
+        times.min().map(|time| submitted + time.min(FOR_EVER))
+    }
+
+    fn end_by(&self, submitted: Instant) -> Instant {
+        submitted + self.timeout.unwrap_or(FOR_EVER).min(FOR_EVER)
+    }
+
+    /// Waits until this process has room for the job.
+    pub(super) async fn reserve(
+        &self,
+        submitted: Instant,
+    ) -> Result<OwnedSemaphorePermit, JobError> {
+        let core = &self.queue.core;
+        let room = core.backlogs().reserve(self.payload.len());
+        let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOR_EVER);
+        let room = Box::pin(core.timeout_at(begin_by, room)).await;
+        room.flatten().ok_or_else(|| NotSent::Full.into())
+    }
 
     /// Why no worker has begun with the job in time.
     async fn too_late(&self) -> JobError {
@@ -419,33 +511,6 @@ impl Submit {
                 may_have_run: false,
             },
         }
-    }
-}
-
-/// The attempts of a job that have failed.
-#[derive(Default)]
-struct Failures {
-    count: u32,
-    failed_at: FailedAt,
-    /// The last failure that has a reason.
-    last: Option<JobError>,
-}
-
-impl Failures {
-    fn at_timeout(&self, during: Option<u32>) -> JobError {
-        let last = self.last.clone();
-        last.map_or(JobError::TooLate { may_have_run: true }, |last| {
-            last.at_timeout(during)
-        })
-    }
-}
-
-impl IntoFuture for Submit {
-    type Output = Result<JobResult, JobError>;
-    type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        Box::pin(self.run())
     }
 }
 

@@ -1,14 +1,62 @@
 //! Following a job that runs in a task of its own.
 
 use std::fmt;
-use std::task::{Context, Waker};
+use std::future::poll_fn;
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
 
 use rolecast_membership::NodeId;
+use tokio::time::Instant;
 
 use super::outcome::{JobError, JobResult};
-use super::submit::closed;
+use super::submit::{Submit, closed};
 use crate::node::layer::Core;
 use crate::runtime::watch;
+
+impl Submit {
+    /// Submits the job without waiting for it; the ticket tracks its progress.
+    ///
+    /// Dropped before it resolved, nothing is submitted.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// use rolecast::{JobError, TicketState};
+    ///
+    /// let ticket = node.queue("resize").submit("a photo").later().await?;
+    /// assert_eq!(ticket.status(), TicketState::Waits);
+    /// ticket.cancel();
+    /// assert!(matches!(ticket.result().await, Err(JobError::Cancelled { .. })));
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Nothing was submitted: the name of the queue is invalid, the payload is too large, or the node is closed.
+    pub async fn later(self) -> Result<Ticket, JobError> {
+        let core = self.queue.core.clone();
+        self.check()?;
+        if *core.watch_closed().borrow() {
+            return Err(closed(&core));
+        }
+        let submitted = Instant::now();
+        let room = self.reserve(submitted).await?;
+        let (ending, ticket) = Ending::with_ticket(core.clone());
+        core.spawn(async move {
+            let mut running = pin!(self.run_attempts(submitted, |state| ending.report(state)));
+            let result = poll_fn(|cx| match ending.poll_cancelled(cx) {
+                Some(may_have_run) => Poll::Ready(Err(JobError::Cancelled { may_have_run })),
+                None => running.as_mut().poll(cx),
+            });
+            let result = result.await;
+            drop(room);
+            ending.end(result);
+        });
+        Ok(ticket)
+    }
+}
 
 /// The progress of a job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,11 +88,11 @@ struct Progress {
 }
 
 /// Ends a job's ticket at the latest when its task ends, which may happen at any time on a closed node.
-pub(super) struct Ending(watch::Sender<Progress>);
+struct Ending(watch::Sender<Progress>);
 
 impl Ending {
     /// A ticket, and the end at which its job's task reports.
-    pub(super) fn with_ticket(core: Core) -> (Self, Ticket) {
+    fn with_ticket(core: Core) -> (Self, Ticket) {
         let state = watch::Sender::new(Progress::default());
         let ticket = Ticket {
             core,
@@ -54,7 +102,7 @@ impl Ending {
         (Ending(state), ticket)
     }
 
-    pub(super) fn report(&self, state: TicketState) {
+    fn report(&self, state: TicketState) {
         self.0.send_modify(|progress| {
             progress.has_run |= state != TicketState::Waits;
             progress.state = state;
@@ -62,7 +110,7 @@ impl Ending {
     }
 
     /// If the job is cancelled, whether a worker may have begun it. Otherwise registers the task to be woken on cancellation.
-    pub(super) fn poll_cancelled(&self, cx: &Context<'_>) -> Option<bool> {
+    fn poll_cancelled(&self, cx: &Context<'_>) -> Option<bool> {
         let mut cancelled = None;
         self.0.send_if_modified(|progress| {
             cancelled = progress.is_cancelled.then_some(progress.has_run);
@@ -75,7 +123,7 @@ impl Ending {
         cancelled
     }
 
-    pub(super) fn end(&self, result: Result<JobResult, JobError>) {
+    fn end(&self, result: Result<JobResult, JobError>) {
         self.0.send_modify(|progress| {
             progress.state = TicketState::Ended;
             progress.task = None;
@@ -93,7 +141,7 @@ impl Drop for Ending {
     }
 }
 
-/// A job that was submitted; see [`Submit::later`](super::Submit::later). Dropping the ticket does not cancel the job.
+/// A job that was submitted; see [`Submit::later`]. Dropping the ticket does not cancel the job.
 #[derive(Clone)]
 pub struct Ticket {
     core: Core,

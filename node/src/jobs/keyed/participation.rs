@@ -12,11 +12,11 @@ use rolecast_queue::RunId;
 use tokio::time::sleep;
 
 use super::assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
-use super::attempt::{is_dropped, is_seen};
-use super::packet::{
+use crate::error::{NotSent, SendError};
+use crate::jobs::packet::{
     Attend, ChunkEnd, ChunkHead, JobEnd, PartName, REJECTED, ToWorker, UNCOUNTED, pack, unpack,
 };
-use crate::error::{NotSent, SendError};
+use crate::jobs::submit::{is_dropped, is_seen};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, watch};

@@ -21,9 +21,9 @@ use rolecast_queue::{Answer, JobKey, Query, Released, RunId};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep;
 
-use super::ask;
-use super::packet::{
-    Attend, ChunkEnd, ChunkHead, HEAD_BYTES_MAX, JobEnd, PartName, UNCOUNTED, pack,
+use crate::jobs::dispatching::ask;
+use crate::jobs::packet::{
+    Attend, ChunkEnd, ChunkHead, HEAD_BYTES_MAX, JobEnd, PartName, UNCOUNTED, answer, pack,
 };
 use crate::runtime::{encode, watch};
 use crate::{Channel, Responder};
@@ -45,8 +45,8 @@ const PAUSE: Duration = Duration::from_millis(20);
 pub(super) type Submission = (NodeId, u64);
 
 /// A keyed job.
-pub(super) struct Assembly {
-    pub(super) key: JobKey,
+pub(in crate::jobs) struct Assembly {
+    pub(in crate::jobs) key: JobKey,
     pub(super) run: RunId,
     state: Mutex<State>,
     /// Signalled when a part arrives, or no more parts will.
@@ -503,7 +503,7 @@ impl Assembly {
     }
 
     /// Resolves when this worker has lost the job. Cancel safe.
-    pub(super) async fn lost(&self) {
+    pub(in crate::jobs) async fn lost(&self) {
         let mut lost = self.is_lost.subscribe();
         // `self` owns the sender, so the wait cannot fail.
         let _ = lost.wait_for(|lost| *lost).await;
@@ -583,10 +583,4 @@ impl Assembly {
         // A panic while the lock is held leaves a list that is still well-formed.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
-}
-
-/// Tells a client at once.
-pub(super) fn answer(responder: Responder, end: &JobEnd) {
-    // The client may have gone.
-    let _ = responder.send_reply(pack(end, &[]));
 }

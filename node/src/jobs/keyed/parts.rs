@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use super::assembly::{Assembly, Incoming};
 use crate::PayloadError;
 
-/// The parts of a keyed job, in the order in which they come; see [`Job::parts`](super::Job::parts).
+/// The parts of a keyed job, in the order in which they come; see [`Job::parts`](crate::Job::parts).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -49,13 +49,13 @@ pub struct Parts {
 }
 
 impl Parts {
-    pub(super) fn new(assembly: Option<Arc<Assembly>>) -> Self {
+    pub(in crate::jobs) fn new(assembly: Option<Arc<Assembly>>) -> Self {
         Parts { assembly }
     }
 
     /// The next part, as soon as it begins to come.
     ///
-    /// Returns `None` after the [announced number](super::KeyedJob::parts) of parts, after the job has ended, and if it is [cancelled](super::Job::cancelled); [`is_complete`](Self::is_complete) tells these apart.
+    /// Returns `None` after the [announced number](super::KeyedJob::parts) of parts, after the job has ended, and if it is [cancelled](crate::Job::cancelled); [`is_complete`](Self::is_complete) tells these apart.
     /// Cancel safe.
     pub async fn next(&mut self) -> Option<Part> {
         let part = self.assembly.as_ref()?.next_part().await?;

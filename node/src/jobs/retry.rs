@@ -1,0 +1,72 @@
+//! When and where a failed job is retried.
+
+use std::time::Duration;
+
+use rolecast_queue::canary::{Canary, is_planted};
+use rolecast_queue::{BackOff, FailedAt};
+use tokio::time::Instant;
+
+use super::outcome::JobError;
+use crate::node::layer::Core;
+use crate::runtime::clock::deadline_in;
+
+/// How often a job is tried unless it says otherwise.
+pub(super) const ATTEMPTS: u32 = 3;
+/// How long a retry waits for a worker that has not failed it. The last attempt waits as long as there is one.
+const AVOIDS_FOR: Duration = Duration::from_secs(10);
+
+/// The pause after so many failures, with jitter that follows from the node's id, so that a simulation repeats it.
+pub(super) fn back_off(core: &Core, back_off: &BackOff, failures: u32) -> Duration {
+    let id = core.id();
+    let seed = id
+        .as_bytes()
+        .iter()
+        .fold(core.unique_number(), |seed, byte| {
+            seed.rotate_left(8) ^ u64::from(*byte)
+        });
+    // Fibonacci hashing spreads consecutive numbers evenly.
+    let random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 48;
+    back_off.pause(failures, random as u16)
+}
+
+/// The workers that a waiting job avoids.
+#[derive(Clone, Debug)]
+pub(super) struct Avoids {
+    failed_at: FailedAt,
+    until: Instant,
+}
+
+impl Avoids {
+    /// For a job that begins to wait at this moment.
+    pub(super) fn new(failed_at: &FailedAt, is_last: bool) -> Option<Box<Self>> {
+        let avoids = Avoids {
+            failed_at: failed_at.clone(),
+            until: deadline_in(if is_last { Duration::MAX } else { AVOIDS_FOR }),
+        };
+        let is_ignored = failed_at.is_empty() || is_planted(Canary::AnyWorkerRetries);
+        (!is_ignored).then(|| Box::new(avoids))
+    }
+
+    /// The workers that it still avoids.
+    pub(super) fn workers(&self) -> Option<&FailedAt> {
+        (Instant::now() < self.until).then_some(&self.failed_at)
+    }
+}
+
+/// The attempts of a job that have failed.
+#[derive(Default)]
+pub(super) struct Failures {
+    pub(super) count: u32,
+    pub(super) failed_at: FailedAt,
+    /// The last failure that has a reason.
+    pub(super) last: Option<JobError>,
+}
+
+impl Failures {
+    pub(super) fn at_timeout(&self, during: Option<u32>) -> JobError {
+        let last = self.last.clone();
+        last.map_or(JobError::TooLate { may_have_run: true }, |last| {
+            last.at_timeout(during)
+        })
+    }
+}
