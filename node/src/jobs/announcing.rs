@@ -19,11 +19,11 @@ use crate::runtime::encode;
 
 /// While jobs wait, a query fails at least this often if there is no dispatcher.
 const ASKED_WITHIN: Duration = Duration::from_secs(3);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The jobs of one queue that wait at some clients.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Waiting {
+pub(super) struct BacklogSummary {
     /// Without the keyed ones.
     pub(super) jobs: u64,
     pub(super) retrying: u64,
@@ -32,11 +32,11 @@ pub(super) struct Waiting {
     pub(super) keys: BTreeSet<JobKey>,
 }
 
-impl Waiting {
+impl BacklogSummary {
     /// How many keys one client names.
     pub(super) const KEYS_MAX: usize = 4_096;
 
-    pub(super) fn add(&mut self, other: Waiting) {
+    pub(super) fn add(&mut self, other: BacklogSummary) {
         self.jobs = self.jobs.saturating_add(other.jobs);
         self.retrying = self.retrying.saturating_add(other.retrying);
         self.oldest = self.oldest.max(other.oldest);
@@ -50,17 +50,17 @@ impl Waiting {
 
 /// Whether a backlog is announced.
 #[derive(Debug, Default)]
-pub(super) struct Announcing(Mutex<State>);
+pub(super) struct Announcement(Mutex<AnnouncementState>);
 
 #[derive(Debug, Default)]
-struct State {
+struct AnnouncementState {
     /// When the last query failed, if none has been answered since.
     failed_at: Option<Instant>,
     has_task: bool,
 }
 
-impl Announcing {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl Announcement {
+    fn state(&self) -> MutexGuard<'_, AnnouncementState> {
         // The state is well-formed at every point.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -68,22 +68,22 @@ impl Announcing {
 
 impl Backlog {
     /// Records whether a dispatcher has answered, and announces the backlog if none has.
-    pub(super) fn note_dispatcher(self: &Arc<Self>, core: &Core, has_answered: bool) {
-        let mut state = self.announcing.state();
+    pub(super) fn record_query(self: &Arc<Self>, core: &Core, has_answered: bool) {
+        let mut state = self.announcement.state();
         state.failed_at = (!has_answered).then(Instant::now);
         if !has_answered && !std::mem::replace(&mut state.has_task, true) {
             drop(state);
             let (backlog, node) = (Arc::clone(self), core.clone());
             core.spawn(async move {
                 announce(&backlog, &node).await;
-                backlog.announcing.state().has_task = false;
+                backlog.announcement.state().has_task = false;
             });
         }
     }
 
     fn is_unserved(&self) -> bool {
-        let failed_at = self.announcing.state().failed_at;
-        failed_at.is_some_and(|at| at.elapsed() < ASKED_WITHIN) && !self.waiting().is_empty()
+        let failed_at = self.announcement.state().failed_at;
+        failed_at.is_some_and(|at| at.elapsed() < ASKED_WITHIN) && !self.summary().is_empty()
     }
 }
 
@@ -93,12 +93,12 @@ async fn announce(backlog: &Backlog, core: &Core) -> Option<()> {
     let role = role.filter(|_| backlog.is_unserved())?;
     let mut inbox = core.hold(role, 0).await.ok()?;
     while backlog.is_unserved() {
-        if let Ok(item) = timeout(LOOK_EVERY, inbox.next()).await
+        if let Ok(item) = timeout(CHECK_INTERVAL, inbox.next()).await
             && let InboxItem::Message(message) = item?
             && let (_, Some(responder)) = message.into_parts()
         {
             // The asking node may have gone.
-            let _ = responder.send_reply(encode(&backlog.waiting()));
+            let _ = responder.send_reply(encode(&backlog.summary()));
         }
     }
     Some(())

@@ -8,14 +8,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{Answer, Demand, FailedAt, Grants, HEADS_MAX, Head, JobKey, Query};
+use rolecast_queue::{
+    Demand, DispatchQuery, DispatchReply, FailedWorkers, Grants, HEADS_MAX, JobKey, QueueHead,
+};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
-use super::announcing::{Announcing, Waiting};
-use super::dispatching::ask_as_client;
+use super::announcing::{Announcement, BacklogSummary};
+use super::dispatching::query_as_client;
 use super::info::SeenTotals;
-use super::retry::Avoids;
+use super::retry::AvoidList;
 use crate::Channel;
 use crate::node::layer::{Core, WeakCore};
 use crate::runtime::future_set::FutureSet;
@@ -24,19 +26,19 @@ use crate::runtime::future_set::FutureSet;
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// The jobs of one node take no more room than this, in units of [`UNIT_BYTES`]: a million small ones, or 1 GiB.
-const ROOM: usize = 1 << 20;
+const CAPACITY: usize = 1 << 20;
 /// Each job takes one unit at least, for what there is beside its payload.
 const UNIT_BYTES: usize = 1_024;
 
 /// A job's place in the queue: by priority, and then by age.
-type Place = (Reverse<u8>, Instant, u64);
+type BacklogKey = (Reverse<u8>, Instant, u64);
 
 /// The backlogs of all queues to which this node submits.
 #[derive(Debug)]
 pub(crate) struct Backlogs {
     queues: Mutex<BTreeMap<RoleName, Weak<Backlog>>>,
     /// Bounds the jobs that have not ended.
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
     pub(super) totals: SeenTotals,
 }
 
@@ -44,7 +46,7 @@ impl Default for Backlogs {
     fn default() -> Self {
         Backlogs {
             queues: Mutex::default(),
-            room: Arc::new(Semaphore::new(ROOM)),
+            capacity: Arc::new(Semaphore::new(CAPACITY)),
             totals: SeenTotals::default(),
         }
     }
@@ -54,7 +56,7 @@ impl Backlogs {
     /// Reserves room for a job of this size, until the permit is dropped. Cancel safe.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed.
-        Arc::clone(&self.room)
+        Arc::clone(&self.capacity)
             .acquire_many_owned(cost(bytes))
             .await
             .ok()
@@ -62,7 +64,7 @@ impl Backlogs {
 
     /// The same, if there is room at once.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.room)
+        Arc::clone(&self.capacity)
             .try_acquire_many_owned(cost(bytes))
             .ok()
     }
@@ -85,7 +87,7 @@ impl Backlogs {
             queue: queue.clone(),
             state: Mutex::default(),
             changed: Notify::new(),
-            announcing: Announcing::default(),
+            announcement: Announcement::default(),
         });
         backlogs.insert(queue.clone(), Arc::downgrade(&backlog));
         backlog
@@ -93,7 +95,7 @@ impl Backlogs {
 }
 
 fn cost(bytes: usize) -> u32 {
-    (1 + bytes / UNIT_BYTES).min(ROOM) as u32
+    (1 + bytes / UNIT_BYTES).min(CAPACITY) as u32
 }
 
 /// Room for one job at a worker.
@@ -118,27 +120,27 @@ pub(super) struct Backlog {
     /// Weak, because the node owns its backlogs.
     core: WeakCore,
     pub(super) queue: RoleName,
-    state: Mutex<State>,
+    state: Mutex<BacklogState>,
     changed: Notify,
-    pub(super) announcing: Announcing,
+    pub(super) announcement: Announcement,
 }
 
 /// A job in the backlog.
 #[derive(Debug)]
 struct Waiter {
-    turn: oneshot::Sender<Box<Slot>>,
-    avoids: Option<Box<Avoids>>,
+    slot_sender: oneshot::Sender<Box<Slot>>,
+    avoids: Option<Box<AvoidList>>,
 }
 
 impl Waiter {
-    fn avoided(&self) -> Option<&FailedAt> {
+    fn avoided(&self) -> Option<&FailedWorkers> {
         self.avoids.as_ref()?.workers()
     }
 }
 
 #[derive(Debug, Default)]
-struct State {
-    waiting: BTreeMap<Place, Waiter>,
+struct BacklogState {
+    waiting: BTreeMap<BacklogKey, Waiter>,
     /// How many jobs pause before their next attempt.
     retrying: u64,
     /// The keyed jobs that wait for a worker, and since when. Each asks the dispatcher by itself.
@@ -150,94 +152,103 @@ struct State {
     /// Counts the jobs.
     jobs: u64,
     /// Whether the queue's task is running.
-    is_served: bool,
+    has_task: bool,
     /// The priority of the most urgent job of which the dispatcher knows, and which takes any worker.
-    told: Option<Reverse<u8>>,
+    reported: Option<Reverse<u8>>,
 }
 
 impl Backlog {
     /// Queues a job that was submitted at this time.
-    pub(super) fn enter(
+    pub(super) fn enqueue(
         self: &Arc<Self>,
         priority: u8,
         submitted: Instant,
-        avoids: Option<Box<Avoids>>,
-    ) -> Turn {
-        let (turn, worker) = oneshot::channel();
+        avoids: Option<Box<AvoidList>>,
+    ) -> QueuedJob {
+        let (slot_sender, slot_receiver) = oneshot::channel();
         let mut state = self.state();
         state.jobs += 1;
-        let place = (Reverse(priority), submitted, state.jobs);
+        let key = (Reverse(priority), submitted, state.jobs);
         if state.waiting.is_empty()
             && avoids.is_none()
             && let Some(slot) = state.take_free()
         {
             drop(state);
             // The job is about to wait for it.
-            let _ = turn.send(Box::new(slot));
-            return Turn {
+            let _ = slot_sender.send(Box::new(slot));
+            return QueuedJob {
                 backlog: Arc::clone(self),
-                place,
-                worker,
+                key,
+                slot_receiver,
             };
         }
-        state.waiting.insert(place, Waiter { turn, avoids });
-        let is_news = state.told.is_none_or(|told| Reverse(priority) < told);
-        self.wake_task(state, is_news);
-        Turn {
+        state.waiting.insert(
+            key,
+            Waiter {
+                slot_sender,
+                avoids,
+            },
+        );
+        let is_more_urgent = state
+            .reported
+            .is_none_or(|reported| Reverse(priority) < reported);
+        self.wake_task(state, is_more_urgent);
+        QueuedJob {
             backlog: Arc::clone(self),
-            place,
-            worker,
+            key,
+            slot_receiver,
         }
     }
 
     /// Starts the queue's task, or wakes it if there is news.
-    fn wake_task(self: &Arc<Self>, mut state: MutexGuard<'_, State>, is_news: bool) {
-        let is_served = std::mem::replace(&mut state.is_served, true);
+    fn wake_task(self: &Arc<Self>, mut state: MutexGuard<'_, BacklogState>, is_more_urgent: bool) {
+        let has_task = std::mem::replace(&mut state.has_task, true);
         drop(state);
-        if !is_served && let Some(core) = self.core.upgrade() {
-            let served = Served(Some(Arc::clone(self)));
-            core.spawn(serve(Arc::clone(self), core.clone(), served));
-        } else if is_news {
+        if !has_task && let Some(core) = self.core.upgrade() {
+            let guard = TaskGuard(Some(Arc::clone(self)));
+            core.spawn(run(Arc::clone(self), core.clone(), guard));
+        } else if is_more_urgent {
             self.changed.notify_one();
         }
     }
 }
 
-/// The result of a query to the dispatcher.
-type Answered = Option<Grants>;
-
 /// Requests workers for the jobs of one queue, until the queue has been empty for a while.
-async fn serve(backlog: Arc<Backlog>, core: Core, mut served: Served) {
+async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
     let dispatcher = super::dispatcher(&core, &backlog.queue);
     let mut closed = core.watch_closed();
-    let mut asked: FutureSet<Answered> = FutureSet::new();
-    let (mut open, mut seen, mut returned) = (0_u32, 0, Vec::new());
+    let mut queries: FutureSet<Option<Grants>> = FutureSet::new();
+    let (mut pending, mut seen, mut returned) = (0_u32, 0, Vec::new());
     // How many jobs the dispatcher believes to be here.
-    let mut believed = 0_u64;
+    let mut reported_jobs = 0_u64;
     loop {
         let demand = backlog.demand(Instant::now());
         let jobs = demand.waiting + demand.retrying;
-        if std::mem::replace(&mut believed, jobs) > 0 || jobs > 0 || !returned.is_empty() {
+        if std::mem::replace(&mut reported_jobs, jobs) > 0 || jobs > 0 || !returned.is_empty() {
             let demand = Demand {
                 seen,
                 returned: std::mem::take(&mut returned),
                 ..demand
             };
-            asked.push(ask(dispatcher.clone(), Arc::clone(&backlog), demand));
-            open += 1;
+            queries.push(request_grants(
+                dispatcher.clone(),
+                Arc::clone(&backlog),
+                demand,
+            ));
+            pending += 1;
         }
         // The next query is due when there is an answer, or a job that is more urgent.
         loop {
             tokio::select! {
                 biased;
                 _ = closed.wait_for(|closed| *closed) => return,
-                answers = asked.next() => {
-                    for grants in answers {
-                        open -= 1;
+                replies = queries.next() => {
+                    for grants in replies {
+                        pending -= 1;
                         let Some(grants) = grants else { continue };
                         seen = seen.max(grants.number);
                         if !grants.workers.is_empty() {
-                            believed = believed.saturating_sub(grants.workers.len() as u64);
+                            reported_jobs = reported_jobs.saturating_sub(grants.workers.len() as u64);
                             backlog.state().alternatives = grants.alternatives;
                         }
                         let until = Instant::now() + Duration::from_millis(grants.reuse_ms.into());
@@ -250,18 +261,18 @@ async fn serve(backlog: Arc<Backlog>, core: Core, mut served: Served) {
                         });
                         returned.extend(unused);
                     }
-                    if open == 0 {
+                    if pending == 0 {
                         break;
                     }
                 }
                 () = backlog.changed.notified() => {
-                    if backlog.has_news() || open == 0 {
+                    if backlog.has_more_urgent() || pending == 0 {
                         break;
                     }
                 }
-                () = tokio::time::sleep(IDLE_MAX), if open == 0 => {
+                () = tokio::time::sleep(IDLE_MAX), if pending == 0 => {
                     if backlog.end_if_idle() {
-                        served.0 = None;
+                        guard.0 = None;
                         return;
                     }
                     break;
@@ -272,9 +283,13 @@ async fn serve(backlog: Arc<Backlog>, core: Core, mut served: Served) {
 }
 
 /// Asks the dispatcher for workers; waits for one if there is none.
-async fn ask(dispatcher: Channel, backlog: Arc<Backlog>, demand: Demand) -> Answered {
-    match ask_as_client(&dispatcher, &backlog, &Query::Demand(demand)).await {
-        Some(Answer::Grants(grants)) => Some(grants),
+async fn request_grants(
+    dispatcher: Channel,
+    backlog: Arc<Backlog>,
+    demand: Demand,
+) -> Option<Grants> {
+    match query_as_client(&dispatcher, &backlog, &DispatchQuery::Demand(demand)).await {
+        Some(DispatchReply::Grants(grants)) => Some(grants),
         _ => None,
     }
 }
@@ -285,10 +300,12 @@ impl Backlog {
         let mut state = self.state();
         let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
         let next = state.waiting.iter().take(HEADS_MAX);
-        let heads = next.clone().map(|((Reverse(priority), since, _), _)| Head {
-            priority: *priority,
-            age_ms: age_ms(*since),
-        });
+        let heads = next
+            .clone()
+            .map(|((Reverse(priority), since, _), _)| QueueHead {
+                priority: *priority,
+                age_ms: age_ms(*since),
+            });
         let heads = heads.collect();
         let avoided = next.clone().map(|(_, waiter)| waiter.avoided());
         let avoids = match avoided.clone().flatten().next() {
@@ -296,7 +313,7 @@ impl Backlog {
             None => Vec::new(),
         };
         let takes_any = next.clone().find(|(_, waiter)| waiter.avoided().is_none());
-        state.told = takes_any.map(|((priority, ..), _)| *priority);
+        state.reported = takes_any.map(|((priority, ..), _)| *priority);
         Demand {
             oldest_ms: state.oldest().map_or(0, age_ms),
             heads,
@@ -308,21 +325,23 @@ impl Backlog {
     }
 
     /// Whether a job waits that is more urgent than those of which the dispatcher knows.
-    fn has_news(&self) -> bool {
+    fn has_more_urgent(&self) -> bool {
         let state = self.state();
         let first = state.waiting.first_key_value();
-        first.is_some_and(|((priority, ..), _)| state.told.is_none_or(|told| *priority < told))
+        first.is_some_and(|((priority, ..), _)| {
+            state.reported.is_none_or(|reported| *priority < reported)
+        })
     }
 
     /// Gives a worker to the most urgent job; returns false if none takes it.
     fn grant(&self, slot: Slot) -> bool {
         loop {
             let next = self.state().take_next(slot.worker);
-            let Some(Waiter { turn, .. }) = next else {
+            let Some(Waiter { slot_sender, .. }) = next else {
                 return false;
             };
             // If that job has stopped waiting, the next one gets the slot.
-            if turn.send(Box::new(slot)).is_ok() {
+            if slot_sender.send(Box::new(slot)).is_ok() {
                 return true;
             }
         }
@@ -335,20 +354,20 @@ impl Backlog {
             ..slot
         };
         if slot.may_be_used_again() {
-            self.pass_on(slot);
+            self.offer(slot);
         }
     }
 
     /// Gives a worker to the next job, or keeps it for one that comes while it may be used.
-    fn pass_on(&self, slot: Slot) {
+    fn offer(&self, slot: Slot) {
         if !self.grant(slot) && slot.may_be_used_again() {
             self.state().free.push(slot);
         }
     }
 
     /// Records that a job has failed at a worker.
-    pub(super) fn note_failure(&self, failed_at: &mut FailedAt, worker: NodeId) {
-        failed_at.add(worker, &self.state().alternatives);
+    pub(super) fn record_failure(&self, failed_workers: &mut FailedWorkers, worker: NodeId) {
+        failed_workers.add(worker, &self.state().alternatives);
     }
 
     /// Waits until a job's next attempt is due or the node is closed, and counts the job meanwhile. Cancel safe.
@@ -357,7 +376,7 @@ impl Backlog {
             let mut state = self.state();
             state.retrying += 1;
             self.wake_task(state, true);
-            Counted {
+            CountGuard {
                 backlog: self,
                 keyed: None,
             }
@@ -368,23 +387,23 @@ impl Backlog {
     }
 
     /// Counts a keyed job as waiting, until the guard is dropped.
-    pub(super) fn count_keyed(&self, key: JobKey, since: Instant) -> Counted<'_> {
+    pub(super) fn count_keyed(&self, key: JobKey, since: Instant) -> CountGuard<'_> {
         let mut state = self.state();
         state.jobs += 1;
         let number = state.jobs;
         state.keyed.insert(number, (key, since));
-        Counted {
+        CountGuard {
             backlog: self,
             keyed: Some(number),
         }
     }
 
     /// What waits here.
-    pub(super) fn waiting(&self) -> Waiting {
+    pub(super) fn summary(&self) -> BacklogSummary {
         let state = self.state();
         let keyed = state.keyed.values();
         let oldest = keyed.clone().map(|(_, since)| *since).chain(state.oldest());
-        Waiting {
+        BacklogSummary {
             jobs: state.waiting.len() as u64,
             retrying: state.retrying,
             oldest: oldest
@@ -392,7 +411,7 @@ impl Backlog {
                 .map(|since| since.elapsed())
                 .unwrap_or_default(),
             keys: keyed
-                .take(Waiting::KEYS_MAX)
+                .take(BacklogSummary::KEYS_MAX)
                 .map(|(key, _)| key.clone())
                 .collect(),
         }
@@ -401,33 +420,33 @@ impl Backlog {
     /// Ends the task if no job waits.
     fn end_if_idle(&self) -> bool {
         let mut state = self.state();
-        state.is_served = !state.waiting.is_empty() || state.retrying > 0;
-        state.told = None;
-        !state.is_served
+        state.has_task = !state.waiting.is_empty() || state.retrying > 0;
+        state.reported = None;
+        !state.has_task
     }
 
     /// The node is closed: no job has its turn any more.
     fn end(&self) {
         let mut state = self.state();
-        state.is_served = false;
+        state.has_task = false;
         let waiting = std::mem::take(&mut state.waiting);
         drop(state);
         drop(waiting);
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, BacklogState> {
         // A panic while the lock is held leaves a list that is still well-formed.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl BacklogState {
     /// When the oldest job was submitted, whatever its priority.
     fn oldest(&self) -> Option<Instant> {
         let first = self.waiting.keys().next().copied()?;
         let first_of_each_priority = std::iter::successors(Some(first), |(priority, ..)| {
             let after = (*priority, Instant::now(), u64::MAX);
-            let mut rest = self.waiting.range(after..).map(|(place, _)| *place);
+            let mut rest = self.waiting.range(after..).map(|(key, _)| *key);
             rest.find(|(next, ..)| next != priority)
         });
         first_of_each_priority.map(|(_, since, _)| since).min()
@@ -435,10 +454,11 @@ impl State {
 
     /// Removes the most urgent job that does not avoid this worker, among those that a demand lists.
     fn take_next(&mut self, worker: NodeId) -> Option<Waiter> {
-        let avoids = |failed_at: &FailedAt| failed_at.avoids(worker, &self.alternatives);
+        let avoids =
+            |failed_workers: &FailedWorkers| failed_workers.avoids(worker, &self.alternatives);
         let mut heads = self.waiting.iter().take(HEADS_MAX);
-        let (&place, _) = heads.find(|(_, waiter)| !waiter.avoided().is_some_and(avoids))?;
-        self.waiting.remove(&place)
+        let (&key, _) = heads.find(|(_, waiter)| !waiter.avoided().is_some_and(avoids))?;
+        self.waiting.remove(&key)
     }
 
     /// A worker that may be used again.
@@ -455,12 +475,12 @@ impl State {
 }
 
 /// A job that counts in the figures of its backlog: a keyed one, or one that pauses.
-pub(super) struct Counted<'a> {
+pub(super) struct CountGuard<'a> {
     backlog: &'a Backlog,
     keyed: Option<u64>,
 }
 
-impl Drop for Counted<'_> {
+impl Drop for CountGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.backlog.state();
         match self.keyed {
@@ -471,34 +491,34 @@ impl Drop for Counted<'_> {
 }
 
 /// A job that waits for its turn. Dropping it removes the job from the backlog.
-pub(super) struct Turn {
+pub(super) struct QueuedJob {
     backlog: Arc<Backlog>,
-    place: Place,
-    worker: oneshot::Receiver<Box<Slot>>,
+    key: BacklogKey,
+    slot_receiver: oneshot::Receiver<Box<Slot>>,
 }
 
-impl Turn {
+impl QueuedJob {
     /// The worker that is free for it; `None` if the node is closed. Cancel safe.
     pub(super) async fn wait(&mut self) -> Option<Box<Slot>> {
-        (&mut self.worker).await.ok()
+        (&mut self.slot_receiver).await.ok()
     }
 }
 
-impl Drop for Turn {
+impl Drop for QueuedJob {
     fn drop(&mut self) {
-        self.backlog.state().waiting.remove(&self.place);
+        self.backlog.state().waiting.remove(&self.key);
         // Another job may have the worker that came too late for this one.
-        self.worker.close();
-        if let Ok(slot) = self.worker.try_recv() {
-            self.backlog.pass_on(*slot);
+        self.slot_receiver.close();
+        if let Ok(slot) = self.slot_receiver.try_recv() {
+            self.backlog.offer(*slot);
         }
     }
 }
 
 /// Guards the task of a queue. Unless the task ends for lack of jobs, the node is closed, and no job gets a worker.
-struct Served(Option<Arc<Backlog>>);
+struct TaskGuard(Option<Arc<Backlog>>);
 
-impl Drop for Served {
+impl Drop for TaskGuard {
     fn drop(&mut self) {
         if let Some(backlog) = self.0.take() {
             backlog.end();

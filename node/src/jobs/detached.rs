@@ -10,10 +10,10 @@ use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
-use super::packet::{JobEnd, JobHead, Retries, ToWorker, answer, pack, unpack};
-use super::retry::{Avoids, back_off};
-use super::submit::{Attempt, Handed, is_dropped};
-use super::worker::{Desk, Waiting};
+use super::packet::{JobHeader, JobReply, Retries, WorkerRequest, pack, send_reply, unpack};
+use super::retry::{AvoidList, back_off};
+use super::submit::{Attempt, AttemptOutcome, is_dropped};
+use super::worker::{ReadyJob, WorkerState};
 use crate::Responder;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
@@ -24,23 +24,28 @@ const ADOPTED_WITHIN: Duration = Duration::from_secs(1);
 /// A job whose further attempts are this worker's business.
 pub(super) struct Detached {
     /// Of its present attempt, or of the next one while it waits.
-    head: JobHead,
+    header: JobHeader,
     retries: Box<Retries>,
     payload: Bytes,
     arrived: Instant,
     /// No attempt begins after this.
     end_by: Instant,
     /// Reserved before the job is taken, so that a retry never lacks room.
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 impl Detached {
     /// `None` if this node has no room for the job.
-    fn new(core: &Core, head: JobHead, retries: Box<Retries>, payload: Bytes) -> Option<Box<Self>> {
+    fn new(
+        core: &Core,
+        header: JobHeader,
+        retries: Box<Retries>,
+        payload: Bytes,
+    ) -> Option<Box<Self>> {
         Some(Box::new(Detached {
-            _room: core.backlogs().try_reserve(payload.len())?,
+            _permit: core.backlogs().try_reserve(payload.len())?,
             end_by: deadline_in(Duration::from_millis(retries.left_ms)),
-            head,
+            header,
             retries,
             payload,
             arrived: Instant::now(),
@@ -48,29 +53,29 @@ impl Detached {
     }
 
     /// The job has failed at this worker: submits it again, if it has an attempt and time left.
-    pub(super) fn retry(mut self: Box<Self>, desk: &Arc<Desk>) {
-        if self.head.attempt < self.retries.attempts {
-            let core = &desk.core;
-            let pause = back_off(core, &self.retries.back_off, self.head.attempt);
-            self.head.attempt += 1;
-            let backlog = core.backlogs().of(core, &desk.queue);
-            backlog.note_failure(&mut self.retries.failed_at, core.id());
+    pub(super) fn retry(mut self: Box<Self>, worker: &Arc<WorkerState>) {
+        if self.header.attempt < self.retries.attempts {
+            let core = &worker.core;
+            let pause = back_off(core, &self.retries.back_off, self.header.attempt);
+            self.header.attempt += 1;
+            let backlog = core.backlogs().of(core, &worker.queue);
+            backlog.record_failure(&mut self.retries.failed_workers, core.id());
             if deadline_in(pause) < self.end_by {
-                self.resubmit(desk, pause);
+                self.resubmit(worker, pause);
             }
         }
     }
 
     /// Submits the job after a pause.
-    pub(super) fn resubmit(mut self: Box<Self>, desk: &Arc<Desk>, pause: Duration) {
-        let (due, unfinished) = (deadline_in(pause), desk.core.delay_shutdown());
-        let worker = Arc::clone(desk);
+    pub(super) fn resubmit(mut self: Box<Self>, worker: &Arc<WorkerState>, pause: Duration) {
+        let (due, unfinished) = (deadline_in(pause), worker.core.delay_shutdown());
+        let shared = Arc::clone(worker);
         // The daemon does not stop a program as idle while it has the job.
-        let busy = desk.core.mark_busy();
-        desk.core.spawn(async move {
-            if !self.submit(&worker, due).await && !self.pass_on(&worker, due).await {
+        let busy = worker.core.mark_busy();
+        worker.core.spawn(async move {
+            if !self.submit(&shared, due).await && !self.hand_off(&shared, due).await {
                 tracing::warn!(
-                    queue = %worker.queue, attempt = self.head.attempt,
+                    queue = %shared.queue, attempt = self.header.attempt,
                     "a job that waited for its next attempt is lost: this worker stops, and no other one has adopted it"
                 );
             }
@@ -80,43 +85,43 @@ impl Detached {
     }
 
     /// Waits until a worker has taken the job or no attempt or time is left; returns false if this worker stops first.
-    async fn submit(&mut self, desk: &Desk, due: Instant) -> bool {
-        let core = &desk.core;
-        let backlog = core.backlogs().of(core, &desk.queue);
+    async fn submit(&mut self, worker: &WorkerState, due: Instant) -> bool {
+        let core = &worker.core;
+        let backlog = core.backlogs().of(core, &worker.queue);
         loop {
-            let turn = async {
+            let granted = async {
                 backlog.pause_until(core, due).await;
-                let is_last = self.head.attempt >= self.retries.attempts;
-                let avoids = Avoids::new(&self.retries.failed_at, is_last);
+                let is_last = self.header.attempt >= self.retries.attempts;
+                let avoids = AvoidList::new(&self.retries.failed_workers, is_last);
                 backlog
-                    .enter(self.head.priority, self.arrived, avoids)
+                    .enqueue(self.header.priority, self.arrived, avoids)
                     .wait()
                     .await
             };
             let slot = tokio::select! {
                 biased;
-                () = desk.stopped() => None,
+                () = worker.stopped() => None,
                 () = sleep_until(self.end_by) => return true,
-                slot = turn => slot,
+                slot = granted => slot,
             };
             let Some(slot) = slot else {
                 return false;
             };
             let attempt = Attempt {
-                workers: super::workers(core, &desk.queue),
+                workers: super::workers(core, &worker.queue),
                 worker: slot.worker,
-                head: JobHead {
+                header: JobHeader {
                     is_granted: slot.is_granted,
-                    ..self.head
+                    ..self.header
                 },
                 retries: Some(self.retries.until(self.end_by)),
                 payload: &self.payload,
                 end_by: deadline_in(Duration::MAX),
             };
-            match attempt.hand_over().await {
-                Handed::Refused => {}
-                Handed::Failed(_) if self.head.attempt < self.retries.attempts => {
-                    self.head.attempt += 1;
+            match attempt.run().await {
+                AttemptOutcome::Refused => {}
+                AttemptOutcome::Failed(_) if self.header.attempt < self.retries.attempts => {
+                    self.header.attempt += 1;
                 }
                 _ => return true,
             }
@@ -124,25 +129,25 @@ impl Detached {
     }
 
     /// Asks the other workers in turn to adopt the job; returns whether one has.
-    async fn pass_on(&self, desk: &Desk, due: Instant) -> bool {
-        let head = ToWorker::Adopt {
-            head: self.head,
+    async fn hand_off(&self, worker: &WorkerState, due: Instant) -> bool {
+        let header = WorkerRequest::Adopt {
+            header: self.header,
             retries: self.retries.until(self.end_by),
             pause_ms: due.saturating_duration_since(Instant::now()).as_millis() as u64,
         };
         let (workers, job) = (
-            super::workers(&desk.core, &desk.queue),
-            pack(&head, &self.payload),
+            super::workers(&worker.core, &worker.queue),
+            pack(&header, &self.payload),
         );
         let others = workers.holders().await.unwrap_or_default().into_iter();
-        for other in others.filter(|other| *other != desk.core.id()) {
+        for other in others.filter(|other| *other != worker.core.id()) {
             match workers
                 .request(job.clone())
                 .to(other)
                 .timeout(ADOPTED_WITHIN)
                 .await
             {
-                Ok(reply) if matches!(unpack(&reply.payload), Some((JobEnd::Done, _))) => {
+                Ok(reply) if matches!(unpack(&reply.payload), Some((JobReply::Done, _))) => {
                     return true;
                 }
                 // Two workers that both have it would exceed its attempts.
@@ -154,45 +159,45 @@ impl Detached {
     }
 }
 
-impl Desk {
+impl WorkerState {
     /// Accepts a detached job, if this node has the capacity to retry it.
     pub(super) fn receive_detached(
         self: &Arc<Self>,
-        head: JobHead,
+        header: JobHeader,
         retries: Box<Retries>,
         payload: Bytes,
         responder: Responder,
         now: Instant,
     ) {
         let from = retries.origin;
-        let Some(detached) = Detached::new(&self.core, head, retries, payload.clone()) else {
-            self.state().report.arrived += u64::from(head.is_granted);
-            return answer(responder, &JobEnd::Busy);
+        let Some(detached) = Detached::new(&self.core, header, retries, payload.clone()) else {
+            self.lock().report.arrived += u64::from(header.is_granted);
+            return send_reply(responder, &JobReply::Busy);
         };
-        let job = Waiting::Single {
-            head,
+        let job = ReadyJob::Single {
+            header,
             payload,
             from,
             responder,
             detached: Some(detached),
         };
-        self.take_in(job, now);
+        self.admit(job, now);
     }
 
     /// Takes over the retries of a job from a worker that is stopping.
     pub(super) fn adopt(
         self: &Arc<Self>,
-        head: JobHead,
+        header: JobHeader,
         retries: Box<Retries>,
         pause: Duration,
         payload: Bytes,
         responder: Responder,
     ) {
-        let job = Detached::new(&self.core, head, retries, payload);
-        let Some(job) = job.filter(|_| !*self.stops.borrow()) else {
-            return answer(responder, &JobEnd::Busy);
+        let job = Detached::new(&self.core, header, retries, payload);
+        let Some(job) = job.filter(|_| !*self.is_stopped.borrow()) else {
+            return send_reply(responder, &JobReply::Busy);
         };
         job.resubmit(self, pause);
-        answer(responder, &JobEnd::Done);
+        send_reply(responder, &JobReply::Done);
     }
 }

@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName};
 use rolecast_protocol::Gap;
-use rolecast_queue::{Answer, Dispatcher, Predecessors, Query, QueryId, WAIT_FOR};
+use rolecast_queue::{
+    DispatchQuery, DispatchReply, Dispatcher, LONG_POLL_TIMEOUT, Predecessors, QueryId,
+};
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
@@ -28,44 +30,54 @@ const TAKEN_WITHIN: Duration = Duration::from_millis(500);
 /// The most queries that one turn handles.
 const ITEMS_MAX: usize = 256;
 /// How long past its deadline a dispatcher's answer is awaited.
-const GRACE: Duration = Duration::from_millis(500);
+const REPLY_GRACE: Duration = Duration::from_millis(500);
 /// The pause between two attempts to reach a dispatcher.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// Queries a dispatcher as a client, after asking a daemon for a worker if the queue has none.
-pub(super) async fn ask_as_client(
+pub(super) async fn query_as_client(
     dispatcher: &Channel,
     backlog: &Arc<Backlog>,
-    query: &Query,
-) -> Option<Answer> {
+    query: &DispatchQuery,
+) -> Option<DispatchReply> {
     let (core, queue) = (&dispatcher.core(), &backlog.queue);
-    let wants_worker = !matches!(query, Query::Demand(demand) if demand.heads.is_empty());
+    let wants_worker = !matches!(query, DispatchQuery::Demand(demand) if demand.heads.is_empty());
     if wants_worker && core.is_startable(queue) {
         let workers = super::workers(core, queue).holders().await;
         if workers.is_ok_and(|workers| workers.is_empty()) {
-            core.request_start(queue, deadline_in(WAIT_FOR)).await;
+            core.request_start(queue, deadline_in(LONG_POLL_TIMEOUT))
+                .await;
         }
     }
     let reply = dispatcher.request(encode(query));
-    let reply = reply.timeout(WAIT_FOR + GRACE).await;
-    backlog.note_dispatcher(core, reply.is_ok());
-    answer_in(dispatcher, reply).await
+    let reply = reply.timeout(LONG_POLL_TIMEOUT + REPLY_GRACE).await;
+    backlog.record_query(core, reply.is_ok());
+    decode_reply(dispatcher, reply).await
 }
 
 /// Queries a dispatcher as a worker. Returns `None` if there is none or it does not answer in time; the caller may then retry at once.
-pub(super) async fn ask(dispatcher: &Channel, query: &Query) -> Option<Answer> {
-    let reply = dispatcher.request(encode(query)).timeout(GRACE).await;
-    answer_in(dispatcher, reply).await
+pub(super) async fn query_as_worker(
+    dispatcher: &Channel,
+    query: &DispatchQuery,
+) -> Option<DispatchReply> {
+    let reply = dispatcher.request(encode(query)).timeout(REPLY_GRACE).await;
+    decode_reply(dispatcher, reply).await
 }
 
 /// The answer in a reply; without one, returns when it is time to ask again.
-async fn answer_in(dispatcher: &Channel, reply: Result<Reply, SendError>) -> Option<Answer> {
+async fn decode_reply(
+    dispatcher: &Channel,
+    reply: Result<Reply, SendError>,
+) -> Option<DispatchReply> {
     match reply {
         Ok(reply) => decode(&reply.payload),
         Err(error) => {
             if !error.may_have_arrived() {
                 // The queue has no worker yet, or is between two dispatchers.
-                let _ = dispatcher.wait_for_holders(1).timeout(WAIT_FOR).await;
+                let _ = dispatcher
+                    .wait_for_holders(1)
+                    .timeout(LONG_POLL_TIMEOUT)
+                    .await;
             }
             dispatcher.core().pause(PAUSE).await;
             None
@@ -79,18 +91,18 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
         return;
     };
     let mut dispatcher = Dispatcher::new();
-    let there = super::workers(core, queue).holders().await;
+    let present = super::workers(core, queue).holders().await;
     let clients = core.channel(super::role(BACKLOG_PREFIX, queue));
     let Ok(mut announced) = clients.holder_changes() else {
         return;
     };
     let before = Predecessors {
-        workers: there.unwrap_or_default(),
+        workers: present.unwrap_or_default(),
         clients: clients.holders().await.unwrap_or_default(),
         had_dispatcher,
     };
     dispatcher.expect(core.clock().now(), before);
-    let mut askers: BTreeMap<QueryId, Responder> = BTreeMap::new();
+    let mut responders: BTreeMap<QueryId, Responder> = BTreeMap::new();
     let (mut items, mut queries) = (Vec::new(), 0);
     loop {
         let wake = core.clock().instant(dispatcher.poll_timeout());
@@ -125,17 +137,17 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
             let from = message.origin();
             // A malformed query is refused when its responder is dropped.
             if let (payload, Some(responder)) = message.into_parts()
-                && let Some(query) = decode::<Query>(&payload)
+                && let Some(query) = decode::<DispatchQuery>(&payload)
             {
                 queries += 1;
-                askers.insert(QueryId(queries), responder);
+                responders.insert(QueryId(queries), responder);
                 dispatcher.handle_query(now, QueryId(queries), from, query);
             }
         }
-        while let Some((id, answer)) = dispatcher.poll_answer() {
-            if let Some(responder) = askers.remove(&id) {
+        while let Some((id, reply)) = dispatcher.poll_reply() {
+            if let Some(responder) = responders.remove(&id) {
                 // A client or worker without an answer asks again.
-                let _ = responder.send_reply(encode(&answer));
+                let _ = responder.send_reply(encode(&reply));
             }
         }
     }
@@ -148,14 +160,14 @@ pub(super) async fn dispatch(core: Core, queue: RoleName, over: oneshot::Receive
         biased;
         _ = closed.wait_for(|closed| *closed) => {}
         _ = over => {}
-        () = take_turns(&core, &queue) => {}
+        () = campaign(&core, &queue) => {}
     }
 }
 
-async fn take_turns(core: &Core, queue: &RoleName) {
+async fn campaign(core: &Core, queue: &RoleName) {
     loop {
         match core.electors().seats().is_empty() {
-            true => serve_alone(core, queue).await,
+            true => serve_without_electors(core, queue).await,
             false => serve_as_owner(core, queue).await,
         }
         // Something has gone wrong, or changed.
@@ -182,15 +194,15 @@ async fn serve_as_owner(core: &Core, queue: &RoleName) {
 }
 
 /// Serves as the dispatcher if no other worker does, until another worker has the role too, or electors appear.
-async fn serve_alone(core: &Core, queue: &RoleName) {
-    let (post, workers) = (super::dispatcher(core, queue), super::workers(core, queue));
-    let Ok(mut changes) = post.holder_changes() else {
+async fn serve_without_electors(core: &Core, queue: &RoleName) {
+    let (dispatchers, workers) = (super::dispatcher(core, queue), super::workers(core, queue));
+    let Ok(mut changes) = dispatchers.holder_changes() else {
         return;
     };
     let mut electors = core.electors().watch_seats();
-    let had_dispatcher = has_others(core, &post).await;
+    let had_dispatcher = has_others(core, &dispatchers).await;
     let others_went =
-        async { while has_others(core, &post).await && changes.next().await.is_some() {} };
+        async { while has_others(core, &dispatchers).await && changes.next().await.is_some() {} };
     tokio::select! {
         biased;
         () = others_went => {}
@@ -199,7 +211,11 @@ async fn serve_alone(core: &Core, queue: &RoleName) {
     let workers = workers.holders().await.unwrap_or_default();
     let first = workers.iter().max_by_key(|worker| rank(queue, worker));
     if first.is_some_and(|first| *first != core.id())
-        && post.wait_for_holders(1).timeout(TAKEN_WITHIN).await.is_ok()
+        && dispatchers
+            .wait_for_holders(1)
+            .timeout(TAKEN_WITHIN)
+            .await
+            .is_ok()
     {
         return;
     }
@@ -212,23 +228,23 @@ async fn serve_alone(core: &Core, queue: &RoleName) {
     tokio::select! {
         biased;
         () = serve(core, queue, inbox, had_dispatcher) => {}
-        () = is_displaced(core, &post) => {}
+        () = is_displaced(core, &dispatchers) => {}
         _ = electors.wait_for(|seats| *seats != 0) => {}
     }
 }
 
-async fn has_others(core: &Core, post: &Channel) -> bool {
-    let holders = post.holders().await.unwrap_or_default();
+async fn has_others(core: &Core, dispatchers: &Channel) -> bool {
+    let holders = dispatchers.holders().await.unwrap_or_default();
     holders.iter().any(|holder| *holder != core.id())
 }
 
 /// Resolves when a node with a smaller id holds the role too. Both nodes see each other, so exactly one yields.
-async fn is_displaced(core: &Core, post: &Channel) {
-    let Ok(mut changes) = post.holder_changes() else {
+async fn is_displaced(core: &Core, dispatchers: &Channel) {
+    let Ok(mut changes) = dispatchers.holder_changes() else {
         return;
     };
     loop {
-        let holders = post.holders().await.unwrap_or_default();
+        let holders = dispatchers.holders().await.unwrap_or_default();
         if holders.iter().any(|holder| *holder < core.id()) || changes.next().await.is_none() {
             return;
         }

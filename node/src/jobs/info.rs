@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName, WORKER_PREFIX};
-use rolecast_queue::{Answer, Query, Report, Status, Totals, WorkerStatus};
+use rolecast_queue::{
+    DispatchQuery, DispatchReply, QueueStatus, Totals, WorkerReport, WorkerStatus,
+};
 use tokio::time::Instant;
 
-use super::announcing::Waiting;
+use super::announcing::BacklogSummary;
 use crate::Node;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
@@ -105,7 +107,7 @@ impl Node {
             }
         }
         for backlog in self.core().backlogs().all() {
-            queues.entry(backlog.queue.clone()).or_default().own = backlog.waiting();
+            queues.entry(backlog.queue.clone()).or_default().own = backlog.summary();
         }
         let mut asked = FutureSet::new();
         let count = queues.len();
@@ -129,7 +131,7 @@ struct Parties {
     /// Whether another node announces jobs.
     has_clients: bool,
     /// The jobs of this node.
-    own: Waiting,
+    own: BacklogSummary,
 }
 
 /// The totals of the queues that this node has looked at.
@@ -138,7 +140,7 @@ pub(super) struct SeenTotals(Mutex<BTreeMap<RoleName, (Totals, Instant)>>);
 
 impl SeenTotals {
     /// Takes in a status, and returns how many jobs were done and how many have failed.
-    fn observe(&self, queue: &RoleName, status: &Status) -> (u64, u64) {
+    fn observe(&self, queue: &RoleName, status: &QueueStatus) -> (u64, u64) {
         // A panic while the lock is held leaves counts that are still well-formed.
         let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let (mut totals, _) = queues
@@ -156,18 +158,18 @@ impl SeenTotals {
     }
 }
 
-async fn ask_dispatcher(core: &Core, name: &RoleName) -> Option<Status> {
+async fn ask_dispatcher(core: &Core, name: &RoleName) -> Option<QueueStatus> {
     let dispatcher = super::dispatcher(core, name);
-    let query = encode(&Query::Status);
+    let query = encode(&DispatchQuery::Status);
     let reply = dispatcher.request(query).timeout(ANSWERED_WITHIN).await;
     match decode(&reply.ok()?.payload)? {
-        Answer::Status(status) => Some(status),
+        DispatchReply::Status(status) => Some(status),
         _ => None,
     }
 }
 
 /// What is known of a queue without its dispatcher.
-async fn ask_clients(core: &Core, name: &RoleName, parties: Parties) -> Status {
+async fn ask_clients(core: &Core, name: &RoleName, parties: Parties) -> QueueStatus {
     let mut waiting = parties.own;
     let clients = core.channel(super::role(BACKLOG_PREFIX, name));
     if parties.has_clients
@@ -187,14 +189,14 @@ async fn ask_clients(core: &Core, name: &RoleName, parties: Parties) -> Status {
     }
     let workers = parties.workers.into_iter().map(|node| WorkerStatus {
         node,
-        report: Report::default(),
+        report: WorkerReport::default(),
     });
-    Status {
+    QueueStatus {
         waiting: waiting.jobs.saturating_add(waiting.keys.len() as u64),
         retrying: waiting.retrying,
         oldest_ms: u64::try_from(waiting.oldest.as_millis()).unwrap_or(u64::MAX),
         workers: workers.collect(),
-        ..Status::default()
+        ..QueueStatus::default()
     }
 }
 

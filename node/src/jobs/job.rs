@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout_at};
 use super::detached::Detached;
 use super::keyed::{Assembly, Parts};
 use super::packet::{
-    HEAD_BYTES_MAX, JobEnd, JobHead, REASON_BYTES_MAX, REJECTED, answer, pack, shorten,
+    HEADER_BYTES_MAX, JobHeader, JobReply, REASON_BYTES_MAX, REJECTED, pack, send_reply, truncate,
 };
 use super::submit::DROPPED;
-use super::worker::Desk;
+use super::worker::WorkerState;
 use crate::Responder;
 use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard};
@@ -24,20 +24,20 @@ use crate::runtime::clock::deadline_in;
 /// How long after its time limit a job fails without the program. A program that stops at once does not run beside the retry.
 const STOPS_WITHIN: Duration = Duration::from_secs(1);
 /// How long a slot is kept for the next job of the same client.
-const KEPT_FOR: Duration = Duration::from_millis(1);
+const SLOT_RESERVED_FOR: Duration = Duration::from_millis(1);
 
 /// A job to be done; see [`Node::worker`](crate::Node::worker).
 ///
 /// A job that is dropped without being ended has failed.
 #[must_use = "dropped, it has failed"]
 pub struct Job {
-    head: JobHead,
+    header: JobHeader,
     payload: Bytes,
     from: NodeId,
-    desk: Arc<Desk>,
+    worker: Arc<WorkerState>,
     assembly: Option<Arc<Assembly>>,
-    awaited: Arc<Recipient>,
-    limit: Option<Limit>,
+    reply_to: Arc<SharedReplyTo>,
+    limit: Option<TimeLimit>,
     /// Whether the program has ended the job.
     has_ended: bool,
     /// A job that no client awaits is no open request, for which a shutdown would wait.
@@ -47,29 +47,29 @@ pub struct Job {
 
 impl Job {
     pub(super) fn new(
-        head: JobHead,
+        header: JobHeader,
         payload: Bytes,
         from: NodeId,
-        desk: Arc<Desk>,
-        awaited: Awaited,
+        worker: Arc<WorkerState>,
+        reply_to: ReplyTo,
     ) -> Self {
-        let assembly = match &awaited {
-            Awaited::Keyed(assembly) => Some(Arc::clone(assembly)),
+        let assembly = match &reply_to {
+            ReplyTo::Keyed(assembly) => Some(Arc::clone(assembly)),
             _ => None,
         };
-        let awaited = Arc::new(Recipient(Mutex::new(Some(awaited))));
+        let reply_to = Arc::new(SharedReplyTo(Mutex::new(Some(reply_to))));
         Job {
-            _busy: desk.core.mark_busy(),
-            _unfinished: (!head.is_awaited).then(|| desk.core.delay_shutdown()),
-            head,
+            _busy: worker.core.mark_busy(),
+            _unfinished: (!header.is_awaited).then(|| worker.core.delay_shutdown()),
+            header,
             payload,
             from,
-            limit: desk
+            limit: worker
                 .time_limit
-                .map(|time| Limit::start(&desk, &awaited, time)),
-            desk,
+                .map(|time| TimeLimit::start(&worker, &reply_to, time)),
+            worker,
             assembly,
-            awaited,
+            reply_to,
             has_ended: false,
         }
     }
@@ -89,13 +89,13 @@ impl Job {
     /// Which attempt this is, from 1. After a worker has died, the job may have been done in part.
     #[must_use]
     pub fn attempt(&self) -> u32 {
-        self.head.attempt
+        self.header.attempt
     }
 
     /// Its priority.
     #[must_use]
     pub fn priority(&self) -> u8 {
-        self.head.priority
+        self.header.priority
     }
 
     /// What is left of its [time limit](super::StartWorker::time_limit), if it has one.
@@ -112,18 +112,18 @@ impl Job {
     /// The result is not delivered: it is too large ([`ReplyError::TooLarge`]), which [rejects](Self::reject) the job; the client no longer waits for it, or the time limit has passed ([`ReplyError::Gone`]); or this node is closed.
     pub async fn done(mut self, result: impl Into<Bytes>) -> Result<(), ReplyError> {
         let result: Bytes = result.into();
-        let head_bytes = if self.assembly.is_some() {
-            HEAD_BYTES_MAX
+        let header_bytes = if self.assembly.is_some() {
+            HEADER_BYTES_MAX
         } else {
             1
         };
-        let limit = self.desk.core.limits().payload_bytes_max;
-        let (bytes, max) = (result.len(), limit.saturating_sub(head_bytes));
-        if bytes <= max || !self.head.is_awaited {
-            return self.end(Ended::Done(result)).await;
+        let limit = self.worker.core.limits().payload_bytes_max;
+        let (bytes, max) = (result.len(), limit.saturating_sub(header_bytes));
+        if bytes <= max || !self.header.is_awaited {
+            return self.end(JobOutcome::Done(result)).await;
         }
         let reason = format!("its result of {bytes} bytes is too large: {max} are allowed");
-        self.end(Ended::Rejected(reason)).await?;
+        self.end(JobOutcome::Rejected(reason)).await?;
         Err(ReplyError::TooLarge { bytes, max })
     }
 
@@ -133,8 +133,8 @@ impl Job {
     /// # Errors
     /// The client no longer waits ([`ReplyError::Gone`]), or this node is closed.
     pub async fn failed(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
-        let reason = shorten(reason.to_string(), REASON_BYTES_MAX);
-        self.end(Ended::Failed(reason)).await
+        let reason = truncate(reason.to_string(), REASON_BYTES_MAX);
+        self.end(JobOutcome::Failed(reason)).await
     }
 
     /// As [`failed`](Self::failed), but the job is not tried again: for a job that no attempt can do.
@@ -143,8 +143,8 @@ impl Job {
     /// # Errors
     /// As for [`failed`](Self::failed).
     pub async fn reject(mut self, reason: impl fmt::Display) -> Result<(), ReplyError> {
-        let reason = shorten(reason.to_string(), REASON_BYTES_MAX);
-        self.end(Ended::Rejected(reason)).await
+        let reason = truncate(reason.to_string(), REASON_BYTES_MAX);
+        self.end(JobOutcome::Rejected(reason)).await
     }
 
     /// Gives the job back undone: another worker gets it, or this one later, and it counts as no attempt.
@@ -167,40 +167,40 @@ impl Job {
     /// # }
     /// ```
     pub fn give_back(mut self) {
-        let is_unawaited = matches!(*self.awaited.lock(), Some(Awaited::Unawaited));
-        if !is_unawaited
+        let is_untracked = matches!(*self.reply_to.lock(), Some(ReplyTo::Untracked));
+        if !is_untracked
             && self.overdue().is_none()
-            && let Some(awaited) = self.take_awaited()
+            && let Some(reply_to) = self.take_reply_to()
         {
-            self.desk.take_back(awaited);
+            self.worker.release_slot(reply_to);
         }
     }
 
     /// How the job ends if its time limit has passed.
-    fn overdue(&self) -> Option<Ended> {
+    fn overdue(&self) -> Option<JobOutcome> {
         let limit = self
-            .desk
+            .worker
             .time_limit
             .filter(|_| self.time_left() == Some(Duration::ZERO));
         limit.map(overdue)
     }
 
     /// Who waits for the job; `None` if the time limit has ended it, and then its slot is freed.
-    fn take_awaited(&mut self) -> Option<Awaited> {
+    fn take_reply_to(&mut self) -> Option<ReplyTo> {
         self.has_ended = true;
-        let awaited = self.awaited.lock().take();
-        if awaited.is_none() {
-            self.desk.take_back(Awaited::Unawaited);
+        let reply_to = self.reply_to.lock().take();
+        if reply_to.is_none() {
+            self.worker.release_slot(ReplyTo::Untracked);
         }
-        awaited
+        reply_to
     }
 
-    async fn end(&mut self, ended: Ended) -> Result<(), ReplyError> {
-        let awaited = self.take_awaited().ok_or(ReplyError::Gone)?;
+    async fn end(&mut self, outcome: JobOutcome) -> Result<(), ReplyError> {
+        let reply_to = self.take_reply_to().ok_or(ReplyError::Gone)?;
         let overdue = self.overdue();
         let is_overdue = overdue.is_some();
-        let ended = overdue.unwrap_or(ended);
-        deliver(&self.desk, awaited, ended, self.head.is_followed).await?;
+        let outcome = overdue.unwrap_or(outcome);
+        deliver(&self.worker, reply_to, outcome, self.header.is_followed).await?;
         match is_overdue {
             true => Err(ReplyError::Gone),
             false => Ok(()),
@@ -239,21 +239,24 @@ impl Job {
     pub async fn cancelled(&self) {
         match &self.limit {
             Some(limit) => {
-                self.desk.core.timeout_at(limit.at, self.unwanted()).await;
+                self.worker
+                    .core
+                    .timeout_at(limit.at, self.abandoned())
+                    .await;
             }
-            None => self.unwanted().await,
+            None => self.abandoned().await,
         }
     }
 
-    async fn unwanted(&self) {
+    async fn abandoned(&self) {
         if let Some(assembly) = &self.assembly {
             return assembly.lost().await;
         }
-        if !self.head.is_awaited {
+        if !self.header.is_awaited {
             return std::future::pending().await;
         }
-        let cancel = match &*self.awaited.lock() {
-            Some(Awaited::By(responder)) => responder.on_cancel(),
+        let cancel = match &*self.reply_to.lock() {
+            Some(ReplyTo::Client(responder)) => responder.on_cancel(),
             _ => None,
         };
         // A closed node answers no requests.
@@ -266,12 +269,12 @@ impl Job {
 impl Drop for Job {
     fn drop(&mut self) {
         if !self.has_ended
-            && let Some(awaited) = self.take_awaited()
+            && let Some(reply_to) = self.take_reply_to()
         {
-            let ended = self
+            let outcome = self
                 .overdue()
-                .unwrap_or_else(|| Ended::Failed(DROPPED.to_owned()));
-            end_at_once(&self.desk, awaited, ended);
+                .unwrap_or_else(|| JobOutcome::Failed(DROPPED.to_owned()));
+            deliver_now(&self.worker, reply_to, outcome);
         }
     }
 }
@@ -280,163 +283,163 @@ impl fmt::Debug for Job {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Job")
             .field("from", &self.from)
-            .field("attempt", &self.head.attempt)
+            .field("attempt", &self.header.attempt)
             .finish_non_exhaustive()
     }
 }
 
 /// Counts the end of a job, and notifies its waiters.
 async fn deliver(
-    desk: &Arc<Desk>,
-    awaited: Awaited,
-    ended: Ended,
+    worker: &Arc<WorkerState>,
+    reply_to: ReplyTo,
+    outcome: JobOutcome,
     is_followed: bool,
 ) -> Result<(), ReplyError> {
-    match awaited {
-        Awaited::Keyed(assembly) => match desk.end_keyed(assembly, ended).await {
+    match reply_to {
+        ReplyTo::Keyed(assembly) => match worker.end_keyed(assembly, outcome).await {
             Ok(true) => Ok(()),
             Ok(false) => Err(ReplyError::Gone),
-            Err(_) => Err(ReplyError::Closed(desk.core.closed_reason())),
+            Err(_) => Err(ReplyError::Closed(worker.core.closed_reason())),
         },
-        Awaited::By(responder) => {
-            desk.note_end(&ended, is_followed);
-            let (end, result) = ended.as_answer();
+        ReplyTo::Client(responder) => {
+            worker.record_outcome(&outcome, is_followed);
+            let (end, result) = outcome.as_reply();
             responder.reply(pack(&end, result)).await
         }
-        unawaited => {
-            end_at_once(desk, unawaited, ended);
+        other => {
+            deliver_now(worker, other, outcome);
             Ok(())
         }
     }
 }
 
 /// The same without waiting until the answer is in flight.
-fn end_at_once(desk: &Arc<Desk>, awaited: Awaited, ended: Ended) {
-    if let Awaited::Keyed(assembly) = awaited {
-        return drop(desk.end_keyed(assembly, ended));
+fn deliver_now(worker: &Arc<WorkerState>, reply_to: ReplyTo, outcome: JobOutcome) {
+    if let ReplyTo::Keyed(assembly) = reply_to {
+        return drop(worker.end_keyed(assembly, outcome));
     }
-    desk.note_end(&ended, false);
-    match awaited {
-        Awaited::By(responder) => {
-            let (end, result) = ended.as_answer();
+    worker.record_outcome(&outcome, false);
+    match reply_to {
+        ReplyTo::Client(responder) => {
+            let (end, result) = outcome.as_reply();
             // Its client may have gone.
             let _ = responder.send_reply(pack(&end, result));
         }
-        Awaited::Detached(job) if matches!(ended, Ended::Failed(_)) => job.retry(desk),
+        ReplyTo::Detached(job) if matches!(outcome, JobOutcome::Failed(_)) => job.retry(worker),
         _ => {}
     }
 }
 
-impl Desk {
+impl WorkerState {
     /// A job has ended that the program had.
-    pub(super) fn note_end(&self, ended: &Ended, is_followed: bool) {
-        let mut state = self.state();
+    pub(super) fn record_outcome(&self, outcome: &JobOutcome, is_followed: bool) {
+        let mut inner = self.lock();
         if is_followed {
-            state.kept.push_back(Instant::now() + KEPT_FOR);
+            inner.reserved.push_back(Instant::now() + SLOT_RESERVED_FOR);
         }
-        let report = &mut state.report;
+        let report = &mut inner.report;
         report.running = report.running.saturating_sub(1);
-        match ended {
-            Ended::Done(_) => report.done += 1,
-            Ended::Failed(reason) | Ended::Rejected(reason) => {
+        match outcome {
+            JobOutcome::Done(_) => report.done += 1,
+            JobOutcome::Failed(reason) | JobOutcome::Rejected(reason) => {
                 report.failed += 1;
-                report.last_failure = shorten(reason.clone(), REASON_BYTES_MAX / 8);
+                report.last_failure = truncate(reason.clone(), REASON_BYTES_MAX / 8);
             }
         }
-        drop(state);
+        drop(inner);
         self.changed.notify_one();
     }
 
-    /// Keeps the slot of a job that is about to be ended without the program, until [`Desk::take_back`].
-    fn keep_slot(&self) {
-        self.state().report.running += 1;
+    /// Keeps the slot of a job that is about to be ended without the program, until [`WorkerState::release_slot`].
+    fn hold_slot(&self) {
+        self.lock().report.running += 1;
     }
 
     /// The program gives a job back that it had.
-    fn take_back(self: &Arc<Self>, job: Awaited) {
-        let mut state = self.state();
-        state.report.running = state.report.running.saturating_sub(1);
-        drop(state);
-        self.hand_back(job);
+    fn release_slot(self: &Arc<Self>, job: ReplyTo) {
+        let mut inner = self.lock();
+        inner.report.running = inner.report.running.saturating_sub(1);
+        drop(inner);
+        self.requeue(job);
         self.changed.notify_one();
     }
 
-    pub(super) fn hand_back(self: &Arc<Self>, job: Awaited) {
+    pub(super) fn requeue(self: &Arc<Self>, job: ReplyTo) {
         match job {
             // Its client may have gone.
-            Awaited::By(responder) => answer(responder, &JobEnd::Busy),
-            Awaited::Keyed(assembly) => self.give_back_keyed(assembly),
-            Awaited::Detached(job) => job.resubmit(self, Duration::ZERO),
-            Awaited::Unawaited => {}
+            ReplyTo::Client(responder) => send_reply(responder, &JobReply::Busy),
+            ReplyTo::Keyed(assembly) => self.requeue_keyed(assembly),
+            ReplyTo::Detached(job) => job.resubmit(self, Duration::ZERO),
+            ReplyTo::Untracked => {}
         }
     }
 }
 
 /// How a job has ended.
-pub(super) enum Ended {
+pub(super) enum JobOutcome {
     Done(Bytes),
     Failed(String),
     /// It has failed, and is not to be tried again.
     Rejected(String),
 }
 
-impl Ended {
+impl JobOutcome {
     /// What its client hears.
-    pub(super) fn as_answer(&self) -> (JobEnd, &[u8]) {
+    pub(super) fn as_reply(&self) -> (JobReply, &[u8]) {
         match self {
-            Ended::Done(result) => (JobEnd::Done, result),
-            Ended::Failed(reason) => (JobEnd::Failed(reason.clone()), &[]),
-            Ended::Rejected(reason) => (JobEnd::Failed(reason.clone()), REJECTED),
+            JobOutcome::Done(result) => (JobReply::Done, result),
+            JobOutcome::Failed(reason) => (JobReply::Failed(reason.clone()), &[]),
+            JobOutcome::Rejected(reason) => (JobReply::Failed(reason.clone()), REJECTED),
         }
     }
 }
 
 /// Who waits for the end of a job.
-pub(super) enum Awaited {
+pub(super) enum ReplyTo {
     /// The client stopped waiting when the program took the job.
-    Unawaited,
+    Untracked,
     /// The same, and this worker sees to the further attempts.
     Detached(Box<Detached>),
-    By(Responder),
+    Client(Responder),
     /// All clients that send parts of the job, or ask for its result.
     Keyed(Arc<Assembly>),
 }
 
 /// Who hears of a job's end; `None` once it has ended. The program and the time limit both may end it.
-struct Recipient(Mutex<Option<Awaited>>);
+struct SharedReplyTo(Mutex<Option<ReplyTo>>);
 
-impl Recipient {
-    fn lock(&self) -> MutexGuard<'_, Option<Awaited>> {
+impl SharedReplyTo {
+    fn lock(&self) -> MutexGuard<'_, Option<ReplyTo>> {
         // The option is well-formed at every point.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The time limit of one job.
-struct Limit {
+struct TimeLimit {
     at: Instant,
     /// Ends the timer's task when the job is dropped.
     _timer: oneshot::Sender<()>,
 }
 
-impl Limit {
-    fn start(desk: &Arc<Desk>, awaited: &Arc<Recipient>, time: Duration) -> Self {
+impl TimeLimit {
+    fn start(worker: &Arc<WorkerState>, reply_to: &Arc<SharedReplyTo>, time: Duration) -> Self {
         let (at, (timer, dropped)) = (deadline_in(time), oneshot::channel());
-        let (worker, awaited) = (Arc::clone(desk), Arc::clone(awaited));
-        desk.core.spawn(async move {
+        let (shared, reply_to) = (Arc::clone(worker), Arc::clone(reply_to));
+        worker.core.spawn(async move {
             if timeout_at(at + STOPS_WITHIN, dropped).await.is_ok() {
                 return;
             }
-            let awaited = awaited.lock().take().inspect(|_| worker.keep_slot());
-            if let Some(awaited) = awaited {
+            let reply_to = reply_to.lock().take().inspect(|_| shared.hold_slot());
+            if let Some(reply_to) = reply_to {
                 // Its client may have gone.
-                let _ = deliver(&worker, awaited, overdue(time), false).await;
+                let _ = deliver(&shared, reply_to, overdue(time), false).await;
             }
         });
-        Limit { at, _timer: timer }
+        TimeLimit { at, _timer: timer }
     }
 }
 
-fn overdue(limit: Duration) -> Ended {
-    Ended::Failed(format!("the time limit of {limit:?} was exceeded"))
+fn overdue(limit: Duration) -> JobOutcome {
+    JobOutcome::Failed(format!("the time limit of {limit:?} was exceeded"))
 }

@@ -1,9 +1,9 @@
 //! Jobs to which many clients send parts.
 
 mod assembly;
-mod participation;
 mod parts;
 mod source;
+mod upload;
 mod worker;
 
 use std::collections::BTreeSet;
@@ -16,16 +16,17 @@ use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_queue::canary::{Canary, is_planted};
 use rolecast_queue::{
-    Answer, BackOff, FailedAt, Head, JobKey, KEY_BYTES_MAX, Place, Placed, Query, RunId,
+    BackOff, DispatchQuery, DispatchReply, FailedWorkers, JobKey, KEY_BYTES_MAX, Locate, Location,
+    QueueHead, RunId,
 };
 use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::dispatching::ask_as_client;
+use super::dispatching::query_as_client;
 use super::outcome::{JobError, JobResult};
-use super::packet::{Attend, LONG_HEAD_BYTES_MAX, PartName, REASON_BYTES_MAX, shorten};
-use super::retry::{ATTEMPTS, Avoids, back_off};
+use super::packet::{Join, LONG_HEADER_BYTES_MAX, PartName, REASON_BYTES_MAX, truncate};
+use super::retry::{AvoidList, DEFAULT_ATTEMPTS, back_off};
 use super::submit::{Queue, closed};
 use super::{dispatcher, workers};
 use crate::error::NotSent;
@@ -33,9 +34,9 @@ use crate::runtime::clock::deadline_in;
 
 pub(super) use assembly::Assembly;
 use assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
-use participation::{End, Participation};
 pub use parts::{Part, Parts};
-use source::{Source, unreadable};
+use source::{PartSource, unreadable};
+use upload::{RunOutcome, Upload};
 pub(super) use worker::KeyedJobs;
 
 impl Queue {
@@ -87,8 +88,8 @@ impl Queue {
             is_conditional: false,
             priority: 0,
             parts: None,
-            attempts: ATTEMPTS,
-            taking: Arc::default(),
+            attempts: DEFAULT_ATTEMPTS,
+            state: Arc::default(),
         }
     }
 }
@@ -120,66 +121,66 @@ pub struct KeyedJob {
     timeout: Duration,
     /// Whether the parts count only while this client waits for the result.
     is_conditional: bool,
-    taking: Arc<Mutex<Taking>>,
+    state: Arc<Mutex<ClientState>>,
 }
 
 /// The pause after a dispatcher has found no worker.
-const ASKS_AFTER: Duration = Duration::from_millis(10);
+const LOCATE_PAUSE: Duration = Duration::from_millis(10);
 
 /// The worker that has a job, and the run.
 type Placement = (NodeId, RunId);
 
 /// A run that goes on without this client, or not at all.
 #[derive(Clone, Copy)]
-struct Without {
+struct ExcludedRun {
     worker: NodeId,
     run: RunId,
     /// Whether the run may have ended with this client's parts.
-    asks_for_end: bool,
+    asks_if_ended: bool,
 }
 
 /// This client's state for the job.
 #[derive(Default)]
-struct Taking {
+struct ClientState {
     /// `None` until the client has sent a part or asked for the result.
-    participation: Option<Participation>,
+    upload: Option<Upload>,
     /// The last run in which the client took part, if it cannot continue in that run.
-    without: Option<Without>,
+    excluded: Option<ExcludedRun>,
     /// The runs that have parts of this client, and were lost; a new dispatcher may take one of them up again.
     left: BTreeSet<RunId>,
     /// Whether the program has heard how the job ended, so that what it sends next is for the next one.
-    is_told: bool,
-    failures: Failures,
+    is_outcome_seen: bool,
+    failures: KeyedFailures,
 }
 
 /// This client's attempts that have failed since the job last had a result.
 #[derive(Default)]
-struct Failures {
+struct KeyedFailures {
     count: u32,
-    failed_at: FailedAt,
-    /// The worker of the last one, until it is added to `failed_at`.
+    failed_workers: FailedWorkers,
+    /// The worker of the last one, until it is added to `failed_workers`.
     last_at: Option<NodeId>,
     /// Whether the last one forbids another.
     is_rejected: bool,
 }
 
-impl Taking {
+impl ClientState {
     /// Forgets a job whose end the program has heard.
-    fn turn_to_next_job(&mut self) {
-        if self.is_told {
+    fn reset_if_ended(&mut self) {
+        if self.is_outcome_seen {
             let failures = std::mem::take(&mut self.failures);
-            *self = Taking {
+            *self = ClientState {
                 failures,
-                ..Taking::default()
+                ..ClientState::default()
             };
         }
     }
 
     /// Takes back the parts of a job that has not ended, and forgets its failures.
     fn withdraw(&mut self) {
-        self.failures = Failures::default();
-        let open = self.participation.take_if(|open| open.ended().is_none());
-        if let Some(mut open) = open.filter(Participation::has_begun) {
+        self.failures = KeyedFailures::default();
+        let open = self.upload.take_if(|open| open.ended().is_none());
+        if let Some(mut open) = open.filter(Upload::has_begun) {
             open.withdraws = true;
             self.left.insert(open.run);
         }
@@ -187,18 +188,18 @@ impl Taking {
 }
 
 /// Withdraws a client's parts when it is dropped, unless the job has ended.
-struct Submission<'a>(&'a KeyedJob);
+struct WithdrawOnDrop<'a>(&'a KeyedJob);
 
-impl Drop for Submission<'_> {
+impl Drop for WithdrawOnDrop<'_> {
     fn drop(&mut self) {
-        let KeyedJob { queue, taking, .. } = self.0;
-        if let Ok(mut taking) = taking.try_lock() {
-            return taking.withdraw();
+        let KeyedJob { queue, state, .. } = self.0;
+        if let Ok(mut state) = state.try_lock() {
+            return state.withdraw();
         }
-        let taking = Arc::clone(taking);
+        let state = Arc::clone(state);
         queue
             .core
-            .spawn(async move { taking.lock().await.withdraw() });
+            .spawn(async move { state.lock().await.withdraw() });
     }
 }
 
@@ -258,7 +259,7 @@ impl KeyedJob {
     /// [`JobError::SendAgain`]: the worker has gone or has ended the job, so that what this client sent before is to be sent again, too.
     /// [`JobError::Failed`]: the worker has given the job up.
     pub async fn send(&self, part: impl Into<Bytes>) -> Result<(), JobError> {
-        self.bring(Source::Whole(part.into()), 0).await
+        self.send_part(PartSource::Whole(part.into()), 0).await
     }
 
     /// Sends what a reader gives as one part, as fast as the worker's program reads it.
@@ -291,7 +292,7 @@ impl KeyedJob {
     /// As for [`send`](Self::send), and [`JobError::Unreadable`] if the reader fails.
     pub async fn send_reader(&self, reader: impl AsyncRead + Send) -> Result<(), JobError> {
         let mut reader = std::pin::pin!(reader);
-        self.bring(Source::Read(&mut reader), 0).await
+        self.send_part(PartSource::Read(&mut reader), 0).await
     }
 
     /// Waits for the job's result. Every client that asks before the job ends gets it, even one that has sent nothing.
@@ -304,32 +305,32 @@ impl KeyedJob {
     /// [`JobError::Missed`]: the job has ended while this client was out of reach.
     pub async fn result(&self) -> Result<JobResult, JobError> {
         loop {
-            let mut taking = self.taking.lock().await;
-            if let Some(participation) = &mut taking.participation {
-                participation.withdraws = true;
+            let mut state = self.state.lock().await;
+            if let Some(upload) = &mut state.upload {
+                upload.withdraws = true;
                 // A part whose sending was given up would hold the job up.
-                participation.break_off().await;
+                upload.abort_part().await;
             }
-            let end = taking.participation.as_ref().map(Participation::watch_end);
-            let without = taking.without;
-            drop(taking);
+            let end = state.upload.as_ref().map(Upload::watch_end);
+            let excluded = state.excluded;
+            drop(state);
             let Some(mut end) = end else {
                 // Another client may begin the job meanwhile, and so may this one.
-                let found = self.find(None, without, FailedAt::default()).await;
+                let found = self.locate(None, excluded, FailedWorkers::default()).await;
                 if found.is_err() {
-                    self.taking.lock().await.without = None;
+                    self.state.lock().await.excluded = None;
                 }
-                if let Some(place) = found? {
-                    let mut taking = self.taking.lock().await;
-                    if taking.participation.is_none() {
-                        taking.participation = Some(self.take_part(place, false, 0)?);
+                if let Some(placement) = found? {
+                    let mut state = self.state.lock().await;
+                    if state.upload.is_none() {
+                        state.upload = Some(self.join(placement, false, 0)?);
                     }
                 }
                 continue;
             };
             // Only a closed node reports no end.
             let _ = end.wait_for(Option::is_some).await;
-            if let Some(end) = self.hear_end(&mut *self.taking.lock().await) {
+            if let Some(end) = self.take_outcome(&mut *self.state.lock().await) {
                 return end;
             }
         }
@@ -386,7 +387,8 @@ impl KeyedJob {
 
     async fn send_all(&self, parts: impl IntoIterator<Item: Into<Bytes>>) -> Result<(), JobError> {
         for (index, part) in (0..).zip(parts) {
-            self.bring(Source::Whole(part.into()), index).await?;
+            self.send_part(PartSource::Whole(part.into()), index)
+                .await?;
         }
         Ok(())
     }
@@ -400,10 +402,10 @@ impl KeyedJob {
         Sending: Future<Output = Result<(), JobError>>,
     {
         let (core, end_by) = (&self.queue.core, deadline_in(self.timeout));
-        let _submission = Submission(self);
+        let _withdraw = WithdrawOnDrop(self);
         let mut last: Option<JobError> = None;
         loop {
-            let attempt = self.taking.lock().await.failures.count + 1;
+            let attempt = self.state.lock().await.failures.count + 1;
             let sending = send();
             let ending = async {
                 sending.await?;
@@ -426,9 +428,9 @@ impl KeyedJob {
                     );
                 }
             };
-            let taking = self.taking.lock().await;
-            let may_retry = taking.failures.count < self.attempts && !taking.failures.is_rejected;
-            drop(taking);
+            let state = self.state.lock().await;
+            let may_retry = state.failures.count < self.attempts && !state.failures.is_rejected;
+            drop(state);
             match (error, last.as_ref()) {
                 (JobError::SendAgain { .. }, _) if may_retry => {}
                 (JobError::SendAgain { worker }, _) => {
@@ -456,35 +458,33 @@ impl KeyedJob {
     }
 
     /// Brings a part to whichever worker has the job.
-    async fn bring(&self, mut part: Source<'_>, index: u64) -> Result<(), JobError> {
+    async fn send_part(&self, mut part: PartSource<'_>, index: u64) -> Result<(), JobError> {
         let name = self.part.clone().transpose()?;
         let name = name.map(|name| PartName { name, index });
-        let mut taking = self.taking.lock().await;
-        let name_bytes = name.as_ref().map_or(0, |_| LONG_HEAD_BYTES_MAX);
+        let mut state = self.state.lock().await;
+        let name_bytes = name.as_ref().map_or(0, |_| LONG_HEADER_BYTES_MAX);
         let first_max = chunk_bytes_max(self.queue.core.limits()).saturating_sub(name_bytes);
         let first_max = first_max.clamp(1, FIRST_CHUNK_BYTES_MAX);
         let (mut chunk, mut ends) = part.next(first_max).await?;
         let mut begins = true;
         loop {
-            let ended = taking.participation.as_ref();
-            let ended = ended.and_then(Participation::ended);
-            if let (false, Some(End::Done(_) | End::Failed { .. })) = (begins, ended) {
+            let ended = state.upload.as_ref();
+            let ended = ended.and_then(Upload::ended);
+            if let (false, Some(RunOutcome::Done(_) | RunOutcome::Failed { .. })) = (begins, ended)
+            {
                 // The program has read as much of it as it wanted.
                 return Ok(());
             }
-            let participation = self.participate(&mut taking).await?;
-            if participation
-                .send(&chunk, name.as_ref(), begins, ends)
-                .await
-            {
+            let upload = self.ensure_upload(&mut state).await?;
+            if upload.send(&chunk, name.as_ref(), begins, ends).await {
                 if ends {
                     return Ok(());
                 }
                 begins = false;
-                (chunk, ends) = match part.next(participation.room()).await {
+                (chunk, ends) = match part.next(upload.next_bytes_max()).await {
                     Ok(next) => next,
                     Err(error) => {
-                        participation.break_off().await;
+                        upload.abort_part().await;
                         return Err(error);
                     }
                 };
@@ -493,110 +493,118 @@ impl KeyedJob {
     }
 
     /// This client's participation in the job, started if necessary.
-    async fn participate<'a>(
+    async fn ensure_upload<'a>(
         &self,
-        taking: &'a mut Taking,
-    ) -> Result<&'a mut Participation, JobError> {
-        taking.turn_to_next_job();
-        if let Some(end) = self.hear_end(taking) {
-            taking.turn_to_next_job();
+        state: &'a mut ClientState,
+    ) -> Result<&'a mut Upload, JobError> {
+        state.reset_if_ended();
+        if let Some(end) = self.take_outcome(state) {
+            state.reset_if_ended();
             return Err(match end {
                 Ok(JobResult { worker, .. }) => JobError::SendAgain { worker },
                 Err(error) => error,
             });
         }
-        let participation = match taking.participation.take() {
-            Some(participation) => participation,
+        let upload = match state.upload.take() {
+            Some(upload) => upload,
             None => {
                 let (core, since) = (&self.queue.core, Instant::now());
                 let backlog = core.backlogs().of(core, self.name()?);
                 let _counted = backlog.count_keyed(self.key.clone()?, since);
-                let avoids = self.avoids(&mut taking.failures).await?;
+                let avoids = self.avoids(&mut state.failures).await?;
                 loop {
                     let avoided = avoids.as_ref().and_then(|avoids| avoids.workers()).cloned();
                     let found = self
-                        .find(Some(since), taking.without, avoided.unwrap_or_default())
+                        .locate(Some(since), state.excluded, avoided.unwrap_or_default())
                         .await;
                     // What the client knew of the previous job ends here.
                     if found.is_err() {
-                        taking.without = None;
+                        state.excluded = None;
                     }
                     match found? {
-                        Some((worker, run)) if taking.left.contains(&run) => {
-                            taking.without = Some(Without {
+                        Some((worker, run)) if state.left.contains(&run) => {
+                            state.excluded = Some(ExcludedRun {
                                 worker,
                                 run,
-                                asks_for_end: false,
+                                asks_if_ended: false,
                             });
                         }
-                        Some(place) => break self.take_part(place, true, taking.failures.count)?,
+                        Some(placement) => {
+                            break self.join(placement, true, state.failures.count)?;
+                        }
                         None => {}
                     }
                 }
             }
         };
-        Ok(taking.participation.insert(participation))
+        Ok(state.upload.insert(upload))
     }
 
     /// The workers that the next attempt avoids.
-    async fn avoids(&self, failures: &mut Failures) -> Result<Option<Box<Avoids>>, JobError> {
+    async fn avoids(
+        &self,
+        failures: &mut KeyedFailures,
+    ) -> Result<Option<Box<AvoidList>>, JobError> {
         if std::mem::take(&mut failures.is_rejected) {
-            *failures = Failures::default();
+            *failures = KeyedFailures::default();
         }
         if let Some(worker) = failures.last_at.take() {
             let workers = workers(&self.queue.core, self.name()?).holders().await;
-            failures.failed_at.add(worker, &workers.unwrap_or_default());
+            failures
+                .failed_workers
+                .add(worker, &workers.unwrap_or_default());
         }
         let is_last = failures.count.saturating_add(1) >= self.attempts;
-        Ok(Avoids::new(&failures.failed_at, is_last))
+        Ok(AvoidList::new(&failures.failed_workers, is_last))
     }
 
     /// How the job has ended for this client, if it has.
-    fn hear_end(&self, taking: &mut Taking) -> Option<Result<JobResult, JobError>> {
-        let participation = taking.participation.as_ref()?;
-        let (worker, run) = (participation.worker, participation.run);
-        match participation.ended()? {
-            End::Done(payload) => {
-                (taking.is_told, taking.failures) = (true, Failures::default());
+    fn take_outcome(&self, state: &mut ClientState) -> Option<Result<JobResult, JobError>> {
+        let upload = state.upload.as_ref()?;
+        let (worker, run) = (upload.worker, upload.run);
+        match upload.ended()? {
+            RunOutcome::Done(payload) => {
+                (state.is_outcome_seen, state.failures) = (true, KeyedFailures::default());
                 Some(Ok(JobResult {
                     payload,
                     worker,
                     attempts: 1,
                 }))
             }
-            End::Failed {
+            RunOutcome::Failed {
                 reason,
                 is_rejected,
             } => {
-                if !std::mem::replace(&mut taking.is_told, true) {
-                    let failures = &mut taking.failures;
+                if !std::mem::replace(&mut state.is_outcome_seen, true) {
+                    let failures = &mut state.failures;
                     failures.count = failures.count.saturating_add(1);
                     (failures.last_at, failures.is_rejected) = (Some(worker), is_rejected);
                 }
                 Some(Err(JobError::Failed {
                     worker,
                     attempts: 1,
-                    reason: shorten(reason, REASON_BYTES_MAX),
+                    reason: truncate(reason, REASON_BYTES_MAX),
                 }))
             }
             end => {
-                let has_sent = participation.has_sent();
-                taking.participation = None;
+                let has_sent = upload.has_sent();
+                state.upload = None;
                 if *self.queue.core.watch_closed().borrow() {
                     return Some(Err(closed(&self.queue.core)));
                 }
-                taking.without = (end != End::TooLate).then_some(Without {
+                state.excluded = (end != RunOutcome::TooLate).then_some(ExcludedRun {
                     worker,
                     run,
-                    asks_for_end: has_sent && end == End::Lost,
+                    asks_if_ended: has_sent && end == RunOutcome::Lost,
                 });
                 if has_sent && !is_planted(Canary::SentTwice) {
-                    taking.left.insert(run);
+                    state.left.insert(run);
                 }
                 // With a single attempt, the program begins at most once.
-                let is_counted = end != End::Again { is_counted: false } || self.attempts == 1;
+                let is_counted =
+                    end != RunOutcome::Again { is_counted: false } || self.attempts == 1;
                 if has_sent && is_counted {
-                    taking.failures.count = taking.failures.count.saturating_add(1);
+                    state.failures.count = state.failures.count.saturating_add(1);
                 }
                 // A client that sent nothing has nothing to send again.
                 has_sent.then_some(Err(JobError::SendAgain { worker }))
@@ -605,53 +613,53 @@ impl KeyedJob {
     }
 
     /// Asks the dispatcher once which worker has the job. If the job is to begin, the query says since when this client has waited.
-    async fn find(
+    async fn locate(
         &self,
         since: Option<Instant>,
-        without: Option<Without>,
-        avoids: FailedAt,
+        excluded: Option<ExcludedRun>,
+        avoids: FailedWorkers,
     ) -> Result<Option<Placement>, JobError> {
         let core = &self.queue.core;
-        let query = Query::Place(Place {
+        let query = DispatchQuery::Locate(Locate {
             key: self.key.clone()?,
-            head: since.map(|since| Head {
+            head: since.map(|since| QueueHead {
                 priority: self.priority,
                 age_ms: since.elapsed().as_millis() as u64,
             }),
-            without: without.map(|without| without.run),
-            asks_for_end: without.is_some_and(|without| without.asks_for_end),
+            excluded: excluded.map(|excluded| excluded.run),
+            asks_if_ended: excluded.is_some_and(|excluded| excluded.asks_if_ended),
             avoids,
         });
         let name = self.name()?;
         let backlog = core.backlogs().of(core, name);
-        let answer = ask_as_client(&dispatcher(core, name), &backlog, &query).await;
+        let reply = query_as_client(&dispatcher(core, name), &backlog, &query).await;
         if *core.watch_closed().borrow() {
             return Err(closed(core));
         }
-        let placed = match answer {
-            Some(Answer::Placed(placed)) => placed,
-            _ => Placed::NotYet,
+        let placed = match reply {
+            Some(DispatchReply::Located(placed)) => placed,
+            _ => Location::NotYet,
         };
-        match (placed, without) {
+        match (placed, excluded) {
             // A new dispatcher has just learned of the run; the job begins anew when this client asks again.
-            (Placed::At { run, .. }, Some(without)) if run == without.run => Ok(None),
-            (Placed::At { worker, run }, _) => Ok(Some((worker, run))),
-            (Placed::Ended, Some(Without { worker, .. })) => Err(JobError::Missed { worker }),
+            (Location::At { run, .. }, Some(excluded)) if run == excluded.run => Ok(None),
+            (Location::At { worker, run }, _) => Ok(Some((worker, run))),
+            (Location::Ended, Some(ExcludedRun { worker, .. })) => Err(JobError::Missed { worker }),
             _ => {
-                core.pause(ASKS_AFTER).await;
+                core.pause(LOCATE_PAUSE).await;
                 Ok(None)
             }
         }
     }
 
-    fn take_part(
+    fn join(
         &self,
         (worker, run): Placement,
         begins: bool,
         failures: u32,
-    ) -> Result<Participation, JobError> {
+    ) -> Result<Upload, JobError> {
         let core = &self.queue.core;
-        let head = Attend {
+        let header = Join {
             key: self.key.clone()?,
             run,
             submission: core.unique_number(),
@@ -663,7 +671,7 @@ impl KeyedJob {
             is_conditional: self.is_conditional,
         };
         let workers = workers(core, self.name()?);
-        Ok(Participation::begin(core, workers, worker, head))
+        Ok(Upload::begin(core, workers, worker, header))
     }
 
     fn name(&self) -> Result<&RoleName, NotSent> {

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
-use rolecast_queue::{BackOff, FailedAt, JobKey, RunId, or_default};
+use rolecast_queue::{BackOff, FailedWorkers, JobKey, RunId, or_default};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
@@ -12,35 +12,35 @@ use tokio::time::Instant;
 use crate::Responder;
 
 /// The longest head, without a failure reason.
-pub(super) const HEAD_BYTES_MAX: usize = 64;
+pub(super) const HEADER_BYTES_MAX: usize = 64;
 /// The longest head with [`Retries`] or a [`PartName`].
-pub(super) const LONG_HEAD_BYTES_MAX: usize = 512;
-/// Follows [`JobEnd::Failed`] if the job is not to be tried again.
+pub(super) const LONG_HEADER_BYTES_MAX: usize = 512;
+/// Follows [`JobReply::Failed`] if the job is not to be tried again.
 pub(super) const REJECTED: &[u8] = &[1];
-/// Follows [`JobEnd::Again`] if the run counts as no attempt, because the program never had all its parts.
+/// Follows [`JobReply::Again`] if the run counts as no attempt, because the program never had all its parts.
 pub(super) const UNCOUNTED: &[u8] = &[1];
 /// A failure reason is truncated to this many bytes.
 pub(super) const REASON_BYTES_MAX: usize = 4_096;
 
 /// What a client tells a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum ToWorker {
-    /// A job; its payload follows. The answer is a [`JobEnd`].
-    Job(JobHead),
-    /// A client takes part in a keyed job. The answer is a [`JobEnd`].
-    Attend(Attend),
-    /// A chunk of a part; its bytes follow. The answer is a [`ChunkEnd`].
-    Chunk(ChunkHead),
+pub(super) enum WorkerRequest {
+    /// A job; its payload follows. The answer is a [`JobReply`].
+    Job(JobHeader),
+    /// A client takes part in a keyed job. The answer is a [`JobReply`].
+    Join(Join),
+    /// A chunk of a part; its bytes follow. The answer is a [`ChunkReply`].
+    Chunk(ChunkHeader),
     /// As `Job`, from a client that does not wait for its end: the worker sees to the further attempts.
-    Detached(JobHead, Box<Retries>),
-    /// A worker that stops passes on a detached job, which is due after a pause; its payload follows. The answer is a [`JobEnd`].
+    Detached(JobHeader, Box<Retries>),
+    /// A worker that stops passes on a detached job, which is due after a pause; its payload follows. The answer is a [`JobReply`].
     Adopt {
-        head: JobHead,
+        header: JobHeader,
         retries: Box<Retries>,
         pause_ms: u64,
     },
     /// As `Chunk`, for the first chunk of a part that has a name.
-    NamedChunk(ChunkHead, PartName),
+    NamedChunk(ChunkHeader, PartName),
     /// A client takes back its parts of a keyed job. The answer is empty.
     Withdraw { submission: u64 },
 }
@@ -52,7 +52,7 @@ pub(super) struct Retries {
     pub(super) origin: NodeId,
     pub(super) attempts: u32,
     pub(super) back_off: BackOff,
-    pub(super) failed_at: FailedAt,
+    pub(super) failed_workers: FailedWorkers,
     /// What is left of the job's timeout, after which no attempt begins.
     pub(super) left_ms: u64,
 }
@@ -78,7 +78,7 @@ pub(super) struct PartName {
 
 /// What a worker hears of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct JobHead {
+pub(super) struct JobHeader {
     /// Which attempt it is, from 1.
     pub(super) attempt: u32,
     pub(super) priority: u8,
@@ -92,7 +92,7 @@ pub(super) struct JobHead {
 
 /// What became of a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum JobEnd {
+pub(super) enum JobReply {
     /// The result follows.
     Done,
     /// With the worker's reason.
@@ -109,7 +109,7 @@ pub(super) enum JobEnd {
 
 /// A client takes part in a keyed job, and waits for its end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Attend {
+pub(super) struct Join {
     pub(super) key: JobKey,
     pub(super) run: RunId,
     /// Names what this client sends in that run.
@@ -131,7 +131,7 @@ pub(super) struct Attend {
 
 /// What precedes a chunk of a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct ChunkHead {
+pub(super) struct ChunkHeader {
     pub(super) submission: u64,
     /// Rises with every chunk of a submission.
     pub(super) number: u64,
@@ -145,34 +145,34 @@ pub(super) struct ChunkHead {
 
 /// What became of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum ChunkEnd {
+pub(super) enum ChunkReply {
     /// The program has it. The next one may have so many bytes.
-    Taken { room: u32 },
+    Taken { next_bytes_max: u32 },
     /// The program has not read it, or the worker does not know the submission: the client asks again, unless it hears that the job has ended.
     NotYet,
 }
 
-pub(super) fn pack(head: &impl Serialize, payload: &[u8]) -> Bytes {
-    let room = Vec::with_capacity(HEAD_BYTES_MAX + payload.len());
-    let mut packet = postcard::to_extend(head, room).expect("memory takes everything");
+pub(super) fn pack(header: &impl Serialize, payload: &[u8]) -> Bytes {
+    let buffer = Vec::with_capacity(HEADER_BYTES_MAX + payload.len());
+    let mut packet = postcard::to_extend(header, buffer).expect("memory takes everything");
     packet.extend_from_slice(payload);
     packet.into()
 }
 
 /// Splits a packet into its head and its payload; `None` if it is malformed.
 pub(super) fn unpack<T: DeserializeOwned>(packet: &Bytes) -> Option<(T, Bytes)> {
-    let (head, payload) = postcard::take_from_bytes(packet).ok()?;
-    Some((head, packet.slice(packet.len() - payload.len()..)))
+    let (header, payload) = postcard::take_from_bytes(packet).ok()?;
+    Some((header, packet.slice(packet.len() - payload.len()..)))
 }
 
 /// Tells a client at once.
-pub(super) fn answer(responder: Responder, end: &JobEnd) {
+pub(super) fn send_reply(responder: Responder, end: &JobReply) {
     // The client may have gone.
     let _ = responder.send_reply(pack(end, &[]));
 }
 
 /// The beginning of a text, of at most so many bytes.
-pub(super) fn shorten(mut text: String, bytes_max: usize) -> String {
+pub(super) fn truncate(mut text: String, bytes_max: usize) -> String {
     let ends = text.char_indices().map(|(at, char)| at + char.len_utf8());
     let end = ends.take_while(|end| *end <= bytes_max).last();
     text.truncate(end.unwrap_or(0));
@@ -184,19 +184,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_head_and_its_payload_come_apart_again() {
-        let head = JobHead {
+    fn a_header_and_its_payload_round_trip() {
+        let header = JobHeader {
             attempt: u32::MAX,
             priority: u8::MAX,
             is_awaited: true,
             is_granted: true,
             is_followed: true,
         };
-        let head = ToWorker::Job(head);
-        let packet = pack(&head, b"photo");
-        assert!(packet.len() <= HEAD_BYTES_MAX + 5);
-        assert_eq!(unpack(&packet), Some((head, Bytes::from_static(b"photo"))));
-        assert_eq!(unpack::<JobEnd>(&Bytes::from_static(&[9])), None);
-        assert_eq!(shorten("für".to_owned(), 2), "f");
+        let header = WorkerRequest::Job(header);
+        let packet = pack(&header, b"photo");
+        assert!(packet.len() <= HEADER_BYTES_MAX + 5);
+        assert_eq!(
+            unpack(&packet),
+            Some((header, Bytes::from_static(b"photo")))
+        );
+        assert_eq!(unpack::<JobReply>(&Bytes::from_static(&[9])), None);
+        assert_eq!(truncate("für".to_owned(), 2), "f");
     }
 }

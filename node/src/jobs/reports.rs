@@ -3,93 +3,103 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use rolecast_queue::{Answer, Details, Query, Report};
+use rolecast_queue::{DispatchQuery, DispatchReply, ReportDetails, WorkerReport};
 use tokio::time::Instant;
 
-use super::dispatching::ask;
-use super::worker::Desk;
+use super::dispatching::query_as_worker;
+use super::worker::WorkerState;
 use crate::Channel;
 
 /// While no client waits, free slots are reported at this interval.
-const UNWANTED_EVERY: Duration = Duration::from_millis(2);
+const NO_DEMAND_INTERVAL: Duration = Duration::from_millis(2);
 /// The interval of reports that only update the statistics.
-const FIGURES_EVERY: Duration = Duration::from_millis(100);
+const STATS_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a worker counts as newly started.
 const NEW_FOR: Duration = Duration::from_secs(2);
 /// The interval of reports when nothing has changed.
-const REPORT_EVERY: Duration = Duration::from_secs(5);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// What a worker has reported to its dispatcher, and when the next report is due.
-pub(super) struct Reports {
+pub(super) struct Reporter {
     /// The last report; `None` if a full report is due.
-    pub(super) told: Option<Report>,
-    pub(super) details: Details,
-    told_at: Instant,
+    pub(super) last_sent: Option<WorkerReport>,
+    pub(super) details: ReportDetails,
+    sent_at: Instant,
     /// Whether a report awaits its answer.
     pub(super) is_in_flight: bool,
     /// Whether the dispatcher's last answer asked for free workers.
-    is_wanted: bool,
+    has_demand: bool,
     /// Until then, full reports are more frequent: peers may learn late that a previous worker of this node has gone, and forget this worker with it.
     new_until: Instant,
     /// When the next full report is due.
     pub(super) refresh_at: Instant,
 }
 
-impl Reports {
+impl Reporter {
     pub(super) fn new() -> Self {
-        Reports {
-            told: None,
-            details: Details::default(),
-            told_at: Instant::now(),
+        Reporter {
+            last_sent: None,
+            details: ReportDetails::default(),
+            sent_at: Instant::now(),
             is_in_flight: false,
-            is_wanted: true,
+            has_demand: true,
             new_until: Instant::now() + NEW_FOR,
-            refresh_at: Instant::now() + FIGURES_EVERY,
+            refresh_at: Instant::now() + STATS_INTERVAL,
         }
     }
 
     /// When `report` should be sent; `None` if the dispatcher already has it.
-    pub(super) fn due_at(&self, desk: &Desk, report: &Report, now: Instant) -> Option<Instant> {
-        match &self.told {
+    pub(super) fn due_at(
+        &self,
+        worker: &WorkerState,
+        report: &WorkerReport,
+        now: Instant,
+    ) -> Option<Instant> {
+        match &self.last_sent {
             None => Some(now),
-            Some(told) if told == report => None,
-            Some(_) if desk.is_cleared() => Some(now),
-            Some(told) if is_urgent(told, report) => Some(match self.is_wanted {
+            Some(last_sent) if last_sent == report => None,
+            Some(_) if worker.is_drained() => Some(now),
+            Some(last_sent) if is_urgent(last_sent, report) => Some(match self.has_demand {
                 true => now,
-                false => self.told_at + UNWANTED_EVERY,
+                false => self.sent_at + NO_DEMAND_INTERVAL,
             }),
-            Some(_) => Some(self.told_at + FIGURES_EVERY),
+            Some(_) => Some(self.sent_at + STATS_INTERVAL),
         }
     }
 
     /// Records `report` as sent, and returns what to send.
-    pub(super) fn begin(&mut self, desk: &Desk, report: Report, now: Instant) -> Report {
+    pub(super) fn begin(
+        &mut self,
+        worker: &WorkerState,
+        report: WorkerReport,
+        now: Instant,
+    ) -> WorkerReport {
         // A full report lists the worker's keyed jobs, and the answer says which of them the worker has lost.
-        let keys = self.told.is_none().then(|| desk.keys());
-        let full = Report {
+        let keys = self.last_sent.is_none().then(|| worker.keys());
+        let full = WorkerReport {
             keys,
             ..report.clone()
         };
         if full.keys.is_some() {
             self.schedule_refresh(now);
         }
-        (self.told, self.told_at, self.is_in_flight) = (Some(report), now, true);
+        (self.last_sent, self.sent_at, self.is_in_flight) = (Some(report), now, true);
         full
     }
 
-    pub(super) fn on_answer(&mut self, desk: &Arc<Desk>, answer: Option<Answer>) {
-        match answer {
-            Some(Answer::Noted { lost, is_wanted }) => {
-                desk.lose(&lost);
-                self.is_wanted = is_wanted;
+    pub(super) fn on_reply(&mut self, worker: &Arc<WorkerState>, reply: Option<DispatchReply>) {
+        match reply {
+            Some(DispatchReply::ReportAck { lost, has_demand }) => {
+                worker.lose(&lost);
+                self.has_demand = has_demand;
             }
-            _ => self.told = None,
+            _ => self.last_sent = None,
         }
     }
 
     pub(super) fn refresh_if_due(&mut self, now: Instant) {
         if now >= self.refresh_at {
-            self.told = None;
+            self.last_sent = None;
             self.schedule_refresh(now);
         }
     }
@@ -97,16 +107,16 @@ impl Reports {
     fn schedule_refresh(&mut self, now: Instant) {
         self.refresh_at = now
             + match now < self.new_until {
-                true => FIGURES_EVERY,
-                false => REPORT_EVERY,
+                true => STATS_INTERVAL,
+                false => HEARTBEAT_INTERVAL,
             };
     }
 }
 
 /// Whether a report is urgent: the dispatcher underestimates the worker's free slots, or grants slots that the worker does not have.
-fn is_urgent(told: &Report, report: &Report) -> bool {
-    let arrived = report.arrived.saturating_sub(told.arrived);
-    let believed = u64::from(told.free).saturating_sub(arrived);
+fn is_urgent(last_sent: &WorkerReport, report: &WorkerReport) -> bool {
+    let arrived = report.arrived.saturating_sub(last_sent.arrived);
+    let believed = u64::from(last_sent.free).saturating_sub(arrived);
     let free = u64::from(report.free);
     match free {
         0 => believed > 0,
@@ -115,6 +125,10 @@ fn is_urgent(told: &Report, report: &Report) -> bool {
 }
 
 /// Sends a report to the dispatcher; `None` if it may not have arrived.
-pub(super) async fn tell(dispatcher: Channel, report: Report, details: Details) -> Option<Answer> {
-    ask(&dispatcher, &Query::Report(report, details)).await
+pub(super) async fn send_report(
+    dispatcher: Channel,
+    report: WorkerReport,
+    details: ReportDetails,
+) -> Option<DispatchReply> {
+    query_as_worker(&dispatcher, &DispatchQuery::Report(report, details)).await
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use rolecast_queue::canary::{Canary, is_planted};
-use rolecast_queue::{BackOff, FailedAt};
+use rolecast_queue::{BackOff, FailedWorkers};
 use tokio::time::Instant;
 
 use super::outcome::JobError;
@@ -11,7 +11,7 @@ use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
 /// How often a job is tried unless it says otherwise.
-pub(super) const ATTEMPTS: u32 = 3;
+pub(super) const DEFAULT_ATTEMPTS: u32 = 3;
 /// How long a retry waits for a worker that has not failed it. The last attempt waits as long as there is one.
 const AVOIDS_FOR: Duration = Duration::from_secs(10);
 
@@ -31,25 +31,25 @@ pub(super) fn back_off(core: &Core, back_off: &BackOff, failures: u32) -> Durati
 
 /// The workers that a waiting job avoids.
 #[derive(Clone, Debug)]
-pub(super) struct Avoids {
-    failed_at: FailedAt,
+pub(super) struct AvoidList {
+    failed_workers: FailedWorkers,
     until: Instant,
 }
 
-impl Avoids {
+impl AvoidList {
     /// For a job that begins to wait at this moment.
-    pub(super) fn new(failed_at: &FailedAt, is_last: bool) -> Option<Box<Self>> {
-        let avoids = Avoids {
-            failed_at: failed_at.clone(),
+    pub(super) fn new(failed_workers: &FailedWorkers, is_last: bool) -> Option<Box<Self>> {
+        let avoids = AvoidList {
+            failed_workers: failed_workers.clone(),
             until: deadline_in(if is_last { Duration::MAX } else { AVOIDS_FOR }),
         };
-        let is_ignored = failed_at.is_empty() || is_planted(Canary::AnyWorkerRetries);
+        let is_ignored = failed_workers.is_empty() || is_planted(Canary::AnyWorkerRetries);
         (!is_ignored).then(|| Box::new(avoids))
     }
 
     /// The workers that it still avoids.
-    pub(super) fn workers(&self) -> Option<&FailedAt> {
-        (Instant::now() < self.until).then_some(&self.failed_at)
+    pub(super) fn workers(&self) -> Option<&FailedWorkers> {
+        (Instant::now() < self.until).then_some(&self.failed_workers)
     }
 }
 
@@ -57,7 +57,7 @@ impl Avoids {
 #[derive(Default)]
 pub(super) struct Failures {
     pub(super) count: u32,
-    pub(super) failed_at: FailedAt,
+    pub(super) failed_workers: FailedWorkers,
     /// The last failure that has a reason.
     pub(super) last: Option<JobError>,
 }

@@ -11,17 +11,17 @@ use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_protocol::Refusal;
 use rolecast_queue::canary::{Canary, is_planted};
-use rolecast_queue::{BackOff, FailedAt};
+use rolecast_queue::{BackOff, FailedWorkers};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::Instant;
 
 use super::backlog::{Backlog, Slot};
 use super::outcome::{JobError, JobResult};
 use super::packet::{
-    HEAD_BYTES_MAX, JobEnd, JobHead, LONG_HEAD_BYTES_MAX, REASON_BYTES_MAX, REJECTED, Retries,
-    ToWorker, pack, shorten, unpack,
+    HEADER_BYTES_MAX, JobHeader, JobReply, LONG_HEADER_BYTES_MAX, REASON_BYTES_MAX, REJECTED,
+    Retries, WorkerRequest, pack, truncate, unpack,
 };
-use super::retry::{ATTEMPTS, Avoids, Failures, back_off};
+use super::retry::{AvoidList, DEFAULT_ATTEMPTS, Failures, back_off};
 use super::ticket::TicketState;
 use crate::error::{NotSent, SendError};
 use crate::node::layer::Core;
@@ -29,7 +29,7 @@ use crate::runtime::clock::deadline_in;
 use crate::{Channel, HolderChange, Node};
 
 /// Ten years, which the runtime's clock can still add up.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
+const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 /// A worker that this node does not see within this time has gone.
 const SEEN_WITHIN: Duration = Duration::from_millis(500);
 /// The pause after a worker has refused a detached job, which it does for as long as its node has no room for retries.
@@ -215,8 +215,8 @@ impl Submit {
     async fn run(self) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
         // Awaiting the semaphore uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
-        let _room = match self.queue.core.backlogs().try_reserve(self.payload.len()) {
-            Some(room) => room,
+        let _permit = match self.queue.core.backlogs().try_reserve(self.payload.len()) {
+            Some(permit) => permit,
             None => self.reserve(submitted).await?,
         };
         self.run_attempts(submitted, |_| ()).await
@@ -237,14 +237,14 @@ impl Submit {
             report(TicketState::Waits);
             let attempt = failures.as_ref().map_or(1, |failures| failures.count + 1);
             let avoids = failures.as_ref().and_then(|failures| {
-                Avoids::new(&failures.failed_at, attempt >= self.attempts_max())
+                AvoidList::new(&failures.failed_workers, attempt >= self.attempts_max())
             });
-            let mut turn = backlog.enter(self.priority, submitted, avoids);
+            let mut queued = backlog.enqueue(self.priority, submitted, avoids);
             let waited = match self.begin_by(submitted, attempt) {
-                Some(begin_by) => Box::pin(core.timeout_at(begin_by, turn.wait())).await,
-                None => Some(turn.wait().await),
+                Some(begin_by) => Box::pin(core.timeout_at(begin_by, queued.wait())).await,
+                None => Some(queued.wait().await),
             };
-            drop(turn);
+            drop(queued);
             let slot = match (waited, failures.as_ref()) {
                 (Some(Some(slot)), _) => slot,
                 (Some(None), Some(_)) => return Err(JobError::Cancelled { may_have_run: true }),
@@ -254,7 +254,7 @@ impl Submit {
             };
             let worker = slot.worker;
             report(TicketState::Runs { worker, attempt });
-            let tried = self.try_at(*slot, submitted, &backlog, &mut failures, &report);
+            let tried = self.run_attempt(*slot, submitted, &backlog, &mut failures, &report);
             if let Some(payload) = Box::pin(tried).await? {
                 return Ok(JobResult {
                     payload,
@@ -266,7 +266,7 @@ impl Submit {
     }
 
     /// Makes one attempt. Returns its result, or `None` when the next one is due.
-    async fn try_at(
+    async fn run_attempt(
         &self,
         slot: Slot,
         submitted: Instant,
@@ -280,13 +280,13 @@ impl Submit {
             origin: core.id(),
             attempts: self.attempts_max(),
             back_off: self.pauses(),
-            failed_at: FailedAt::default(),
+            failed_workers: FailedWorkers::default(),
             left_ms: u64::MAX,
         };
-        let handed = Attempt {
+        let request = Attempt {
             workers: super::workers(core, self.check()?),
             worker: slot.worker,
-            head: JobHead {
+            header: JobHeader {
                 attempt,
                 priority: self.priority,
                 is_awaited: !self.until_taken,
@@ -297,20 +297,22 @@ impl Submit {
             payload: &self.payload,
             end_by,
         };
-        let error = match handed.hand_over().await {
-            Handed::Done(payload) => {
+        let error = match request.run().await {
+            AttemptOutcome::Done(payload) => {
                 if !self.until_taken {
                     backlog.reuse(slot);
                 }
                 return Ok(Some(payload));
             }
-            Handed::Refused => return Ok(None),
-            Handed::Rejected(error) if !is_planted(Canary::RejectedIsRetried) => return Err(error),
-            Handed::Failed(error @ JobError::TooLate { .. }) => {
+            AttemptOutcome::Refused => return Ok(None),
+            AttemptOutcome::Rejected(error) if !is_planted(Canary::RejectedIsRetried) => {
+                return Err(error);
+            }
+            AttemptOutcome::Failed(error @ JobError::TooLate { .. }) => {
                 let earlier = failures.as_ref();
                 return Err(earlier.map_or(error, |earlier| earlier.at_timeout(Some(attempt))));
             }
-            Handed::Failed(error) | Handed::Rejected(error) => error,
+            AttemptOutcome::Failed(error) | AttemptOutcome::Rejected(error) => error,
         };
         if attempt
             >= self
@@ -321,7 +323,7 @@ impl Submit {
         }
         let failures = failures.get_or_insert_default();
         failures.count = attempt;
-        backlog.note_failure(&mut failures.failed_at, slot.worker);
+        backlog.record_failure(&mut failures.failed_workers, slot.worker);
         if matches!(error, JobError::Failed { .. }) {
             failures.last = Some(error);
             let due = Instant::now() + back_off(core, &self.pauses(), attempt);
@@ -339,7 +341,7 @@ impl Submit {
 pub(super) struct Attempt<'a> {
     pub(super) workers: Channel,
     pub(super) worker: NodeId,
-    pub(super) head: JobHead,
+    pub(super) header: JobHeader,
     /// Set if the worker is to see to the further attempts.
     pub(super) retries: Option<Box<Retries>>,
     pub(super) payload: &'a [u8],
@@ -347,7 +349,7 @@ pub(super) struct Attempt<'a> {
 }
 
 /// What has become of one attempt.
-pub(super) enum Handed {
+pub(super) enum AttemptOutcome {
     Done(Bytes),
     /// The worker has not begun with it.
     Refused,
@@ -358,23 +360,25 @@ pub(super) enum Handed {
 
 impl Attempt<'_> {
     /// Gives the job to the worker, and waits for its end.
-    pub(super) async fn hand_over(mut self) -> Handed {
+    pub(super) async fn run(mut self) -> AttemptOutcome {
         if let Some(retries) = self.retries.take() {
-            let reply = self.request(&ToWorker::Detached(self.head, retries)).await;
+            let reply = self
+                .request(&WorkerRequest::Detached(self.header, retries))
+                .await;
             if !reply.as_ref().is_err_and(is_dropped) {
-                let handed = self.interpret(reply);
-                if matches!(handed, Handed::Refused) {
+                let outcome = self.interpret(reply);
+                if matches!(outcome, AttemptOutcome::Refused) {
                     self.workers.core().pause(REFUSED_PAUSE).await;
                 }
-                return handed;
+                return outcome;
             }
             tracing::warn!(worker = %self.worker, "the worker is too old to retry a job that its client does not wait for");
         }
-        self.interpret(self.request(&ToWorker::Job(self.head)).await)
+        self.interpret(self.request(&WorkerRequest::Job(self.header)).await)
     }
 
-    async fn request(&self, head: &ToWorker) -> Result<Bytes, SendError> {
-        let (workers, job) = (&self.workers, pack(head, self.payload));
+    async fn request(&self, header: &WorkerRequest) -> Result<Bytes, SendError> {
+        let (workers, job) = (&self.workers, pack(header, self.payload));
         let within = || self.end_by.saturating_duration_since(Instant::now());
         let request = || {
             workers
@@ -384,37 +388,39 @@ impl Attempt<'_> {
         };
         let mut reply = request().await;
         if let Err(SendError::NotSent(NotSent::NoHolder { .. })) = reply {
-            is_seen(workers, self.worker).await;
+            wait_for_worker(workers, self.worker).await;
             reply = request().await;
         }
         reply.map(|reply| reply.payload)
     }
 
-    fn interpret(&self, reply: Result<Bytes, SendError>) -> Handed {
-        let (worker, attempts) = (self.worker, self.head.attempt);
+    fn interpret(&self, reply: Result<Bytes, SendError>) -> AttemptOutcome {
+        let (worker, attempts) = (self.worker, self.header.attempt);
         let failed = |reason: String| JobError::Failed {
             worker,
             attempts,
-            reason: shorten(reason, REASON_BYTES_MAX),
+            reason: truncate(reason, REASON_BYTES_MAX),
         };
         match reply {
-            Ok(reply) => match unpack::<JobEnd>(&reply) {
-                Some((JobEnd::Done, payload)) => Handed::Done(payload),
-                Some((JobEnd::Failed(reason), rest)) if rest == REJECTED => {
-                    Handed::Rejected(failed(reason))
+            Ok(reply) => match unpack::<JobReply>(&reply) {
+                Some((JobReply::Done, payload)) => AttemptOutcome::Done(payload),
+                Some((JobReply::Failed(reason), rest)) if rest == REJECTED => {
+                    AttemptOutcome::Rejected(failed(reason))
                 }
-                Some((JobEnd::Failed(reason), _)) => Handed::Failed(failed(reason)),
-                Some(_) => Handed::Refused,
-                None => Handed::Failed(failed("the worker's answer is malformed".to_owned())),
+                Some((JobReply::Failed(reason), _)) => AttemptOutcome::Failed(failed(reason)),
+                Some(_) => AttemptOutcome::Refused,
+                None => {
+                    AttemptOutcome::Failed(failed("the worker's answer is malformed".to_owned()))
+                }
             },
-            Err(error) if is_dropped(&error) => Handed::Failed(failed(DROPPED.to_owned())),
-            Err(error) if error.is_timeout() => Handed::Failed(JobError::TooLate {
+            Err(error) if is_dropped(&error) => AttemptOutcome::Failed(failed(DROPPED.to_owned())),
+            Err(error) if error.is_timeout() => AttemptOutcome::Failed(JobError::TooLate {
                 may_have_run: error.may_have_arrived() || attempts > 1,
             }),
             Err(error) if error.may_have_arrived() && !is_planted(Canary::LostIsRefused) => {
-                Handed::Failed(JobError::WorkerLost { worker, attempts })
+                AttemptOutcome::Failed(JobError::WorkerLost { worker, attempts })
             }
-            Err(_) => Handed::Refused,
+            Err(_) => AttemptOutcome::Refused,
         }
     }
 }
@@ -431,15 +437,15 @@ pub(super) fn is_dropped(error: &SendError) -> bool {
 }
 
 /// Whether a worker is there, or comes at once: the dispatcher may have heard of it before this node.
-pub(super) async fn is_seen(workers: &Channel, worker: NodeId) -> bool {
-    let is_seen = async {
+pub(super) async fn wait_for_worker(workers: &Channel, worker: NodeId) -> bool {
+    let appears = async {
         let mut changes = workers.holder_changes().ok()?;
         while changes.next().await? != HolderChange::Came(worker) {}
         Some(())
     };
     let seen = workers
         .core()
-        .timeout_at(deadline_in(SEEN_WITHIN), is_seen)
+        .timeout_at(deadline_in(SEEN_WITHIN), appears)
         .await;
     seen.flatten().is_some()
 }
@@ -449,17 +455,17 @@ impl Submit {
         let name = self.queue.name.as_ref();
         let name = name.map_err(|error| NotSent::from(error.clone()))?;
         self.queue.core.check_sending(name)?;
-        let head_bytes = match self.is_detached() {
-            true => LONG_HEAD_BYTES_MAX,
-            false => HEAD_BYTES_MAX,
+        let header_bytes = match self.is_detached() {
+            true => LONG_HEADER_BYTES_MAX,
+            false => HEADER_BYTES_MAX,
         };
-        let bytes = self.payload.len() + head_bytes;
+        let bytes = self.payload.len() + header_bytes;
         self.queue.core.check_payload(bytes)?;
         Ok(name)
     }
 
     fn attempts_max(&self) -> u32 {
-        self.attempts.unwrap_or(ATTEMPTS)
+        self.attempts.unwrap_or(DEFAULT_ATTEMPTS)
     }
 
     fn pauses(&self) -> BackOff {
@@ -479,11 +485,11 @@ impl Submit {
     fn begin_by(&self, submitted: Instant, attempt: u32) -> Option<Instant> {
         let deadline = self.deadline.filter(|_| attempt == 1);
         let times = [deadline, self.timeout].into_iter().flatten();
-        times.min().map(|time| submitted + time.min(FOR_EVER))
+        times.min().map(|time| submitted + time.min(FOREVER))
     }
 
     fn end_by(&self, submitted: Instant) -> Instant {
-        submitted + self.timeout.unwrap_or(FOR_EVER).min(FOR_EVER)
+        submitted + self.timeout.unwrap_or(FOREVER).min(FOREVER)
     }
 
     /// Waits until this process has room for the job.
@@ -492,10 +498,10 @@ impl Submit {
         submitted: Instant,
     ) -> Result<OwnedSemaphorePermit, JobError> {
         let core = &self.queue.core;
-        let room = core.backlogs().reserve(self.payload.len());
-        let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOR_EVER);
-        let room = Box::pin(core.timeout_at(begin_by, room)).await;
-        room.flatten().ok_or_else(|| NotSent::Full.into())
+        let permit = core.backlogs().reserve(self.payload.len());
+        let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOREVER);
+        let permit = Box::pin(core.timeout_at(begin_by, permit)).await;
+        permit.flatten().ok_or_else(|| NotSent::Full.into())
     }
 
     /// Why no worker has begun with the job in time.

@@ -42,17 +42,17 @@ impl Submit {
             return Err(closed(&core));
         }
         let submitted = Instant::now();
-        let room = self.reserve(submitted).await?;
-        let (ending, ticket) = Ending::with_ticket(core.clone());
+        let permit = self.reserve(submitted).await?;
+        let (sender, ticket) = TicketSender::with_ticket(core.clone());
         core.spawn(async move {
-            let mut running = pin!(self.run_attempts(submitted, |state| ending.report(state)));
-            let result = poll_fn(|cx| match ending.poll_cancelled(cx) {
+            let mut running = pin!(self.run_attempts(submitted, |state| sender.report(state)));
+            let result = poll_fn(|cx| match sender.poll_cancelled(cx) {
                 Some(may_have_run) => Poll::Ready(Err(JobError::Cancelled { may_have_run })),
                 None => running.as_mut().poll(cx),
             });
             let result = result.await;
-            drop(room);
-            ending.end(result);
+            drop(permit);
+            sender.end(result);
         });
         Ok(ticket)
     }
@@ -88,9 +88,9 @@ struct Progress {
 }
 
 /// Ends a job's ticket at the latest when its task ends, which may happen at any time on a closed node.
-struct Ending(watch::Sender<Progress>);
+struct TicketSender(watch::Sender<Progress>);
 
-impl Ending {
+impl TicketSender {
     /// A ticket, and the end at which its job's task reports.
     fn with_ticket(core: Core) -> (Self, Ticket) {
         let state = watch::Sender::new(Progress::default());
@@ -99,7 +99,7 @@ impl Ending {
             progress: state.subscribe(),
             cancelled: state.clone(),
         };
-        (Ending(state), ticket)
+        (TicketSender(state), ticket)
     }
 
     fn report(&self, state: TicketState) {
@@ -132,7 +132,7 @@ impl Ending {
     }
 }
 
-impl Drop for Ending {
+impl Drop for TicketSender {
     fn drop(&mut self) {
         if self.0.borrow().result.is_none() {
             let may_have_run = self.0.borrow().has_run;

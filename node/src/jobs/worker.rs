@@ -9,16 +9,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
-use rolecast_queue::{Details, Report};
+use rolecast_queue::{ReportDetails, WorkerReport};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::detached::Detached;
 use super::dispatching::dispatch;
-use super::job::{Awaited, Job};
+use super::job::{Job, ReplyTo};
 use super::keyed::{Assembly, KeyedJobs};
-use super::packet::{JobEnd, JobHead, ToWorker, answer, unpack};
-use super::reports::{Reports, tell};
+use super::packet::{JobHeader, JobReply, WorkerRequest, send_reply, unpack};
+use super::reports::{Reporter, send_report};
 use crate::error::RegisterError;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
@@ -26,9 +26,9 @@ use crate::runtime::watch;
 use crate::{Channel, Inbox, InboxItem, Message, Node, Responder};
 
 /// A program that has taken a job is expected to ask for the next one within this time.
-const COMES_WITHIN: Duration = Duration::from_millis(10);
+const POLL_GRACE: Duration = Duration::from_millis(10);
 /// A dropped worker without jobs gives up its role within this time.
-const FREE_WITHIN: Duration = Duration::from_millis(250);
+const ROLE_RELEASED_WITHIN: Duration = Duration::from_millis(250);
 /// The time between two attempts to take up a role.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The most inbox items that one turn handles.
@@ -40,7 +40,7 @@ impl Node {
         StartWorker {
             node: self,
             queue: RoleName::new(queue.as_ref()),
-            terms: Terms::default(),
+            config: WorkerConfig::default(),
         }
     }
 }
@@ -69,13 +69,13 @@ impl Node {
 pub struct StartWorker<'a> {
     node: &'a Node,
     queue: Result<RoleName, RoleNameError>,
-    terms: Terms,
+    config: WorkerConfig,
 }
 
 impl StartWorker<'_> {
     /// Takes up to this many jobs at once, for a program that runs each in its own task. The default is one at a time.
     pub fn at_once(mut self, jobs: u32) -> Self {
-        self.terms.at_once = jobs.max(1);
+        self.config.at_once = jobs.max(1);
         self
     }
 
@@ -86,7 +86,7 @@ impl StartWorker<'_> {
 
     /// As [`rate`](Self::rate), for any period. The jobs are spread evenly: 30 a minute is one every two seconds.
     pub fn rate_per(mut self, jobs: u32, period: Duration) -> Self {
-        self.terms.interval = Some(period / jobs.max(1));
+        self.config.interval = Some(period / jobs.max(1));
         self
     }
 
@@ -94,7 +94,7 @@ impl StartWorker<'_> {
     ///
     /// The client hears of it when the program ends the job, or after another second.
     pub fn time_limit(mut self, limit: Duration) -> Self {
-        self.terms.time_limit = Some(limit);
+        self.config.time_limit = Some(limit);
         self
     }
 }
@@ -105,8 +105,8 @@ impl<'a> IntoFuture for StartWorker<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let desk = Desk::open(&self.node.core(), self.queue?, self.terms).await?;
-            Ok(Worker { desk })
+            let state = WorkerState::start(&self.node.core(), self.queue?, self.config).await?;
+            Ok(Worker { state })
         })
     }
 }
@@ -144,7 +144,7 @@ impl fmt::Debug for StartWorker<'_> {
 /// ```
 #[must_use = "dropped, it takes no jobs"]
 pub struct Worker {
-    desk: Arc<Desk>,
+    state: Arc<WorkerState>,
 }
 
 impl Worker {
@@ -153,48 +153,48 @@ impl Worker {
     /// Jobs arrive only while this is awaited, or shortly after, so a busy program keeps no jobs from other workers.
     /// Cancel safe.
     pub async fn next(&mut self) -> Option<Job> {
-        let _waits = Waits::begin(&self.desk);
+        let _polling = PollGuard::begin(&self.state);
         loop {
             {
-                let mut state = self.desk.state();
-                if let Some(waiting) = state.waiting.pop_front() {
-                    state.report.running += 1;
-                    drop(state);
-                    return Some(self.desk.hand_over(waiting));
+                let mut inner = self.state.lock();
+                if let Some(waiting) = inner.waiting.pop_front() {
+                    inner.report.running += 1;
+                    drop(inner);
+                    return Some(self.state.start_job(waiting));
                 }
-                if state.is_over {
+                if inner.is_stopped {
                     return None;
                 }
             }
-            self.desk.arrived.notified().await;
+            self.state.arrived.notified().await;
         }
     }
 
     /// Changes how many jobs are taken at once. Running jobs continue, even above the limit.
     pub fn at_once(&self, jobs: u32) {
-        let before = std::mem::replace(&mut self.desk.state().at_once, jobs);
+        let before = std::mem::replace(&mut self.state.lock().at_once, jobs);
         if before != jobs {
-            self.desk.changed.notify_one();
+            self.state.changed.notify_one();
         }
     }
 
     /// Changes this worker's [rate](StartWorker::rate_per) to one job in each `interval`; `None` lifts it.
     pub fn pace(&self, interval: Option<Duration>) {
-        let before = std::mem::replace(&mut self.desk.state().details.interval, interval);
+        let before = std::mem::replace(&mut self.state.lock().details.interval, interval);
         if before != interval {
-            self.desk.changed.notify_one();
+            self.state.changed.notify_one();
         }
     }
 
     /// Takes no more jobs; running jobs continue.
     pub fn stop(&self) {
-        self.desk.stop();
+        self.state.stop();
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        self.desk.stop();
+        self.state.stop();
     }
 }
 
@@ -206,16 +206,16 @@ impl fmt::Debug for Worker {
 
 /// A worker's settings.
 #[derive(Clone, Copy, Debug)]
-struct Terms {
+struct WorkerConfig {
     at_once: u32,
     /// The least time between the starts of two jobs of the queue.
     interval: Option<Duration>,
     time_limit: Option<Duration>,
 }
 
-impl Default for Terms {
+impl Default for WorkerConfig {
     fn default() -> Self {
-        Terms {
+        WorkerConfig {
             at_once: 1,
             interval: None,
             time_limit: None,
@@ -224,14 +224,14 @@ impl Default for Terms {
 }
 
 /// What the program and the task of one worker share.
-pub(super) struct Desk {
+pub(super) struct WorkerState {
     pub(super) core: Core,
     pub(super) queue: RoleName,
     pub(super) dispatcher: Channel,
     pub(super) time_limit: Option<Duration>,
     /// Whether the worker has stopped.
-    pub(super) stops: watch::Sender<bool>,
-    state: Mutex<State>,
+    pub(super) is_stopped: watch::Sender<bool>,
+    inner: Mutex<Inner>,
     pub(super) keyed: KeyedJobs,
     /// There is a job for the program, or there will be none.
     arrived: Notify,
@@ -240,23 +240,23 @@ pub(super) struct Desk {
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct Inner {
     /// How many jobs the program may have.
     at_once: u32,
     /// Jobs that the program has not taken yet.
-    waiting: VecDeque<Waiting>,
-    program: Program,
-    is_over: bool,
+    waiting: VecDeque<ReadyJob>,
+    polling: Polling,
+    is_stopped: bool,
     /// Until when room is kept for the next job of a client whose last one has just ended.
-    pub(super) kept: VecDeque<Instant>,
+    pub(super) reserved: VecDeque<Instant>,
     /// The next report, except for the number of free slots.
-    pub(super) report: Report,
-    details: Details,
+    pub(super) report: WorkerReport,
+    details: ReportDetails,
 }
 
-pub(super) enum Waiting {
+pub(super) enum ReadyJob {
     Single {
-        head: JobHead,
+        header: JobHeader,
         payload: Bytes,
         from: NodeId,
         responder: Responder,
@@ -266,129 +266,133 @@ pub(super) enum Waiting {
     Keyed {
         assembly: Arc<Assembly>,
         /// The head sent by the client that began the job.
-        head: JobHead,
+        header: JobHeader,
         from: NodeId,
     },
 }
 
 /// Whether the program wants a job.
 #[derive(Clone, Copy, Default)]
-enum Program {
+enum Polling {
     /// It has not asked for one yet.
     #[default]
-    Away,
-    Waits,
+    NotYet,
+    Active,
     /// It took one at this time, or stopped waiting.
-    Left(Instant),
+    Stopped(Instant),
 }
 
-impl Desk {
+impl WorkerState {
     /// Takes up the role of a worker.
-    async fn open(core: &Core, queue: RoleName, terms: Terms) -> Result<Arc<Self>, RegisterError> {
+    async fn start(
+        core: &Core,
+        queue: RoleName,
+        config: WorkerConfig,
+    ) -> Result<Arc<Self>, RegisterError> {
         let role = super::role(super::WORKER_PREFIX, &queue)?;
         super::role(super::DISPATCHER_PREFIX, &queue)?;
-        let free_by = Instant::now() + FREE_WITHIN;
+        let free_by = Instant::now() + ROLE_RELEASED_WITHIN;
         let inbox = loop {
             match core.hold(role.clone(), 0).await {
                 Err(RegisterError::Held { .. }) if Instant::now() < free_by => sleep(PAUSE).await,
                 inbox => break inbox?,
             }
         };
-        let desk = Arc::new(Desk {
+        let worker = Arc::new(WorkerState {
             core: core.clone(),
             dispatcher: super::dispatcher(core, &queue),
             queue: queue.clone(),
-            time_limit: terms.time_limit,
-            stops: watch::Sender::new(false),
+            time_limit: config.time_limit,
+            is_stopped: watch::Sender::new(false),
             keyed: KeyedJobs::new(core.limits()),
-            state: Mutex::new(State {
-                at_once: terms.at_once,
+            inner: Mutex::new(Inner {
+                at_once: config.at_once,
                 // A worker starts on the assumption that the program wants jobs.
-                program: Program::Left(Instant::now()),
-                details: Details {
+                polling: Polling::Stopped(Instant::now()),
+                details: ReportDetails {
                     incarnation: core.unique_number(),
-                    interval: terms.interval,
+                    interval: config.interval,
                 },
-                ..State::default()
+                ..Inner::default()
             }),
             arrived: Notify::new(),
             changed: Notify::new(),
         });
         let (ends, over) = oneshot::channel();
         core.spawn(dispatch(core.clone(), queue.clone(), over));
-        core.spawn(run(Arc::clone(&desk), inbox, ends));
-        Ok(desk)
+        core.spawn(run(Arc::clone(&worker), inbox, ends));
+        Ok(worker)
     }
 }
 
 /// Takes jobs in, and tells the dispatcher how many more there may be, until the worker has stopped and all its jobs have ended.
-async fn run(desk: Arc<Desk>, mut inbox: Inbox, _ends: oneshot::Sender<()>) {
-    let Ok(mut dispatchers) = desk.dispatcher.holder_changes() else {
+async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _ends: oneshot::Sender<()>) {
+    let Ok(mut dispatchers) = worker.dispatcher.holder_changes() else {
         return;
     };
-    let mut closed = desk.core.watch_closed();
-    let mut stopping = desk.core.watch_stopping();
+    let mut closed = worker.core.watch_closed();
+    let mut stopping = worker.core.watch_stopping();
     let mut is_stopping = false;
     let mut items = Vec::new();
-    let mut telling = FutureSet::new();
-    let mut reports = Reports::new();
+    let mut in_flight = FutureSet::new();
+    let mut reporter = Reporter::new();
     loop {
         let now = Instant::now();
-        desk.give_back_late(now);
-        let (report, details) = desk.report(now);
-        if std::mem::replace(&mut reports.details, details) != details {
-            reports.told = None;
+        worker.requeue_unclaimed(now);
+        let (report, details) = worker.report(now);
+        if std::mem::replace(&mut reporter.details, details) != details {
+            reporter.last_sent = None;
         }
-        let news_at = reports.due_at(&desk, &report, now);
-        if !reports.is_in_flight && news_at.is_some_and(|at| at <= now) {
-            let full = reports.begin(&desk, report, now);
-            telling.push(tell(desk.dispatcher.clone(), full, details));
+        let report_at = reporter.due_at(&worker, &report, now);
+        if !reporter.is_in_flight && report_at.is_some_and(|at| at <= now) {
+            let full = reporter.begin(&worker, report, now);
+            in_flight.push(send_report(worker.dispatcher.clone(), full, details));
         }
-        if desk.is_cleared() && !reports.is_in_flight {
+        if worker.is_drained() && !reporter.is_in_flight {
             return;
         }
-        let look_at = desk.changes_at().filter(|at| *at > now);
-        let news_at = news_at.filter(|at| *at > now);
-        let look_at = look_at
+        let wake_at = worker.changes_at().filter(|at| *at > now);
+        let report_at = report_at.filter(|at| *at > now);
+        let wake_at = wake_at
             .into_iter()
-            .chain(news_at)
-            .fold(reports.refresh_at, Instant::min);
+            .chain(report_at)
+            .fold(reporter.refresh_at, Instant::min);
         tokio::select! {
             biased;
-            _ = closed.wait_for(|closed| *closed) => return desk.stop(),
+            _ = closed.wait_for(|closed| *closed) => return worker.stop(),
             _ = stopping.wait_for(|stopping| *stopping), if !is_stopping => {
                 is_stopping = true;
-                desk.stop();
+                worker.stop();
             }
             taken = inbox.next_many(&mut items, ITEMS_MAX) => {
                 if taken == 0 {
-                    return desk.stop();
+                    return worker.stop();
                 }
                 let now = Instant::now();
                 for item in items.drain(..) {
                     if let InboxItem::Message(message) = item {
-                        desk.receive(message, now);
+                        worker.receive(message, now);
                     }
                 }
             }
-            heard = telling.next() => {
-                reports.is_in_flight = false;
-                for answer in heard {
-                    reports.on_answer(&desk, answer);
+            replies = in_flight.next() => {
+                reporter.is_in_flight = false;
+                for reply in replies {
+                    reporter.on_reply(&worker, reply);
                 }
             }
             // Another dispatcher knows nothing yet.
             change = dispatchers.next() => match change {
-                Some(_) => reports.told = None,
-                None => return desk.stop(),
+                Some(_) => reporter.last_sent = None,
+                None => return worker.stop(),
             },
-            () = desk.changed.notified() => {}
-            () = sleep_until(look_at) => reports.refresh_if_due(Instant::now()),
+            () = worker.changed.notified() => {}
+            () = sleep_until(wake_at) => reporter.refresh_if_due(Instant::now()),
         }
     }
 }
 
-impl Desk {
+impl WorkerState {
     /// Handles a client's message.
     fn receive(self: &Arc<Self>, message: Message, now: Instant) {
         let from = message.origin();
@@ -396,185 +400,191 @@ impl Desk {
         let (packet, Some(responder)) = message.into_parts() else {
             return;
         };
-        let Some((head, payload)) = unpack::<ToWorker>(&packet) else {
+        let Some((header, payload)) = unpack::<WorkerRequest>(&packet) else {
             return;
         };
-        match head {
-            ToWorker::Job(head) => {
-                let job = Waiting::Single {
-                    head,
+        match header {
+            WorkerRequest::Job(header) => {
+                let job = ReadyJob::Single {
+                    header,
                     payload,
                     from,
                     responder,
                     detached: None,
                 };
-                self.take_in(job, now);
+                self.admit(job, now);
             }
-            ToWorker::Detached(head, retries) => {
-                self.receive_detached(head, retries, payload, responder, now)
+            WorkerRequest::Detached(header, retries) => {
+                self.receive_detached(header, retries, payload, responder, now);
             }
-            ToWorker::Adopt {
-                head,
+            WorkerRequest::Adopt {
+                header,
                 retries,
                 pause_ms,
             } => self.adopt(
-                head,
+                header,
                 retries,
                 Duration::from_millis(pause_ms),
                 payload,
                 responder,
             ),
-            ToWorker::Attend(head) => self.attend(from, head, responder, now),
-            ToWorker::Chunk(head) => self.receive_chunk(from, head, None, payload, responder),
-            ToWorker::NamedChunk(head, name) => {
-                self.receive_chunk(from, head, Some(name), payload, responder);
+            WorkerRequest::Join(header) => self.join(from, header, responder, now),
+            WorkerRequest::Chunk(header) => {
+                self.receive_chunk(from, header, None, payload, responder);
             }
-            ToWorker::Withdraw { submission } => self.withdraw((from, submission), responder),
+            WorkerRequest::NamedChunk(header, name) => {
+                self.receive_chunk(from, header, Some(name), payload, responder);
+            }
+            WorkerRequest::Withdraw { submission } => self.withdraw((from, submission), responder),
         }
     }
 
     /// Accepts a job, or gives it back if there is no room.
-    pub(super) fn take_in(self: &Arc<Self>, job: Waiting, now: Instant) {
+    pub(super) fn admit(self: &Arc<Self>, job: ReadyJob, now: Instant) {
         let is_granted = match &job {
-            Waiting::Single { head, .. } | Waiting::Keyed { head, .. } => head.is_granted,
+            ReadyJob::Single { header, .. } | ReadyJob::Keyed { header, .. } => header.is_granted,
         };
-        let mut state = self.state();
+        let mut inner = self.lock();
         match is_granted {
-            true => state.report.arrived += 1,
-            false => drop(state.kept.pop_front()),
+            true => inner.report.arrived += 1,
+            false => drop(inner.reserved.pop_front()),
         }
-        if state.free(now) > 0 {
-            state.waiting.push_back(job);
-            drop(state);
+        if inner.free(now) > 0 {
+            inner.waiting.push_back(job);
+            drop(inner);
             self.arrived.notify_one();
         } else {
-            drop(state);
-            self.give_back(job);
+            drop(inner);
+            self.refuse(job);
         }
     }
 
     /// The program takes a job.
-    fn hand_over(self: &Arc<Self>, waiting: Waiting) -> Job {
+    fn start_job(self: &Arc<Self>, waiting: ReadyJob) -> Job {
         match waiting {
-            Waiting::Single {
-                head,
+            ReadyJob::Single {
+                header,
                 payload,
                 from,
                 responder,
                 detached,
             } => {
-                let awaited = if head.is_awaited {
-                    Awaited::By(responder)
+                let reply_to = if header.is_awaited {
+                    ReplyTo::Client(responder)
                 } else {
                     // Its client may have gone: the job goes on.
-                    answer(responder, &JobEnd::Done);
-                    detached.map_or(Awaited::Unawaited, Awaited::Detached)
+                    send_reply(responder, &JobReply::Done);
+                    detached.map_or(ReplyTo::Untracked, ReplyTo::Detached)
                 };
-                Job::new(head, payload, from, Arc::clone(self), awaited)
+                Job::new(header, payload, from, Arc::clone(self), reply_to)
             }
-            Waiting::Keyed {
+            ReadyJob::Keyed {
                 assembly,
-                head,
+                header,
                 from,
             } => {
-                let end = Awaited::Keyed(assembly);
-                Job::new(head, Bytes::new(), from, Arc::clone(self), end)
+                let end = ReplyTo::Keyed(assembly);
+                Job::new(header, Bytes::new(), from, Arc::clone(self), end)
             }
         }
     }
 
     /// The worker did not begin with a job: another one may.
-    fn give_back(self: &Arc<Self>, job: Waiting) {
-        self.hand_back(match job {
-            Waiting::Single { responder, .. } => Awaited::By(responder),
-            Waiting::Keyed { assembly, .. } => Awaited::Keyed(assembly),
+    fn refuse(self: &Arc<Self>, job: ReadyJob) {
+        self.requeue(match job {
+            ReadyJob::Single { responder, .. } => ReplyTo::Client(responder),
+            ReadyJob::Keyed { assembly, .. } => ReplyTo::Keyed(assembly),
         });
     }
 
     /// Gives jobs back for which the program does not come.
-    fn give_back_late(self: &Arc<Self>, now: Instant) {
-        let mut state = self.state();
-        if !state.wants_jobs(now) {
-            let waiting = std::mem::take(&mut state.waiting);
-            drop(state);
-            waiting.into_iter().for_each(|job| self.give_back(job));
+    fn requeue_unclaimed(self: &Arc<Self>, now: Instant) {
+        let mut inner = self.lock();
+        if !inner.wants_jobs(now) {
+            let waiting = std::mem::take(&mut inner.waiting);
+            drop(inner);
+            waiting.into_iter().for_each(|job| self.refuse(job));
         }
     }
 
     /// Resolves when the worker has stopped. Cancel safe.
     pub(super) async fn stopped(&self) {
         // `self` owns the sender, so the wait cannot fail.
-        let _ = self.stops.subscribe().wait_for(|stops| *stops).await;
+        let _ = self
+            .is_stopped
+            .subscribe()
+            .wait_for(|is_stopped| *is_stopped)
+            .await;
     }
 
     /// Takes no more jobs, and gives back what the program has not taken.
     fn stop(self: &Arc<Self>) {
-        let mut state = self.state();
-        state.is_over = true;
-        let waiting = std::mem::take(&mut state.waiting);
-        drop(state);
-        waiting.into_iter().for_each(|job| self.give_back(job));
-        self.stops.send_replace(true);
+        let mut inner = self.lock();
+        inner.is_stopped = true;
+        let waiting = std::mem::take(&mut inner.waiting);
+        drop(inner);
+        waiting.into_iter().for_each(|job| self.refuse(job));
+        self.is_stopped.send_replace(true);
         self.arrived.notify_one();
         self.changed.notify_one();
     }
 
-    fn report(&self, now: Instant) -> (Report, Details) {
-        let mut state = self.state();
-        state.kept.retain(|until| *until > now);
-        let kept = state.kept.len() as u32;
+    fn report(&self, now: Instant) -> (WorkerReport, ReportDetails) {
+        let mut inner = self.lock();
+        inner.reserved.retain(|until| *until > now);
+        let reserved = inner.reserved.len() as u32;
         let per_second = |interval: Duration| {
             let rate = 1_000_000_000_u128.div_ceil(interval.as_nanos().max(1));
             u32::try_from(rate).unwrap_or(u32::MAX)
         };
-        let report = Report {
-            free: state.free(now).saturating_sub(kept),
-            rate: state.details.interval.map(per_second),
-            ..state.report.clone()
+        let report = WorkerReport {
+            free: inner.free(now).saturating_sub(reserved),
+            rate: inner.details.interval.map(per_second),
+            ..inner.report.clone()
         };
-        (report, state.details)
+        (report, inner.details)
     }
 
     /// When the report may change without any event.
     fn changes_at(&self) -> Option<Instant> {
-        let state = self.state();
-        let kept = state.kept.front().copied();
-        state.comes_until().into_iter().chain(kept).min()
+        let inner = self.lock();
+        let reserved = inner.reserved.front().copied();
+        inner.grace_ends_at().into_iter().chain(reserved).min()
     }
 
     /// Whether the worker has stopped, and all its jobs have ended.
-    pub(super) fn is_cleared(&self) -> bool {
-        let state = self.state();
-        state.is_over && state.report.running == 0
+    pub(super) fn is_drained(&self) -> bool {
+        let inner = self.lock();
+        inner.is_stopped && inner.report.running == 0
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Inner> {
         // A panic while the lock is held leaves a list that is still well-formed.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl State {
+impl Inner {
     /// Until when the program is taken to want a job.
-    fn comes_until(&self) -> Option<Instant> {
-        match self.program {
-            Program::Left(at) => Some(at + COMES_WITHIN),
+    fn grace_ends_at(&self) -> Option<Instant> {
+        match self.polling {
+            Polling::Stopped(at) => Some(at + POLL_GRACE),
             _ => None,
         }
     }
 
     fn wants_jobs(&self, now: Instant) -> bool {
-        match self.program {
-            Program::Away => false,
-            Program::Waits => true,
-            Program::Left(at) => now < at + COMES_WITHIN,
+        match self.polling {
+            Polling::NotYet => false,
+            Polling::Active => true,
+            Polling::Stopped(at) => now < at + POLL_GRACE,
         }
     }
 
     /// How many more jobs it takes.
     fn free(&self, now: Instant) -> u32 {
         let taken = self.report.running + self.waiting.len() as u32;
-        match self.is_over || !self.wants_jobs(now) {
+        match self.is_stopped || !self.wants_jobs(now) {
             true => 0,
             false => self.at_once.saturating_sub(taken),
         }
@@ -582,23 +592,23 @@ impl State {
 }
 
 /// The program waits for a job.
-struct Waits<'a>(&'a Desk);
+struct PollGuard<'a>(&'a WorkerState);
 
-impl<'a> Waits<'a> {
-    fn begin(desk: &'a Desk) -> Self {
-        let mut state = desk.state();
-        let was_wanted = state.wants_jobs(Instant::now());
-        state.program = Program::Waits;
-        drop(state);
+impl<'a> PollGuard<'a> {
+    fn begin(worker: &'a WorkerState) -> Self {
+        let mut inner = worker.lock();
+        let was_wanted = inner.wants_jobs(Instant::now());
+        inner.polling = Polling::Active;
+        drop(inner);
         if !was_wanted {
-            desk.changed.notify_one();
+            worker.changed.notify_one();
         }
-        Waits(desk)
+        PollGuard(worker)
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for PollGuard<'_> {
     fn drop(&mut self) {
-        self.0.state().program = Program::Left(Instant::now());
+        self.0.lock().polling = Polling::Stopped(Instant::now());
     }
 }

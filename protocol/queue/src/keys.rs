@@ -11,12 +11,14 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, Time};
 
-use crate::dispatcher::{QueryId, Since, Urgency};
-use crate::messages::{Answer, HEADS_MAX, JobKey, Place, Placed, Released, RunId, WAIT_FOR};
-use crate::retry::FailedAt;
+use crate::dispatcher::{EnqueuedAt, QueryId, Urgency};
+use crate::messages::{
+    DispatchReply, HEADS_MAX, JobKey, LONG_POLL_TIMEOUT, Locate, Location, Released, RunId,
+};
+use crate::retry::FailedWorkers;
 
 /// How long to wait for a worker's list of keyed jobs.
-const HEARD_WITHIN: Duration = Duration::from_secs(5);
+const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 /// A placed job that its worker has not reported within this time has lost its clients.
 const OPENED_WITHIN: Duration = Duration::from_secs(5);
 /// A client whose query has timed out asks again within this time.
@@ -29,21 +31,21 @@ const ENDED_MAX: usize = 4_096;
 /// A run of a job, with the job's key.
 type KeyedRun = (JobKey, RunId);
 /// Answers, each with its query.
-type Answers = Vec<(QueryId, Answer)>;
+type Replies = Vec<(QueryId, DispatchReply)>;
 
 /// The keyed jobs of one queue.
 #[derive(Debug, Default)]
-pub(crate) struct Keys {
+pub(crate) struct KeyTable {
     placed: BTreeMap<JobKey, Placement>,
-    waiting: BTreeMap<JobKey, Waiting>,
+    waiting: BTreeMap<JobKey, UnplacedJob>,
     /// Those that a client wants to begin, the most urgent one first.
     order: BTreeSet<(Urgency, JobKey)>,
     /// Jobs whose queries have just timed out, and when. They still count as waiting.
-    lapsed: BTreeMap<JobKey, (Since, Time)>,
-    ended: Ended,
+    timed_out: BTreeMap<JobKey, (EnqueuedAt, Time)>,
+    ended: EndedRuns,
     /// Workers that have not reported their keyed jobs yet.
-    unheard: BTreeSet<NodeId>,
-    unheard_until: Time,
+    unreported: BTreeSet<NodeId>,
+    unreported_until: Time,
     /// The number of the last run.
     runs: u64,
 }
@@ -57,29 +59,29 @@ struct Placement {
 }
 
 impl Placement {
-    fn answer(&self) -> Answer {
+    fn reply(&self) -> DispatchReply {
         let &Placement { worker, run, .. } = self;
-        Answer::Placed(Placed::At { worker, run })
+        DispatchReply::Located(Location::At { worker, run })
     }
 }
 
 /// A job without a worker.
 #[derive(Debug, Default)]
-struct Waiting {
+struct UnplacedJob {
     /// `None` if all its clients only wait for others to begin it.
     urgency: Option<Urgency>,
-    avoids: FailedAt,
-    askers: Vec<(QueryId, Time)>,
+    avoids: FailedWorkers,
+    queries: Vec<(QueryId, Time)>,
 }
 
 /// The runs that have ended lately.
 #[derive(Debug, Default)]
-struct Ended {
+struct EndedRuns {
     runs: BTreeSet<RunId>,
     order: VecDeque<RunId>,
 }
 
-impl Ended {
+impl EndedRuns {
     fn insert(&mut self, run: RunId) {
         self.runs.insert(run);
         self.order.push_back(run);
@@ -91,53 +93,53 @@ impl Ended {
     }
 }
 
-impl Keys {
+impl KeyTable {
     /// These workers may have jobs that a former dispatcher has placed.
     pub(crate) fn expect(&mut self, now: Time, workers: impl IntoIterator<Item = NodeId>) {
-        self.unheard.extend(workers);
-        self.unheard_until = now + HEARD_WITHIN;
+        self.unreported.extend(workers);
+        self.unreported_until = now + REPORTED_WITHIN;
     }
 
     /// A client asks where a job is; answers at once if that is known.
-    pub(crate) fn ask(
+    pub(crate) fn locate(
         &mut self,
         now: Time,
         id: QueryId,
-        place: Place,
+        locate: Locate,
         urgency: Option<Urgency>,
-    ) -> Option<Answer> {
-        let Place {
+    ) -> Option<DispatchReply> {
+        let Locate {
             key,
-            without,
-            asks_for_end,
+            excluded,
+            asks_if_ended,
             avoids,
             ..
-        } = place;
+        } = locate;
         if urgency.is_some() {
-            self.lapsed.remove(&key);
+            self.timed_out.remove(&key);
         }
-        let has_ended = without.is_some_and(|run| self.ended.runs.contains(&run));
-        if asks_for_end && has_ended {
-            return Some(Answer::Placed(Placed::Ended));
+        let has_ended = excluded.is_some_and(|run| self.ended.runs.contains(&run));
+        if asks_if_ended && has_ended {
+            return Some(DispatchReply::Located(Location::Ended));
         }
         match self.placed.get_mut(&key) {
-            Some(placement) if Some(placement.run) != without => {
+            Some(placement) if Some(placement.run) != excluded => {
                 // A client that only waits for the result does not begin the job.
                 if urgency.is_some() {
                     placement.at = now;
                 }
-                return Some(placement.answer());
+                return Some(placement.reply());
             }
             // What this client has sent would come twice if it joined the same run again.
             Some(_) if urgency.is_some() => drop(self.placed.remove(&key)),
             _ => {}
         }
         if self.waiting.len() >= WAITING_MAX && !self.waiting.contains_key(&key) {
-            return Some(Answer::Placed(Placed::NotYet));
+            return Some(DispatchReply::Located(Location::NotYet));
         }
         let waiting = self.waiting.entry(key.clone()).or_default();
-        waiting.askers.push((id, now));
-        if without.is_some() || !avoids.is_empty() || waiting.askers.len() == 1 {
+        waiting.queries.push((id, now));
+        if excluded.is_some() || !avoids.is_empty() || waiting.queries.len() == 1 {
             waiting.avoids = avoids;
         }
         let before = waiting.urgency;
@@ -152,8 +154,8 @@ impl Keys {
     }
 
     /// The next jobs that want a worker, the most urgent one first.
-    pub(crate) fn heads(&self) -> impl Iterator<Item = (Urgency, &JobKey, &FailedAt)> {
-        let heads = if self.unheard.is_empty() {
+    pub(crate) fn heads(&self) -> impl Iterator<Item = (Urgency, &JobKey, &FailedWorkers)> {
+        let heads = if self.unreported.is_empty() {
             HEADS_MAX
         } else {
             0
@@ -163,7 +165,7 @@ impl Keys {
     }
 
     /// Places a job at a worker; returns the answers to all who asked for it.
-    pub(crate) fn begin(&mut self, now: Time, key: JobKey, worker: NodeId) -> Answers {
+    pub(crate) fn assign(&mut self, now: Time, key: JobKey, worker: NodeId) -> Replies {
         // Another dispatcher counts from another time.
         self.runs = now.as_micros().max(self.runs + 1);
         let run = RunId(self.runs);
@@ -177,15 +179,15 @@ impl Keys {
         )
     }
 
-    fn place(&mut self, key: JobKey, placement: Placement) -> Answers {
+    fn place(&mut self, key: JobKey, placement: Placement) -> Replies {
         let waiting = self.waiting.remove(&key).unwrap_or_default();
         if let Some(urgency) = waiting.urgency {
             self.order.remove(&(urgency, key.clone()));
         }
-        let answer = placement.answer();
+        let reply = placement.reply();
         self.placed.insert(key, placement);
-        let askers = waiting.askers.into_iter();
-        askers.map(|(id, _)| (id, answer.clone())).collect()
+        let queries = waiting.queries.into_iter();
+        queries.map(|(id, _)| (id, reply.clone())).collect()
     }
 
     /// A worker says which jobs it has. Gives those that it has lost, and answers to clients that waited for one.
@@ -193,13 +195,13 @@ impl Keys {
         &mut self,
         now: Time,
         worker: NodeId,
-        has: Vec<KeyedRun>,
-    ) -> (Vec<KeyedRun>, Answers) {
-        let mut answers = Vec::new();
-        if self.unheard.remove(&worker) {
-            for (key, run) in has.iter().cloned() {
+        reported: Vec<KeyedRun>,
+    ) -> (Vec<KeyedRun>, Replies) {
+        let mut replies = Vec::new();
+        if self.unreported.remove(&worker) {
+            for (key, run) in reported.iter().cloned() {
                 if !self.placed.contains_key(&key) {
-                    answers.extend(self.place(
+                    replies.extend(self.place(
                         key,
                         Placement {
                             worker,
@@ -210,17 +212,18 @@ impl Keys {
                 }
             }
         }
-        let has: BTreeSet<KeyedRun> = has.into_iter().collect();
+        let reported: BTreeSet<KeyedRun> = reported.into_iter().collect();
         self.placed.retain(|key, placement| {
-            let is_open = placement.worker != worker || has.contains(&(key.clone(), placement.run));
+            let is_open =
+                placement.worker != worker || reported.contains(&(key.clone(), placement.run));
             is_open || now.since(placement.at) < OPENED_WITHIN
         });
         // A report that was in flight may list a job that has just ended.
         let is_lost = |(key, run): &KeyedRun| {
             !self.is_at(key, *run, worker) && !self.ended.runs.contains(run)
         };
-        let lost = has.into_iter().filter(is_lost);
-        (lost.collect(), answers)
+        let lost = reported.into_iter().filter(is_lost);
+        (lost.collect(), replies)
     }
 
     fn is_at(&self, key: &JobKey, run: RunId, worker: NodeId) -> bool {
@@ -235,7 +238,7 @@ impl Keys {
         (key, run): KeyedRun,
         has_ended: bool,
     ) -> Released {
-        if self.unheard.contains(&worker) {
+        if self.unreported.contains(&worker) {
             return Released::NotYet;
         }
         // The worker may repeat the query, because it did not get the answer.
@@ -254,45 +257,45 @@ impl Keys {
 
     /// A worker has gone, and its jobs with it.
     pub(crate) fn remove(&mut self, worker: NodeId) {
-        self.unheard.remove(&worker);
+        self.unreported.remove(&worker);
         self.placed
             .retain(|_, placement| placement.worker != worker);
     }
 
     /// Answers the queries that have timed out.
-    pub(crate) fn give_up(&mut self, now: Time) -> Answers {
-        if now >= self.unheard_until {
-            self.unheard.clear();
+    pub(crate) fn expire(&mut self, now: Time) -> Replies {
+        if now >= self.unreported_until {
+            self.unreported.clear();
         }
-        let mut answers = Vec::new();
-        self.lapsed
+        let mut replies = Vec::new();
+        self.timed_out
             .retain(|_, (_, at)| now.since(*at) < ASKED_AGAIN_WITHIN);
         self.waiting.retain(|key, waiting| {
-            let is_late = |(_, asked): &mut (QueryId, Time)| now.since(*asked) >= WAIT_FOR;
-            let late = waiting.askers.extract_if(.., is_late);
-            answers.extend(late.map(|(id, _)| (id, Answer::Placed(Placed::NotYet))));
-            let stays = !waiting.askers.is_empty();
+            let is_late = |(_, asked): &mut (QueryId, Time)| now.since(*asked) >= LONG_POLL_TIMEOUT;
+            let late = waiting.queries.extract_if(.., is_late);
+            replies.extend(late.map(|(id, _)| (id, DispatchReply::Located(Location::NotYet))));
+            let stays = !waiting.queries.is_empty();
             if let Some(urgency) = waiting.urgency.filter(|_| !stays) {
                 self.order.remove(&(urgency, key.clone()));
-                self.lapsed.insert(key.clone(), (urgency.1, now));
+                self.timed_out.insert(key.clone(), (urgency.1, now));
             }
             stays
         });
-        answers
+        replies
     }
 
     /// Since when the oldest job waits.
-    pub(crate) fn oldest(&self) -> Option<Since> {
-        let lapsed = self.lapsed.values().map(|(since, _)| *since);
+    pub(crate) fn oldest(&self) -> Option<EnqueuedAt> {
+        let timed_out = self.timed_out.values().map(|(since, _)| *since);
         self.order
             .iter()
             .map(|((_, since), _)| *since)
-            .chain(lapsed)
+            .chain(timed_out)
             .min()
     }
 
     /// How many jobs wait for a worker.
     pub(crate) fn waiting(&self) -> u64 {
-        (self.order.len() + self.lapsed.len()) as u64
+        (self.order.len() + self.timed_out.len()) as u64
     }
 }

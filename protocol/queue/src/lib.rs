@@ -14,14 +14,15 @@ pub mod canary;
 mod dispatcher;
 mod keys;
 mod messages;
-mod pace;
+mod rate;
 mod retry;
 mod totals;
 
 pub use dispatcher::{Dispatcher, Predecessors, QueryId};
 pub use messages::{
-    Answer, Demand, Details, Grants, HEADS_MAX, Head, JobKey, KEY_BYTES_MAX, KeyTooLong, Place,
-    Placed, Query, Released, Report, RunId, Status, Tally, WAIT_FOR, WorkerStatus, or_default,
+    Demand, DispatchQuery, DispatchReply, Grants, HEADS_MAX, JobKey, KEY_BYTES_MAX, KeyTooLong,
+    LONG_POLL_TIMEOUT, Locate, Location, QueueHead, QueueStatus, Released, ReportDetails, RunId,
+    WorkerCounts, WorkerReport, WorkerStatus, or_default,
 };
-pub use retry::{BackOff, FailedAt};
+pub use retry::{BackOff, FailedWorkers};
 pub use totals::Totals;

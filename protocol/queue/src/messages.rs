@@ -9,7 +9,7 @@ use std::time::Duration;
 use rolecast_membership::NodeId;
 use serde::{Deserialize, Deserializer, Serialize};
 
-use crate::retry::FailedAt;
+use crate::retry::FailedWorkers;
 
 /// Reads a field that a legacy peer leaves out.
 ///
@@ -26,7 +26,7 @@ where
 /// The most jobs that a client lists in one demand.
 pub const HEADS_MAX: usize = 256;
 /// After this long a client is told that no worker was free, so that it notices a change of the dispatcher.
-pub const WAIT_FOR: Duration = Duration::from_secs(1);
+pub const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 256;
@@ -82,11 +82,11 @@ impl std::error::Error for KeyTooLong {}
 
 /// What a dispatcher is asked or told.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Query {
+pub enum DispatchQuery {
     /// A client has jobs.
     Demand(Demand),
     /// A client asks which worker has a keyed job.
-    Place(Place),
+    Locate(Locate),
     /// A worker asks whether it may end a keyed job. Only the worker at which the dispatcher placed the job may.
     Release {
         /// Which one.
@@ -97,7 +97,10 @@ pub enum Query {
         has_ended: bool,
     },
     /// A worker reports its state.
-    Report(Report, #[serde(deserialize_with = "or_default")] Details),
+    Report(
+        WorkerReport,
+        #[serde(deserialize_with = "or_default")] ReportDetails,
+    ),
     /// Asks for the state of the queue.
     Status,
 }
@@ -108,7 +111,7 @@ pub struct Demand {
     /// The number of the last [`Grants`] that it has got from this dispatcher.
     pub seen: u64,
     /// Its next jobs, the most urgent one first.
-    pub heads: Vec<Head>,
+    pub heads: Vec<QueueHead>,
     /// How many jobs wait, with those that it does not name.
     pub waiting: u64,
     /// For how many milliseconds the oldest one has waited.
@@ -117,7 +120,7 @@ pub struct Demand {
     pub returned: Vec<NodeId>,
     /// For each of the heads, the workers that it avoids; empty if none avoids any.
     #[serde(deserialize_with = "or_default")]
-    pub avoids: Vec<FailedAt>,
+    pub avoids: Vec<FailedWorkers>,
     /// How many jobs pause before their next attempt.
     #[serde(deserialize_with = "or_default")]
     pub retrying: u64,
@@ -125,7 +128,7 @@ pub struct Demand {
 
 /// A job that waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Head {
+pub struct QueueHead {
     /// Jobs with a larger priority go first.
     pub priority: u8,
     /// For how many milliseconds it has waited.
@@ -134,23 +137,23 @@ pub struct Head {
 
 /// A client wants to take part in a keyed job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct Locate {
     /// Which one.
     pub key: JobKey,
     /// How urgent the job is if no worker has it; `None` if the client only waits for others to begin it.
-    pub head: Option<Head>,
+    pub head: Option<QueueHead>,
     /// The last run to which the client was sent, if it cannot take part in that: its worker does not have it, or is out of reach.
-    pub without: Option<RunId>,
+    pub excluded: Option<RunId>,
     /// Whether the client wants to know if that run has ended nevertheless.
-    pub asks_for_end: bool,
+    pub asks_if_ended: bool,
     /// The workers that the job avoids.
     #[serde(deserialize_with = "or_default")]
-    pub avoids: FailedAt,
+    pub avoids: FailedWorkers,
 }
 
 /// The state of a worker, and how many jobs it would take. It reports every change, and each report replaces the one before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct WorkerReport {
     /// How many jobs it would take at this moment.
     pub free: u32,
     /// How many it works on.
@@ -169,9 +172,9 @@ pub struct Report {
     pub keys: Option<Vec<(JobKey, RunId)>>,
 }
 
-/// The rest of a worker's report. A [`Status`] lists reports one after the other, so they cannot grow.
+/// The rest of a worker's report. A [`QueueStatus`] lists reports one after the other, so they cannot grow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Details {
+pub struct ReportDetails {
     /// Tells this worker from earlier ones of its node.
     pub incarnation: u64,
     /// The least time between the starts of two jobs of the queue, if this worker limits the rate.
@@ -180,27 +183,27 @@ pub struct Details {
 
 /// What a dispatcher answers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum DispatchReply {
     /// To a client.
     Grants(Grants),
     /// To a worker.
-    Noted {
+    ReportAck {
         /// The keyed jobs that it has lost to another worker, or to the next one that is free.
         lost: Vec<(JobKey, RunId)>,
         /// Whether clients wait for a worker.
-        is_wanted: bool,
+        has_demand: bool,
     },
     /// Where a keyed job is.
-    Placed(Placed),
+    Located(Location),
     /// Whether it is over.
     Released(Released),
     /// The state of the queue.
-    Status(Status),
+    Status(QueueStatus),
 }
 
 /// Where a keyed job is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Placed {
+pub enum Location {
     /// At a worker.
     At {
         /// Which one.
@@ -234,14 +237,14 @@ pub struct Grants {
     pub workers: Vec<NodeId>,
     /// For this many milliseconds, the client may send its next job to a worker that has finished one, because no other client waits.
     pub reuse_ms: u32,
-    /// Enough of the workers that take jobs for [`FailedAt::avoids`]. A legacy dispatcher names none, so no worker is avoided.
+    /// Enough of the workers that take jobs for [`FailedWorkers::avoids`]. A legacy dispatcher names none, so no worker is avoided.
     #[serde(deserialize_with = "or_default")]
     pub alternatives: Vec<NodeId>,
 }
 
 /// The state of a queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Status {
+pub struct QueueStatus {
     /// How many jobs wait.
     pub waiting: u64,
     /// How many clients have told of them.
@@ -257,15 +260,15 @@ pub struct Status {
     pub retrying: u64,
     /// The counts of all workers, and of the last ones that have gone.
     #[serde(deserialize_with = "or_default")]
-    pub tallies: Vec<Tally>,
+    pub worker_counts: Vec<WorkerCounts>,
 }
 
 /// How many jobs one incarnation of a worker has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tally {
+pub struct WorkerCounts {
     /// Its node.
     pub node: NodeId,
-    /// As in its [`Details`].
+    /// As in its [`ReportDetails`].
     pub incarnation: u64,
     /// How many jobs it has done.
     pub done: u64,
@@ -279,5 +282,5 @@ pub struct WorkerStatus {
     /// Which one.
     pub node: NodeId,
     /// What it said.
-    pub report: Report,
+    pub report: WorkerReport,
 }

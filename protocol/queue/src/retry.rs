@@ -55,17 +55,17 @@ impl BackOff {
 /// The last workers at which a job has failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<NodeId>")]
-pub struct FailedAt(Vec<NodeId>);
+pub struct FailedWorkers(Vec<NodeId>);
 
-impl From<Vec<NodeId>> for FailedAt {
+impl From<Vec<NodeId>> for FailedWorkers {
     fn from(mut workers: Vec<NodeId>) -> Self {
         workers.drain(..workers.len().saturating_sub(FAILED_AT_MAX));
         workers.shrink_to_fit();
-        FailedAt(workers)
+        FailedWorkers(workers)
     }
 }
 
-impl FailedAt {
+impl FailedWorkers {
     /// Records a failure. Once every worker has failed the job, it goes round again, beginning with the others.
     pub fn add(&mut self, worker: NodeId, alternatives: &[NodeId]) {
         self.0.retain(|known| *known != worker);
@@ -117,7 +117,7 @@ mod tests {
     #[test]
     fn a_job_goes_round_its_workers() {
         let [a, b] = [1, 2].map(|number| NodeId::from_bytes([number; 32]));
-        let mut failed = FailedAt::default();
+        let mut failed = FailedWorkers::default();
         failed.add(a, &[a, b]);
         assert!(failed.avoids(a, &[a, b]) && !failed.avoids(b, &[a, b]));
         assert!(!failed.avoids(a, &[a]), "the other one has gone");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use rolecast_membership::NodeId;
 
-use crate::messages::{Status, Tally};
+use crate::messages::{QueueStatus, WorkerCounts};
 
 /// How many workers are remembered beside those of the last status.
 const FORMER_MAX: usize = 1_024;
@@ -17,36 +17,44 @@ pub struct Totals {
     /// The attempts that have failed.
     pub failed: u64,
     /// The counts of each incarnation, and the number of the last status that had it.
-    seen: BTreeMap<(NodeId, u64), (Tally, u64)>,
+    seen: BTreeMap<(NodeId, u64), (WorkerCounts, u64)>,
     statuses: u64,
 }
 
 impl Totals {
     /// Adds what the workers have ended since they were last seen. A worker may be missing from some statuses, and a status may be stale.
-    pub fn observe(&mut self, status: &Status) {
+    pub fn observe(&mut self, status: &QueueStatus) {
         self.statuses += 1;
-        let workers = status.workers.iter().filter(|_| status.tallies.is_empty());
-        let of_legacy_dispatcher = workers.map(|worker| Tally {
+        let workers = status
+            .workers
+            .iter()
+            .filter(|_| status.worker_counts.is_empty());
+        let of_legacy_dispatcher = workers.map(|worker| WorkerCounts {
             node: worker.node,
             incarnation: 0,
             done: worker.report.done,
             failed: worker.report.failed,
         });
-        for tally in status.tallies.iter().copied().chain(of_legacy_dispatcher) {
+        for counts in status
+            .worker_counts
+            .iter()
+            .copied()
+            .chain(of_legacy_dispatcher)
+        {
             let (done, failed) = (0, 0);
             let unseen = (
-                Tally {
+                WorkerCounts {
                     done,
                     failed,
-                    ..tally
+                    ..counts
                 },
                 0,
             );
-            let entry = self.seen.entry((tally.node, tally.incarnation));
+            let entry = self.seen.entry((counts.node, counts.incarnation));
             let (known, seen_at) = entry.or_insert(unseen);
             *seen_at = self.statuses;
-            raise(&mut self.done, &mut known.done, tally.done);
-            raise(&mut self.failed, &mut known.failed, tally.failed);
+            raise(&mut self.done, &mut known.done, counts.done);
+            raise(&mut self.failed, &mut known.failed, counts.failed);
         }
         let former = self.seen.values().map(|(_, seen_at)| *seen_at);
         let mut former: Vec<u64> = former.filter(|at| *at < self.statuses).collect();
@@ -69,22 +77,25 @@ mod tests {
     #[test]
     fn totals_count_each_job_once_while_workers_come_and_go() {
         let mut totals = Totals::default();
-        for (tallies, done) in [
+        for (worker_counts, done) in [
             (&[(1, 1, 5), (2, 1, 7)][..], 12),
             (&[(2, 1, 6)], 12),
             (&[], 12),
             (&[(1, 1, 6), (2, 1, 7)], 13),
             (&[(1, 2, 2)], 15),
         ] {
-            let tallies = tallies.iter().map(|&(node, incarnation, done)| Tally {
-                node: NodeId::from_bytes([node; 32]),
-                incarnation,
-                done,
-                failed: 0,
-            });
-            totals.observe(&Status {
-                tallies: tallies.collect(),
-                ..Status::default()
+            let worker_counts =
+                worker_counts
+                    .iter()
+                    .map(|&(node, incarnation, done)| WorkerCounts {
+                        node: NodeId::from_bytes([node; 32]),
+                        incarnation,
+                        done,
+                        failed: 0,
+                    });
+            totals.observe(&QueueStatus {
+                worker_counts: worker_counts.collect(),
+                ..QueueStatus::default()
             });
             assert_eq!(totals.done, done);
         }

@@ -17,19 +17,20 @@ use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Limits;
 use rolecast_queue::canary::{Canary, is_planted};
-use rolecast_queue::{Answer, JobKey, Query, Released, RunId};
+use rolecast_queue::{DispatchQuery, DispatchReply, JobKey, Released, RunId};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::sleep;
 
-use crate::jobs::dispatching::ask;
+use crate::jobs::dispatching::query_as_worker;
 use crate::jobs::packet::{
-    Attend, ChunkEnd, ChunkHead, HEAD_BYTES_MAX, JobEnd, PartName, UNCOUNTED, answer, pack,
+    ChunkHeader, ChunkReply, HEADER_BYTES_MAX, JobReply, Join, PartName, UNCOUNTED, pack,
+    send_reply,
 };
 use crate::runtime::{encode, watch};
 use crate::{Channel, Responder};
 
 /// How long a client that becomes unreachable has to come back.
-pub(super) const BACK_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest first chunk of a part.
 pub(super) const FIRST_CHUNK_BYTES_MAX: usize = 64 << 10;
 /// The largest chunk.
@@ -37,54 +38,54 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// The budget for the later chunks of all parts that a worker receives at once. A chunk may always be as large as a first one.
 const CHUNKS_BYTES: usize = 64 << 20;
 /// The most clients, and the most named parts, in one job; further ones have to wait.
-const SOURCES_MAX: usize = 1_000_000;
+const PARTICIPANTS_MAX: usize = 1_000_000;
 /// The pause between two queries to a dispatcher that has just started.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Identifies one client's contribution to one job: the client, and its number for the contribution.
-pub(super) type Submission = (NodeId, u64);
+pub(super) type SubmissionId = (NodeId, u64);
 
 /// A keyed job.
 pub(in crate::jobs) struct Assembly {
     pub(in crate::jobs) key: JobKey,
     pub(super) run: RunId,
-    state: Mutex<State>,
+    state: Mutex<AssemblyState>,
     /// Signalled when a part arrives, or no more parts will.
     changed: Notify,
     /// Whether this worker has lost the job.
     is_lost: watch::Sender<bool>,
     /// Whether no client with conditional parts is absent.
-    are_all_here: watch::Sender<bool>,
-    room: Arc<Room>,
+    all_present: watch::Sender<bool>,
+    sizer: Arc<ChunkSizer>,
 }
 
 #[derive(Default)]
-struct State {
-    sources: BTreeMap<Submission, Source>,
+struct AssemblyState {
+    participants: BTreeMap<SubmissionId, Participant>,
     /// The parts that the program has not taken.
-    parts: VecDeque<Incoming>,
+    parts: VecDeque<IncomingPart>,
     /// How many parts there have been.
     begun: u64,
     /// How many parts the program has taken.
     taken: u64,
     /// The expected number of parts, if a client has given it.
-    wanted: Option<u64>,
+    expected: Option<u64>,
     /// The names that have been counted.
     names: BTreeSet<PartName>,
     /// Clients with conditional parts that do not attend at this moment.
-    absent: BTreeSet<Submission>,
+    absent: BTreeSet<SubmissionId>,
     /// Whether the clients have been asked to confirm their parts.
-    is_asked: bool,
+    is_confirming: bool,
     /// Whether the program has been told that it has all parts.
     is_complete: bool,
     is_ending: bool,
 }
 
-impl State {
+impl AssemblyState {
     /// Tells the clients to send their parts again.
     fn again(&self) -> Bytes {
         pack(
-            &JobEnd::Again,
+            &JobReply::Again,
             if self.is_complete { &[] } else { UNCOUNTED },
         )
     }
@@ -94,7 +95,7 @@ impl State {
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Presence {
     #[default]
-    Attends,
+    Connected,
     Gone,
     /// It disappeared in the middle of a part.
     Broken,
@@ -112,11 +113,11 @@ enum Contribution {
 
 /// A client that takes part.
 #[derive(Default)]
-struct Source {
+struct Participant {
     /// Waits for the end of the job.
-    waits: Option<Responder>,
+    responder: Option<Responder>,
     /// How often the client has attended.
-    visits: u64,
+    joins: u64,
     /// The number of its next chunk.
     next: u64,
     /// The program has read all chunks before this one.
@@ -132,7 +133,7 @@ struct Source {
     presence: Presence,
 }
 
-impl Source {
+impl Participant {
     /// Breaks off the part that is coming; returns whether the run is spoilt, because that part's name has been counted.
     fn break_part(&mut self) -> bool {
         self.part.take().is_some() && self.is_named
@@ -149,204 +150,215 @@ pub(super) struct Chunk {
 }
 
 /// A part that has begun to come.
-pub(super) struct Incoming {
-    pub(super) submission: Submission,
+pub(super) struct IncomingPart {
+    pub(super) submission: SubmissionId,
     pub(super) name: Option<PartName>,
     pub(super) chunks: mpsc::Receiver<Chunk>,
-    pub(super) room: Arc<Room>,
-    _long: Option<Long>,
+    pub(super) sizer: Arc<ChunkSizer>,
+    _multi_chunk: Option<MultiChunkGuard>,
 }
 
 /// Sizes the next chunks: the more parts arrive at once, the smaller the chunks.
-pub(super) struct Room {
+pub(super) struct ChunkSizer {
     /// Parts that come in more than one chunk.
-    long: AtomicUsize,
+    multi_chunk_parts: AtomicUsize,
     /// The largest payload that travels in one piece.
     bytes_max: usize,
 }
 
-impl Room {
+impl ChunkSizer {
     pub(super) fn new(limits: &Limits) -> Self {
-        Room {
-            long: AtomicUsize::new(0),
+        ChunkSizer {
+            multi_chunk_parts: AtomicUsize::new(0),
             bytes_max: chunk_bytes_max(limits),
         }
     }
 
     fn bytes(&self) -> u32 {
-        let long = self.long.load(Ordering::Relaxed).max(1);
-        let bytes = (CHUNKS_BYTES / long).max(FIRST_CHUNK_BYTES_MAX);
+        let multi_chunk_parts = self.multi_chunk_parts.load(Ordering::Relaxed).max(1);
+        let bytes = (CHUNKS_BYTES / multi_chunk_parts).max(FIRST_CHUNK_BYTES_MAX);
         bytes.min(self.bytes_max) as u32
     }
 }
 
 /// No chunk has more bytes than this.
 pub(super) fn chunk_bytes_max(limits: &Limits) -> usize {
-    let in_one_piece = limits.payload_bytes_max.saturating_sub(HEAD_BYTES_MAX);
+    let in_one_piece = limits.payload_bytes_max.saturating_sub(HEADER_BYTES_MAX);
     in_one_piece.clamp(1, CHUNK_BYTES_MAX)
 }
 
 /// Counts a part that comes in more than one chunk.
-pub(super) struct Long(Arc<Room>);
+pub(super) struct MultiChunkGuard(Arc<ChunkSizer>);
 
-impl Long {
-    fn new(room: &Arc<Room>) -> Self {
-        room.long.fetch_add(1, Ordering::Relaxed);
-        Long(Arc::clone(room))
+impl MultiChunkGuard {
+    fn new(sizer: &Arc<ChunkSizer>) -> Self {
+        sizer.multi_chunk_parts.fetch_add(1, Ordering::Relaxed);
+        MultiChunkGuard(Arc::clone(sizer))
     }
 }
 
-impl Drop for Long {
+impl Drop for MultiChunkGuard {
     fn drop(&mut self) {
-        self.0.long.fetch_sub(1, Ordering::Relaxed);
+        self.0.multi_chunk_parts.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
 impl Chunk {
     /// Takes the chunk, which the program has read or does not want, and acknowledges it.
-    pub(super) fn take(self, room: &Room) -> Bytes {
+    pub(super) fn take(self, sizer: &ChunkSizer) -> Bytes {
         self.read.store(self.number + 1, Ordering::Release);
-        reply(self.client, ChunkEnd::Taken { room: room.bytes() });
+        reply_to_chunk(
+            self.client,
+            ChunkReply::Taken {
+                next_bytes_max: sizer.bytes(),
+            },
+        );
         self.bytes
     }
 }
 
 /// Passes a chunk on to the program. If that has dropped the part, it wants no more of it.
-fn pass(part: &mpsc::Sender<Chunk>, chunk: Chunk, room: &Room) {
+fn forward(part: &mpsc::Sender<Chunk>, chunk: Chunk, sizer: &ChunkSizer) {
     if let Err(unwanted) = part.try_send(chunk) {
-        unwanted.into_inner().take(room);
+        unwanted.into_inner().take(sizer);
     }
 }
 
-fn reply(client: Responder, end: ChunkEnd) {
+fn reply_to_chunk(client: Responder, end: ChunkReply) {
     // The client may have gone.
     let _ = client.send_reply(encode(&end));
 }
 
 /// One attendance of a client.
-pub(super) struct Visit {
-    submission: Submission,
+pub(super) struct Connection {
+    submission: SubmissionId,
     number: u64,
-    pub(super) leaves: oneshot::Receiver<()>,
+    pub(super) cancelled: oneshot::Receiver<()>,
 }
 
-impl Visit {
+impl Connection {
     /// The client, unless it has attended again since.
-    fn source<'a>(&self, state: &'a mut State) -> Option<&'a mut Source> {
-        let source = state.sources.get_mut(&self.submission);
-        source.filter(|source| source.visits == self.number)
+    fn participant<'a>(&self, state: &'a mut AssemblyState) -> Option<&'a mut Participant> {
+        let participant = state.participants.get_mut(&self.submission);
+        participant.filter(|participant| participant.joins == self.number)
     }
 }
 
 impl Assembly {
-    pub(super) fn new(key: JobKey, run: RunId, room: Arc<Room>) -> Self {
+    pub(super) fn new(key: JobKey, run: RunId, sizer: Arc<ChunkSizer>) -> Self {
         Assembly {
             key,
             run,
             state: Mutex::default(),
             changed: Notify::new(),
             is_lost: watch::Sender::new(false),
-            are_all_here: watch::Sender::new(true),
-            room,
+            all_present: watch::Sender::new(true),
+            sizer,
         }
     }
 
     /// A client takes part, or is back.
-    pub(super) fn attend(
+    pub(super) fn join(
         &self,
-        submission: Submission,
-        head: &Attend,
+        submission: SubmissionId,
+        header: &Join,
         responder: Responder,
-    ) -> Option<Visit> {
+    ) -> Option<Connection> {
         let mut guard = self.state();
         let state = &mut *guard;
-        let is_known = state.sources.contains_key(&submission);
+        let is_known = state.participants.contains_key(&submission);
         if *self.is_lost.borrow() {
             // The client may have gone.
             let _ = responder.send_reply(state.again());
             return None;
         }
         let refusal = match () {
-            () if state.is_ending => Some(JobEnd::Busy),
-            () if !is_known && head.has_sent => Some(JobEnd::Again),
-            () if !is_known && state.sources.len() >= SOURCES_MAX => Some(JobEnd::Busy),
+            () if state.is_ending => Some(JobReply::Busy),
+            () if !is_known && header.has_sent => Some(JobReply::Again),
+            () if !is_known && state.participants.len() >= PARTICIPANTS_MAX => Some(JobReply::Busy),
             () => None,
         };
         if let Some(refusal) = refusal {
             drop(guard);
-            answer(responder, &refusal);
+            send_reply(responder, &refusal);
             return None;
         }
-        if head.parts > state.wanted {
-            state.wanted = head.parts;
+        if header.parts > state.expected {
+            state.expected = header.parts;
             self.changed.notify_one();
         }
-        let source = state.sources.entry(submission).or_default();
-        if source.presence == Presence::Broken {
+        let participant = state.participants.entry(submission).or_default();
+        if participant.presence == Presence::Broken {
             drop(guard);
             // The program knows that a part was cut short, and all of them have to come again.
-            answer(responder, &JobEnd::Again);
+            send_reply(responder, &JobReply::Again);
             return None;
         }
-        let leaves = responder.on_cancel();
-        source.visits += 1;
-        source.waits = Some(responder);
-        (source.presence, source.is_conditional) = (Presence::Attends, head.is_conditional);
-        let number = source.visits;
+        let cancelled = responder.on_cancel();
+        participant.joins += 1;
+        participant.responder = Some(responder);
+        (participant.presence, participant.is_conditional) =
+            (Presence::Connected, header.is_conditional);
+        let number = participant.joins;
         if state.absent.remove(&submission) {
-            self.are_all_here.send_replace(state.absent.is_empty());
+            self.all_present.send_replace(state.absent.is_empty());
         }
-        Some(Visit {
+        Some(Connection {
             submission,
             number,
-            leaves: leaves?,
+            cancelled: cancelled?,
         })
     }
 
     /// A client's request has ended. Returns whether the job waits for that client to come back.
-    pub(super) fn note_away(&self, visit: &Visit) -> bool {
+    pub(super) fn on_disconnect(&self, connection: &Connection) -> bool {
         let mut state = self.state();
-        let contribution = visit.source(&mut state).map(|source| source.contribution);
+        let contribution = connection
+            .participant(&mut state)
+            .map(|participant| participant.contribution);
         if contribution == Some(Contribution::ConditionalParts) {
-            state.absent.insert(visit.submission);
-            self.are_all_here.send_replace(false);
+            state.absent.insert(connection.submission);
+            self.all_present.send_replace(false);
         }
         contribution.is_some() && !state.is_ending
     }
 
     /// A client has not come back: breaks off its open part, and gives the run up if that cannot go on without it.
-    pub(super) fn give_up(&self, visit: &Visit) {
+    pub(super) fn on_reconnect_timeout(&self, connection: &Connection) {
         let mut state = self.state();
-        let Some(source) = visit.source(&mut state) else {
+        let Some(participant) = connection.participant(&mut state) else {
             return;
         };
-        source.waits = None;
-        source.presence = if source.part.is_some() {
+        participant.responder = None;
+        participant.presence = if participant.part.is_some() {
             Presence::Broken
         } else {
             Presence::Gone
         };
-        let is_spoilt =
-            source.break_part() || source.contribution == Contribution::ConditionalParts;
-        let has_all = state.wanted.is_some_and(|wanted| state.begun >= wanted);
+        let is_corrupt =
+            participant.break_part() || participant.contribution == Contribution::ConditionalParts;
+        let has_all = state
+            .expected
+            .is_some_and(|expected| state.begun >= expected);
         let is_abandoned = !has_all
             && state
-                .sources
+                .participants
                 .values()
-                .all(|source| source.presence != Presence::Attends);
-        self.lose_if(state, is_spoilt || is_abandoned);
+                .all(|participant| participant.presence != Presence::Connected);
+        self.lose_if(state, is_corrupt || is_abandoned);
     }
 
     /// A client takes its parts back.
-    pub(super) fn withdraw(&self, submission: Submission) {
+    pub(super) fn withdraw(&self, submission: SubmissionId) {
         let state = self.state();
-        let source = state.sources.get(&submission);
-        let has_parts = source.is_some_and(|source| source.contribution != Contribution::Nothing);
+        let participant = state.participants.get(&submission);
+        let has_parts = participant
+            .is_some_and(|participant| participant.contribution != Contribution::Nothing);
         self.lose_if(state, has_parts && !is_planted(Canary::WithdrawnCounts));
     }
 
     /// Gives the run up, unless it is about to end.
-    fn lose_if(&self, state: MutexGuard<'_, State>, is_lost: bool) {
+    fn lose_if(&self, state: MutexGuard<'_, AssemblyState>, is_lost: bool) {
         let is_lost = is_lost && !state.is_ending;
         drop(state);
         if is_lost {
@@ -358,80 +370,90 @@ impl Assembly {
     pub(super) fn receive(
         &self,
         from: NodeId,
-        head: ChunkHead,
+        header: ChunkHeader,
         name: Option<PartName>,
         bytes: Bytes,
         client: Responder,
     ) {
-        let (submission, room) = ((from, head.submission), &self.room);
+        let (submission, sizer) = ((from, header.submission), &self.sizer);
         let mut state = self.state();
-        let is_open = !state.is_ending && (name.is_none() || state.names.len() < SOURCES_MAX);
-        let source = state.sources.get_mut(&submission);
-        let source = source.filter(|source| is_open && source.presence != Presence::Broken);
-        let Some(source) = source.filter(|source| head.number >= source.next) else {
+        let is_open = !state.is_ending && (name.is_none() || state.names.len() < PARTICIPANTS_MAX);
+        let participant = state.participants.get_mut(&submission);
+        let participant =
+            participant.filter(|participant| is_open && participant.presence != Presence::Broken);
+        let Some(participant) = participant.filter(|participant| header.number >= participant.next)
+        else {
             // The chunk is a duplicate whose answer the client missed, or it is too late.
-            let read = state.sources.get(&submission);
-            let read = read.map_or(0, |source| source.read.load(Ordering::Acquire));
+            let read = state.participants.get(&submission);
+            let read = read.map_or(0, |participant| participant.read.load(Ordering::Acquire));
             drop(state);
-            let is_read = head.number < read;
-            let taken = ChunkEnd::Taken { room: room.bytes() };
-            return reply(client, if is_read { taken } else { ChunkEnd::NotYet });
+            let is_read = header.number < read;
+            let taken = ChunkReply::Taken {
+                next_bytes_max: sizer.bytes(),
+            };
+            return reply_to_chunk(client, if is_read { taken } else { ChunkReply::NotYet });
         };
-        source.next = head.number.saturating_add(1);
-        if (head.breaks || head.begins) && source.break_part() {
+        participant.next = header.number.saturating_add(1);
+        if (header.breaks || header.begins) && participant.break_part() {
             return self.lose_if(state, true);
         }
         let chunk = Chunk {
             bytes,
-            ends: head.ends,
-            number: head.number,
-            read: Arc::clone(&source.read),
+            ends: header.ends,
+            number: header.number,
+            read: Arc::clone(&participant.read),
             client,
         };
-        if head.breaks {
-            reply(chunk.client, ChunkEnd::Taken { room: room.bytes() });
-        } else if head.begins {
+        if header.breaks {
+            reply_to_chunk(
+                chunk.client,
+                ChunkReply::Taken {
+                    next_bytes_max: sizer.bytes(),
+                },
+            );
+        } else if header.begins {
             self.begin_part(&mut state, submission, name, chunk);
-        } else if let Some(part) = source.part.take() {
-            pass(&part, chunk, room);
-            source.part = Some(part).filter(|_| !head.ends);
+        } else if let Some(part) = participant.part.take() {
+            forward(&part, chunk, sizer);
+            participant.part = Some(part).filter(|_| !header.ends);
         }
     }
 
     /// Offers a part to the program, unless one with the same name has come.
     fn begin_part(
         &self,
-        state: &mut State,
-        submission: Submission,
+        state: &mut AssemblyState,
+        submission: SubmissionId,
         name: Option<PartName>,
         first: Chunk,
     ) {
         let is_duplicate = name.clone().is_some_and(|name| !state.names.insert(name));
         let (ends, (part, chunks)) = (first.ends, mpsc::channel(1));
         let chunks = Some(chunks).filter(|_| !is_duplicate);
-        pass(&part, first, &self.room);
-        let source = state.sources.entry(submission).or_default();
-        source.part = Some(part).filter(|_| !ends);
-        source.is_named = name.is_some() && !is_duplicate;
-        source.has_duplicate |= is_duplicate;
+        forward(&part, first, &self.sizer);
+        let participant = state.participants.entry(submission).or_default();
+        participant.part = Some(part).filter(|_| !ends);
+        participant.is_named = name.is_some() && !is_duplicate;
+        participant.has_duplicate |= is_duplicate;
         let Some(chunks) = chunks else {
             return;
         };
-        source.contribution = match source.is_conditional && !is_planted(Canary::WithdrawnCounts) {
-            true => Contribution::ConditionalParts,
-            false => Contribution::Parts,
-        };
+        participant.contribution =
+            match participant.is_conditional && !is_planted(Canary::WithdrawnCounts) {
+                true => Contribution::ConditionalParts,
+                false => Contribution::Parts,
+            };
         // The client has abandoned its earlier parts that the program has not read. One with a name is whole, and has been counted.
         let before = state.parts.len() as u64;
         state
             .parts
             .retain(|part| part.submission != submission || part.name.is_some());
-        state.parts.push_back(Incoming {
+        state.parts.push_back(IncomingPart {
             submission,
             name,
             chunks,
-            room: Arc::clone(&self.room),
-            _long: (!ends).then(|| Long::new(&self.room)),
+            sizer: Arc::clone(&self.sizer),
+            _multi_chunk: (!ends).then(|| MultiChunkGuard::new(&self.sizer)),
         });
         state.begun = state.begun + state.parts.len() as u64 - before;
         self.changed.notify_one();
@@ -442,23 +464,23 @@ impl Assembly {
         {
             let mut guard = self.state();
             let state = &mut *guard;
-            if !std::mem::replace(&mut state.is_asked, true) {
-                for (submission, source) in &mut state.sources {
-                    if source.contribution == Contribution::ConditionalParts
-                        && let Some(responder) = source.waits.take()
+            if !std::mem::replace(&mut state.is_confirming, true) {
+                for (submission, participant) in &mut state.participants {
+                    if participant.contribution == Contribution::ConditionalParts
+                        && let Some(responder) = participant.responder.take()
                     {
                         state.absent.insert(*submission);
-                        answer(responder, &JobEnd::Confirm);
+                        send_reply(responder, &JobReply::Confirm);
                     }
                 }
-                self.are_all_here.send_replace(state.absent.is_empty());
+                self.all_present.send_replace(state.absent.is_empty());
             }
         }
-        let mut are_all_here = self.are_all_here.subscribe();
+        let mut all_present = self.all_present.subscribe();
         tokio::select! {
             biased;
             () = self.lost() => {}
-            _ = are_all_here.wait_for(|are_all_here| *are_all_here) => {}
+            _ = all_present.wait_for(|all_present| *all_present) => {}
         }
     }
 
@@ -468,11 +490,13 @@ impl Assembly {
     }
 
     /// The next part; `None` if all expected parts have arrived, or the job is lost. Cancel safe.
-    pub(super) async fn next_part(&self) -> Option<Incoming> {
+    pub(super) async fn next_part(&self) -> Option<IncomingPart> {
         loop {
             {
                 let mut state = self.state();
-                let has_all = state.wanted.is_some_and(|wanted| state.taken >= wanted);
+                let has_all = state
+                    .expected
+                    .is_some_and(|expected| state.taken >= expected);
                 if has_all || state.is_ending {
                     break;
                 }
@@ -498,7 +522,7 @@ impl Assembly {
     /// Marks the job as lost: another worker has it, or none does.
     pub(super) fn lose(&self) {
         self.is_lost.send_replace(true);
-        self.tell(&JobEnd::Again, &[]);
+        self.notify_clients(&JobReply::Again, &[]);
         self.changed.notify_one();
     }
 
@@ -510,9 +534,9 @@ impl Assembly {
     }
 
     /// Ends the job if the dispatcher agrees, and tells the clients; returns whether it did.
-    pub(super) async fn end(&self, dispatcher: &Channel, end: &JobEnd, result: &[u8]) -> bool {
-        let has_ended = *end != JobEnd::Again;
-        if *end == JobEnd::Done {
+    pub(super) async fn end(&self, dispatcher: &Channel, end: &JobReply, result: &[u8]) -> bool {
+        let has_ended = *end != JobReply::Again;
+        if *end == JobReply::Done {
             self.state().is_complete = true;
             self.confirm().await;
         }
@@ -524,23 +548,23 @@ impl Assembly {
             may_end = self.release(dispatcher, has_ended) => may_end,
         };
         match may_end {
-            true => self.tell(end, result),
-            false => self.tell(&JobEnd::Again, &[]),
+            true => self.notify_clients(end, result),
+            false => self.notify_clients(&JobReply::Again, &[]),
         }
         may_end
     }
 
     /// Asks the dispatcher whether this worker may end the job, as long as that takes.
     async fn release(&self, dispatcher: &Channel, has_ended: bool) -> bool {
-        let query = Query::Release {
+        let query = DispatchQuery::Release {
             key: self.key.clone(),
             run: self.run,
             has_ended,
         };
         loop {
-            match ask(dispatcher, &query).await {
-                Some(Answer::Released(Released::Yes)) => return true,
-                Some(Answer::Released(Released::No)) => return false,
+            match query_as_worker(dispatcher, &query).await {
+                Some(DispatchReply::Released(Released::Yes)) => return true,
+                Some(DispatchReply::Released(Released::No)) => return false,
                 // The dispatcher is still collecting reports, or is absent.
                 _ => sleep(PAUSE).await,
             }
@@ -548,23 +572,27 @@ impl Assembly {
     }
 
     /// Tells the clients how the job has ended, except those with parts that the program has not seen.
-    fn tell(&self, end: &JobEnd, result: &[u8]) {
+    fn notify_clients(&self, end: &JobReply, result: &[u8]) {
         let mut state = self.state();
         state.is_ending = true;
         let again = state.again();
         let end = match end {
-            JobEnd::Again => again.clone(),
+            JobReply::Again => again.clone(),
             end => pack(end, result),
         };
         let left = std::mem::take(&mut state.parts);
         let is_name_left = left.iter().any(|part| part.name.is_some());
-        let left: BTreeSet<Submission> = left.iter().map(|part| part.submission).collect();
-        let sources = state.sources.iter_mut();
-        let waiting: Vec<_> = sources
-            .filter_map(|(submission, source)| {
-                source.part = None;
-                let is_left = left.contains(submission) || is_name_left && source.has_duplicate;
-                Some((if is_left { &again } else { &end }, source.waits.take()?))
+        let left: BTreeSet<SubmissionId> = left.iter().map(|part| part.submission).collect();
+        let participants = state.participants.iter_mut();
+        let waiting: Vec<_> = participants
+            .filter_map(|(submission, participant)| {
+                participant.part = None;
+                let is_left =
+                    left.contains(submission) || is_name_left && participant.has_duplicate;
+                Some((
+                    if is_left { &again } else { &end },
+                    participant.responder.take()?,
+                ))
             })
             .collect();
         drop(state);
@@ -575,11 +603,11 @@ impl Assembly {
     }
 
     /// All submissions to this job.
-    pub(super) fn submissions(&self) -> Vec<Submission> {
-        self.state().sources.keys().copied().collect()
+    pub(super) fn submissions(&self) -> Vec<SubmissionId> {
+        self.state().participants.keys().copied().collect()
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, AssemblyState> {
         // A panic while the lock is held leaves a list that is still well-formed.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

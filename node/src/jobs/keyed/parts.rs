@@ -10,7 +10,7 @@ use bytes::{Buf, Bytes, BytesMut};
 use rolecast_membership::NodeId;
 use tokio::io::{AsyncRead, ReadBuf};
 
-use super::assembly::{Assembly, Incoming};
+use super::assembly::{Assembly, IncomingPart};
 use crate::PayloadError;
 
 /// The parts of a keyed job, in the order in which they come; see [`Job::parts`](crate::Job::parts).
@@ -85,7 +85,7 @@ impl fmt::Debug for Parts {
 ///
 /// Dropping it discards the rest.
 pub struct Part {
-    incoming: Incoming,
+    incoming: IncomingPart,
     /// What is left of the chunk that is being read.
     rest: Bytes,
     is_complete: bool,
@@ -128,7 +128,7 @@ impl Part {
                 return Poll::Ready(Some(Err(PayloadError::CutShort)));
             };
             self.is_complete = chunk.ends;
-            self.rest = chunk.take(&self.incoming.room);
+            self.rest = chunk.take(&self.incoming.sizer);
         }
     }
 
@@ -156,7 +156,7 @@ impl Drop for Part {
         // What the program does not want counts as read.
         self.incoming.chunks.close();
         while let Ok(chunk) = self.incoming.chunks.try_recv() {
-            chunk.take(&self.incoming.room);
+            chunk.take(&self.incoming.sizer);
         }
     }
 }

@@ -11,20 +11,20 @@ use tokio::io::{AsyncRead, ReadBuf};
 use crate::jobs::outcome::JobError;
 
 /// Where a part comes from.
-pub(super) enum Source<'a> {
+pub(super) enum PartSource<'a> {
     Whole(Bytes),
     Read(&'a mut (dyn AsyncRead + Send + Unpin)),
 }
 
-impl Source<'_> {
+impl PartSource<'_> {
     /// The next chunk of at most so many bytes, and whether it is the last one.
     pub(super) async fn next(&mut self, bytes_max: usize) -> Result<(Bytes, bool), JobError> {
         match self {
-            Source::Whole(rest) => {
+            PartSource::Whole(rest) => {
                 let chunk = rest.split_to(bytes_max.min(rest.len()));
                 Ok((chunk, rest.is_empty()))
             }
-            Source::Read(reader) => {
+            PartSource::Read(reader) => {
                 let mut chunk = vec![0; bytes_max];
                 let mut buf = ReadBuf::new(&mut chunk);
                 let read = poll_fn(|cx| poll_full(Pin::new(&mut **reader), cx, &mut buf));

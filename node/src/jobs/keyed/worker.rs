@@ -10,11 +10,13 @@ use rolecast_queue::{JobKey, RunId};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::assembly::{Assembly, BACK_WITHIN, Room, Submission};
+use super::assembly::{Assembly, ChunkSizer, RECONNECT_TIMEOUT, SubmissionId};
 use crate::Responder;
-use crate::jobs::job::Ended;
-use crate::jobs::packet::{Attend, ChunkEnd, ChunkHead, JobEnd, JobHead, PartName, answer};
-use crate::jobs::worker::{Desk, Waiting};
+use crate::jobs::job::JobOutcome;
+use crate::jobs::packet::{
+    ChunkHeader, ChunkReply, JobHeader, JobReply, Join, PartName, send_reply,
+};
+use crate::jobs::worker::{ReadyJob, WorkerState};
 use crate::runtime::encode;
 
 /// How many ended keyed jobs are remembered, because requests of clients may still be in flight to them.
@@ -23,14 +25,14 @@ const ENDED_MAX: usize = 1_024;
 /// A worker's state for keyed jobs.
 pub(in crate::jobs) struct KeyedJobs {
     assemblies: Mutex<Assemblies>,
-    room: Arc<Room>,
+    sizer: Arc<ChunkSizer>,
 }
 
 impl KeyedJobs {
     pub(in crate::jobs) fn new(limits: &Limits) -> Self {
         KeyedJobs {
             assemblies: Mutex::default(),
-            room: Arc::new(Room::new(limits)),
+            sizer: Arc::new(ChunkSizer::new(limits)),
         }
     }
 }
@@ -39,57 +41,57 @@ impl KeyedJobs {
 #[derive(Default)]
 struct Assemblies {
     by_key: BTreeMap<JobKey, Arc<Assembly>>,
-    by_submission: BTreeMap<Submission, Arc<Assembly>>,
+    by_submission: BTreeMap<SubmissionId, Arc<Assembly>>,
     /// The last runs that have ended.
     ended: VecDeque<RunId>,
 }
 
-impl Desk {
+impl WorkerState {
     /// A client takes part in a keyed job, which may begin with that.
-    pub(in crate::jobs) fn attend(
+    pub(in crate::jobs) fn join(
         self: &Arc<Self>,
         from: NodeId,
-        head: Attend,
+        header: Join,
         responder: Responder,
         now: Instant,
     ) {
         let mut assemblies = self.assemblies();
-        let is_over = assemblies.ended.contains(&head.run);
-        let open = assemblies.by_key.get(&head.key).cloned();
-        let known = open.clone().filter(|open| open.run == head.run);
+        let is_over = assemblies.ended.contains(&header.run);
+        let open = assemblies.by_key.get(&header.key).cloned();
+        let known = open.clone().filter(|open| open.run == header.run);
         let begins = known.is_none();
         let refusal = match () {
             () if !begins => None,
-            () if is_over || head.has_sent => Some(JobEnd::Over),
+            () if is_over || header.has_sent => Some(JobReply::Over),
             // The request of the client that begins the job is still in flight.
-            () => Some(JobEnd::Busy).filter(|_| !head.begins),
+            () => Some(JobReply::Busy).filter(|_| !header.begins),
         };
         if let Some(refusal) = refusal {
             drop(assemblies);
-            return answer(responder, &refusal);
+            return send_reply(responder, &refusal);
         }
         let assembly = known.unwrap_or_else(|| {
             let assembly = Arc::new(Assembly::new(
-                head.key.clone(),
-                head.run,
-                Arc::clone(&self.keyed.room),
+                header.key.clone(),
+                header.run,
+                Arc::clone(&self.keyed.sizer),
             ));
-            let key = head.key.clone();
+            let key = header.key.clone();
             assemblies.by_key.insert(key, Arc::clone(&assembly));
             assembly
         });
-        let submission = (from, head.submission);
-        let visit = assembly.attend(submission, &head, responder);
-        if let Some(mut visit) = visit {
+        let submission = (from, header.submission);
+        let connection = assembly.join(submission, &header, responder);
+        if let Some(mut connection) = connection {
             let known = Arc::clone(&assembly);
             assemblies.by_submission.insert(submission, known);
             let assembly = Arc::clone(&assembly);
             self.core.spawn(async move {
                 // Its request ends when it is cancelled, and when it is answered.
-                let _ = (&mut visit.leaves).await;
-                if assembly.note_away(&visit) {
-                    sleep(BACK_WITHIN).await;
-                    assembly.give_up(&visit);
+                let _ = (&mut connection.cancelled).await;
+                if assembly.on_disconnect(&connection) {
+                    sleep(RECONNECT_TIMEOUT).await;
+                    assembly.on_reconnect_timeout(&connection);
                 }
             });
         }
@@ -100,17 +102,17 @@ impl Desk {
                 earlier.lose();
                 self.forget(&earlier);
             }
-            let head = JobHead {
-                attempt: head.failures.saturating_add(1),
-                priority: head.priority,
+            let header = JobHeader {
+                attempt: header.failures.saturating_add(1),
+                priority: header.priority,
                 is_awaited: true,
                 is_granted: true,
                 is_followed: false,
             };
-            self.take_in(
-                Waiting::Keyed {
+            self.admit(
+                ReadyJob::Keyed {
                     assembly,
-                    head,
+                    header,
                     from,
                 },
                 now,
@@ -121,20 +123,20 @@ impl Desk {
     pub(in crate::jobs) fn receive_chunk(
         &self,
         from: NodeId,
-        head: ChunkHead,
+        header: ChunkHeader,
         name: Option<PartName>,
         chunk: Bytes,
         responder: Responder,
     ) {
-        match self.assembly_of((from, head.submission)) {
-            Some(assembly) => assembly.receive(from, head, name, chunk, responder),
+        match self.assembly_of((from, header.submission)) {
+            Some(assembly) => assembly.receive(from, header, name, chunk, responder),
             // Its client may have gone.
-            None => drop(responder.send_reply(encode(&ChunkEnd::NotYet))),
+            None => drop(responder.send_reply(encode(&ChunkReply::NotYet))),
         }
     }
 
     /// Handles a client's withdrawal of its parts.
-    pub(in crate::jobs) fn withdraw(&self, submission: Submission, responder: Responder) {
+    pub(in crate::jobs) fn withdraw(&self, submission: SubmissionId, responder: Responder) {
         if let Some(assembly) = self.assembly_of(submission) {
             assembly.withdraw(submission);
         }
@@ -143,11 +145,13 @@ impl Desk {
     }
 
     /// Releases a keyed job, so that its clients send their parts again.
-    pub(in crate::jobs) fn give_back_keyed(self: &Arc<Self>, assembly: Arc<Assembly>) {
-        let desk = Arc::clone(self);
+    pub(in crate::jobs) fn requeue_keyed(self: &Arc<Self>, assembly: Arc<Assembly>) {
+        let worker = Arc::clone(self);
         self.core.spawn(async move {
-            assembly.end(&desk.dispatcher, &JobEnd::Again, &[]).await;
-            desk.forget(&assembly);
+            assembly
+                .end(&worker.dispatcher, &JobReply::Again, &[])
+                .await;
+            worker.forget(&assembly);
         });
     }
 
@@ -155,21 +159,21 @@ impl Desk {
     pub(in crate::jobs) fn end_keyed(
         self: &Arc<Self>,
         assembly: Arc<Assembly>,
-        ended: Ended,
+        outcome: JobOutcome,
     ) -> oneshot::Receiver<bool> {
         let (told, hears) = oneshot::channel();
-        let desk = Arc::clone(self);
+        let worker = Arc::clone(self);
         self.core.spawn(async move {
-            let (end, result) = ended.as_answer();
-            let has_ended = assembly.end(&desk.dispatcher, &end, result).await;
-            desk.forget(&assembly);
-            let ended = match has_ended {
-                true => ended,
-                false => {
-                    Ended::Failed("its clients have gone, or send their parts again".to_owned())
-                }
+            let (end, result) = outcome.as_reply();
+            let has_ended = assembly.end(&worker.dispatcher, &end, result).await;
+            worker.forget(&assembly);
+            let outcome = match has_ended {
+                true => outcome,
+                false => JobOutcome::Failed(
+                    "its clients have gone, or send their parts again".to_owned(),
+                ),
             };
-            desk.note_end(&ended, false);
+            worker.record_outcome(&outcome, false);
             // The program may have gone on.
             let _ = told.send(has_ended);
         });
@@ -207,7 +211,7 @@ impl Desk {
         assemblies.ended.truncate(ENDED_MAX);
     }
 
-    fn assembly_of(&self, submission: Submission) -> Option<Arc<Assembly>> {
+    fn assembly_of(&self, submission: SubmissionId) -> Option<Arc<Assembly>> {
         self.assemblies().by_submission.get(&submission).cloned()
     }
 

@@ -1,7 +1,7 @@
 //! The dispatcher's answers to hand-written queries.
 
 use super::*;
-use crate::messages::{Place, Placed, Released, RunId};
+use crate::messages::{Locate, Location, Released, RunId};
 
 const NOW: Time = Time::from_millis(100_000);
 
@@ -9,38 +9,38 @@ fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])
 }
 
-fn demand(heads: &[(u8, u64)]) -> Query {
+fn demand(heads: &[(u8, u64)]) -> DispatchQuery {
     let heads = heads.iter();
-    Query::Demand(Demand {
+    DispatchQuery::Demand(Demand {
         heads: heads
-            .map(|&(priority, age_ms)| Head { priority, age_ms })
+            .map(|&(priority, age_ms)| QueueHead { priority, age_ms })
             .collect(),
         waiting: 7,
         ..Demand::default()
     })
 }
 
-fn report(free: u32, arrived: u64) -> Query {
-    Query::Report(
-        Report {
+fn report(free: u32, arrived: u64) -> DispatchQuery {
+    DispatchQuery::Report(
+        WorkerReport {
             free,
             arrived,
-            ..Report::default()
+            ..WorkerReport::default()
         },
-        Details::default(),
+        ReportDetails::default(),
     )
 }
 
 /// Asks something as a node; returns all answers that follow, with the numbers of the nodes that asked.
-fn ask(dispatcher: &mut Dispatcher, from: u8, query: Query) -> Vec<(u64, Vec<NodeId>)> {
+fn ask(dispatcher: &mut Dispatcher, from: u8, query: DispatchQuery) -> Vec<(u64, Vec<NodeId>)> {
     dispatcher.handle_query(NOW, QueryId(from.into()), node(from), query);
     grants(dispatcher)
 }
 
 fn grants(dispatcher: &mut Dispatcher) -> Vec<(u64, Vec<NodeId>)> {
-    let answers = std::iter::from_fn(|| dispatcher.poll_answer());
-    let granted = answers.filter_map(|(id, answer)| match answer {
-        Answer::Grants(grants) => Some((id.0, grants.workers)),
+    let replies = std::iter::from_fn(|| dispatcher.poll_reply());
+    let granted = replies.filter_map(|(id, reply)| match reply {
+        DispatchReply::Grants(grants) => Some((id.0, grants.workers)),
         _ => None,
     });
     granted.collect()
@@ -74,15 +74,15 @@ fn jobs_that_are_older_than_the_dispatcher_keep_their_order_and_their_age() {
     assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 500_000)])), []);
     let granted = ask(&mut dispatcher, 2, demand(&[(0, 900_000)]));
     assert_eq!(granted, [(2, vec![node(100)])]);
-    assert_eq!(Since::of_age(NOW, 900_000).age_ms(NOW), 900_000);
+    assert_eq!(EnqueuedAt::of_age(NOW, 900_000).age_ms(NOW), 900_000);
 }
 
 #[test]
 fn a_retry_waits_for_another_worker_while_there_is_one() {
     let mut dispatcher = Dispatcher::new();
     let retry = || {
-        Query::Demand(Demand {
-            heads: vec![Head {
+        DispatchQuery::Demand(Demand {
+            heads: vec![QueueHead {
                 priority: 0,
                 age_ms: 900,
             }],
@@ -125,14 +125,14 @@ fn grants_that_lead_to_nothing_are_taken_back() {
     ask(&mut dispatcher, 100, report(1, 0));
     assert_eq!(ask(&mut dispatcher, 1, demand(&[(0, 0)])).len(), 1);
     assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 0)])), []);
-    dispatcher.handle_timeout(NOW + GRANT_MAX);
-    dispatcher.handle_timeout(NOW + GRANT_MAX + BEAT);
+    dispatcher.handle_timeout(NOW + GRANT_TIMEOUT);
+    dispatcher.handle_timeout(NOW + GRANT_TIMEOUT + TICK);
     let late = grants(&mut dispatcher);
     assert_eq!(late, [(2, vec![])], "it has waited for a second");
     ask(&mut dispatcher, 2, demand(&[(0, 0)]));
     assert_eq!(dispatcher.workers[&node(100)].in_flight(), 1);
 
-    let returned = Query::Demand(Demand {
+    let returned = DispatchQuery::Demand(Demand {
         returned: vec![node(100)],
         seen: 1,
         ..Demand::default()
@@ -152,7 +152,7 @@ fn a_job_is_granted_once_though_the_answer_is_late() {
 }
 
 #[test]
-fn who_has_gone_is_forgotten() {
+fn departed_nodes_are_forgotten() {
     let mut dispatcher = Dispatcher::new();
     ask(&mut dispatcher, 100, report(1, 0));
     dispatcher.remove(node(100));
@@ -166,26 +166,26 @@ fn who_has_gone_is_forgotten() {
 }
 
 /// Asks something as a node; returns what is said about keyed jobs.
-fn keyed(dispatcher: &mut Dispatcher, from: u8, query: Query) -> Vec<(u64, Answer)> {
+fn keyed(dispatcher: &mut Dispatcher, from: u8, query: DispatchQuery) -> Vec<(u64, DispatchReply)> {
     dispatcher.handle_query(NOW, QueryId(from.into()), node(from), query);
-    let answers = std::iter::from_fn(|| dispatcher.poll_answer());
-    answers.map(|(id, answer)| (id.0, answer)).collect()
+    let replies = std::iter::from_fn(|| dispatcher.poll_reply());
+    replies.map(|(id, reply)| (id.0, reply)).collect()
 }
 
 fn key(text: &str) -> JobKey {
     JobKey::try_from(text.to_owned()).unwrap()
 }
 
-fn place(text: &str, without: Option<RunId>) -> Query {
-    Query::Place(Place {
+fn locate(text: &str, excluded: Option<RunId>) -> DispatchQuery {
+    DispatchQuery::Locate(Locate {
         key: key(text),
-        head: Some(Head {
+        head: Some(QueueHead {
             priority: 0,
             age_ms: 0,
         }),
-        without,
-        asks_for_end: true,
-        avoids: FailedAt::default(),
+        excluded,
+        asks_if_ended: true,
+        avoids: FailedWorkers::default(),
     })
 }
 
@@ -194,54 +194,58 @@ fn run(number: u64) -> RunId {
     RunId(NOW.as_micros() + number)
 }
 
-fn has(keys: &[(&str, RunId)]) -> Query {
+fn has(keys: &[(&str, RunId)]) -> DispatchQuery {
     let keys = keys.iter().map(|(text, run)| (key(text), *run));
-    Query::Report(
-        Report {
+    DispatchQuery::Report(
+        WorkerReport {
             free: 9,
             keys: Some(keys.collect()),
-            ..Report::default()
+            ..WorkerReport::default()
         },
-        Details::default(),
+        ReportDetails::default(),
     )
 }
 
-fn release(text: &str, run: RunId) -> Query {
-    Query::Release {
+fn release(text: &str, run: RunId) -> DispatchQuery {
+    DispatchQuery::Release {
         key: key(text),
         run,
         has_ended: true,
     }
 }
 
-fn at(worker: u8, run: RunId) -> Answer {
+fn at(worker: u8, run: RunId) -> DispatchReply {
     let worker = node(worker);
-    Answer::Placed(Placed::At { worker, run })
+    DispatchReply::Located(Location::At { worker, run })
 }
 
-fn noted(lost: &[(&str, RunId)]) -> Answer {
+fn report_ack(lost: &[(&str, RunId)]) -> DispatchReply {
     let lost = lost.iter().map(|(text, run)| (key(text), *run));
-    Answer::Noted {
+    DispatchReply::ReportAck {
         lost: lost.collect(),
-        is_wanted: false,
+        has_demand: false,
     }
 }
 
-const YES: Answer = Answer::Released(Released::Yes);
-const NO: Answer = Answer::Released(Released::No);
+const YES: DispatchReply = DispatchReply::Released(Released::Yes);
+const NO: DispatchReply = DispatchReply::Released(Released::No);
 
 #[test]
 fn all_clients_of_a_key_are_sent_to_one_worker() {
     let mut dispatcher = Dispatcher::new();
     let d = &mut dispatcher;
-    assert_eq!(keyed(d, 1, place("monday", None)), []);
-    assert_eq!(keyed(d, 2, place("monday", None)), []);
+    assert_eq!(keyed(d, 1, locate("monday", None)), []);
+    assert_eq!(keyed(d, 2, locate("monday", None)), []);
     let placed = at(100, run(0));
-    let answers = [(1, placed.clone()), (2, placed.clone()), (100, noted(&[]))];
-    assert_eq!(keyed(d, 100, has(&[])), answers);
+    let replies = [
+        (1, placed.clone()),
+        (2, placed.clone()),
+        (100, report_ack(&[])),
+    ];
+    assert_eq!(keyed(d, 100, has(&[])), replies);
     keyed(d, 101, has(&[]));
-    assert_eq!(keyed(d, 3, place("monday", None)), [(3, placed)]);
-    let other = keyed(d, 3, place("tuesday", None));
+    assert_eq!(keyed(d, 3, locate("monday", None)), [(3, placed)]);
+    let other = keyed(d, 3, locate("tuesday", None));
     assert_eq!(other, [(3, at(101, run(1)))]);
     // Only its worker may end it, and may ask again; then the key is free.
     assert_eq!(keyed(d, 101, release("monday", run(0))), [(101, NO)]);
@@ -249,11 +253,11 @@ fn all_clients_of_a_key_are_sent_to_one_worker() {
         assert_eq!(keyed(d, 100, release("monday", run(0))), [(100, YES)]);
     }
     // A client that lost its worker before it got the result hears that there was one.
-    let ended = Answer::Placed(Placed::Ended);
-    assert_eq!(keyed(d, 1, place("monday", Some(run(0)))), [(1, ended)]);
-    let next = keyed(d, 1, place("monday", None));
+    let ended = DispatchReply::Located(Location::Ended);
+    assert_eq!(keyed(d, 1, locate("monday", Some(run(0)))), [(1, ended)]);
+    let next = keyed(d, 1, locate("monday", None));
     assert!(
-        matches!(next[..], [(1, Answer::Placed(Placed::At { run: next, .. }))] if next == run(2))
+        matches!(next[..], [(1, DispatchReply::Located(Location::At { run: next, .. }))] if next == run(2))
     );
 }
 
@@ -269,40 +273,40 @@ fn a_new_dispatcher_asks_what_there_is_before_it_places_anything() {
         },
     );
     let earlier = RunId(7);
-    let not_yet = Answer::Released(Released::NotYet);
+    let not_yet = DispatchReply::Released(Released::NotYet);
     assert_eq!(keyed(d, 100, release("monday", earlier)), [(100, not_yet)]);
-    assert_eq!(keyed(d, 1, place("monday", None)), []);
-    assert_eq!(keyed(d, 2, place("tuesday", None)), []);
-    assert_eq!(keyed(d, 101, has(&[])), [(101, noted(&[]))]);
-    let answers = keyed(d, 100, has(&[("monday", earlier)]));
-    assert_eq!(answers[0], (1, at(100, earlier)));
+    assert_eq!(keyed(d, 1, locate("monday", None)), []);
+    assert_eq!(keyed(d, 2, locate("tuesday", None)), []);
+    assert_eq!(keyed(d, 101, has(&[])), [(101, report_ack(&[]))]);
+    let replies = keyed(d, 100, has(&[("monday", earlier)]));
+    assert_eq!(replies[0], (1, at(100, earlier)));
     assert!(matches!(
-        answers[1..],
-        [(2, Answer::Placed(Placed::At { .. })), (100, _)]
+        replies[1..],
+        [(2, DispatchReply::Located(Location::At { .. })), (100, _)]
     ));
     // A job that this dispatcher has not placed at the worker is lost.
     let others = [("friday", earlier), ("monday", RunId(8))];
-    assert_eq!(keyed(d, 102, has(&others)), [(102, noted(&others))]);
+    assert_eq!(keyed(d, 102, has(&others)), [(102, report_ack(&others))]);
 }
 
 #[test]
-fn the_jobs_of_a_worker_that_has_gone_begin_anew() {
+fn the_jobs_of_a_departed_worker_start_over() {
     let mut dispatcher = Dispatcher::new();
     let d = &mut dispatcher;
     keyed(d, 100, has(&[]));
-    assert_eq!(keyed(d, 1, place("monday", None)), [(1, at(100, run(0)))]);
+    assert_eq!(keyed(d, 1, locate("monday", None)), [(1, at(100, run(0)))]);
     d.remove(node(100));
-    assert_eq!(keyed(d, 2, place("monday", None)), []);
-    assert_eq!(keyed(d, 1, place("monday", Some(run(0)))), []);
+    assert_eq!(keyed(d, 2, locate("monday", None)), []);
+    assert_eq!(keyed(d, 1, locate("monday", Some(run(0)))), []);
     // It is back, and is the next one too: that is another run.
     let before = [("monday", run(0))];
-    let answers = keyed(d, 100, has(&before));
+    let replies = keyed(d, 100, has(&before));
     let placed = [2, 1].map(|client| (client, at(100, run(1))));
-    assert_eq!(answers[..2], placed);
-    assert_eq!(answers[2..], [(100, noted(&before))]);
+    assert_eq!(replies[..2], placed);
+    assert_eq!(replies[2..], [(100, report_ack(&before))]);
     assert_eq!(keyed(d, 100, release("monday", run(0))), [(100, NO)]);
     // A client that was cut off from it cannot go on either.
-    let again = keyed(d, 1, place("monday", Some(run(1))));
+    let again = keyed(d, 1, locate("monday", Some(run(1))));
     assert_eq!(again, [(1, at(100, run(2)))]);
     assert_eq!(keyed(d, 100, release("monday", run(1))), [(100, NO)]);
     assert_eq!(keyed(d, 100, release("monday", run(2))), [(100, YES)]);
@@ -312,8 +316,8 @@ fn the_jobs_of_a_worker_that_has_gone_begin_anew() {
 fn workers_are_reused_while_no_other_client_waits() {
     let mut dispatcher = Dispatcher::new();
     let d = &mut dispatcher;
-    let reuse = |answers: Vec<(u64, Answer)>| match &answers[..] {
-        [(_, Answer::Grants(grants)), ..] => grants.reuse_ms > 0,
+    let reuse = |replies: Vec<(u64, DispatchReply)>| match &replies[..] {
+        [(_, DispatchReply::Grants(grants)), ..] => grants.reuse_ms > 0,
         other => panic!("{other:?}"),
     };
     keyed(d, 100, report(2, 0));

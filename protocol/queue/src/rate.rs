@@ -7,7 +7,7 @@ use std::time::Duration;
 use rolecast_membership::Time;
 
 /// Jobs may begin this much early, so that the rate is reached although they come in bursts.
-const AHEAD: Duration = Duration::from_millis(50);
+const BURST_TOLERANCE: Duration = Duration::from_millis(50);
 /// A longer interval is taken for this one.
 const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
@@ -15,14 +15,14 @@ const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 ///
 /// Each job moves the time of the next one on by the interval: the generic cell rate algorithm (ITU-T I.371).
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct RateLimiter {
     /// How many workers ask for each interval. The longest one applies.
     intervals: BTreeMap<Duration, usize>,
     /// When the last job was due.
     last: Option<Time>,
 }
 
-impl Pace {
+impl RateLimiter {
     /// A worker changes the interval that it asks for.
     pub(crate) fn replace(&mut self, before: Option<Duration>, after: Option<Duration>) {
         if let Some(after) = after {
@@ -49,7 +49,7 @@ impl Pace {
     pub(crate) fn next(&self) -> Time {
         let last = self.last.filter(|_| self.is_limited());
         let due = last.map_or(Time::ZERO, |last| last + self.interval());
-        Time::ZERO + due.since(Time::ZERO).saturating_sub(AHEAD)
+        Time::ZERO + due.since(Time::ZERO).saturating_sub(BURST_TOLERANCE)
     }
 
     /// A job begins.
@@ -70,12 +70,12 @@ const SECONDS: u64 = 10;
 
 /// How many jobs ended lately.
 #[derive(Debug, Default)]
-pub(crate) struct Ended {
+pub(crate) struct Throughput {
     /// The second, and how many ended in it.
     seconds: VecDeque<(u64, u64)>,
 }
 
-impl Ended {
+impl Throughput {
     pub(crate) fn add(&mut self, now: Time, count: u64) {
         let second = now.as_micros() / 1_000_000;
         match self.seconds.back_mut() {
@@ -95,7 +95,7 @@ impl Ended {
         }
     }
 
-    pub(crate) fn lately(&mut self, now: Time) -> u64 {
+    pub(crate) fn recent(&mut self, now: Time) -> u64 {
         self.forget(now.as_micros() / 1_000_000);
         let ended = self.seconds.iter().map(|(_, ended)| *ended);
         ended.fold(0, u64::saturating_add)
@@ -108,18 +108,18 @@ mod tests {
 
     #[test]
     fn no_more_jobs_begin_than_the_rate_allows() {
-        let mut pace = Pace::default();
+        let mut rate_limiter = RateLimiter::default();
         let ms = |ms| Some(Duration::from_millis(ms));
         // The lowest rate of the workers that are left applies.
         for interval in [ms(500), ms(10), ms(1), None] {
-            pace.replace(None, interval);
+            rate_limiter.replace(None, interval);
         }
-        pace.replace(ms(500), None);
+        rate_limiter.replace(ms(500), None);
         let mut begun = 0;
         for ms in 0..10_000 {
             let now = Time::from_millis(1_000 + ms);
-            while pace.next() <= now {
-                pace.take(now);
+            while rate_limiter.next() <= now {
+                rate_limiter.take(now);
                 begun += 1;
             }
         }
@@ -128,10 +128,10 @@ mod tests {
 
     #[test]
     fn what_ended_long_ago_does_not_count() {
-        let mut ended = Ended::default();
+        let mut ended = Throughput::default();
         ended.add(Time::from_millis(500), 30);
         ended.add(Time::from_millis(9_000), 20);
-        assert_eq!(ended.lately(Time::from_millis(9_500)), 50);
-        assert_eq!(ended.lately(Time::from_millis(11_000)), 20);
+        assert_eq!(ended.recent(Time::from_millis(9_500)), 50);
+        assert_eq!(ended.recent(Time::from_millis(11_000)), 20);
     }
 }

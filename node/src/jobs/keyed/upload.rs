@@ -14,9 +14,10 @@ use tokio::time::sleep;
 use super::assembly::{FIRST_CHUNK_BYTES_MAX, chunk_bytes_max};
 use crate::error::{NotSent, SendError};
 use crate::jobs::packet::{
-    Attend, ChunkEnd, ChunkHead, JobEnd, PartName, REJECTED, ToWorker, UNCOUNTED, pack, unpack,
+    ChunkHeader, ChunkReply, JobReply, Join, PartName, REJECTED, UNCOUNTED, WorkerRequest, pack,
+    unpack,
 };
-use crate::jobs::submit::{is_dropped, is_seen};
+use crate::jobs::submit::{is_dropped, wait_for_worker};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, watch};
@@ -31,7 +32,7 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 /// How a keyed job has ended for a client.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum RunOutcome {
     Done(Bytes),
     Failed {
         reason: String,
@@ -48,7 +49,7 @@ pub(super) enum End {
 }
 
 /// A client's participation in a job at one worker. Dropping it ends the participation.
-pub(super) struct Participation {
+pub(super) struct Upload {
     core: Core,
     workers: Channel,
     pub(super) worker: NodeId,
@@ -57,49 +58,49 @@ pub(super) struct Participation {
     /// The number of the next chunk.
     next: u64,
     /// How many bytes that may have.
-    room: usize,
+    next_bytes_max: usize,
     /// Whether a part has begun and is not complete.
     is_open: bool,
     /// Whether dropping the participation withdraws its parts.
     pub(super) withdraws: bool,
     /// Whether the worker may have something.
     has_sent: Arc<AtomicBool>,
-    /// Whether the `Attend` request is in flight, which has to precede the chunks.
-    asked: watch::Receiver<bool>,
-    end: watch::Receiver<Option<End>>,
+    /// Whether the `Join` request is in flight, which has to precede the chunks.
+    join_sent: watch::Receiver<bool>,
+    end: watch::Receiver<Option<RunOutcome>>,
 }
 
-impl Participation {
+impl Upload {
     /// Takes part in a job at the worker that has it.
-    pub(super) fn begin(core: &Core, workers: Channel, worker: NodeId, head: Attend) -> Self {
+    pub(super) fn begin(core: &Core, workers: Channel, worker: NodeId, header: Join) -> Self {
         let (ends, end) = watch::channel(None);
-        let (asks, asked) = watch::channel(false);
+        let (join_sender, join_sent) = watch::channel(false);
         let has_sent = Arc::new(AtomicBool::new(false));
-        let Attend {
+        let Join {
             run,
             submission,
             is_conditional,
             ..
-        } = head;
-        core.spawn(attend(
+        } = header;
+        core.spawn(await_outcome(
             workers.clone(),
             worker,
-            head,
+            header,
             Arc::clone(&has_sent),
-            (asks, ends),
+            (join_sender, ends),
         ));
-        Participation {
+        Upload {
             core: core.clone(),
             workers,
             worker,
             run,
             submission,
             next: 0,
-            room: FIRST_CHUNK_BYTES_MAX,
+            next_bytes_max: FIRST_CHUNK_BYTES_MAX,
             is_open: false,
             withdraws: is_conditional,
             has_sent,
-            asked,
+            join_sent,
             end,
         }
     }
@@ -115,22 +116,22 @@ impl Participation {
     }
 
     /// How the job has ended, if it has.
-    pub(super) fn ended(&self) -> Option<End> {
+    pub(super) fn ended(&self) -> Option<RunOutcome> {
         match self.end.has_changed() {
             // Only a closed node reports no end.
-            Err(_) => Some(self.end.borrow().clone().unwrap_or(End::Lost)),
+            Err(_) => Some(self.end.borrow().clone().unwrap_or(RunOutcome::Lost)),
             Ok(_) => self.end.borrow().clone(),
         }
     }
 
     /// Hears how the job ends.
-    pub(super) fn watch_end(&self) -> watch::Receiver<Option<End>> {
+    pub(super) fn watch_end(&self) -> watch::Receiver<Option<RunOutcome>> {
         self.end.clone()
     }
 
     /// How many bytes the next chunk of a part may have.
-    pub(super) fn room(&self) -> usize {
-        self.room
+    pub(super) fn next_bytes_max(&self) -> usize {
+        self.next_bytes_max
     }
 
     /// Brings a chunk, and waits until the worker's program has read it; returns false if the job has ended before.
@@ -144,43 +145,49 @@ impl Participation {
         ends: bool,
     ) -> bool {
         self.is_open = !ends;
-        let head = ChunkHead {
+        let header = ChunkHeader {
             submission: self.submission,
             number: self.next,
             begins,
             ends,
             breaks: false,
         };
-        self.bring(head, name.filter(|_| begins), chunk).await
+        self.send_chunk(header, name.filter(|_| begins), chunk)
+            .await
     }
 
     /// Tells the worker that the rest of a part will not come, if one is not complete.
     ///
     /// Dropped before it resolved, the worker may know it or not.
-    pub(super) async fn break_off(&mut self) {
+    pub(super) async fn abort_part(&mut self) {
         if self.is_open {
-            let head = ChunkHead {
+            let header = ChunkHeader {
                 submission: self.submission,
                 number: self.next,
                 begins: false,
                 ends: true,
                 breaks: true,
             };
-            self.bring(head, None, &Bytes::new()).await;
+            self.send_chunk(header, None, &Bytes::new()).await;
             self.is_open = false;
         }
     }
 
-    async fn bring(&mut self, head: ChunkHead, mut name: Option<&PartName>, chunk: &Bytes) -> bool {
+    async fn send_chunk(
+        &mut self,
+        header: ChunkHeader,
+        mut name: Option<&PartName>,
+        chunk: &Bytes,
+    ) -> bool {
         self.next += 1;
         let mut pause = PAUSE;
         let mut packet = match name {
-            Some(name) => pack(&ToWorker::NamedChunk(head, name.clone()), chunk),
-            None => pack(&ToWorker::Chunk(head), chunk),
+            Some(name) => pack(&WorkerRequest::NamedChunk(header, name.clone()), chunk),
+            None => pack(&WorkerRequest::Chunk(header), chunk),
         };
         let mut end = self.end.clone();
         // If the node is closed, the job ends without having begun.
-        let _ = self.asked.wait_for(|asked| *asked).await;
+        let _ = self.join_sent.wait_for(|join_sent| *join_sent).await;
         loop {
             let request = self.workers.request(packet.clone()).to(self.worker);
             let reply = tokio::select! {
@@ -190,18 +197,18 @@ impl Participation {
             };
             // A legacy worker knows no names. Any other has the chunk, and takes this one for a duplicate.
             if reply.as_ref().is_err_and(is_dropped) && name.take().is_some() {
-                packet = pack(&ToWorker::Chunk(head), chunk);
+                packet = pack(&WorkerRequest::Chunk(header), chunk);
             }
             if reply
                 .as_ref()
-                .is_ok_and(|reply| room_after(reply).is_some())
+                .is_ok_and(|reply| next_bytes_max_in(reply).is_some())
                 || reply.as_ref().is_err_and(SendError::may_have_arrived)
             {
                 self.has_sent.store(true, Ordering::Relaxed);
             }
-            if let Some(room) = reply.ok().as_ref().and_then(room_after) {
+            if let Some(next_bytes_max) = reply.ok().as_ref().and_then(next_bytes_max_in) {
                 let bytes_max = chunk_bytes_max(self.core.limits());
-                self.room = room.clamp(1, bytes_max);
+                self.next_bytes_max = next_bytes_max.clamp(1, bytes_max);
                 return true;
             }
             // The end of the job shows whether the worker is still there and knows this client.
@@ -216,14 +223,14 @@ impl Participation {
     }
 }
 
-impl Drop for Participation {
+impl Drop for Upload {
     fn drop(&mut self) {
         if !self.withdraws || !self.has_begun() || self.ended().is_some() {
             return;
         }
         let (workers, worker) = (self.workers.clone(), self.worker);
         let notice = pack(
-            &ToWorker::Withdraw {
+            &WorkerRequest::Withdraw {
                 submission: self.submission,
             },
             &[],
@@ -242,63 +249,63 @@ impl Drop for Participation {
 }
 
 /// How many bytes the next chunk may have, if the program has read this one.
-fn room_after(reply: &Reply) -> Option<usize> {
+fn next_bytes_max_in(reply: &Reply) -> Option<usize> {
     match decode(&reply.payload) {
-        Some(ChunkEnd::Taken { room }) => Some(room as usize),
+        Some(ChunkReply::Taken { next_bytes_max }) => Some(next_bytes_max as usize),
         _ => None,
     }
 }
 
-/// Stays in touch with a worker until the job has ended there, or the client stops waiting.
-async fn attend(
+/// Keeps a `Join` request pending until the job ends, or the client stops waiting.
+async fn await_outcome(
     workers: Channel,
     worker: NodeId,
-    head: Attend,
+    header: Join,
     has_sent: Arc<AtomicBool>,
-    (asks, end): (watch::Sender<bool>, watch::Sender<Option<End>>),
+    (join_sender, end): (watch::Sender<bool>, watch::Sender<Option<RunOutcome>>),
 ) {
     let until_end = async {
         loop {
-            let head = ToWorker::Attend(Attend {
+            let header = WorkerRequest::Join(Join {
                 has_sent: has_sent.load(Ordering::Relaxed),
-                ..head.clone()
+                ..header.clone()
             });
-            let request = workers.request(pack(&head, &[])).to(worker);
+            let request = workers.request(pack(&header, &[])).to(worker);
             let mut request = request.timeout(Duration::MAX).into_future();
             // The request is in flight once it has been polled.
             let at_once = poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx))).await;
-            asks.send_replace(true);
+            join_sender.send_replace(true);
             let reply = match at_once {
                 Poll::Ready(reply) => reply,
                 Poll::Pending => request.await,
             };
             match reply {
-                Ok(reply) => match unpack::<JobEnd>(&reply.payload) {
-                    Some((JobEnd::Done, result)) => return End::Done(result),
-                    Some((JobEnd::Failed(reason), rest)) => {
-                        return End::Failed {
+                Ok(reply) => match unpack::<JobReply>(&reply.payload) {
+                    Some((JobReply::Done, result)) => return RunOutcome::Done(result),
+                    Some((JobReply::Failed(reason), rest)) => {
+                        return RunOutcome::Failed {
                             reason,
                             is_rejected: rest == REJECTED,
                         };
                     }
-                    Some((JobEnd::Confirm, _)) => {
+                    Some((JobReply::Confirm, _)) => {
                         has_sent.store(true, Ordering::Relaxed);
                         continue;
                     }
-                    Some((JobEnd::Busy, _)) if has_sent.load(Ordering::Relaxed) => {}
-                    Some((JobEnd::Busy, _)) => {
+                    Some((JobReply::Busy, _)) if has_sent.load(Ordering::Relaxed) => {}
+                    Some((JobReply::Busy, _)) => {
                         sleep(PAUSE).await;
-                        return End::TooLate;
+                        return RunOutcome::TooLate;
                     }
-                    Some((JobEnd::Over, _)) => return End::Lost,
+                    Some((JobReply::Over, _)) => return RunOutcome::Lost,
                     other => {
-                        return End::Again {
+                        return RunOutcome::Again {
                             is_counted: other.is_none_or(|(_, rest)| rest != UNCOUNTED),
                         };
                     }
                 },
-                Err(SendError::NotSent(NotSent::Closed(_))) => return End::Lost,
-                Err(_) if !is_seen(&workers, worker).await => return End::Lost,
+                Err(SendError::NotSent(NotSent::Closed(_))) => return RunOutcome::Lost,
+                Err(_) if !wait_for_worker(&workers, worker).await => return RunOutcome::Lost,
                 // The worker was unreachable for a moment.
                 Err(_) => {}
             }
