@@ -31,7 +31,12 @@ const CAPACITY: usize = 1 << 20;
 const UNIT_BYTES: usize = 1_024;
 
 /// A job's place in the queue: by priority, and then by age.
-type BacklogKey = (Reverse<u8>, Instant, u64);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct BacklogKey {
+    priority: Reverse<u8>,
+    submitted: Instant,
+    number: u64,
+}
 
 /// The backlogs of all queues to which this node submits.
 #[derive(Debug)]
@@ -168,7 +173,11 @@ impl Backlog {
         let (slot_sender, slot_receiver) = oneshot::channel();
         let mut state = self.state();
         state.jobs += 1;
-        let key = (Reverse(priority), submitted, state.jobs);
+        let key = BacklogKey {
+            priority: Reverse(priority),
+            submitted,
+            number: state.jobs,
+        };
         if state.waiting.is_empty()
             && avoids.is_none()
             && let Some(slot) = state.take_free()
@@ -300,12 +309,10 @@ impl Backlog {
         let mut state = self.state();
         let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
         let next = state.waiting.iter().take(HEADS_MAX);
-        let heads = next
-            .clone()
-            .map(|((Reverse(priority), since, _), _)| QueueHead {
-                priority: *priority,
-                age_ms: age_ms(*since),
-            });
+        let heads = next.clone().map(|(key, _)| QueueHead {
+            priority: key.priority.0,
+            age_ms: age_ms(key.submitted),
+        });
         let heads = heads.collect();
         let avoided = next.clone().map(|(_, waiter)| waiter.avoided());
         let avoids = match avoided.clone().flatten().next() {
@@ -313,7 +320,7 @@ impl Backlog {
             None => Vec::new(),
         };
         let takes_any = next.clone().find(|(_, waiter)| waiter.avoided().is_none());
-        state.reported = takes_any.map(|((priority, ..), _)| *priority);
+        state.reported = takes_any.map(|(key, _)| key.priority);
         Demand {
             oldest_ms: state.oldest().map_or(0, age_ms),
             heads,
@@ -328,8 +335,10 @@ impl Backlog {
     fn has_more_urgent(&self) -> bool {
         let state = self.state();
         let first = state.waiting.first_key_value();
-        first.is_some_and(|((priority, ..), _)| {
-            state.reported.is_none_or(|reported| *priority < reported)
+        first.is_some_and(|(key, _)| {
+            state
+                .reported
+                .is_none_or(|reported| key.priority < reported)
         })
     }
 
@@ -444,12 +453,16 @@ impl BacklogState {
     /// When the oldest job was submitted, whatever its priority.
     fn oldest(&self) -> Option<Instant> {
         let first = self.waiting.keys().next().copied()?;
-        let first_of_each_priority = std::iter::successors(Some(first), |(priority, ..)| {
-            let after = (*priority, Instant::now(), u64::MAX);
+        let first_of_each_priority = std::iter::successors(Some(first), |key| {
+            let after = BacklogKey {
+                priority: key.priority,
+                submitted: Instant::now(),
+                number: u64::MAX,
+            };
             let mut rest = self.waiting.range(after..).map(|(key, _)| *key);
-            rest.find(|(next, ..)| next != priority)
+            rest.find(|next| next.priority != key.priority)
         });
-        first_of_each_priority.map(|(_, since, _)| since).min()
+        first_of_each_priority.map(|key| key.submitted).min()
     }
 
     /// Removes the most urgent job that does not avoid this worker, among those that a demand lists.

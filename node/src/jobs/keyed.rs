@@ -128,7 +128,11 @@ pub struct KeyedJob {
 const LOCATE_PAUSE: Duration = Duration::from_millis(10);
 
 /// The worker that has a job, and the run.
-type Placement = (NodeId, RunId);
+#[derive(Clone, Copy)]
+struct Placement {
+    worker: NodeId,
+    run: RunId,
+}
 
 /// A run that goes on without this client, or not at all.
 #[derive(Clone, Copy)]
@@ -522,7 +526,7 @@ impl KeyedJob {
                         state.excluded = None;
                     }
                     match found? {
-                        Some((worker, run)) if state.left.contains(&run) => {
+                        Some(Placement { worker, run }) if state.left.contains(&run) => {
                             state.excluded = Some(ExcludedRun {
                                 worker,
                                 run,
@@ -643,7 +647,7 @@ impl KeyedJob {
         match (placed, excluded) {
             // A new dispatcher has just learned of the run; the job begins anew when this client asks again.
             (Location::At { run, .. }, Some(excluded)) if run == excluded.run => Ok(None),
-            (Location::At { worker, run }, _) => Ok(Some((worker, run))),
+            (Location::At { worker, run }, _) => Ok(Some(Placement { worker, run })),
             (Location::Ended, Some(ExcludedRun { worker, .. })) => Err(JobError::Missed { worker }),
             _ => {
                 core.pause(LOCATE_PAUSE).await;
@@ -652,12 +656,8 @@ impl KeyedJob {
         }
     }
 
-    fn join(
-        &self,
-        (worker, run): Placement,
-        begins: bool,
-        failures: u32,
-    ) -> Result<Upload, JobError> {
+    fn join(&self, placement: Placement, begins: bool, failures: u32) -> Result<Upload, JobError> {
+        let Placement { worker, run } = placement;
         let core = &self.queue.core;
         let header = Join {
             key: self.key.clone()?,

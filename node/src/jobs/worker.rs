@@ -435,7 +435,7 @@ impl WorkerState {
             WorkerRequest::NamedChunk(header, name) => {
                 self.receive_chunk(from, header, Some(name), payload, responder);
             }
-            WorkerRequest::Withdraw { submission } => self.withdraw((from, submission), responder),
+            WorkerRequest::Withdraw { submission } => self.withdraw(from, submission, responder),
         }
     }
 

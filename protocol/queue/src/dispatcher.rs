@@ -42,7 +42,11 @@ const DEPARTED_MAX: usize = 256;
 pub struct QueryId(pub u64);
 
 /// How urgent a job is: its priority, and since when it waits.
-pub(crate) type Urgency = (Reverse<u8>, EnqueuedAt);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Urgency {
+    priority: Reverse<u8>,
+    pub(crate) since: EnqueuedAt,
+}
 
 /// A moment in microseconds of the dispatcher's clock; negative if it precedes the start of that clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -112,6 +116,14 @@ struct WorkerEntry {
     last_grant: u64,
 }
 
+/// Orders the free workers: most free slots first, then least recently used.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WorkerRank {
+    free_slots: Reverse<u64>,
+    last_grant: u64,
+    node: NodeId,
+}
+
 impl WorkerEntry {
     fn is_active(&self) -> bool {
         self.report.free > 0 || self.report.running > 0
@@ -137,9 +149,13 @@ impl WorkerEntry {
     }
 
     /// The worker's rank among the free ones: by free slots, and then by longest wait.
-    fn rank(&self, node: NodeId) -> Option<(Reverse<u64>, u64, NodeId)> {
+    fn rank(&self, node: NodeId) -> Option<WorkerRank> {
         let free_slots = u64::from(self.report.free).saturating_sub(self.in_flight());
-        (free_slots > 0).then_some((Reverse(free_slots), self.last_grant, node))
+        (free_slots > 0).then_some(WorkerRank {
+            free_slots: Reverse(free_slots),
+            last_grant: self.last_grant,
+            node,
+        })
     }
 }
 
@@ -150,7 +166,7 @@ pub struct Dispatcher {
     /// Clients with a pending query and a job, the most urgent one first.
     waiting: BTreeSet<(Urgency, NodeId)>,
     workers: BTreeMap<NodeId, WorkerEntry>,
-    free: BTreeSet<(Reverse<u64>, u64, NodeId)>,
+    free: BTreeSet<WorkerRank>,
     grant_count: u64,
     keys: KeyTable,
     /// By this time, all clients have reported their jobs.
@@ -222,7 +238,7 @@ impl Dispatcher {
                 run,
                 has_ended,
             } => {
-                let released = self.keys.release(from, (key, run), has_ended);
+                let released = self.keys.release(from, key, run, has_ended);
                 self.replies
                     .push_back((id, DispatchReply::Released(released)));
             }
@@ -405,7 +421,7 @@ impl Dispatcher {
     /// The most urgent job for which a worker is free that it does not avoid, and that worker.
     fn next_match(&self, alternatives: &[NodeId]) -> Option<(Match, NodeId)> {
         let worker_for = |failed_workers: &FailedWorkers| {
-            let mut free = self.free.iter().map(|(.., worker)| *worker);
+            let mut free = self.free.iter().map(|rank| rank.node);
             free.find(|worker| !failed_workers.avoids(*worker, alternatives))
         };
         self.free.first()?;
@@ -567,7 +583,10 @@ impl Dispatcher {
 }
 
 fn urgency(now: Time, QueueHead { priority, age_ms }: QueueHead) -> Urgency {
-    (Reverse(priority), EnqueuedAt::of_age(now, age_ms))
+    Urgency {
+        priority: Reverse(priority),
+        since: EnqueuedAt::of_age(now, age_ms),
+    }
 }
 
 /// No worker is free.

@@ -235,7 +235,8 @@ impl KeyTable {
     pub(crate) fn release(
         &mut self,
         worker: NodeId,
-        (key, run): KeyedRun,
+        key: JobKey,
+        run: RunId,
         has_ended: bool,
     ) -> Released {
         if self.unreported.contains(&worker) {
@@ -277,7 +278,7 @@ impl KeyTable {
             let stays = !waiting.queries.is_empty();
             if let Some(urgency) = waiting.urgency.filter(|_| !stays) {
                 self.order.remove(&(urgency, key.clone()));
-                self.timed_out.insert(key.clone(), (urgency.1, now));
+                self.timed_out.insert(key.clone(), (urgency.since, now));
             }
             stays
         });
@@ -289,7 +290,7 @@ impl KeyTable {
         let timed_out = self.timed_out.values().map(|(since, _)| *since);
         self.order
             .iter()
-            .map(|((_, since), _)| *since)
+            .map(|(urgency, _)| urgency.since)
             .chain(timed_out)
             .min()
     }

@@ -43,7 +43,11 @@ const PARTICIPANTS_MAX: usize = 1_000_000;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Identifies one client's contribution to one job: the client, and its number for the contribution.
-pub(super) type SubmissionId = (NodeId, u64);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SubmissionId {
+    pub(super) client: NodeId,
+    pub(super) number: u64,
+}
 
 /// A keyed job.
 pub(in crate::jobs) struct Assembly {
@@ -375,7 +379,11 @@ impl Assembly {
         bytes: Bytes,
         client: Responder,
     ) {
-        let (submission, sizer) = ((from, header.submission), &self.sizer);
+        let submission = SubmissionId {
+            client: from,
+            number: header.submission,
+        };
+        let sizer = &self.sizer;
         let mut state = self.state();
         let is_open = !state.is_ending && (name.is_none() || state.names.len() < PARTICIPANTS_MAX);
         let participant = state.participants.get_mut(&submission);

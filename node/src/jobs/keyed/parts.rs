@@ -95,7 +95,7 @@ impl Part {
     /// The client that sends it.
     #[must_use]
     pub fn origin(&self) -> NodeId {
-        self.incoming.submission.0
+        self.incoming.submission.client
     }
 
     /// The [name](super::KeyedJob::part) that its client has given it.

@@ -87,7 +87,8 @@ impl Upload {
             worker,
             header,
             Arc::clone(&has_sent),
-            (join_sender, ends),
+            join_sender,
+            ends,
         ));
         Upload {
             core: core.clone(),
@@ -262,7 +263,8 @@ async fn await_outcome(
     worker: NodeId,
     header: Join,
     has_sent: Arc<AtomicBool>,
-    (join_sender, end): (watch::Sender<bool>, watch::Sender<Option<RunOutcome>>),
+    join_sender: watch::Sender<bool>,
+    end: watch::Sender<Option<RunOutcome>>,
 ) {
     let until_end = async {
         loop {

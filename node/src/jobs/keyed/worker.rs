@@ -80,7 +80,10 @@ impl WorkerState {
             assemblies.by_key.insert(key, Arc::clone(&assembly));
             assembly
         });
-        let submission = (from, header.submission);
+        let submission = SubmissionId {
+            client: from,
+            number: header.submission,
+        };
         let connection = assembly.join(submission, &header, responder);
         if let Some(mut connection) = connection {
             let known = Arc::clone(&assembly);
@@ -128,7 +131,10 @@ impl WorkerState {
         chunk: Bytes,
         responder: Responder,
     ) {
-        match self.assembly_of((from, header.submission)) {
+        match self.assembly_of(SubmissionId {
+            client: from,
+            number: header.submission,
+        }) {
             Some(assembly) => assembly.receive(from, header, name, chunk, responder),
             // Its client may have gone.
             None => drop(responder.send_reply(encode(&ChunkReply::NotYet))),
@@ -136,7 +142,8 @@ impl WorkerState {
     }
 
     /// Handles a client's withdrawal of its parts.
-    pub(in crate::jobs) fn withdraw(&self, submission: SubmissionId, responder: Responder) {
+    pub(in crate::jobs) fn withdraw(&self, client: NodeId, number: u64, responder: Responder) {
+        let submission = SubmissionId { client, number };
         if let Some(assembly) = self.assembly_of(submission) {
             assembly.withdraw(submission);
         }
