@@ -1,7 +1,7 @@
 //! Keeps the jobs of a queue visible while it has no dispatcher, as when its last worker has gone.
 //!
-//! A client whose query finds no dispatcher holds the queue's backlog role, and answers requests there with what it has.
-//! A role changes the node's record, which is gossiped; so it is held only for as long as that lasts.
+//! A client whose query finds no dispatcher holds the queue's backlog role, and answers requests to it with a summary of its backlog.
+//! Registering a role changes the node's gossiped record, so the role is held only while the dispatcher is missing.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The jobs of one queue that wait at some clients.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct BacklogSummary {
-    /// Without the keyed ones.
+    /// The number of waiting jobs, excluding keyed ones.
     pub(super) jobs: u64,
     pub(super) retrying: u64,
     pub(super) oldest: Duration,
@@ -33,7 +33,7 @@ pub(super) struct BacklogSummary {
 }
 
 impl BacklogSummary {
-    /// How many keys one client names.
+    /// The most keys that one client lists.
     pub(super) const KEYS_MAX: usize = 4_096;
 
     pub(super) fn add(&mut self, other: BacklogSummary) {

@@ -1,6 +1,6 @@
 //! The jobs of this node that wait for a worker.
 //!
-//! Each queue has one task here as long as jobs wait. It tells the dispatcher how urgent the next ones are, and gives each worker that is granted to the most urgent one at that moment.
+//! Each queue with waiting jobs has one task. It reports the next jobs to the dispatcher, and gives each granted slot to the job that is most urgent when the grant arrives.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,12 +25,12 @@ use crate::runtime::future_set::FutureSet;
 /// How long the task of an empty queue waits for the next job.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// The jobs of one node take no more room than this, in units of [`UNIT_BYTES`]: a million small ones, or 1 GiB.
+/// The capacity of all backlogs of one node, in units of [`UNIT_BYTES`]: a million small jobs, or 1 GiB.
 const CAPACITY: usize = 1 << 20;
-/// Each job takes one unit at least, for what there is beside its payload.
+/// Each job costs at least one unit, which covers its overhead.
 const UNIT_BYTES: usize = 1_024;
 
-/// A job's place in the queue: by priority, and then by age.
+/// Orders the backlog: by priority, then by age.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct BacklogKey {
     priority: Reverse<u8>,
@@ -58,7 +58,7 @@ impl Default for Backlogs {
 }
 
 impl Backlogs {
-    /// Reserves room for a job of this size, until the permit is dropped. Cancel safe.
+    /// Reserves capacity for a job of this size, until the permit is dropped. Cancel safe.
     pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed.
         Arc::clone(&self.capacity)
@@ -67,7 +67,7 @@ impl Backlogs {
             .ok()
     }
 
-    /// The same, if there is room at once.
+    /// Reserves capacity without waiting.
     pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.capacity)
             .try_acquire_many_owned(cost(bytes))
@@ -103,13 +103,13 @@ fn cost(bytes: usize) -> u32 {
     (1 + bytes / UNIT_BYTES).min(CAPACITY) as u32
 }
 
-/// Room for one job at a worker.
+/// Permission to send one job to a worker.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
     pub(super) worker: NodeId,
     /// Whether the dispatcher has just granted it.
     pub(super) is_granted: bool,
-    /// Until when it may be used again.
+    /// The slot may be reused until this time.
     until: Instant,
 }
 
@@ -148,7 +148,7 @@ struct BacklogState {
     waiting: BTreeMap<BacklogKey, Waiter>,
     /// How many jobs pause before their next attempt.
     retrying: u64,
-    /// The keyed jobs that wait for a worker, and since when. Each asks the dispatcher by itself.
+    /// The keyed jobs that wait for a worker, with the start of their wait. Each queries the dispatcher itself.
     keyed: BTreeMap<u64, (JobKey, Instant)>,
     /// Workers that take jobs, as the dispatcher last named them.
     alternatives: Vec<NodeId>,
@@ -158,7 +158,7 @@ struct BacklogState {
     jobs: u64,
     /// Whether the queue's task is running.
     has_task: bool,
-    /// The priority of the most urgent job of which the dispatcher knows, and which takes any worker.
+    /// The highest priority reported to the dispatcher, among jobs that accept any worker.
     reported: Option<Reverse<u8>>,
 }
 
@@ -183,7 +183,7 @@ impl Backlog {
             && let Some(slot) = state.take_free()
         {
             drop(state);
-            // The job is about to wait for it.
+            // The receiver is still in scope, so this cannot fail.
             let _ = slot_sender.send(Box::new(slot));
             return QueuedJob {
                 backlog: Arc::clone(self),
@@ -209,7 +209,7 @@ impl Backlog {
         }
     }
 
-    /// Starts the queue's task, or wakes it if there is news.
+    /// Starts the queue's task, or wakes it if `is_more_urgent`.
     fn wake_task(self: &Arc<Self>, mut state: MutexGuard<'_, BacklogState>, is_more_urgent: bool) {
         let has_task = std::mem::replace(&mut state.has_task, true);
         drop(state);
@@ -246,7 +246,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
             ));
             pending += 1;
         }
-        // The next query is due when there is an answer, or a job that is more urgent.
+        // The next query is due after a reply, or when a more urgent job arrives.
         loop {
             tokio::select! {
                 biased;
@@ -291,7 +291,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
     }
 }
 
-/// Asks the dispatcher for workers; waits for one if there is none.
+/// Long-polls the dispatcher for grants.
 async fn request_grants(
     dispatcher: Channel,
     backlog: Arc<Backlog>,
@@ -304,7 +304,7 @@ async fn request_grants(
 }
 
 impl Backlog {
-    /// What to tell the dispatcher.
+    /// Builds the next demand for the dispatcher.
     fn demand(&self, now: Instant) -> Demand {
         let mut state = self.state();
         let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;
@@ -331,7 +331,7 @@ impl Backlog {
         }
     }
 
-    /// Whether a job waits that is more urgent than those of which the dispatcher knows.
+    /// Whether a waiting job is more urgent than all reported ones.
     fn has_more_urgent(&self) -> bool {
         let state = self.state();
         let first = state.waiting.first_key_value();
@@ -342,7 +342,7 @@ impl Backlog {
         })
     }
 
-    /// Gives a worker to the most urgent job; returns false if none takes it.
+    /// Gives a slot to the most urgent job; returns false if none takes it.
     fn grant(&self, slot: Slot) -> bool {
         loop {
             let next = self.state().take_next(slot.worker);
@@ -367,7 +367,7 @@ impl Backlog {
         }
     }
 
-    /// Gives a worker to the next job, or keeps it for one that comes while it may be used.
+    /// Gives a slot to the next job, or keeps it for reuse until it expires.
     fn offer(&self, slot: Slot) {
         if !self.grant(slot) && slot.may_be_used_again() {
             self.state().free.push(slot);
@@ -407,7 +407,7 @@ impl Backlog {
         }
     }
 
-    /// What waits here.
+    /// Summarises the waiting jobs.
     pub(super) fn summary(&self) -> BacklogSummary {
         let state = self.state();
         let keyed = state.keyed.values();
@@ -434,7 +434,7 @@ impl Backlog {
         !state.has_task
     }
 
-    /// The node is closed: no job has its turn any more.
+    /// Fails all waiting jobs, because the node is closed.
     fn end(&self) {
         let mut state = self.state();
         state.has_task = false;
@@ -474,7 +474,7 @@ impl BacklogState {
         self.waiting.remove(&key)
     }
 
-    /// A worker that may be used again.
+    /// Takes a slot that may still be reused.
     fn take_free(&mut self) -> Option<Slot> {
         let now = Instant::now();
         let slot = self.free.pop()?;
@@ -487,7 +487,7 @@ impl BacklogState {
     }
 }
 
-/// A job that counts in the figures of its backlog: a keyed one, or one that pauses.
+/// Counts a keyed job, or one in back-off, in the statistics of its backlog.
 pub(super) struct CountGuard<'a> {
     backlog: &'a Backlog,
     keyed: Option<u64>,
@@ -503,7 +503,7 @@ impl Drop for CountGuard<'_> {
     }
 }
 
-/// A job that waits for its turn. Dropping it removes the job from the backlog.
+/// A job that waits for a slot. Dropping it removes the job from the backlog.
 pub(super) struct QueuedJob {
     backlog: Arc<Backlog>,
     key: BacklogKey,
@@ -511,7 +511,7 @@ pub(super) struct QueuedJob {
 }
 
 impl QueuedJob {
-    /// The worker that is free for it; `None` if the node is closed. Cancel safe.
+    /// Waits for a slot; `None` if the node is closed. Cancel safe.
     pub(super) async fn wait(&mut self) -> Option<Box<Slot>> {
         (&mut self.slot_receiver).await.ok()
     }
@@ -520,7 +520,7 @@ impl QueuedJob {
 impl Drop for QueuedJob {
     fn drop(&mut self) {
         self.backlog.state().waiting.remove(&self.key);
-        // Another job may have the worker that came too late for this one.
+        // A slot that arrived too late for this job goes to the next one.
         self.slot_receiver.close();
         if let Ok(slot) = self.slot_receiver.try_recv() {
             self.backlog.offer(*slot);
@@ -528,7 +528,7 @@ impl Drop for QueuedJob {
     }
 }
 
-/// Guards the task of a queue. Unless the task ends for lack of jobs, the node is closed, and no job gets a worker.
+/// Fails the waiting jobs if the queue's task ends because the node is closed.
 struct TaskGuard(Option<Arc<Backlog>>);
 
 impl Drop for TaskGuard {

@@ -1,7 +1,7 @@
 //! Retries of a job whose client waited only until it was taken.
 //!
 //! The worker at which the job has failed becomes its client.
-//! A worker that stops passes such jobs on to another one, since their pauses may be long.
+//! A worker that stops hands such jobs off to another one, since their back-off may be long.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,21 +21,21 @@ use crate::runtime::clock::deadline_in;
 /// How long another worker may take to adopt a job.
 const ADOPTED_WITHIN: Duration = Duration::from_secs(1);
 
-/// A job whose further attempts are this worker's business.
+/// A job that this worker is responsible for retrying.
 pub(super) struct Detached {
-    /// Of its present attempt, or of the next one while it waits.
+    /// The header of the current attempt, or of the next one while the job waits.
     header: JobHeader,
     retries: Box<Retries>,
     payload: Bytes,
     arrived: Instant,
     /// No attempt begins after this.
     end_by: Instant,
-    /// Reserved before the job is taken, so that a retry never lacks room.
+    /// Reserved before the job is accepted, so that a retry never lacks capacity.
     _permit: OwnedSemaphorePermit,
 }
 
 impl Detached {
-    /// `None` if this node has no room for the job.
+    /// Returns `None` if this node has no capacity for the job.
     fn new(
         core: &Core,
         header: JobHeader,
@@ -52,7 +52,7 @@ impl Detached {
         }))
     }
 
-    /// The job has failed at this worker: submits it again, if it has an attempt and time left.
+    /// Resubmits a job that failed at this worker, if it has an attempt and time left.
     pub(super) fn retry(mut self: Box<Self>, worker: &Arc<WorkerState>) {
         if self.header.attempt < self.retries.attempts {
             let core = &worker.core;
@@ -76,7 +76,7 @@ impl Detached {
             if !self.submit(&shared, due).await && !self.hand_off(&shared, due).await {
                 tracing::warn!(
                     queue = %shared.queue, attempt = self.header.attempt,
-                    "a job that waited for its next attempt is lost: this worker stops, and no other one has adopted it"
+                    "a job that was waiting for a retry is lost: this worker is stopping, and no other worker adopted it"
                 );
             }
             drop(busy);
@@ -150,7 +150,7 @@ impl Detached {
                 Ok(reply) if matches!(unpack(&reply.payload), Some((JobReply::Done, _))) => {
                     return true;
                 }
-                // Two workers that both have it would exceed its attempts.
+                // If two workers adopted the job, it could exceed its attempts.
                 Err(error) if error.may_have_arrived() && !is_dropped(&error) => return false,
                 _ => {}
             }

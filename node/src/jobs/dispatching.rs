@@ -1,7 +1,7 @@
-//! Which worker is the dispatcher of a queue, and what it does as such.
+//! The dispatcher of a queue: how clients and workers query it, how it serves them, and how it is elected.
 //!
 //! Where there are electors, the dispatcher is the owner of a unique role.
-//! Without electors, the workers decide from their own views: the worker that ranks first for the queue takes the role up, unless another one has it.
+//! Without electors, the workers decide from their own views: the worker that ranks first for the queue registers the role, unless another one holds it.
 //! Of two dispatchers, the one with the smaller id stays.
 
 use std::collections::BTreeMap;
@@ -25,11 +25,11 @@ use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, encode};
 use crate::{Channel, HolderChange, Inbox, InboxItem, Reply, Responder};
 
-/// The worker that ranks first takes the role up within this time; after that any worker may.
+/// The time that the first-ranked worker has to register the role; after that any worker may.
 const TAKEN_WITHIN: Duration = Duration::from_millis(500);
 /// The most queries that one turn handles.
 const ITEMS_MAX: usize = 256;
-/// How long past its deadline a dispatcher's answer is awaited.
+/// The extra time allowed for a dispatcher's reply.
 const REPLY_GRACE: Duration = Duration::from_millis(500);
 /// The pause between two attempts to reach a dispatcher.
 const PAUSE: Duration = Duration::from_millis(5);
@@ -64,7 +64,7 @@ pub(super) async fn query_as_worker(
     decode_reply(dispatcher, reply).await
 }
 
-/// The answer in a reply; without one, returns when it is time to ask again.
+/// Decodes a reply. After an error, waits until a retry is due and returns `None`.
 async fn decode_reply(
     dispatcher: &Channel,
     reply: Result<Reply, SendError>,
@@ -153,7 +153,7 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
     }
 }
 
-/// Serves as the dispatcher of a queue whenever it is this node's turn, until the worker has gone.
+/// Campaigns for the dispatcher's role and serves in it, until the worker has stopped.
 pub(super) async fn dispatch(core: Core, queue: RoleName, over: oneshot::Receiver<()>) {
     let mut closed = core.watch_closed();
     tokio::select! {
@@ -170,7 +170,7 @@ async fn campaign(core: &Core, queue: &RoleName) {
             true => serve_without_electors(core, queue).await,
             false => serve_as_owner(core, queue).await,
         }
-        // Something has gone wrong, or changed.
+        // The role was lost or unavailable, or the electors have changed.
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -251,9 +251,9 @@ async fn is_displaced(core: &Core, dispatchers: &Channel) {
     }
 }
 
-/// How a worker ranks for a queue, so that not all queues have one dispatcher (highest random weight, Thaler and Ravishankar).
+/// Ranks a worker for a queue, which spreads the dispatchers over the workers (rendezvous hashing, Thaler and Ravishankar).
 fn rank(queue: &RoleName, worker: &NodeId) -> u64 {
-    // FNV-1a, which is the same everywhere.
+    // FNV-1a, which gives the same hash on every node.
     let bytes = queue
         .as_str()
         .bytes()

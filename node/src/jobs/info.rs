@@ -19,28 +19,28 @@ use crate::runtime::{decode, encode};
 
 /// A dispatcher that does not answer within this time is assumed to be moving to another node.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(1);
-/// For how many queues a node keeps totals; it forgets those that it has not seen for longest.
+/// The most queues for which a node keeps totals; it evicts the least recently seen.
 const QUEUES_MAX: usize = 10_000;
 
 /// The state of a queue, as its workers and clients report it; see [`Node::queues`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct QueueInfo {
-    /// Its name.
+    /// The queue's name.
     pub name: String,
     /// How many jobs wait for a worker.
     pub waiting: u64,
-    /// For how long the oldest of them has waited.
+    /// How long the oldest of them has waited.
     pub oldest: Duration,
     /// How many jobs have failed, and pause before their next attempt.
     pub retrying: u64,
-    /// How many jobs are worked on.
+    /// How many jobs are running.
     pub running: u64,
-    /// How many its current workers have done.
+    /// How many jobs the current workers have completed.
     pub done: u64,
-    /// How many have failed at them.
+    /// How many attempts have failed at the current workers.
     pub failed: u64,
-    /// How many jobs all workers have done that this node has seen in [`Node::queues`]. It never falls.
+    /// How many jobs all workers have completed, as far as this node has seen in [`Node::queues`]. It never decreases.
     pub done_total: u64,
     /// The same for failed attempts.
     pub failed_total: u64,
@@ -56,15 +56,15 @@ pub struct QueueInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WorkerInfo {
-    /// Which node.
+    /// The worker's node.
     pub node: NodeId,
-    /// How many jobs it works on.
+    /// How many jobs it is running.
     pub running: u32,
-    /// How many it has done.
+    /// How many jobs it has completed.
     pub done: u64,
-    /// How many have failed.
+    /// How many attempts have failed at it.
     pub failed: u64,
-    /// Why the last one has failed; empty if none has.
+    /// The reason for the last failure; empty if there was none.
     pub last_failure: String,
 }
 
@@ -124,7 +124,7 @@ impl Node {
     }
 }
 
-/// Who takes part in a queue, as the membership shows it.
+/// The workers and clients of a queue, according to the membership.
 #[derive(Default)]
 struct Parties {
     workers: BTreeSet<NodeId>,
@@ -139,7 +139,7 @@ struct Parties {
 pub(super) struct SeenTotals(Mutex<BTreeMap<RoleName, (Totals, Instant)>>);
 
 impl SeenTotals {
-    /// Takes in a status, and returns how many jobs were done and how many have failed.
+    /// Adds a status to the totals, and returns the numbers of completed and of failed jobs.
     fn observe(&self, queue: &RoleName, status: &QueueStatus) -> (u64, u64) {
         // A panic while the lock is held leaves counts that are still well-formed.
         let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -168,7 +168,7 @@ async fn ask_dispatcher(core: &Core, name: &RoleName) -> Option<QueueStatus> {
     }
 }
 
-/// What is known of a queue without its dispatcher.
+/// Collects the status of a queue from its clients, when no dispatcher answers.
 async fn ask_clients(core: &Core, name: &RoleName, parties: Parties) -> QueueStatus {
     let mut waiting = parties.own;
     let clients = core.channel(super::role(BACKLOG_PREFIX, name));

@@ -1,4 +1,4 @@
-//! A job in the hands of a worker's program.
+//! A running job, from when the worker's program takes it until its outcome is sent.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,9 +21,9 @@ use crate::error::ReplyError;
 use crate::node::layer::{Busy, ShutdownGuard};
 use crate::runtime::clock::deadline_in;
 
-/// How long after its time limit a job fails without the program. A program that stops at once does not run beside the retry.
+/// The grace period after the time limit, after which the job fails without the program. A program that stops within it does not overlap with the retry.
 const STOPS_WITHIN: Duration = Duration::from_secs(1);
-/// How long a slot is kept for the next job of the same client.
+/// How long a slot stays reserved for the next job of the same client.
 const SLOT_RESERVED_FOR: Duration = Duration::from_millis(1);
 
 /// A job to be done; see [`Node::worker`](crate::Node::worker).
@@ -40,7 +40,7 @@ pub struct Job {
     limit: Option<TimeLimit>,
     /// Whether the program has ended the job.
     has_ended: bool,
-    /// A job that no client awaits is no open request, for which a shutdown would wait.
+    /// Delays shutdown for a job that no client awaits, since it has no open request to do so.
     _unfinished: Option<ShutdownGuard>,
     _busy: Busy,
 }
@@ -80,25 +80,25 @@ impl Job {
         &self.payload
     }
 
-    /// Who submitted it, or the client with which a keyed job began.
+    /// The client that submitted the job, or that started it if it is keyed.
     #[must_use]
     pub fn origin(&self) -> NodeId {
         self.from
     }
 
-    /// Which attempt this is, from 1. After a worker has died, the job may have been done in part.
+    /// The number of this attempt, from 1. If an earlier worker died, it may have done part of the job.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.header.attempt
     }
 
-    /// Its priority.
+    /// The job's priority.
     #[must_use]
     pub fn priority(&self) -> u8 {
         self.header.priority
     }
 
-    /// What is left of its [time limit](super::StartWorker::time_limit), if it has one.
+    /// The time left until the job's [time limit](super::StartWorker::time_limit), if it has one.
     #[must_use]
     pub fn time_left(&self) -> Option<Duration> {
         let limit = self.limit.as_ref()?;
@@ -127,8 +127,8 @@ impl Job {
         Err(ReplyError::TooLarge { bytes, max })
     }
 
-    /// Ends the job, which has failed for this reason. It is tried again, unless this was its last attempt.
-    /// Dropped before it resolved, that may or may not have been sent.
+    /// Fails the job with this reason. It is retried, unless this was its last attempt.
+    /// Dropped before it resolved, the failure may or may not have been sent.
     ///
     /// # Errors
     /// The client no longer waits ([`ReplyError::Gone`]), or this node is closed.
@@ -137,8 +137,8 @@ impl Job {
         self.end(JobOutcome::Failed(reason)).await
     }
 
-    /// As [`failed`](Self::failed), but the job is not tried again: for a job that no attempt can do.
-    /// Dropped before it resolved, that may or may not have been sent.
+    /// As [`failed`](Self::failed), but without a retry: for a job that can never succeed.
+    /// Dropped before it resolved, the failure may or may not have been sent.
     ///
     /// # Errors
     /// As for [`failed`](Self::failed).
@@ -147,7 +147,7 @@ impl Job {
         self.end(JobOutcome::Rejected(reason)).await
     }
 
-    /// Gives the job back undone: another worker gets it, or this one later, and it counts as no attempt.
+    /// Requeues the job for this worker or another one. This does not count as an attempt.
     ///
     /// If its client waits only [until it is taken](super::Submit::until_taken) and has asked for no retries, the job has failed.
     ///
@@ -176,7 +176,7 @@ impl Job {
         }
     }
 
-    /// How the job ends if its time limit has passed.
+    /// The outcome of the job if its time limit has passed.
     fn overdue(&self) -> Option<JobOutcome> {
         let limit = self
             .worker
@@ -185,7 +185,7 @@ impl Job {
         limit.map(overdue)
     }
 
-    /// Who waits for the job; `None` if the time limit has ended it, and then its slot is freed.
+    /// Takes the destination of the outcome. If the time limit has already ended the job, frees its slot and returns `None`.
     fn take_reply_to(&mut self) -> Option<ReplyTo> {
         self.has_ended = true;
         let reply_to = self.reply_to.lock().take();
@@ -213,7 +213,7 @@ impl Job {
         Some(self.assembly.as_ref()?.key.as_str())
     }
 
-    /// The parts that clients send for a job with a [key](Self::key), from all of them side by side; no parts, if it has none.
+    /// The parts that clients send for a job with a [key](Self::key), interleaved as they arrive. A job without a key has none.
     #[must_use]
     pub fn parts(&self) -> Parts {
         Parts::new(self.assembly.clone())
@@ -288,7 +288,7 @@ impl fmt::Debug for Job {
     }
 }
 
-/// Counts the end of a job, and notifies its waiters.
+/// Records the outcome of a job, and sends it to the waiting clients.
 async fn deliver(
     worker: &Arc<WorkerState>,
     reply_to: ReplyTo,
@@ -313,7 +313,7 @@ async fn deliver(
     }
 }
 
-/// The same without waiting until the answer is in flight.
+/// As [`deliver`], without waiting until the reply is in flight.
 fn deliver_now(worker: &Arc<WorkerState>, reply_to: ReplyTo, outcome: JobOutcome) {
     if let ReplyTo::Keyed(assembly) = reply_to {
         return drop(worker.end_keyed(assembly, outcome));
@@ -331,7 +331,7 @@ fn deliver_now(worker: &Arc<WorkerState>, reply_to: ReplyTo, outcome: JobOutcome
 }
 
 impl WorkerState {
-    /// A job has ended that the program had.
+    /// Frees the slot of a finished job, and counts its outcome.
     pub(super) fn record_outcome(&self, outcome: &JobOutcome, is_followed: bool) {
         let mut inner = self.lock();
         if is_followed {
@@ -350,12 +350,12 @@ impl WorkerState {
         self.changed.notify_one();
     }
 
-    /// Keeps the slot of a job that is about to be ended without the program, until [`WorkerState::release_slot`].
+    /// Keeps the slot of a timed-out job occupied while the program runs it, until [`WorkerState::release_slot`].
     fn hold_slot(&self) {
         self.lock().report.running += 1;
     }
 
-    /// The program gives a job back that it had.
+    /// Frees the slot of a running job, and requeues the job.
     fn release_slot(self: &Arc<Self>, job: ReplyTo) {
         let mut inner = self.lock();
         inner.report.running = inner.report.running.saturating_sub(1);
@@ -364,6 +364,7 @@ impl WorkerState {
         self.changed.notify_one();
     }
 
+    /// Hands a job back to its clients, or resubmits it if it is detached.
     pub(super) fn requeue(self: &Arc<Self>, job: ReplyTo) {
         match job {
             // Its client may have gone.
@@ -375,16 +376,16 @@ impl WorkerState {
     }
 }
 
-/// How a job has ended.
+/// How a job ended at its worker.
 pub(super) enum JobOutcome {
     Done(Bytes),
     Failed(String),
-    /// It has failed, and is not to be tried again.
+    /// The job failed and must not be retried.
     Rejected(String),
 }
 
 impl JobOutcome {
-    /// What its client hears.
+    /// The header and the payload of the reply to the client.
     pub(super) fn as_reply(&self) -> (JobReply, &[u8]) {
         match self {
             JobOutcome::Done(result) => (JobReply::Done, result),
@@ -394,18 +395,18 @@ impl JobOutcome {
     }
 }
 
-/// Who waits for the end of a job.
+/// Where the outcome of a job goes.
 pub(super) enum ReplyTo {
     /// The client stopped waiting when the program took the job.
     Untracked,
-    /// The same, and this worker sees to the further attempts.
+    /// The client stopped waiting, and this worker is responsible for retries.
     Detached(Box<Detached>),
     Client(Responder),
     /// All clients that send parts of the job, or ask for its result.
     Keyed(Arc<Assembly>),
 }
 
-/// Who hears of a job's end; `None` once it has ended. The program and the time limit both may end it.
+/// `None` once the job has ended. Shared, because either the program or the time limit may end it.
 struct SharedReplyTo(Mutex<Option<ReplyTo>>);
 
 impl SharedReplyTo {

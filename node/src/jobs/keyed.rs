@@ -1,4 +1,12 @@
-//! Jobs to which many clients send parts.
+//! Jobs to which many clients send parts. This file has the client's API and its retries.
+//!
+//! | file | contents |
+//! | --- | --- |
+//! | `source.rs` | cutting a part into chunks |
+//! | `upload.rs` | sending one client's chunks to the worker |
+//! | `worker.rs` | all keyed jobs of a worker |
+//! | `assembly.rs` | one keyed job at its worker |
+//! | `parts.rs` | the API with which the worker's program reads parts |
 
 mod assembly;
 mod parts;
@@ -134,7 +142,7 @@ struct Placement {
     run: RunId,
 }
 
-/// A run that goes on without this client, or not at all.
+/// A run that this client cannot rejoin.
 #[derive(Clone, Copy)]
 struct ExcludedRun {
     worker: NodeId,
@@ -150,9 +158,9 @@ struct ClientState {
     upload: Option<Upload>,
     /// The last run in which the client took part, if it cannot continue in that run.
     excluded: Option<ExcludedRun>,
-    /// The runs that have parts of this client, and were lost; a new dispatcher may take one of them up again.
+    /// The lost runs that contain parts of this client; a new dispatcher may revive one of them.
     left: BTreeSet<RunId>,
-    /// Whether the program has heard how the job ended, so that what it sends next is for the next one.
+    /// Whether the program has seen the job's outcome, so that its next part belongs to the next job.
     is_outcome_seen: bool,
     failures: KeyedFailures,
 }
@@ -162,14 +170,14 @@ struct ClientState {
 struct KeyedFailures {
     count: u32,
     failed_workers: FailedWorkers,
-    /// The worker of the last one, until it is added to `failed_workers`.
+    /// The worker of the last failure, until it is added to `failed_workers`.
     last_at: Option<NodeId>,
-    /// Whether the last one forbids another.
+    /// Whether the last failure forbids a retry.
     is_rejected: bool,
 }
 
 impl ClientState {
-    /// Forgets a job whose end the program has heard.
+    /// Resets the state once the program has seen the job's outcome.
     fn reset_if_ended(&mut self) {
         if self.is_outcome_seen {
             let failures = std::mem::take(&mut self.failures);
@@ -180,7 +188,7 @@ impl ClientState {
         }
     }
 
-    /// Takes back the parts of a job that has not ended, and forgets its failures.
+    /// Withdraws the parts of a job that has not ended, and resets its failures.
     fn withdraw(&mut self) {
         self.failures = KeyedFailures::default();
         let open = self.upload.take_if(|open| open.ended().is_none());
@@ -208,13 +216,13 @@ impl Drop for WithdrawOnDrop<'_> {
 }
 
 impl KeyedJob {
-    /// Sets the priority: the job begins before all jobs with a smaller one. The default is 0.
+    /// Sets the priority: the job starts before all jobs with a lower one. The default is 0.
     #[must_use]
     pub fn priority(self, priority: u8) -> Self {
         KeyedJob { priority, ..self }
     }
 
-    /// Says how many parts all clients send together: after so many, the worker's [`Parts`] end.
+    /// Sets how many parts all clients send in total. The worker's [`Parts`] end after that many.
     ///
     /// Without this, the worker's program has to know when the job is complete.
     #[must_use]
@@ -223,7 +231,7 @@ impl KeyedJob {
         KeyedJob { parts, ..self }
     }
 
-    /// Sets how often [`submit_all`](Self::submit_all) sends its parts at most, if workers die or give the job up. The default is 3.
+    /// Sets how often [`submit_all`](Self::submit_all) sends its parts at most, if workers die or fail the job. The default is 3.
     #[must_use]
     pub fn attempts(self, attempts: u32) -> Self {
         let attempts = attempts.max(1);
@@ -260,8 +268,8 @@ impl KeyedJob {
     /// Dropped before it resolved, the worker may have the part, or know that only its beginning came.
     ///
     /// # Errors
-    /// [`JobError::SendAgain`]: the worker has gone or has ended the job, so that what this client sent before is to be sent again, too.
-    /// [`JobError::Failed`]: the worker has given the job up.
+    /// [`JobError::SendAgain`]: the worker has gone or has ended the job, so this client must also resend its earlier parts.
+    /// [`JobError::Failed`]: the worker has failed the job.
     pub async fn send(&self, part: impl Into<Bytes>) -> Result<(), JobError> {
         self.send_part(PartSource::Whole(part.into()), 0).await
     }
@@ -304,15 +312,15 @@ impl KeyedJob {
     /// Cancel safe. From the first call on, dropping the last clone of this handle before the job ends withdraws the client's parts.
     ///
     /// # Errors
-    /// [`JobError::SendAgain`]: the worker has gone, so that this client's parts are to be sent again.
-    /// [`JobError::Failed`]: the worker has given the job up.
-    /// [`JobError::Missed`]: the job has ended while this client was out of reach.
+    /// [`JobError::SendAgain`]: the worker has gone, so this client must resend its parts.
+    /// [`JobError::Failed`]: the worker has failed the job.
+    /// [`JobError::Missed`]: the job ended while this client was unreachable.
     pub async fn result(&self) -> Result<JobResult, JobError> {
         loop {
             let mut state = self.state.lock().await;
             if let Some(upload) = &mut state.upload {
                 upload.withdraws = true;
-                // A part whose sending was given up would hold the job up.
+                // A part whose send was cancelled would block the job.
                 upload.abort_part().await;
             }
             let end = state.upload.as_ref().map(Upload::watch_end);
@@ -340,9 +348,9 @@ impl KeyedJob {
         }
     }
 
-    /// Sends all of these parts, and gives the result; sends them again if the worker dies, or says that the job has failed.
+    /// Sends all of these parts and returns the result. Resends them if the worker dies or fails the job.
     ///
-    /// The parts count only while this waits and this node lives.
+    /// The parts count only while this call is waiting and this node is alive.
     /// Dropped before it resolved, they are withdrawn.
     ///
     /// # Errors
@@ -461,7 +469,7 @@ impl KeyedJob {
         }
     }
 
-    /// Brings a part to whichever worker has the job.
+    /// Sends a part, chunk by chunk, to the worker that has the job.
     async fn send_part(&self, mut part: PartSource<'_>, index: u64) -> Result<(), JobError> {
         let name = self.part.clone().transpose()?;
         let name = name.map(|name| PartName { name, index });
@@ -496,7 +504,7 @@ impl KeyedJob {
         }
     }
 
-    /// This client's participation in the job, started if necessary.
+    /// Returns this client's upload, after locating and joining the job if necessary.
     async fn ensure_upload<'a>(
         &self,
         state: &'a mut ClientState,
@@ -521,7 +529,7 @@ impl KeyedJob {
                     let found = self
                         .locate(Some(since), state.excluded, avoided.unwrap_or_default())
                         .await;
-                    // What the client knew of the previous job ends here.
+                    // An error ends the previous job for this client.
                     if found.is_err() {
                         state.excluded = None;
                     }
@@ -562,7 +570,7 @@ impl KeyedJob {
         Ok(AvoidList::new(&failures.failed_workers, is_last))
     }
 
-    /// How the job has ended for this client, if it has.
+    /// Returns the job's outcome for this client, if it has ended, and updates the state.
     fn take_outcome(&self, state: &mut ClientState) -> Option<Result<JobResult, JobError>> {
         let upload = state.upload.as_ref()?;
         let (worker, run) = (upload.worker, upload.run);
@@ -616,7 +624,7 @@ impl KeyedJob {
         }
     }
 
-    /// Asks the dispatcher once which worker has the job. If the job is to begin, the query says since when this client has waited.
+    /// Asks the dispatcher once which worker has the job. With `since`, the start of this client's wait, the query also starts the job.
     async fn locate(
         &self,
         since: Option<Instant>,
@@ -645,7 +653,7 @@ impl KeyedJob {
             _ => Location::NotYet,
         };
         match (placed, excluded) {
-            // A new dispatcher has just learned of the run; the job begins anew when this client asks again.
+            // A new dispatcher has just learned of the run; the job starts over when this client asks again.
             (Location::At { run, .. }, Some(excluded)) if run == excluded.run => Ok(None),
             (Location::At { worker, run }, _) => Ok(Some(Placement { worker, run })),
             (Location::Ended, Some(ExcludedRun { worker, .. })) => Err(JobError::Missed { worker }),

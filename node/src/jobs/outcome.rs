@@ -42,7 +42,7 @@ pub struct JobResult {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum JobError {
-    /// It was not submitted.
+    /// The job was not submitted.
     #[error(transparent)]
     NotSent(#[from] NotSent),
     /// Every attempt has failed, a worker has [rejected](super::Job::reject) the job, or the timeout has cut its retries short.
@@ -55,7 +55,7 @@ pub enum JobError {
         /// The reason that the last worker gave.
         reason: String,
     },
-    /// The worker has died with the job, or was cut off, and no attempt was left. It may have done it.
+    /// The worker of the last attempt died or became unreachable. It may have completed the job.
     #[error(
         "attempt {attempts} was the last one, and its worker {worker} is gone: whether the job was done is unknown"
     )]
@@ -65,45 +65,45 @@ pub enum JobError {
         /// How many attempts there were.
         attempts: u32,
     },
-    /// The worker of a keyed job has gone, or has ended the job without all parts of this client, and the next one begins anew: send all parts again.
+    /// The keyed job starts over, because its worker has gone or ended it without some of this client's parts. Send all parts again.
     ///
-    /// [`KeyedJob::submit_all`](crate::KeyedJob::submit_all) does that by itself.
+    /// [`KeyedJob::submit_all`](crate::KeyedJob::submit_all) does so automatically.
     #[error(
-        "the job begins anew, because its worker {worker} no longer has it: send all parts again"
+        "the job starts over, because its worker {worker} no longer has it: send all parts again"
     )]
     SendAgain {
         /// The worker that had it.
         worker: NodeId,
     },
-    /// The keyed job has ended while this client was out of reach: it may have got all parts, and its result is gone.
+    /// The keyed job ended while this client was unreachable. The worker may have received all parts, but the result is lost.
     #[error(
-        "the job has ended at {worker} while this node was out of reach, and its result is gone"
+        "the job ended on worker {worker} while this node was unreachable, and its result is lost"
     )]
     Missed {
         /// The worker that had it.
         worker: NodeId,
     },
-    /// A part could not be read, so that the worker has only its beginning, and knows that.
+    /// A part could not be read. The worker has only its beginning, and knows that it is incomplete.
     #[error("the part cannot be read: {message}")]
     Unreadable {
-        /// What kind of failure.
+        /// The kind of the I/O error.
         kind: io::ErrorKind,
-        /// Its text.
+        /// The text of the I/O error.
         message: String,
     },
-    /// The time was up before a worker was free, or before it had done the job.
-    #[error("the time was up")]
+    /// The job timed out before a worker was free, or before the worker had finished.
+    #[error("the job timed out")]
     TooLate {
-        /// Whether a worker has begun with it.
+        /// Whether a worker may have started the job.
         may_have_run: bool,
     },
-    /// The time was up, and the queue has no worker.
+    /// The job timed out, and the queue has no worker.
     #[error("the queue has no worker")]
     NoWorker,
-    /// The program has cancelled it, or has closed this node.
+    /// The program cancelled the job, or closed this node.
     #[error("it was cancelled")]
     Cancelled {
-        /// Whether a worker had begun with it.
+        /// Whether a worker may have started the job.
         may_have_run: bool,
     },
 }
@@ -125,14 +125,14 @@ impl JobError {
         }
     }
 
-    /// The error of a job whose time was up after this failure; `during` is the attempt that a worker had then.
+    /// The error of a job that timed out after this failure; `during` is the attempt that was running, if any.
     pub(super) fn at_timeout(mut self, during: Option<u32>) -> Self {
         let JobError::Failed { reason, .. } = &mut self else {
             return JobError::TooLate { may_have_run: true };
         };
         reason.push_str(&match during {
-            Some(attempt) => format!("; the time was up during attempt {attempt}"),
-            None => "; the time was up before the next attempt".to_owned(),
+            Some(attempt) => format!("; the job timed out during attempt {attempt}"),
+            None => "; the job timed out before the next attempt".to_owned(),
         });
         self
     }

@@ -1,4 +1,4 @@
-//! How a job and its result travel: a short head, and the program's bytes behind it.
+//! The messages between client and worker: a short header, followed by the program's bytes.
 //!
 //! A worker of release `49012fe` drops a request whose variant it does not know, so the client falls back to one that it does.
 
@@ -11,29 +11,29 @@ use tokio::time::Instant;
 
 use crate::Responder;
 
-/// The longest head, without a failure reason.
+/// The longest header, without a failure reason.
 pub(super) const HEADER_BYTES_MAX: usize = 64;
-/// The longest head with [`Retries`] or a [`PartName`].
+/// The longest header with [`Retries`] or a [`PartName`].
 pub(super) const LONG_HEADER_BYTES_MAX: usize = 512;
-/// Follows [`JobReply::Failed`] if the job is not to be tried again.
+/// Follows [`JobReply::Failed`] if the job must not be retried.
 pub(super) const REJECTED: &[u8] = &[1];
 /// Follows [`JobReply::Again`] if the run counts as no attempt, because the program never had all its parts.
 pub(super) const UNCOUNTED: &[u8] = &[1];
 /// A failure reason is truncated to this many bytes.
 pub(super) const REASON_BYTES_MAX: usize = 4_096;
 
-/// What a client tells a worker.
+/// A request to a worker.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum WorkerRequest {
     /// A job; its payload follows. The answer is a [`JobReply`].
     Job(JobHeader),
-    /// A client takes part in a keyed job. The answer is a [`JobReply`].
+    /// A client joins a keyed job. The answer is a [`JobReply`].
     Join(Join),
     /// A chunk of a part; its bytes follow. The answer is a [`ChunkReply`].
     Chunk(ChunkHeader),
-    /// As `Job`, from a client that does not wait for its end: the worker sees to the further attempts.
+    /// As `Job`, from a client that does not wait for the result: the worker is responsible for retries.
     Detached(JobHeader, Box<Retries>),
-    /// A worker that stops passes on a detached job, which is due after a pause; its payload follows. The answer is a [`JobReply`].
+    /// A stopping worker hands off a detached job, which is due after a pause; its payload follows. The answer is a [`JobReply`].
     Adopt {
         header: JobHeader,
         retries: Box<Retries>,
@@ -41,11 +41,11 @@ pub(super) enum WorkerRequest {
     },
     /// As `Chunk`, for the first chunk of a part that has a name.
     NamedChunk(ChunkHeader, PartName),
-    /// A client takes back its parts of a keyed job. The answer is empty.
+    /// A client withdraws its parts of a keyed job. The answer is empty.
     Withdraw { submission: u64 },
 }
 
-/// What the next attempts of a detached job need.
+/// The retry policy and state of a detached job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Retries {
     /// The node that submitted the job.
@@ -58,7 +58,7 @@ pub(super) struct Retries {
 }
 
 impl Retries {
-    /// The same, to be sent at this moment.
+    /// A copy whose `left_ms` is the time until `end_by`.
     pub(super) fn until(&self, end_by: Instant) -> Box<Self> {
         let left = end_by.saturating_duration_since(Instant::now());
         Box::new(Retries {
@@ -72,14 +72,14 @@ impl Retries {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct PartName {
     pub(super) name: JobKey,
-    /// Its place among the parts that one call has submitted under that name.
+    /// The index among the parts that one call has submitted under that name.
     pub(super) index: u64,
 }
 
-/// What a worker hears of a job.
+/// Precedes the payload of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct JobHeader {
-    /// Which attempt it is, from 1.
+    /// The number of the attempt, from 1.
     pub(super) attempt: u32,
     pub(super) priority: u8,
     /// Whether the client waits for the result, and not only until the job is taken.
@@ -90,34 +90,34 @@ pub(super) struct JobHeader {
     pub(super) is_followed: bool,
 }
 
-/// What became of a job.
+/// A worker's reply about a job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum JobReply {
     /// The result follows.
     Done,
-    /// With the worker's reason.
+    /// The job failed, with the worker's reason.
     Failed(String),
-    /// The worker did not begin with it; or a keyed job is about to end, and the client asks again.
+    /// The worker did not start the job; or a keyed job is about to end, and the client asks again.
     Busy,
-    /// The worker does not have the keyed job any more, or has ended it without all that this client sent.
+    /// The worker has lost the keyed job, or has ended it without some of this client's parts.
     Again,
-    /// The keyed job has ended while this client was away.
+    /// The keyed job ended while this client was disconnected.
     Over,
-    /// The keyed job is about to be complete, and the client confirms its [conditional](Attend::is_conditional) parts by attending again.
+    /// The keyed job is nearly complete. The client confirms its [conditional](Join::is_conditional) parts by joining again.
     Confirm,
 }
 
-/// A client takes part in a keyed job, and waits for its end.
+/// A client's request to join a keyed job. It stays pending until the job ends.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Join {
     pub(super) key: JobKey,
     pub(super) run: RunId,
-    /// Names what this client sends in that run.
+    /// Identifies this client's parts in that run.
     pub(super) submission: u64,
     pub(super) priority: u8,
     /// How many parts all clients send together, if this one knows.
     pub(super) parts: Option<u64>,
-    /// Whether the job begins with this client if it has not begun yet.
+    /// Whether this request starts the job if it has not started yet.
     pub(super) begins: bool,
     /// Whether this worker may already have data from this client; if so, the run must be the same.
     pub(super) has_sent: bool,
@@ -129,26 +129,26 @@ pub(super) struct Join {
     pub(super) is_conditional: bool,
 }
 
-/// What precedes a chunk of a part.
+/// Precedes a chunk of a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ChunkHeader {
     pub(super) submission: u64,
-    /// Rises with every chunk of a submission.
+    /// The sequence number within the submission.
     pub(super) number: u64,
     /// Whether a part begins with it.
     pub(super) begins: bool,
     /// Whether it is the last one of its part.
     pub(super) ends: bool,
-    /// Whether this is no chunk, but a notice that the rest of the part will not come.
+    /// Whether this aborts the part instead of carrying data.
     pub(super) breaks: bool,
 }
 
-/// What became of a chunk.
+/// A worker's reply to a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum ChunkReply {
-    /// The program has it. The next one may have so many bytes.
+    /// The program has read the chunk.
     Taken { next_bytes_max: u32 },
-    /// The program has not read it, or the worker does not know the submission: the client asks again, unless it hears that the job has ended.
+    /// The program has not read the chunk, or the worker does not know the submission. The client retries until the job ends.
     NotYet,
 }
 
@@ -159,19 +159,19 @@ pub(super) fn pack(header: &impl Serialize, payload: &[u8]) -> Bytes {
     packet.into()
 }
 
-/// Splits a packet into its head and its payload; `None` if it is malformed.
+/// Splits a packet into its header and its payload; `None` if it is malformed.
 pub(super) fn unpack<T: DeserializeOwned>(packet: &Bytes) -> Option<(T, Bytes)> {
     let (header, payload) = postcard::take_from_bytes(packet).ok()?;
     Some((header, packet.slice(packet.len() - payload.len()..)))
 }
 
-/// Tells a client at once.
+/// Sends a reply without a payload, and does not wait.
 pub(super) fn send_reply(responder: Responder, end: &JobReply) {
     // The client may have gone.
     let _ = responder.send_reply(pack(end, &[]));
 }
 
-/// The beginning of a text, of at most so many bytes.
+/// Truncates a text to at most `bytes_max` bytes, at a character boundary.
 pub(super) fn truncate(mut text: String, bytes_max: usize) -> String {
     let ends = text.char_indices().map(|(at, char)| at + char.len_utf8());
     let end = ends.take_while(|end| *end <= bytes_max).last();

@@ -1,4 +1,4 @@
-//! A worker's task: it takes requests in, and reports to the dispatcher how many more jobs there may be.
+//! Decides when a worker reports its free slots and its statistics to the dispatcher.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -10,12 +10,12 @@ use super::outcome::JobError;
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 
-/// How often a job is tried unless it says otherwise.
+/// The default for the maximum number of attempts.
 pub(super) const DEFAULT_ATTEMPTS: u32 = 3;
 /// How long a retry waits for a worker that has not failed it. The last attempt waits as long as there is one.
 const AVOIDS_FOR: Duration = Duration::from_secs(10);
 
-/// The pause after so many failures, with jitter that follows from the node's id, so that a simulation repeats it.
+/// The pause after this many failures. The jitter derives from the node's id, so that simulations are repeatable.
 pub(super) fn back_off(core: &Core, back_off: &BackOff, failures: u32) -> Duration {
     let id = core.id();
     let seed = id
@@ -37,7 +37,7 @@ pub(super) struct AvoidList {
 }
 
 impl AvoidList {
-    /// For a job that begins to wait at this moment.
+    /// The list for a job that is being queued; `None` if it avoids no worker.
     pub(super) fn new(failed_workers: &FailedWorkers, is_last: bool) -> Option<Box<Self>> {
         let avoids = AvoidList {
             failed_workers: failed_workers.clone(),
@@ -47,13 +47,13 @@ impl AvoidList {
         (!is_ignored).then(|| Box::new(avoids))
     }
 
-    /// The workers that it still avoids.
+    /// The avoided workers; `None` once the list has expired.
     pub(super) fn workers(&self) -> Option<&FailedWorkers> {
         (Instant::now() < self.until).then_some(&self.failed_workers)
     }
 }
 
-/// The attempts of a job that have failed.
+/// The failed attempts of a job.
 #[derive(Default)]
 pub(super) struct Failures {
     pub(super) count: u32,

@@ -1,4 +1,4 @@
-//! Submitting jobs.
+//! A job at its client: `Submit` waits in the backlog for a slot, sends the job to that worker, and retries it.
 
 use std::fmt;
 use std::future::{Future, IntoFuture};
@@ -28,13 +28,13 @@ use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::{Channel, HolderChange, Node};
 
-/// Ten years, which the runtime's clock can still add up.
+/// Ten years: long enough for "no timeout", short enough not to overflow the clock.
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
-/// A worker that this node does not see within this time has gone.
+/// A granted worker that does not appear in this node's view within this time has gone.
 const SEEN_WITHIN: Duration = Duration::from_millis(500);
-/// The pause after a worker has refused a detached job, which it does for as long as its node has no room for retries.
+/// The pause after a worker refuses a detached job, which it does while its node has no capacity for retries.
 const REFUSED_PAUSE: Duration = Duration::from_millis(10);
-/// The reason of a job that its program has not ended.
+/// The failure reason of a job that the program dropped.
 pub(super) const DROPPED: &str = "the worker's program dropped the job without a result";
 
 impl Node {
@@ -102,7 +102,7 @@ impl fmt::Debug for Queue {
 
 /// A job to be submitted, to be awaited; see [`Queue::submit`].
 ///
-/// Dropped before it resolved, the job is not begun if no worker has it, and [cancelled](super::Job::cancelled) otherwise.
+/// Dropped before it resolved, the job never starts if it is still queued, and is [cancelled](super::Job::cancelled) otherwise.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -136,18 +136,18 @@ pub struct Submit {
 }
 
 impl Submit {
-    /// Sets the priority: the job goes before all jobs with a smaller one. The default is 0.
+    /// Sets the priority: the job runs before all jobs with a lower one. The default is 0.
     pub fn priority(self, priority: u8) -> Self {
         Submit { priority, ..self }
     }
 
-    /// Fails with [`JobError::TooLate`] or [`JobError::NoWorker`] if no worker has begun with the job after this long. It does not apply to retries.
+    /// Fails with [`JobError::TooLate`] or [`JobError::NoWorker`] if no worker has started the job after this long. It does not apply to retries.
     pub fn deadline(self, deadline: Duration) -> Self {
         let deadline = Some(deadline);
         Submit { deadline, ..self }
     }
 
-    /// Gives up after this long, also while a worker has the job.
+    /// Gives up after this long, even while a worker runs the job.
     ///
     /// If an attempt has failed by then, the error is [`JobError::Failed`] with its reason.
     pub fn timeout(self, timeout: Duration) -> Self {
@@ -155,7 +155,7 @@ impl Submit {
         Submit { timeout, ..self }
     }
 
-    /// Sets how often the job is tried at most, if a worker reports a failure or dies with it. The default is 3.
+    /// Sets the maximum number of attempts. A job is retried if its worker reports a failure or dies. The default is 3.
     ///
     /// With one attempt it runs at most once. A retry prefers a worker that has not failed the job.
     ///
@@ -182,9 +182,9 @@ impl Submit {
         }
     }
 
-    /// Sets the pauses after failed attempts: they double from the start of the range to its end, and each is up to half as long again, at random.
+    /// Sets the back-off after failed attempts: the pause doubles from the start of the range to its end, with up to 50% of random jitter added.
     ///
-    /// By default they begin with 100 ms, and grow fourfold to a minute. A job whose worker has died is retried without a pause.
+    /// By default it starts at 100 ms and grows fourfold, up to a minute. A job whose worker has died is retried without a pause.
     pub fn back_off(self, pauses: Range<Duration>) -> Self {
         let back_off = Some(Box::new(BackOff::doubling(pauses)));
         Submit { back_off, ..self }
@@ -211,7 +211,7 @@ impl IntoFuture for Submit {
 }
 
 impl Submit {
-    /// Waits for room in this process, and then for a worker.
+    /// Reserves backlog capacity for the job, then runs its attempts.
     async fn run(self) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
         // Awaiting the semaphore uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
@@ -337,29 +337,29 @@ impl Submit {
     }
 }
 
-/// One attempt, on its way to a worker.
+/// One attempt of a job at one worker.
 pub(super) struct Attempt<'a> {
     pub(super) workers: Channel,
     pub(super) worker: NodeId,
     pub(super) header: JobHeader,
-    /// Set if the worker is to see to the further attempts.
+    /// Set if the worker is responsible for further attempts.
     pub(super) retries: Option<Box<Retries>>,
     pub(super) payload: &'a [u8],
     pub(super) end_by: Instant,
 }
 
-/// What has become of one attempt.
+/// How one attempt ended.
 pub(super) enum AttemptOutcome {
     Done(Bytes),
-    /// The worker has not begun with it.
+    /// The worker did not start the job, so the attempt does not count.
     Refused,
     Failed(JobError),
-    /// It has failed, and is not to be tried again.
+    /// The job failed and must not be retried.
     Rejected(JobError),
 }
 
 impl Attempt<'_> {
-    /// Gives the job to the worker, and waits for its end.
+    /// Sends the job to the worker, and waits for the reply.
     pub(super) async fn run(mut self) -> AttemptOutcome {
         if let Some(retries) = self.retries.take() {
             let reply = self
@@ -436,7 +436,7 @@ pub(super) fn is_dropped(error: &SendError) -> bool {
     )
 }
 
-/// Whether a worker is there, or comes at once: the dispatcher may have heard of it before this node.
+/// Waits briefly for a worker to appear in this node's view, which may lag behind the dispatcher's. Returns whether it did.
 pub(super) async fn wait_for_worker(workers: &Channel, worker: NodeId) -> bool {
     let appears = async {
         let mut changes = workers.holder_changes().ok()?;
@@ -475,13 +475,13 @@ impl Submit {
             .unwrap_or(BackOff::DEFAULT)
     }
 
-    /// Whether the workers see to the retries.
+    /// Whether the workers are responsible for retries.
     fn is_detached(&self) -> bool {
         let asks_for_retries = self.attempts.is_some() || self.back_off.is_some();
         self.until_taken && asks_for_retries && self.attempts_max() > 1
     }
 
-    /// Until when a worker has to have begun with an attempt.
+    /// The time by which a worker must have started an attempt.
     fn begin_by(&self, submitted: Instant, attempt: u32) -> Option<Instant> {
         let deadline = self.deadline.filter(|_| attempt == 1);
         let times = [deadline, self.timeout].into_iter().flatten();
@@ -492,7 +492,7 @@ impl Submit {
         submitted + self.timeout.unwrap_or(FOREVER).min(FOREVER)
     }
 
-    /// Waits until this process has room for the job.
+    /// Waits until the backlogs of this node have capacity for the job.
     pub(super) async fn reserve(
         &self,
         submitted: Instant,
@@ -504,7 +504,7 @@ impl Submit {
         permit.flatten().ok_or_else(|| NotSent::Full.into())
     }
 
-    /// Why no worker has begun with the job in time.
+    /// The error for a job that no worker started in time.
     async fn too_late(&self) -> JobError {
         let workers = match &self.queue.name {
             Ok(name) => super::workers(&self.queue.core, name),

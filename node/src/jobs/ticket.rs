@@ -1,4 +1,4 @@
-//! Following a job that runs in a task of its own.
+//! Tickets, which track jobs that are submitted in the background.
 
 use std::fmt;
 use std::future::poll_fn;
@@ -62,17 +62,17 @@ impl Submit {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TicketState {
-    /// No worker has it.
+    /// The job waits for a worker.
     #[default]
     Waits,
-    /// A worker has it.
+    /// A worker runs the job.
     Runs {
-        /// Which one.
+        /// The worker.
         worker: NodeId,
-        /// Which attempt it is, from 1.
+        /// The number of the attempt, from 1.
         attempt: u32,
     },
-    /// It has a result, or an error.
+    /// The job has a result or an error.
     Ended,
 }
 
@@ -87,11 +87,11 @@ struct Progress {
     result: Option<Box<Result<JobResult, JobError>>>,
 }
 
-/// Ends a job's ticket at the latest when its task ends, which may happen at any time on a closed node.
+/// Updates a ticket. Dropping it ends the ticket, because a closed node may drop the job's task at any time.
 struct TicketSender(watch::Sender<Progress>);
 
 impl TicketSender {
-    /// A ticket, and the end at which its job's task reports.
+    /// Creates a sender and its ticket.
     fn with_ticket(core: Core) -> (Self, Ticket) {
         let state = watch::Sender::new(Progress::default());
         let ticket = Ticket {
@@ -169,7 +169,7 @@ impl Ticket {
         ended.map_or_else(|| Err(closed(&self.core)), |ended| *ended)
     }
 
-    /// Cancels the job. A worker that has it is [told](super::Job::cancelled).
+    /// Cancels the job. A worker that runs it is [notified](super::Job::cancelled).
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]

@@ -1,4 +1,4 @@
-//! Working on jobs.
+//! A worker: its task receives jobs and reports free slots, and its program takes the jobs with [`Worker::next`].
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -29,7 +29,7 @@ use crate::{Channel, Inbox, InboxItem, Message, Node, Responder};
 const POLL_GRACE: Duration = Duration::from_millis(10);
 /// A dropped worker without jobs gives up its role within this time.
 const ROLE_RELEASED_WITHIN: Duration = Duration::from_millis(250);
-/// The time between two attempts to take up a role.
+/// The pause between two attempts to register the role.
 const PAUSE: Duration = Duration::from_millis(5);
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 64;
@@ -45,7 +45,7 @@ impl Node {
     }
 }
 
-/// A worker about to begin, to be awaited; see [`Node::worker`].
+/// A worker to be started, to be awaited; see [`Node::worker`].
 ///
 /// Cancel safe: dropped before it resolved, the node takes no jobs.
 ///
@@ -56,7 +56,7 @@ impl Node {
 /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
 /// use rolecast::StartWorker;
 ///
-/// // What this program's machines can bear.
+/// // What this program's machines can handle.
 /// fn careful(worker: StartWorker<'_>) -> StartWorker<'_> {
 ///     worker.at_once(2).rate(100)
 /// }
@@ -79,7 +79,7 @@ impl StartWorker<'_> {
         self
     }
 
-    /// Limits how many jobs all workers of the queue together begin per second. The lowest rate of any worker applies.
+    /// Limits how many jobs all workers of the queue together start per second. The lowest rate of any worker applies.
     pub fn rate(self, jobs_per_second: u32) -> Self {
         self.rate_per(jobs_per_second, Duration::from_secs(1))
     }
@@ -90,9 +90,9 @@ impl StartWorker<'_> {
         self
     }
 
-    /// [Cancels](Job::cancelled) a job that the program has had for this long, which is a failed attempt whatever the program then says.
+    /// [Cancels](Job::cancelled) a job that has run for this long. The attempt fails, whatever result the program then gives.
     ///
-    /// The client hears of it when the program ends the job, or after another second.
+    /// The client is notified when the program ends the job, or after another second.
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.config.time_limit = Some(limit);
         self
@@ -208,7 +208,7 @@ impl fmt::Debug for Worker {
 #[derive(Clone, Copy, Debug)]
 struct WorkerConfig {
     at_once: u32,
-    /// The least time between the starts of two jobs of the queue.
+    /// The minimum time between the starts of two jobs of the queue.
     interval: Option<Duration>,
     time_limit: Option<Duration>,
 }
@@ -223,7 +223,7 @@ impl Default for WorkerConfig {
     }
 }
 
-/// What the program and the task of one worker share.
+/// The state that a worker's task shares with its program.
 pub(super) struct WorkerState {
     pub(super) core: Core,
     pub(super) queue: RoleName,
@@ -233,57 +233,58 @@ pub(super) struct WorkerState {
     pub(super) is_stopped: watch::Sender<bool>,
     inner: Mutex<Inner>,
     pub(super) keyed: KeyedJobs,
-    /// There is a job for the program, or there will be none.
+    /// Signalled when a job is ready, or the worker stops.
     arrived: Notify,
-    /// There is something to report to the dispatcher.
+    /// Signalled when the next report may have changed.
     pub(super) changed: Notify,
 }
 
 #[derive(Default)]
 pub(super) struct Inner {
-    /// How many jobs the program may have.
+    /// The maximum number of concurrent jobs.
     at_once: u32,
     /// Jobs that the program has not taken yet.
     waiting: VecDeque<ReadyJob>,
     polling: Polling,
     is_stopped: bool,
-    /// Until when room is kept for the next job of a client whose last one has just ended.
+    /// The expiry times of slots that are reserved for the next job of the same client.
     pub(super) reserved: VecDeque<Instant>,
     /// The next report, except for the number of free slots.
     pub(super) report: WorkerReport,
     details: ReportDetails,
 }
 
+/// A job that has arrived, and that the program has not taken yet.
 pub(super) enum ReadyJob {
     Single {
         header: JobHeader,
         payload: Bytes,
         from: NodeId,
         responder: Responder,
-        /// Set if this worker sees to the further attempts.
+        /// Set if this worker is responsible for retries.
         detached: Option<Box<Detached>>,
     },
     Keyed {
         assembly: Arc<Assembly>,
-        /// The head sent by the client that began the job.
+        /// The header sent by the client that started the job.
         header: JobHeader,
         from: NodeId,
     },
 }
 
-/// Whether the program wants a job.
+/// Whether the program is polling for a job.
 #[derive(Clone, Copy, Default)]
 enum Polling {
-    /// It has not asked for one yet.
+    /// The program has not polled yet.
     #[default]
     NotYet,
     Active,
-    /// It took one at this time, or stopped waiting.
+    /// The program took a job, or stopped polling, at this time.
     Stopped(Instant),
 }
 
 impl WorkerState {
-    /// Takes up the role of a worker.
+    /// Registers the worker's role, and spawns its tasks.
     async fn start(
         core: &Core,
         queue: RoleName,
@@ -325,7 +326,7 @@ impl WorkerState {
     }
 }
 
-/// Takes jobs in, and tells the dispatcher how many more there may be, until the worker has stopped and all its jobs have ended.
+/// Receives jobs and reports free slots to the dispatcher, until the worker has stopped and all its jobs have ended.
 async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _ends: oneshot::Sender<()>) {
     let Ok(mut dispatchers) = worker.dispatcher.holder_changes() else {
         return;
@@ -381,7 +382,7 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _ends: oneshot::Sender<
                     reporter.on_reply(&worker, reply);
                 }
             }
-            // Another dispatcher knows nothing yet.
+            // A different dispatcher needs a full report.
             change = dispatchers.next() => match change {
                 Some(_) => reporter.last_sent = None,
                 None => return worker.stop(),
@@ -439,7 +440,7 @@ impl WorkerState {
         }
     }
 
-    /// Accepts a job, or gives it back if there is no room.
+    /// Queues a job for the program, or refuses it if no slot is free.
     pub(super) fn admit(self: &Arc<Self>, job: ReadyJob, now: Instant) {
         let is_granted = match &job {
             ReadyJob::Single { header, .. } | ReadyJob::Keyed { header, .. } => header.is_granted,
@@ -459,7 +460,7 @@ impl WorkerState {
         }
     }
 
-    /// The program takes a job.
+    /// Makes the [`Job`] that the program takes.
     fn start_job(self: &Arc<Self>, waiting: ReadyJob) -> Job {
         match waiting {
             ReadyJob::Single {
@@ -472,7 +473,7 @@ impl WorkerState {
                 let reply_to = if header.is_awaited {
                     ReplyTo::Client(responder)
                 } else {
-                    // Its client may have gone: the job goes on.
+                    // The job runs even if its client has gone.
                     send_reply(responder, &JobReply::Done);
                     detached.map_or(ReplyTo::Untracked, ReplyTo::Detached)
                 };
@@ -489,7 +490,7 @@ impl WorkerState {
         }
     }
 
-    /// The worker did not begin with a job: another one may.
+    /// Refuses a job that has not started, so that another worker can run it.
     fn refuse(self: &Arc<Self>, job: ReadyJob) {
         self.requeue(match job {
             ReadyJob::Single { responder, .. } => ReplyTo::Client(responder),
@@ -497,7 +498,7 @@ impl WorkerState {
         });
     }
 
-    /// Gives jobs back for which the program does not come.
+    /// Requeues the ready jobs if the program has not polled within [`POLL_GRACE`].
     fn requeue_unclaimed(self: &Arc<Self>, now: Instant) {
         let mut inner = self.lock();
         if !inner.wants_jobs(now) {
@@ -517,7 +518,7 @@ impl WorkerState {
             .await;
     }
 
-    /// Takes no more jobs, and gives back what the program has not taken.
+    /// Stops accepting jobs, and requeues those that the program has not taken.
     fn stop(self: &Arc<Self>) {
         let mut inner = self.lock();
         inner.is_stopped = true;
@@ -565,7 +566,7 @@ impl WorkerState {
 }
 
 impl Inner {
-    /// Until when the program is taken to want a job.
+    /// When the grace period after the program's last poll ends.
     fn grace_ends_at(&self) -> Option<Instant> {
         match self.polling {
             Polling::Stopped(at) => Some(at + POLL_GRACE),
@@ -581,7 +582,7 @@ impl Inner {
         }
     }
 
-    /// How many more jobs it takes.
+    /// The number of free slots.
     fn free(&self, now: Instant) -> u32 {
         let taken = self.report.running + self.waiting.len() as u32;
         match self.is_stopped || !self.wants_jobs(now) {
@@ -591,7 +592,7 @@ impl Inner {
     }
 }
 
-/// The program waits for a job.
+/// Marks the program as polling, until it is dropped.
 struct PollGuard<'a>(&'a WorkerState);
 
 impl<'a> PollGuard<'a> {

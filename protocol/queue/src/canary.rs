@@ -1,6 +1,6 @@
 //! Bugs that can be planted on purpose, to show that the checks find them.
 //!
-//! Their places are in the nodes that use this crate, each one line with `is_planted`.
+//! Each is one line with `is_planted` in `node/src/jobs`.
 
 rolecast_membership::canaries! {
     /// A client resends its parts to a run that already has them.

@@ -30,25 +30,25 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(5);
 const EXPECTED_WITHIN: Duration = Duration::from_millis(500);
 /// A node that has just started knows the mesh within this time.
 const JOINED_WITHIN: Duration = Duration::from_secs(2);
-/// The clients of the previous dispatcher turn to its successor within this time.
+/// The clients of the previous dispatcher find its successor within this time.
 const TAKEOVER: Duration = Duration::from_millis(200);
-/// A worker that has had neither a job nor room for one for this long is no alternative to any other.
+/// A worker without a job or a free slot for this long does not count as an alternative for retries.
 const IDLE_MAX: Duration = Duration::from_secs(5);
-/// How many workers that have gone are still counted in a status.
+/// How many departed workers a status still counts.
 const DEPARTED_MAX: usize = 256;
 
 /// The driver's id for a pending query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueryId(pub u64);
 
-/// How urgent a job is: its priority, and since when it waits.
+/// Orders jobs: highest priority first, then oldest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Urgency {
     priority: Reverse<u8>,
     pub(crate) since: EnqueuedAt,
 }
 
-/// A moment in microseconds of the dispatcher's clock; negative if it precedes the start of that clock.
+/// When a job was queued, in microseconds of the dispatcher's clock; negative if that precedes the start of the clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EnqueuedAt(i128);
 
@@ -63,14 +63,14 @@ impl EnqueuedAt {
     }
 }
 
-/// Who was there before a dispatcher began.
+/// The workers and clients that existed before a dispatcher started.
 #[derive(Clone, Debug, Default)]
 pub struct Predecessors {
-    /// They may have a rate, and keyed jobs that a former dispatcher has placed.
+    /// Workers, which may have a rate limit, and keyed jobs that a former dispatcher placed.
     pub workers: Vec<NodeId>,
-    /// They are known to have jobs.
+    /// Clients that are known to have jobs.
     pub clients: Vec<NodeId>,
-    /// Whether there was a dispatcher until just now, whose clients are not known.
+    /// Whether this dispatcher takes over from another one, whose clients are unknown.
     pub had_dispatcher: bool,
 }
 
@@ -86,14 +86,14 @@ enum Match {
 
 #[derive(Debug, Default)]
 struct ClientEntry {
-    /// Its next jobs.
+    /// The client's next jobs.
     heads: VecDeque<(Urgency, FailedWorkers)>,
     /// The query that waits for a free worker.
     pending_query: Option<QueryId>,
     queried_at: Time,
-    /// The number of its last answer.
+    /// The number of the last grants sent to the client.
     number: u64,
-    /// Answers that the client may not have received yet, with how many workers each granted.
+    /// The numbers of grants that the client has not acknowledged, each with its count of workers.
     unacked: VecDeque<(u64, usize)>,
     waiting: u64,
     retrying: u64,
@@ -104,15 +104,15 @@ struct ClientEntry {
 struct WorkerEntry {
     report: WorkerReport,
     details: ReportDetails,
-    /// When it last reported that it has a job or room for one, or stopped to do so.
+    /// When the worker last reported a job or a free slot, or first reported neither.
     active_at: Time,
     /// How many jobs were granted since the worker's first report.
     granted: u64,
     /// The count of arrived jobs in the first report.
     arrived_before: u64,
-    /// Since when there have been granted jobs in flight without a break.
+    /// When the number of granted jobs in flight last rose from zero.
     granted_at: Time,
-    /// When the worker was last chosen.
+    /// The dispatcher's `grant_count` when this worker was last chosen.
     last_grant: u64,
 }
 
@@ -148,7 +148,7 @@ impl WorkerEntry {
         self.granted -= self.in_flight();
     }
 
-    /// The worker's rank among the free ones: by free slots, and then by longest wait.
+    /// The worker's rank; `None` if it has no free slot.
     fn rank(&self, node: NodeId) -> Option<WorkerRank> {
         let free_slots = u64::from(self.report.free).saturating_sub(self.in_flight());
         (free_slots > 0).then_some(WorkerRank {
@@ -171,14 +171,14 @@ pub struct Dispatcher {
     keys: KeyTable,
     /// By this time, all clients have reported their jobs.
     knows_all_at: Time,
-    /// The workers and the clients that are expected, and have not been heard.
+    /// The expected workers and clients that have not reported yet.
     unreported_workers: BTreeSet<NodeId>,
     unreported_clients: BTreeSet<NodeId>,
-    /// Until then, nothing is granted while any of them is unheard.
+    /// Until this time, nothing is granted while one of them has not reported.
     expects_until: Time,
     /// Nothing is granted before this time.
     opens_at: Time,
-    /// Until when the rate or the opening holds a job back.
+    /// When the next job may start, if the rate limit or the takeover delays it.
     held_until: Option<Time>,
     departed: VecDeque<WorkerCounts>,
     rate_limiter: RateLimiter,
@@ -193,7 +193,7 @@ impl Dispatcher {
         Dispatcher::default()
     }
 
-    /// Waits briefly for those who were there before, so that the first grants keep the order and the rate.
+    /// Delays grants briefly until existing workers and clients have reported, so that the first grants respect the order and the rate.
     pub fn expect(&mut self, now: Time, before: Predecessors) {
         self.knows_all_at = now + REPORTED_WITHIN;
         self.expects_until = now + EXPECTED_WITHIN;
@@ -205,7 +205,7 @@ impl Dispatcher {
         self.unreported_clients.extend(before.clients);
     }
 
-    /// This node has learnt of a client with jobs. Just after the start, as while the node joins the mesh, that client is awaited.
+    /// Waits for a client with jobs too, if it appears just after the start, as it may while this node joins the mesh.
     pub fn expect_client(&mut self, now: Time, client: NodeId) {
         if now < self.knows_all_at + JOINED_WITHIN && !self.clients.contains_key(&client) {
             self.unreported_clients.insert(client);
@@ -221,7 +221,7 @@ impl Dispatcher {
         }
     }
 
-    /// Handles a node's query. Every query gets one answer.
+    /// Handles a node's query. Every query gets one reply.
     pub fn handle_query(&mut self, now: Time, id: QueryId, from: NodeId, query: DispatchQuery) {
         if matches!(query, DispatchQuery::Demand(_) | DispatchQuery::Locate(_)) {
             self.unreported_clients.remove(&from);
@@ -262,7 +262,7 @@ impl Dispatcher {
         self.assign_jobs(now);
     }
 
-    /// What to answer.
+    /// The next reply to send.
     pub fn poll_reply(&mut self) -> Option<(QueryId, DispatchReply)> {
         self.replies.pop_front()
     }
@@ -273,7 +273,7 @@ impl Dispatcher {
         self.next_tick.min(held_until)
     }
 
-    /// Time has passed.
+    /// Expires what has timed out, and grants the jobs that were delayed.
     pub fn handle_timeout(&mut self, now: Time) {
         if now >= self.next_tick {
             self.next_tick = now + TICK;
@@ -282,7 +282,7 @@ impl Dispatcher {
         self.assign_jobs(now);
     }
 
-    /// A node has left or is dead.
+    /// Removes a node that has left or failed.
     pub fn remove(&mut self, node: NodeId) {
         if let Some(worker) = self.workers.remove(&node) {
             worker.rank(node).map(|rank| self.free.remove(&rank));
@@ -369,7 +369,7 @@ impl Dispatcher {
         self.throughput.add(now, ended.saturating_sub(before));
     }
 
-    /// Changes what is known of a worker, and finds its new place among those that are free.
+    /// Updates a worker's entry, and its rank among the free workers.
     fn update_worker(&mut self, node: NodeId, change: impl FnOnce(&mut WorkerEntry)) {
         if let Some(worker) = self.workers.get_mut(&node) {
             worker.rank(node).map(|rank| self.free.remove(&rank));
@@ -378,7 +378,7 @@ impl Dispatcher {
         }
     }
 
-    /// Puts a client among those that wait, if it has a job and an open query.
+    /// Adds a client to `waiting`, if it has a job and a pending query.
     fn mark_waiting(&mut self, node: NodeId) {
         let client = self.clients.get(&node);
         let client = client.filter(|client| client.pending_query.is_some());
@@ -503,7 +503,7 @@ impl Dispatcher {
         }
     }
 
-    /// How long a client may reuse its workers without asking. Zero unless no other client has jobs, and all jobs may begin at once.
+    /// How long a client may reuse its slots without asking. Zero if other jobs wait, the rate is limited, or this dispatcher has just started.
     fn reuse_ms(&self, now: Time, client: NodeId) -> u32 {
         let mut clients = self.clients.iter();
         let others_wait = clients.any(|(node, other)| *node != client && !other.heads.is_empty());
@@ -518,7 +518,7 @@ impl Dispatcher {
         }
     }
 
-    /// A job of a client gets its worker.
+    /// Removes a client's job that has been granted a worker.
     fn take_head(&mut self, client: NodeId, index: usize) {
         self.unmark_waiting(client);
         let waits = self.clients.get_mut(&client);
@@ -589,7 +589,7 @@ fn urgency(now: Time, QueueHead { priority, age_ms }: QueueHead) -> Urgency {
     }
 }
 
-/// No worker is free.
+/// The reply when no worker is free.
 fn no_grants(number: u64) -> DispatchReply {
     DispatchReply::Grants(Grants {
         number,

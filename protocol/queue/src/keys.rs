@@ -1,6 +1,6 @@
 //! Which worker has which keyed job.
 //!
-//! All parts of a keyed job go to one worker: the first client that names its key has the job placed where there is room, and every other client is sent there.
+//! All parts of a keyed job go to one worker: the first client that names its key has the job placed at a free worker, and every other client is sent there.
 //! *Invariant: a key is placed again only after its worker has released it or has gone.*
 //!
 //! A new dispatcher does not know what its predecessor placed, so it asks the workers first.
@@ -30,7 +30,7 @@ const ENDED_MAX: usize = 4_096;
 
 /// A run of a job, with the job's key.
 type KeyedRun = (JobKey, RunId);
-/// Answers, each with its query.
+/// Replies, each with its query.
 type Replies = Vec<(QueryId, DispatchReply)>;
 
 /// The keyed jobs of one queue.
@@ -38,7 +38,7 @@ type Replies = Vec<(QueryId, DispatchReply)>;
 pub(crate) struct KeyTable {
     placed: BTreeMap<JobKey, Placement>,
     waiting: BTreeMap<JobKey, UnplacedJob>,
-    /// Those that a client wants to begin, the most urgent one first.
+    /// The waiting jobs that a client wants to start, the most urgent one first.
     order: BTreeSet<(Urgency, JobKey)>,
     /// Jobs whose queries have just timed out, and when. They still count as waiting.
     timed_out: BTreeMap<JobKey, (EnqueuedAt, Time)>,
@@ -54,7 +54,7 @@ pub(crate) struct KeyTable {
 struct Placement {
     worker: NodeId,
     run: RunId,
-    /// When a client was sent there last.
+    /// When a client was last sent there.
     at: Time,
 }
 
@@ -94,13 +94,13 @@ impl EndedRuns {
 }
 
 impl KeyTable {
-    /// These workers may have jobs that a former dispatcher has placed.
+    /// Waits for the reports of these workers, which may have jobs that a former dispatcher placed.
     pub(crate) fn expect(&mut self, now: Time, workers: impl IntoIterator<Item = NodeId>) {
         self.unreported.extend(workers);
         self.unreported_until = now + REPORTED_WITHIN;
     }
 
-    /// A client asks where a job is; answers at once if that is known.
+    /// Handles a client's query for a job's worker; replies at once if the job is placed.
     pub(crate) fn locate(
         &mut self,
         now: Time,
@@ -130,7 +130,7 @@ impl KeyTable {
                 }
                 return Some(placement.reply());
             }
-            // What this client has sent would come twice if it joined the same run again.
+            // The client's parts would arrive twice if it rejoined the same run.
             Some(_) if urgency.is_some() => drop(self.placed.remove(&key)),
             _ => {}
         }
@@ -164,9 +164,9 @@ impl KeyTable {
         order.filter_map(|(urgency, key)| Some((*urgency, key, &self.waiting.get(key)?.avoids)))
     }
 
-    /// Places a job at a worker; returns the answers to all who asked for it.
+    /// Starts a run at a worker; returns the replies to all pending queries for the job.
     pub(crate) fn assign(&mut self, now: Time, key: JobKey, worker: NodeId) -> Replies {
-        // Another dispatcher counts from another time.
+        // Starting from the clock keeps the ids of different dispatchers apart.
         self.runs = now.as_micros().max(self.runs + 1);
         let run = RunId(self.runs);
         self.place(
@@ -190,7 +190,7 @@ impl KeyTable {
         queries.map(|(id, _)| (id, reply.clone())).collect()
     }
 
-    /// A worker says which jobs it has. Gives those that it has lost, and answers to clients that waited for one.
+    /// Handles a worker's list of jobs. Returns the jobs that it has lost, and the replies to clients that waited for one.
     pub(crate) fn on_report(
         &mut self,
         now: Time,
@@ -231,7 +231,7 @@ impl KeyTable {
         placement.is_some_and(|placement| (placement.worker, placement.run) == (worker, run))
     }
 
-    /// A worker wants to end a job, or to give it back.
+    /// Decides whether a worker may end or requeue a job.
     pub(crate) fn release(
         &mut self,
         worker: NodeId,
@@ -256,7 +256,7 @@ impl KeyTable {
         Released::Yes
     }
 
-    /// A worker has gone, and its jobs with it.
+    /// Forgets a departed worker and its jobs.
     pub(crate) fn remove(&mut self, worker: NodeId) {
         self.unreported.remove(&worker);
         self.placed
@@ -285,7 +285,7 @@ impl KeyTable {
         replies
     }
 
-    /// Since when the oldest job waits.
+    /// When the oldest waiting job was queued.
     pub(crate) fn oldest(&self) -> Option<EnqueuedAt> {
         let timed_out = self.timed_out.values().map(|(since, _)| *since);
         self.order

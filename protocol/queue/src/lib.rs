@@ -1,12 +1,12 @@
-//! Who gets the next job of a queue: a pure core without I/O, clock or randomness.
+//! The dispatcher of a job queue: a pure core without I/O, clock or randomness.
 //!
 //! One node is the **dispatcher** of a queue.
-//! Clients tell it how urgent their next jobs are, workers how many they would take, and it hands out **grants**: a client that has one sends its most urgent job straight to that worker.
+//! Clients report their next jobs, and workers their free slots. The dispatcher replies with **grants**: a client that has one sends its most urgent job straight to that worker.
 //! So no payload passes the dispatcher, and a million waiting jobs cost it nothing.
 //! Nothing is lost when it dies: clients and workers report to its successor.
 //!
-//! Only the client of a job says where it runs, so that it never runs twice at the same time, however many dispatchers there are for a moment.
-//! A worker takes no more jobs than it said, whatever a dispatcher believes.
+//! Only a job's client decides where it runs, so a job never runs twice at the same time, even while there are several dispatchers.
+//! A worker accepts no more jobs than it has slots, whatever a dispatcher grants.
 //!
 //! A **keyed job** is one to which many clients send parts; `keys.rs` says how they all find the same worker.
 

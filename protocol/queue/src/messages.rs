@@ -1,4 +1,4 @@
-//! What clients and workers say to the dispatcher of a queue, and what it answers.
+//! The queries that clients and workers send to the dispatcher of a queue, and its replies.
 //!
 //! Release `49012fe` skips what follows the last field that it knows.
 //! So a field that was added later ends its message, and is read with [`or_default`].
@@ -60,14 +60,14 @@ impl TryFrom<String> for JobKey {
     }
 }
 
-/// One run of a keyed job: a key is used again, and a job begins anew if its worker is lost.
+/// Identifies one run of a keyed job. Keys are reused, and a job starts over if its worker is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RunId(pub u64);
 
 /// A text is too long to be a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyTooLong {
-    /// How long it is.
+    /// The length of the text.
     pub bytes: usize,
 }
 
@@ -80,7 +80,7 @@ impl fmt::Display for KeyTooLong {
 
 impl std::error::Error for KeyTooLong {}
 
-/// What a dispatcher is asked or told.
+/// A request to a dispatcher.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DispatchQuery {
     /// A client has jobs.
@@ -89,11 +89,11 @@ pub enum DispatchQuery {
     Locate(Locate),
     /// A worker asks whether it may end a keyed job. Only the worker at which the dispatcher placed the job may.
     Release {
-        /// Which one.
+        /// The job's key.
         key: JobKey,
-        /// In which run.
+        /// The run to release.
         run: RunId,
-        /// Whether it has ended, or is given back for another worker.
+        /// Whether the job has ended, as opposed to being requeued.
         has_ended: bool,
     },
     /// A worker reports its state.
@@ -105,18 +105,18 @@ pub enum DispatchQuery {
     Status,
 }
 
-/// What a client wants.
+/// A client's request for workers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Demand {
-    /// The number of the last [`Grants`] that it has got from this dispatcher.
+    /// The number of the last [`Grants`] that the client received from this dispatcher.
     pub seen: u64,
     /// Its next jobs, the most urgent one first.
     pub heads: Vec<QueueHead>,
-    /// How many jobs wait, with those that it does not name.
+    /// How many jobs wait, including those not in `heads`.
     pub waiting: u64,
-    /// For how many milliseconds the oldest one has waited.
+    /// The age of the oldest job.
     pub oldest_ms: u64,
-    /// Workers for which it had no job left.
+    /// Granted workers for which the client had no job left.
     pub returned: Vec<NodeId>,
     /// For each of the heads, the workers that it avoids; empty if none avoids any.
     #[serde(deserialize_with = "or_default")]
@@ -126,23 +126,23 @@ pub struct Demand {
     pub retrying: u64,
 }
 
-/// A job that waits.
+/// One of the jobs at the front of a client's backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueHead {
-    /// Jobs with a larger priority go first.
+    /// Jobs with a higher priority go first.
     pub priority: u8,
-    /// For how many milliseconds it has waited.
+    /// How long the job has waited.
     pub age_ms: u64,
 }
 
-/// A client wants to take part in a keyed job.
+/// A client's query for the worker of a keyed job.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Locate {
-    /// Which one.
+    /// The job's key.
     pub key: JobKey,
     /// How urgent the job is if no worker has it; `None` if the client only waits for others to begin it.
     pub head: Option<QueueHead>,
-    /// The last run to which the client was sent, if it cannot take part in that: its worker does not have it, or is out of reach.
+    /// The last run to which the client was sent, if it cannot join that run because the worker has lost it or is unreachable.
     pub excluded: Option<RunId>,
     /// Whether the client wants to know if that run has ended nevertheless.
     pub asks_if_ended: bool,
@@ -151,20 +151,20 @@ pub struct Locate {
     pub avoids: FailedWorkers,
 }
 
-/// The state of a worker, and how many jobs it would take. It reports every change, and each report replaces the one before.
+/// The state of a worker. It reports every change, and each report replaces the one before.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerReport {
-    /// How many jobs it would take at this moment.
+    /// The number of free slots.
     pub free: u32,
-    /// How many it works on.
+    /// The number of running jobs.
     pub running: u32,
     /// How many jobs, granted by any dispatcher, have arrived since the worker started, including those that it refused.
     pub arrived: u64,
-    /// How many jobs a second all workers together may begin, if that is limited; rounded up, for legacy dispatchers.
+    /// The queue's rate limit in jobs per second, if any; rounded up, for legacy dispatchers.
     pub rate: Option<u32>,
-    /// How many jobs it has done.
+    /// How many jobs the worker has completed.
     pub done: u64,
-    /// How many have failed.
+    /// How many attempts have failed.
     pub failed: u64,
     /// Why the last one failed.
     pub last_failure: String,
@@ -172,30 +172,30 @@ pub struct WorkerReport {
     pub keys: Option<Vec<(JobKey, RunId)>>,
 }
 
-/// The rest of a worker's report. A [`QueueStatus`] lists reports one after the other, so they cannot grow.
+/// Further fields of a [`WorkerReport`], which cannot grow because a [`QueueStatus`] encodes reports back to back.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportDetails {
-    /// Tells this worker from earlier ones of its node.
+    /// Distinguishes this worker from earlier ones on its node.
     pub incarnation: u64,
-    /// The least time between the starts of two jobs of the queue, if this worker limits the rate.
+    /// The minimum time between the starts of two jobs of the queue, if this worker limits the rate.
     pub interval: Option<Duration>,
 }
 
-/// What a dispatcher answers.
+/// A dispatcher's reply to a [`DispatchQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DispatchReply {
-    /// To a client.
+    /// The reply to a demand.
     Grants(Grants),
-    /// To a worker.
+    /// The reply to a report.
     ReportAck {
-        /// The keyed jobs that it has lost to another worker, or to the next one that is free.
+        /// The keyed jobs that the worker has lost to another worker, or to the next free one.
         lost: Vec<(JobKey, RunId)>,
         /// Whether clients wait for a worker.
         has_demand: bool,
     },
     /// Where a keyed job is.
     Located(Location),
-    /// Whether it is over.
+    /// Whether the worker may end its keyed job.
     Released(Released),
     /// The state of the queue.
     Status(QueueStatus),
@@ -204,11 +204,11 @@ pub enum DispatchReply {
 /// Where a keyed job is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Location {
-    /// At a worker.
+    /// The job is placed.
     At {
-        /// Which one.
+        /// The job's worker.
         worker: NodeId,
-        /// In which run.
+        /// The current run.
         run: RunId,
     },
     /// The run had ended before its worker was lost.
@@ -220,7 +220,7 @@ pub enum Location {
 /// Whether a worker may end a keyed job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Released {
-    /// It may.
+    /// The worker may end the job.
     Yes,
     /// The job is another worker's.
     No,
@@ -231,7 +231,7 @@ pub enum Released {
 /// Workers that are free for a client.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grants {
-    /// Rises with every answer to this client.
+    /// The sequence number of the grants to this client.
     pub number: u64,
     /// One entry per granted job; a worker may appear several times.
     pub workers: Vec<NodeId>,
@@ -247,9 +247,9 @@ pub struct Grants {
 pub struct QueueStatus {
     /// How many jobs wait.
     pub waiting: u64,
-    /// How many clients have told of them.
+    /// How many clients have waiting jobs.
     pub clients: u64,
-    /// For how many milliseconds the oldest one has waited.
+    /// The age of the oldest job.
     pub oldest_ms: u64,
     /// How many jobs ended in the last ten seconds.
     pub ended_lately: u64,
@@ -266,21 +266,21 @@ pub struct QueueStatus {
 /// How many jobs one incarnation of a worker has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerCounts {
-    /// Its node.
+    /// The worker's node.
     pub node: NodeId,
     /// As in its [`ReportDetails`].
     pub incarnation: u64,
-    /// How many jobs it has done.
+    /// How many jobs it has completed.
     pub done: u64,
-    /// How many have failed.
+    /// How many attempts have failed.
     pub failed: u64,
 }
 
 /// A worker's last report.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerStatus {
-    /// Which one.
+    /// The worker's node.
     pub node: NodeId,
-    /// What it said.
+    /// The report.
     pub report: WorkerReport,
 }

@@ -1,4 +1,4 @@
-//! How many jobs a second begin, and how many ended lately.
+//! The rate limit and the throughput of a queue.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use rolecast_membership::Time;
 
-/// Jobs may begin this much early, so that the rate is reached although they come in bursts.
+/// Jobs may start this much early, so that the rate is reached even if they arrive in bursts.
 const BURST_TOLERANCE: Duration = Duration::from_millis(50);
-/// A longer interval is taken for this one.
+/// Longer intervals are clamped to this one.
 const INTERVAL_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// Limits how many jobs begin.
+/// Limits the rate at which jobs start.
 ///
 /// Each job moves the time of the next one on by the interval: the generic cell rate algorithm (ITU-T I.371).
 #[derive(Debug, Default)]
@@ -23,7 +23,7 @@ pub(crate) struct RateLimiter {
 }
 
 impl RateLimiter {
-    /// A worker changes the interval that it asks for.
+    /// Replaces the interval that one worker asks for.
     pub(crate) fn replace(&mut self, before: Option<Duration>, after: Option<Duration>) {
         if let Some(after) = after {
             *self.intervals.entry(after).or_default() += 1;
@@ -52,13 +52,13 @@ impl RateLimiter {
         Time::ZERO + due.since(Time::ZERO).saturating_sub(BURST_TOLERANCE)
     }
 
-    /// A job begins.
+    /// Counts a job that starts.
     pub(crate) fn take(&mut self, now: Time) {
         let due = self.last.map_or(now, |last| last + self.interval());
         self.last = Some(due.max(now));
     }
 
-    /// A job that was counted has not begun.
+    /// Refunds a job that was counted but did not start.
     pub(crate) fn refund(&mut self) {
         let since_start = |last: Time| last.since(Time::ZERO).checked_sub(self.interval());
         self.last = self.last.and_then(since_start).map(|at| Time::ZERO + at);
@@ -68,7 +68,7 @@ impl RateLimiter {
 /// The window over which ended jobs are counted, in seconds.
 const SECONDS: u64 = 10;
 
-/// How many jobs ended lately.
+/// Counts the jobs that ended in the last [`SECONDS`].
 #[derive(Debug, Default)]
 pub(crate) struct Throughput {
     /// The second, and how many ended in it.

@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 /// How many workers a job remembers.
 const FAILED_AT_MAX: usize = 8;
-/// So many workers always include one that a job does not avoid.
+/// This many workers always include one that a job does not avoid.
 pub(crate) const ALTERNATIVES_MAX: usize = FAILED_AT_MAX + 1;
-/// A longer pause is taken for this one.
+/// Longer pauses are clamped to this one.
 const PAUSE_MAX: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// Exponential back-off with jitter.
@@ -22,7 +22,7 @@ pub struct BackOff {
 }
 
 impl BackOff {
-    /// For jobs that do not say: it grows quickly, so that a few attempts outlast a restart.
+    /// The default, which grows quickly so that a few attempts outlast a restart.
     pub const DEFAULT: BackOff = BackOff {
         first: Duration::from_millis(100),
         longest: Duration::from_secs(60),
@@ -39,7 +39,7 @@ impl BackOff {
         }
     }
 
-    /// The pause after so many failures. `random` picks it from a span whose end is 1.5 times its start, within the range.
+    /// The pause after this many failures. `random` picks it from a span whose end is 1.5 times its start, within the range.
     #[must_use]
     pub fn pause(&self, failures: u32, random: u16) -> Duration {
         let first = self.first.min(PAUSE_MAX);
@@ -66,7 +66,7 @@ impl From<Vec<NodeId>> for FailedWorkers {
 }
 
 impl FailedWorkers {
-    /// Records a failure. Once every worker has failed the job, it goes round again, beginning with the others.
+    /// Records a failure. Once every worker has failed the job, the list starts over with only this worker.
     pub fn add(&mut self, worker: NodeId, alternatives: &[NodeId]) {
         self.0.retain(|known| *known != worker);
         self.0.push(worker);

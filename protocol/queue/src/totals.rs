@@ -1,4 +1,4 @@
-//! How many jobs of a queue have ended, as one observer has seen it: counts that never fall while workers come and go.
+//! Monotonic counts of a queue's ended jobs, as one observer sees them while workers come and go.
 
 use std::collections::BTreeMap;
 

@@ -57,7 +57,7 @@ fn nothing_of_a_command_outlives_its_job() {
         (&["--text", "quick"], "done"),
         (&["--text", "endless"], "too large"),
         (&["--text", "slow", "--attempts", "1"], "time limit of 2s"),
-        (&["--text", "slow", "--timeout", "1s"], "the time was up"),
+        (&["--text", "slow", "--timeout", "1s"], "the job timed out"),
     ] {
         let ended = place.visit(&seed, &[&["submit", "q"], args].concat());
         assert!(

@@ -2,10 +2,10 @@
 //!
 //! Each client waits for the end of the job with one pending request, and sends its parts chunk by chunk.
 //! A chunk is answered once the program has read it, so that a client is never more than one chunk ahead.
-//! *Invariant: a client hears of a result only if the program has taken all that this client sent before.*
+//! *Invariant: a client receives a result only if the program has taken everything that this client sent before.*
 //!
 //! The program cannot unread a part. So when a client withdraws one, the run is lost, and the other clients send their parts again.
-//! *Invariant: the parts end, and the job is done, only while every client with conditional parts attends.*
+//! *Invariant: the parts end, and the job is done, only while every client with conditional parts is connected.*
 //! A client that has died is not noticed at once, so each confirms that it is there after the last part has begun.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -29,7 +29,7 @@ use crate::jobs::packet::{
 use crate::runtime::{encode, watch};
 use crate::{Channel, Responder};
 
-/// How long a client that becomes unreachable has to come back.
+/// How long an unreachable client has to reconnect.
 pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The largest first chunk of a part.
 pub(super) const FIRST_CHUNK_BYTES_MAX: usize = 64 << 10;
@@ -68,7 +68,7 @@ struct AssemblyState {
     participants: BTreeMap<SubmissionId, Participant>,
     /// The parts that the program has not taken.
     parts: VecDeque<IncomingPart>,
-    /// How many parts there have been.
+    /// How many parts have started to arrive.
     begun: u64,
     /// How many parts the program has taken.
     taken: u64,
@@ -76,7 +76,7 @@ struct AssemblyState {
     expected: Option<u64>,
     /// The names that have been counted.
     names: BTreeSet<PartName>,
-    /// Clients with conditional parts that do not attend at this moment.
+    /// Disconnected clients with conditional parts.
     absent: BTreeSet<SubmissionId>,
     /// Whether the clients have been asked to confirm their parts.
     is_confirming: bool,
@@ -86,7 +86,7 @@ struct AssemblyState {
 }
 
 impl AssemblyState {
-    /// Tells the clients to send their parts again.
+    /// The reply that tells the clients to resend their parts.
     fn again(&self) -> Bytes {
         pack(
             &JobReply::Again,
@@ -95,7 +95,7 @@ impl AssemblyState {
     }
 }
 
-/// What has become of a client.
+/// Whether a client is connected.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Presence {
     #[default]
@@ -111,22 +111,22 @@ enum Contribution {
     #[default]
     Nothing,
     Parts,
-    /// Parts that count only while it attends.
+    /// Parts that count only while the client is connected.
     ConditionalParts,
 }
 
-/// A client that takes part.
+/// A client that has joined the job.
 #[derive(Default)]
 struct Participant {
-    /// Waits for the end of the job.
+    /// The pending `Join` request, which is answered when the job ends.
     responder: Option<Responder>,
-    /// How often the client has attended.
+    /// How often the client has joined.
     joins: u64,
     /// The number of its next chunk.
     next: u64,
     /// The program has read all chunks before this one.
     read: Arc<AtomicU64>,
-    /// The part that is coming.
+    /// The part that is being received.
     part: Option<mpsc::Sender<Chunk>>,
     /// Whether that part has a name, and counts.
     is_named: bool,
@@ -138,13 +138,13 @@ struct Participant {
 }
 
 impl Participant {
-    /// Breaks off the part that is coming; returns whether the run is spoilt, because that part's name has been counted.
+    /// Aborts the open part; returns whether that corrupts the run, because the part's name has been counted.
     fn break_part(&mut self) -> bool {
         self.part.take().is_some() && self.is_named
     }
 }
 
-/// A piece of a part, whose client hears when it has been read.
+/// A piece of a part. It is acknowledged when the program reads it.
 pub(super) struct Chunk {
     pub(super) bytes: Bytes,
     pub(super) ends: bool,
@@ -153,7 +153,7 @@ pub(super) struct Chunk {
     client: Responder,
 }
 
-/// A part that has begun to come.
+/// A part whose first chunk has arrived.
 pub(super) struct IncomingPart {
     pub(super) submission: SubmissionId,
     pub(super) name: Option<PartName>,
@@ -164,7 +164,7 @@ pub(super) struct IncomingPart {
 
 /// Sizes the next chunks: the more parts arrive at once, the smaller the chunks.
 pub(super) struct ChunkSizer {
-    /// Parts that come in more than one chunk.
+    /// The number of open parts with more than one chunk.
     multi_chunk_parts: AtomicUsize,
     /// The largest payload that travels in one piece.
     bytes_max: usize,
@@ -185,7 +185,7 @@ impl ChunkSizer {
     }
 }
 
-/// No chunk has more bytes than this.
+/// The maximum size of a chunk.
 pub(super) fn chunk_bytes_max(limits: &Limits) -> usize {
     let in_one_piece = limits.payload_bytes_max.saturating_sub(HEADER_BYTES_MAX);
     in_one_piece.clamp(1, CHUNK_BYTES_MAX)
@@ -221,7 +221,7 @@ impl Chunk {
     }
 }
 
-/// Passes a chunk on to the program. If that has dropped the part, it wants no more of it.
+/// Forwards a chunk to the program, or discards it if the program has dropped the part.
 fn forward(part: &mpsc::Sender<Chunk>, chunk: Chunk, sizer: &ChunkSizer) {
     if let Err(unwanted) = part.try_send(chunk) {
         unwanted.into_inner().take(sizer);
@@ -233,7 +233,7 @@ fn reply_to_chunk(client: Responder, end: ChunkReply) {
     let _ = client.send_reply(encode(&end));
 }
 
-/// One attendance of a client.
+/// One pending `Join` request of a client.
 pub(super) struct Connection {
     submission: SubmissionId,
     number: u64,
@@ -241,7 +241,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// The client, unless it has attended again since.
+    /// The client, unless it has rejoined since.
     fn participant<'a>(&self, state: &'a mut AssemblyState) -> Option<&'a mut Participant> {
         let participant = state.participants.get_mut(&self.submission);
         participant.filter(|participant| participant.joins == self.number)
@@ -261,7 +261,7 @@ impl Assembly {
         }
     }
 
-    /// A client takes part, or is back.
+    /// Handles a client's first or repeated `Join`.
     pub(super) fn join(
         &self,
         submission: SubmissionId,
@@ -314,7 +314,7 @@ impl Assembly {
         })
     }
 
-    /// A client's request has ended. Returns whether the job waits for that client to come back.
+    /// Handles the end of a client's request. Returns whether the job waits for that client to reconnect.
     pub(super) fn on_disconnect(&self, connection: &Connection) -> bool {
         let mut state = self.state();
         let contribution = connection
@@ -327,7 +327,7 @@ impl Assembly {
         contribution.is_some() && !state.is_ending
     }
 
-    /// A client has not come back: breaks off its open part, and gives the run up if that cannot go on without it.
+    /// Aborts the open part of a client that did not reconnect, and abandons the run if it depends on that client.
     pub(super) fn on_reconnect_timeout(&self, connection: &Connection) {
         let mut state = self.state();
         let Some(participant) = connection.participant(&mut state) else {
@@ -352,7 +352,7 @@ impl Assembly {
         self.lose_if(state, is_corrupt || is_abandoned);
     }
 
-    /// A client takes its parts back.
+    /// Withdraws a client's parts, which abandons the run.
     pub(super) fn withdraw(&self, submission: SubmissionId) {
         let state = self.state();
         let participant = state.participants.get(&submission);
@@ -361,7 +361,7 @@ impl Assembly {
         self.lose_if(state, has_parts && !is_planted(Canary::WithdrawnCounts));
     }
 
-    /// Gives the run up, unless it is about to end.
+    /// Abandons the run if `is_lost`, unless it is about to end.
     fn lose_if(&self, state: MutexGuard<'_, AssemblyState>, is_lost: bool) {
         let is_lost = is_lost && !state.is_ending;
         drop(state);
@@ -370,7 +370,7 @@ impl Assembly {
         }
     }
 
-    /// A chunk has come.
+    /// Handles a chunk.
     pub(super) fn receive(
         &self,
         from: NodeId,
@@ -562,7 +562,7 @@ impl Assembly {
         may_end
     }
 
-    /// Asks the dispatcher whether this worker may end the job, as long as that takes.
+    /// Asks the dispatcher whether this worker may end the job, and retries until it has an answer.
     async fn release(&self, dispatcher: &Channel, has_ended: bool) -> bool {
         let query = DispatchQuery::Release {
             key: self.key.clone(),
@@ -579,7 +579,7 @@ impl Assembly {
         }
     }
 
-    /// Tells the clients how the job has ended, except those with parts that the program has not seen.
+    /// Sends the outcome to the clients. Those with parts that the program has not seen are told to resend.
     fn notify_clients(&self, end: &JobReply, result: &[u8]) {
         let mut state = self.state();
         state.is_ending = true;

@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, ReadBuf};
 use super::assembly::{Assembly, IncomingPart};
 use crate::PayloadError;
 
-/// The parts of a keyed job, in the order in which they come; see [`Job::parts`](crate::Job::parts).
+/// The parts of a keyed job, in order of arrival; see [`Job::parts`](crate::Job::parts).
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -53,7 +53,7 @@ impl Parts {
         Parts { assembly }
     }
 
-    /// The next part, as soon as it begins to come.
+    /// The next part, as soon as its first bytes arrive.
     ///
     /// Returns `None` after the [announced number](super::KeyedJob::parts) of parts, after the job has ended, and if it is [cancelled](crate::Job::cancelled); [`is_complete`](Self::is_complete) tells these apart.
     /// Cancel safe.
@@ -66,7 +66,7 @@ impl Parts {
         })
     }
 
-    /// Whether the parts have ended because all of them have come. Check this before storing anything made of them.
+    /// Whether the parts ended because all of them arrived. Check this before storing anything derived from them.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.assembly
@@ -81,7 +81,7 @@ impl fmt::Debug for Parts {
     }
 }
 
-/// A part of a keyed job, while it comes: gather it with [`into_bytes`](Part::into_bytes), or read it as an [`AsyncRead`].
+/// A streamed part of a keyed job: collect it with [`into_bytes`](Part::into_bytes), or read it as an [`AsyncRead`].
 ///
 /// Dropping it discards the rest.
 pub struct Part {
@@ -153,7 +153,7 @@ impl Part {
 
 impl Drop for Part {
     fn drop(&mut self) {
-        // What the program does not want counts as read.
+        // Discarded chunks count as read.
         self.incoming.chunks.close();
         while let Ok(chunk) = self.incoming.chunks.try_recv() {
             chunk.take(&self.incoming.sizer);

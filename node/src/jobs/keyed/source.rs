@@ -17,7 +17,7 @@ pub(super) enum PartSource<'a> {
 }
 
 impl PartSource<'_> {
-    /// The next chunk of at most so many bytes, and whether it is the last one.
+    /// The next chunk of at most `bytes_max` bytes, and whether it is the last one.
     pub(super) async fn next(&mut self, bytes_max: usize) -> Result<(Bytes, bool), JobError> {
         match self {
             PartSource::Whole(rest) => {

@@ -1,4 +1,4 @@
-//! A client's part in a keyed job: it stays in touch with the worker, and brings it one chunk after the other.
+//! A client's upload to a keyed job: it keeps a `Join` request pending at the worker, and sends one chunk at a time.
 
 use std::future::{IntoFuture as _, poll_fn};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ use crate::{Channel, Reply};
 const WITHDRAWN_WITHIN: Duration = Duration::from_secs(1);
 /// The longest time between two attempts to reach a worker.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// The first such time.
+/// The initial time between two attempts to reach a worker.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// How a keyed job has ended for a client.
@@ -38,17 +38,17 @@ pub(super) enum RunOutcome {
         reason: String,
         is_rejected: bool,
     },
-    /// The worker does not have it any more, or has ended it without all that this client sent.
+    /// The worker has lost the job, or has ended it without some of this client's parts.
     Again {
         is_counted: bool,
     },
     /// The job was about to end or had not begun, and this client has sent nothing.
     TooLate,
-    /// The worker has gone, or the job has ended, while this client was out of reach.
+    /// The worker has gone, or the job has ended, while this client was unreachable.
     Lost,
 }
 
-/// A client's participation in a job at one worker. Dropping it ends the participation.
+/// A client's upload to one run at one worker. Dropping it leaves the job.
 pub(super) struct Upload {
     core: Core,
     workers: Channel,
@@ -57,13 +57,13 @@ pub(super) struct Upload {
     submission: u64,
     /// The number of the next chunk.
     next: u64,
-    /// How many bytes that may have.
+    /// The maximum size of the next chunk.
     next_bytes_max: usize,
     /// Whether a part has begun and is not complete.
     is_open: bool,
-    /// Whether dropping the participation withdraws its parts.
+    /// Whether dropping the upload withdraws its parts.
     pub(super) withdraws: bool,
-    /// Whether the worker may have something.
+    /// Whether the worker may have received data.
     has_sent: Arc<AtomicBool>,
     /// Whether the `Join` request is in flight, which has to precede the chunks.
     join_sent: watch::Receiver<bool>,
@@ -71,7 +71,7 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    /// Takes part in a job at the worker that has it.
+    /// Joins a job at its worker.
     pub(super) fn begin(core: &Core, workers: Channel, worker: NodeId, header: Join) -> Self {
         let (ends, end) = watch::channel(None);
         let (join_sender, join_sent) = watch::channel(false);
@@ -106,12 +106,12 @@ impl Upload {
         }
     }
 
-    /// Whether the worker may have something of this client.
+    /// Whether the worker may have received data from this client.
     pub(super) fn has_sent(&self) -> bool {
         self.has_sent.load(Ordering::Relaxed)
     }
 
-    /// Whether a chunk has been on its way.
+    /// Whether any chunk has been sent.
     pub(super) fn has_begun(&self) -> bool {
         self.next > 0
     }
@@ -125,7 +125,7 @@ impl Upload {
         }
     }
 
-    /// Hears how the job ends.
+    /// Subscribes to the job's outcome.
     pub(super) fn watch_end(&self) -> watch::Receiver<Option<RunOutcome>> {
         self.end.clone()
     }
@@ -135,7 +135,7 @@ impl Upload {
         self.next_bytes_max
     }
 
-    /// Brings a chunk, and waits until the worker's program has read it; returns false if the job has ended before.
+    /// Sends a chunk, and waits until the worker's program has read it; returns false if the job ends first.
     ///
     /// Dropped before it resolved, it may be read or not, and the next chunk has to begin a part.
     pub(super) async fn send(
@@ -196,7 +196,7 @@ impl Upload {
                 reply = request.timeout(Duration::MAX) => reply,
                 _ = end.wait_for(Option::is_some) => return false,
             };
-            // A legacy worker knows no names. Any other has the chunk, and takes this one for a duplicate.
+            // A legacy worker drops named chunks. A current worker already has the chunk, and treats the resent one as a duplicate.
             if reply.as_ref().is_err_and(is_dropped) && name.take().is_some() {
                 packet = pack(&WorkerRequest::Chunk(header), chunk);
             }

@@ -47,7 +47,7 @@ struct Assemblies {
 }
 
 impl WorkerState {
-    /// A client takes part in a keyed job, which may begin with that.
+    /// Handles a client's `Join`, which may start the job.
     pub(in crate::jobs) fn join(
         self: &Arc<Self>,
         from: NodeId,
@@ -90,7 +90,7 @@ impl WorkerState {
             assemblies.by_submission.insert(submission, known);
             let assembly = Arc::clone(&assembly);
             self.core.spawn(async move {
-                // Its request ends when it is cancelled, and when it is answered.
+                // The request ends when it is cancelled or answered.
                 let _ = (&mut connection.cancelled).await;
                 if assembly.on_disconnect(&connection) {
                     sleep(RECONNECT_TIMEOUT).await;
@@ -162,7 +162,7 @@ impl WorkerState {
         });
     }
 
-    /// Ends a keyed job that the program had. The receiver, which the program may drop, says whether the clients were told.
+    /// Ends a running keyed job. The receiver, which may be dropped, yields whether the clients got the outcome.
     pub(in crate::jobs) fn end_keyed(
         self: &Arc<Self>,
         assembly: Arc<Assembly>,
@@ -181,13 +181,13 @@ impl WorkerState {
                 ),
             };
             worker.record_outcome(&outcome, false);
-            // The program may have gone on.
+            // The program may have dropped the receiver.
             let _ = told.send(has_ended);
         });
         hears
     }
 
-    /// The dispatcher says that these keyed jobs are not this worker's.
+    /// Abandons the keyed jobs that the dispatcher has not placed at this worker.
     pub(in crate::jobs) fn lose(&self, keys: &[(JobKey, RunId)]) {
         for (key, run) in keys {
             let assembly = self.assemblies().by_key.get(key).cloned();

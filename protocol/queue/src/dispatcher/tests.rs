@@ -1,4 +1,4 @@
-//! The dispatcher's answers to hand-written queries.
+//! The dispatcher's replies to scripted queries.
 
 use super::*;
 use crate::messages::{Locate, Location, Released, RunId};
@@ -110,7 +110,7 @@ fn a_worker_gets_no_more_than_it_takes() {
     ask(&mut dispatcher, 101, report(1, 0));
     let granted = ask(&mut dispatcher, 1, demand(&[(0, 0); 5]));
     assert_eq!(granted, [(1, vec![node(100), node(101), node(100)])]);
-    // It says so before the second job has come.
+    // The worker reports before the second job has arrived.
     assert_eq!(ask(&mut dispatcher, 2, demand(&[(0, 0)])), []);
     assert_eq!(ask(&mut dispatcher, 100, report(1, 11)), []);
     assert_eq!(
@@ -298,7 +298,7 @@ fn the_jobs_of_a_departed_worker_start_over() {
     d.remove(node(100));
     assert_eq!(keyed(d, 2, locate("monday", None)), []);
     assert_eq!(keyed(d, 1, locate("monday", Some(run(0)))), []);
-    // It is back, and is the next one too: that is another run.
+    // The worker is back and gets the job again, as another run.
     let before = [("monday", run(0))];
     let replies = keyed(d, 100, has(&before));
     let placed = [2, 1].map(|client| (client, at(100, run(1))));
