@@ -293,3 +293,12 @@ def test_an_attached_process_is_back_after_two_days_of_suspend(machine):
     )
     assert machine.ok(*ASK, *direct, address) == "awake"
     assert machine.ready("app") == pids
+
+
+def test_a_failed_deploy_quotes_the_version_that_has_failed(machine):
+    machine.script("app", "while sleep 0.01; do echo fine; done")
+    machine.script("broken", "echo no such module; sleep 0.2; exit 1")
+    machine.configure('[program.app]\ncommand = ["./app"]\nreplace = "start-first"\n')
+    machine.start()
+    machine.ready("app")
+    machine.fails("no such module", "deploy", "app", "broken")

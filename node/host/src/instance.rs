@@ -45,6 +45,8 @@ pub(crate) struct Instance {
     pub(crate) idle_announced_at: Option<Instant>,
     /// Why the daemon stops it, if that is for a failure.
     pub(crate) failure: Option<String>,
+    /// The end of its output, if its guardian has reported that. Its log also has the lines of another version that ran beside it.
+    pub(crate) output: Option<String>,
     phase: Phase,
     checks: CheckState,
     /// Until when the nodes of an adopted process may still reattach.
@@ -133,6 +135,7 @@ impl Instance {
             signalled: BTreeSet::new(),
             idle_announced_at: None,
             failure: None,
+            output: None,
             phase,
             checks: CheckState::default(),
             reattach_deadline: is_adopted.then(|| now + REATTACH_TIMEOUT),
@@ -164,6 +167,7 @@ impl Instance {
                 GuardianStatus::MainExited(exit) => {
                     self.on_main_exited(now, program, exit.how, processes);
                 }
+                GuardianStatus::Output(tail) => self.output = Some(tail),
                 GuardianStatus::GuardianExited => self.handle = None,
             }
         }

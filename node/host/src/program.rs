@@ -413,7 +413,8 @@ impl Supervised {
             return cx.events.push(Event::Stopped { program, process });
         };
         let number = instance.run.instance;
-        let output = self.store.last_lines(number, instance.run.log_offset);
+        let from_log = || self.store.log_tail(number, instance.run.log_offset);
+        let output = last_lines(&instance.output.unwrap_or_else(from_log));
         let exit = Exit {
             reason,
             output,
@@ -589,3 +590,11 @@ const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The back-off after the fourth failure in a row.
 const BACKOFF_CRASH_LOOP: Duration = Duration::from_millis(800);
 const BACKOFF_MAX: Duration = Duration::from_secs(30);
+
+/// The last lines of an output that are not empty.
+fn last_lines(output: &str) -> String {
+    const LINES: usize = 5;
+    let lines = output.lines().filter(|line| !line.trim().is_empty());
+    let lines: Vec<&str> = lines.collect();
+    lines[lines.len().saturating_sub(LINES)..].join("\n")
+}

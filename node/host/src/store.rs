@@ -148,8 +148,8 @@ impl Store {
         fs::metadata(self.log_path(instance)).map_or(0, |log| log.len())
     }
 
-    /// The last lines of an instance's log that were written from `offset` on.
-    pub(crate) fn last_lines(&self, instance: u32, offset: u64) -> String {
+    /// The end of an instance's log, as far as it was written from `offset` on.
+    pub(crate) fn log_tail(&self, instance: u32, offset: u64) -> String {
         let read = || -> io::Result<Vec<u8>> {
             let mut log = File::open(self.log_path(instance))?;
             let length = log.metadata()?.len();
@@ -162,12 +162,7 @@ impl Store {
             log.take(LAST_BYTES).read_to_end(&mut bytes)?;
             Ok(bytes)
         };
-        let text = String::from_utf8_lossy(&read().unwrap_or_default()).into_owned();
-        let lines: Vec<&str> = text
-            .lines()
-            .filter(|line| !line.trim().is_empty())
-            .collect();
-        lines[lines.len().saturating_sub(LAST_LINES)..].join("\n")
+        String::from_utf8_lossy(&read().unwrap_or_default()).into_owned()
     }
 
     /// Moves the end of a log that is too long to `N.log.1`, and empties the log.
@@ -234,7 +229,6 @@ pub(crate) fn sync_entry(path: &Path) -> io::Result<()> {
 const STATE: &str = "state.json";
 /// How much of a failed instance's output is shown with its failure.
 const LAST_BYTES: u64 = 1_024;
-const LAST_LINES: usize = 5;
 
 #[cfg(test)]
 mod tests {

@@ -69,6 +69,8 @@ enum Report {
     Started(i32),
     NotStarted(String),
     Ended(ExitReport),
+    /// The end of a program's output, once all of its processes have ended.
+    Output(String),
 }
 
 /// How the main process has ended.
@@ -93,6 +95,8 @@ pub(crate) struct GuardianHandle {
 pub(crate) enum GuardianStatus {
     Running,
     MainExited(ExitReport),
+    /// All processes have ended, and this is the end of their output.
+    Output(String),
     /// The guardian itself has ended.
     GuardianExited,
 }
@@ -147,6 +151,7 @@ impl GuardianHandle {
     pub(crate) fn poll_status(&mut self) -> GuardianStatus {
         match next_report(&mut self.reports) {
             Ok(Some(Report::Ended(exit))) => GuardianStatus::MainExited(exit),
+            Ok(Some(Report::Output(tail))) => GuardianStatus::Output(tail),
             Ok(None) => GuardianStatus::GuardianExited,
             _ => GuardianStatus::Running,
         }
@@ -199,21 +204,20 @@ pub(super) fn run() -> ExitCode {
     let (copied, tail) = mpsc::channel();
     match service.purpose {
         Purpose::Program { log, cgroup } => {
-            std::thread::spawn(move || {
-                let _ = io::copy(&mut &output, &mut Log::new(log));
-                drop(copied);
-            });
+            std::thread::spawn(move || copied.send(copy_with_tail(output, Log::new(log))));
             report(&Report::Ended(wait_for(main)));
             if getppid() == daemon {
                 // If this fails, the daemon notices at its next tick.
                 let _ = kill(daemon, Signal::SIGCHLD);
             }
             while waitpid(None, None) != Err(Errno::ECHILD) {}
-            let _ = tail.recv_timeout(OUTPUT_TIMEOUT);
+            if let Ok(tail) = tail.recv_timeout(OUTPUT_TIMEOUT) {
+                report(&Report::Output(tail));
+            }
             cgroup.as_deref().map(cgroup::remove);
         }
         Purpose::Check { within } => {
-            std::thread::spawn(move || copied.send(read_tail(output)));
+            std::thread::spawn(move || copied.send(copy_with_tail(output, io::sink())));
             std::thread::spawn(move || {
                 std::thread::sleep(within);
                 let (how, output) = (format!("it took more than {within:?}"), String::new());
@@ -301,9 +305,17 @@ fn wait_for(main: Pid) -> ExitReport {
     }
 }
 
-fn read_tail(mut output: PipeReader) -> String {
-    let (mut tail, mut piece) = (Vec::new(), [0; TAIL_BYTES]);
-    while let Ok(length @ 1..) = output.read(&mut piece) {
+/// Copies a program's output until it ends, and returns the last of it.
+fn copy_with_tail(mut output: PipeReader, mut log: impl io::Write) -> String {
+    let (mut tail, mut piece) = (Vec::new(), [0; 8 << 10]);
+    loop {
+        let length = match output.read(&mut piece) {
+            Ok(length @ 1..) => length,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            _ => break,
+        };
+        // A full disk must not hold the program up.
+        let _ = log.write_all(&piece[..length]);
         tail.extend_from_slice(&piece[..length]);
         tail.drain(..tail.len().saturating_sub(TAIL_BYTES));
     }
