@@ -13,6 +13,9 @@ use serde_json::{Value, json};
 
 use crate::body::{Body, full};
 
+/// The error of a streamed part that would have to be read a second time.
+pub(crate) const PART_NOT_KEPT: std::io::ErrorKind = std::io::ErrorKind::NotSeekable;
+
 /// An error response.
 #[derive(Debug)]
 pub(crate) struct Problem {
@@ -222,6 +225,13 @@ impl From<JobError> for Problem {
                 (StatusCode::BAD_GATEWAY, "failed")
             }
             JobError::SendAgain { .. } => (StatusCode::CONFLICT, "send-again"),
+            JobError::Unreadable {
+                kind: PART_NOT_KEPT,
+                message,
+            } => {
+                return Problem::new(StatusCode::CONFLICT, "send-again", message)
+                    .may_have_arrived(true);
+            }
             JobError::Unreadable { .. } => (StatusCode::BAD_REQUEST, "cut-short"),
             JobError::NoWorker => (StatusCode::SERVICE_UNAVAILABLE, "no-worker"),
             JobError::TooLate { .. } => (StatusCode::GATEWAY_TIMEOUT, "too-late"),

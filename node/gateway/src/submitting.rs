@@ -1,10 +1,11 @@
 //! The resources with which a client submits a job, or a part of a keyed one, and follows its ticket.
 
-use std::io;
 use std::ops::Range;
 use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use std::{future, io};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -12,14 +13,15 @@ use futures_util::stream::{BoxStream, StreamExt as _};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue, LOCATION};
 use hyper::{Response, StatusCode};
-use rolecast::{JobError, KeyedJob, Queue, RoleName, Submit, TicketState};
+use rolecast::{KeyedJob, Queue, RoleName, Submit, TicketState};
 use serde_json::json;
 use tokio::io::{AsyncRead, ReadBuf};
-use tokio::time::{Instant, timeout};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use crate::api::{Api, BODY_BYTES_MAX, WAIT_MAX, object, payload_response};
 use crate::body::{self, Body};
-use crate::problem::Problem;
+use crate::problem::{PART_NOT_KEPT, Problem};
 use crate::query::Query;
 use crate::tickets::{Outcome, PendingJob, TicketStatus, Tickets, compact};
 use crate::units::parse_back_off;
@@ -61,7 +63,7 @@ impl Api {
         let (job, _caller) = match keyed_job(&queue, query, &options)? {
             Some(keyed) => {
                 let caller = self.admit_job(&options)?;
-                (self.send_part(keyed, &options, body).await?, caller)
+                (self.send_part(keyed, body).await?, caller)
             }
             None => {
                 let deadline = query.duration("deadline")?;
@@ -118,12 +120,7 @@ impl Api {
     }
 
     /// Reads a request's body as one part of a keyed job.
-    async fn send_part(
-        &self,
-        job: KeyedJob,
-        options: &JobOptions,
-        body: Incoming,
-    ) -> Result<PendingJob, Problem> {
+    async fn send_part(&self, job: KeyedJob, body: Incoming) -> Result<PendingJob, Problem> {
         let length = body.size_hint().exact();
         let outcome = if length.is_some_and(|length| length <= BUFFERED_PART_BYTES_MAX as u64) {
             let (part, permit) =
@@ -135,16 +132,25 @@ impl Api {
             };
             outcome.boxed()
         } else {
-            let (began, limit) = (Instant::now(), options.timeout.unwrap_or(Duration::MAX));
-            let late = JobError::TooLate { may_have_run: true };
-            let reader = BodyReader {
+            let (in_use, released) = oneshot::channel();
+            let reader = Mutex::new(Some(BodyReader {
                 pieces: body::stream_after(Bytes::new(), body).fuse().boxed(),
                 piece: Bytes::new(),
+                _in_use: in_use,
+            }));
+            let open = move || {
+                let reader = reader.lock().unwrap_or_else(PoisonError::into_inner).take();
+                let detail =
+                    "the job starts over, and this node has not kept the part: post it again";
+                future::ready(reader.ok_or_else(|| io::Error::new(PART_NOT_KEPT, detail)))
             };
-            let sent = timeout(limit, job.send_reader(reader)).await;
-            sent.map_err(|_| late.clone())??;
-            let left = limit.saturating_sub(began.elapsed());
-            async move { timeout(left, job.result()).await.unwrap_or(Err(late)) }.boxed()
+            let mut outcome = async move { job.submit_reader(open).await }.boxed();
+            // A ticket is only given out for a part that has been read.
+            tokio::select! {
+                biased;
+                outcome = &mut outcome => future::ready(Ok(outcome?)).boxed(),
+                _ = released => outcome,
+            }
         };
         let ticket = None;
         Ok(PendingJob { outcome, ticket })
@@ -273,6 +279,8 @@ struct BodyReader {
     pieces: BoxStream<'static, io::Result<Bytes>>,
     /// What is left of the last piece.
     piece: Bytes,
+    /// Closes when the reader is dropped.
+    _in_use: oneshot::Sender<()>,
 }
 
 impl AsyncRead for BodyReader {

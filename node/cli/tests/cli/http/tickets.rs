@@ -86,6 +86,8 @@ fn a_node_that_stops_finishes_the_jobs_of_its_tickets() {
     let first = take(&worker);
     served.node.signal(Signal::SIGTERM);
     eventually("it drains", || served.get("readyz", &[]).status == 503);
+    // The first job takes a second.
+    worker.post("v1/queues/other/take?wait=1", "");
     worker.post(&format!("{first}/done"), "");
     worker.post(&format!("{}/done", take(&worker)), "");
     assert_eq!(served.node.wait(), Some(0));
@@ -135,4 +137,29 @@ fn clients_send_the_parts_of_a_keyed_job() {
         let refused = served.get(&format!("v1/queues/count/jobs?{wrong}"), &["-d", "1"]);
         refused.is_problem(400, "malformed", false);
     }
+}
+
+#[test]
+fn a_streamed_part_of_a_job_that_is_retried_has_to_be_posted_again() {
+    let place = Place::new();
+    let served = Served::start(&place, &[]);
+    let (seed, fail) = (served.addr(), "cat; echo no space >&2; exit 1");
+    let _worker = place.start(&[
+        "work",
+        "fail",
+        "--seed",
+        &seed,
+        "--listen",
+        "127.0.0.1:0",
+        "--with",
+        fail,
+    ]);
+    let post = |attempts: u32| {
+        let path = format!("v1/queues/fail/jobs?key=day&parts=1&attempts={attempts}");
+        served.get(&path, &["-H", "Transfer-Encoding: chunked", "-d", "a part"])
+    };
+    let retried = post(2);
+    retried.is_problem(409, "send-again", true);
+    assert!(retried.body.contains("no space"), "{retried:?}");
+    post(1).is_problem(502, "failed", true);
 }
