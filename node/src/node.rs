@@ -11,7 +11,7 @@
 //! | `members.rs` | the API for members, mesh events and the end of an incarnation |
 //! | `describe.rs` | changing the site, host, service and labels of a running node |
 //! | `joining.rs` | why a node has not joined its mesh |
-//! | `attach.rs`, `behind.rs`, `may.rs` | joining through a daemon: the connection, the one link, and restrictions |
+//! | `attach.rs`, `behind.rs`, `restrictions.rs` | joining through a daemon: the connection, the one link, and restrictions |
 //! | `own_address.rs`, `seeds.rs`, `resolve.rs` | the addresses to listen at, to advertise and to dial |
 //! | `state_dir.rs` | the key and the epoch on disk |
 //! | `surroundings.rs`, `simulation.rs` | what a node takes from the operating system, or from a simulation |
@@ -24,10 +24,10 @@ pub(crate) mod describe;
 pub(crate) mod driver;
 pub(crate) mod joining;
 pub(crate) mod layer;
-pub(crate) mod may;
 pub(crate) mod members;
 pub(crate) mod own_address;
 pub(crate) mod resolve;
+pub(crate) mod restrictions;
 pub(crate) mod seeds;
 pub(crate) mod shared;
 #[cfg(feature = "simulation")]

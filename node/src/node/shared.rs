@@ -27,7 +27,7 @@ use crate::messaging::multicast::Outbox;
 use crate::messaging::on_demand::Startable;
 use crate::messaging::role::Role;
 use crate::node::joining::Joining;
-use crate::node::may::Restrictions;
+use crate::node::restrictions::Restrictions;
 use crate::runtime::clock::{Clock, deadline_in};
 use crate::runtime::watch;
 
