@@ -104,7 +104,7 @@ impl Drop for Handle {
         // A closed node need not be told.
         let _ = self.shared.submit(Command::Shutdown {
             reason: ClosedReason::Dropped,
-            patience: DROP_PATIENCE,
+            patience: DROP_TIMEOUT,
         });
         if let Some(thread) = self.thread.take() {
             thread.end();
@@ -312,4 +312,4 @@ impl fmt::Debug for Node {
 /// How long [`Node::shutdown`] waits for acknowledgements.
 pub const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(5);
 /// How long a node whose last handle was dropped waits for acknowledgements.
-const DROP_PATIENCE: Duration = Duration::from_secs(1);
+const DROP_TIMEOUT: Duration = Duration::from_secs(1);

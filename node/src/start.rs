@@ -58,8 +58,8 @@ fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, Start
     Box::pin(async move {
         let seedless = builder.seeds.is_empty() && builder.daemon_socket.is_none();
         let node = match builder.own_thread && !builder.surroundings.are_simulated() {
-            true => start_apart(builder).await?,
-            false => start_here(builder).await?,
+            true => start_on_own_thread(builder).await?,
+            false => start_in_current_runtime(builder).await?,
         };
         node.shared().seedless.store(seedless, Ordering::Release);
         Ok(node)
@@ -69,7 +69,7 @@ fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, Start
 /// Starts the node in the current runtime.
 ///
 /// Everything that can be refused is checked before the socket is opened, and the epoch is used up last.
-async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
+async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let elector = elector_seat(&builder)?;
     let mut surroundings = std::mem::take(&mut builder.surroundings);
     builder.limits = builder.limits.workable();
@@ -95,7 +95,7 @@ async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
     #[cfg(feature = "canaries")]
     let canary = surroundings.canary();
     let own_clock = surroundings.clock();
-    let address_matters = surroundings.address_matters(listen);
+    let has_fixed_port = surroundings.has_fixed_port(listen);
     let (mut config, witnessed) = surroundings.transport(listen, trust, epoch);
     fit_transport(&mut config, &builder.limits);
     let span = tracing::error_span!("node", %id);
@@ -123,7 +123,7 @@ async fn start_here(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let network = Network {
         transport,
         events,
-        address_matters,
+        has_fixed_port,
         witnessed,
     };
     Driver::new(Arc::clone(&shared), engine, clock, network, state).spawn();
@@ -181,9 +181,9 @@ async fn look_up_names(
     resolver: Resolver,
 ) -> Result<(OwnAddress, Seeds), StartError> {
     let mut seeds = Seeds::parse(&builder.seeds, resolver.clone())?;
-    let deadline = deadline_in(NAMES_PATIENCE);
+    let deadline = deadline_in(SEED_LOOKUP_TIMEOUT);
     let seeds_known = async {
-        seeds.look_up(deadline, NAMES_GRACE, |_| ()).await;
+        seeds.look_up(deadline, SEED_LOOKUP_GRACE, |_| ()).await;
         Ok(())
     };
     let (own, ()) = tokio::try_join!(OwnAddress::look_up(&resolver, builder), seeds_known)?;
@@ -309,9 +309,9 @@ fn record(builder: &NodeBuilder, id: NodeId, addr: SocketAddr) -> Record {
 /// The error text for a file that is not text.
 const NOT_PEM: &str = "it is not text; certificates and keys are read as PEM, into which `openssl x509 -inform der` turns a certificate and `openssl pkey -inform der` a key";
 /// How long a start waits for the names of seeds while no seed's address is known; they are looked up further when it has ended.
-const NAMES_PATIENCE: Duration = Duration::from_secs(3);
+const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it waits for further names once one address is known, which is where the mesh may be found.
-const NAMES_GRACE: Duration = Duration::from_millis(200);
+const SEED_LOOKUP_GRACE: Duration = Duration::from_millis(200);
 /// Batches of small messages and destination sets of large roles need this frame size, however small the payload limit is.
 const FRAME_BYTES_MIN: usize = 1 << 20;
 /// What a frame may have beyond the largest payload.
@@ -320,7 +320,7 @@ const FRAME_OVERHEAD_BYTES: usize = 64 << 10;
 type Started = oneshot::Sender<Result<Node, StartError>>;
 
 /// Starts what the builder describes on a thread of its own; needs no runtime.
-async fn start_apart(builder: NodeBuilder) -> Result<Node, StartError> {
+async fn start_on_own_thread(builder: NodeBuilder) -> Result<Node, StartError> {
     let (started, node) = oneshot::channel();
     // A subscriber that is set for the caller's thread applies to the node's thread too.
     let log = dispatcher::get_default(Clone::clone);
@@ -347,7 +347,7 @@ fn run(builder: NodeBuilder, mut started: Started) {
         let node = tokio::select! {
             biased;
             () = started.closed() => return,
-            node = start_here(builder) => node,
+            node = start_in_current_runtime(builder) => node,
         };
         let closed = node.as_ref().map(|node| {
             let shared = node.shared();

@@ -33,16 +33,16 @@ pub enum JoinError {
 
 impl JoinError {
     /// Whether the error persists until an operator changes something.
-    pub(crate) fn lasts(&self) -> bool {
+    pub(crate) fn is_permanent(&self) -> bool {
         match self {
-            JoinError::Seed { why, .. } => lasts(why),
+            JoinError::Seed { why, .. } => is_permanent(why),
             JoinError::NoSeed | JoinError::UnknownSeed { .. } => false,
         }
     }
 }
 
 /// Whether a dial that failed so will fail again as long as both ends stay as they are.
-pub(crate) fn lasts(why: &DialError) -> bool {
+pub(crate) fn is_permanent(why: &DialError) -> bool {
     matches!(
         why,
         DialError::AnotherMesh

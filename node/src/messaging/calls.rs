@@ -28,22 +28,22 @@ use crate::runtime::queue::Queue;
 /// What the driver keeps of an outstanding call.
 pub(crate) struct CallSlot {
     pub(crate) state: Arc<CallState>,
-    pub(crate) end: CallEnd,
+    pub(crate) end: ResultSender,
     /// Counts the call as outstanding.
     pub(crate) _permit: CallPermit,
 }
 
 /// How a call to one holder ended.
-pub(crate) struct Ended {
+pub(crate) struct CallResult {
     /// The holder in its incarnation, if one had the call.
     pub(crate) at: Option<Origin>,
     pub(crate) answer: EngineAnswer,
 }
 
 /// Where the result of a call goes.
-pub(crate) enum CallEnd {
+pub(crate) enum ResultSender {
     /// To the caller of one holder.
-    One(oneshot::Sender<Result<Ended, NotSent>>),
+    One(oneshot::Sender<Result<CallResult, NotSent>>),
     /// To the caller of a request to all holders.
     Many {
         /// The answers, as they come.
@@ -56,7 +56,7 @@ pub(crate) enum CallEnd {
 impl CallSlot {
     /// Reports how many holders the request was sent to.
     pub(crate) fn sent(&mut self, holders: usize) {
-        if let CallEnd::Many { sent, .. } = &mut self.end
+        if let ResultSender::Many { sent, .. } = &mut self.end
             && let Some(sent) = sent.take()
         {
             // The caller may have gone.
@@ -68,8 +68,8 @@ impl CallSlot {
     pub(crate) fn fail(self, why: NotSent) {
         match self.end {
             // The caller may have gone.
-            CallEnd::One(end) => drop(end.send(Err(why))),
-            CallEnd::Many { queue, sent } => {
+            ResultSender::One(end) => drop(end.send(Err(why))),
+            ResultSender::Many { queue, sent } => {
                 queue.close();
                 if let Some(sent) = sent {
                     drop(sent.send(Err(why)));

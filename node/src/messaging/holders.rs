@@ -12,7 +12,7 @@ use futures_core::Stream;
 use rolecast_membership::NodeId;
 use tokio::sync::oneshot;
 
-use super::role::{Stay, Stays};
+use super::role::{HolderEntry, HolderList};
 use crate::error::WaitError;
 use crate::messaging::channel::Channel;
 use crate::node::driver::command::Command;
@@ -100,15 +100,15 @@ pub enum HolderChange {
 pub struct HolderChanges {
     /// Keeps the role followed.
     channel: Channel,
-    known: Stays,
+    known: HolderList,
     changes: VecDeque<HolderChange>,
     next: Option<NextList>,
 }
 
-type List = watch::Receiver<Option<Stays>>;
-type Closed = watch::Receiver<bool>;
+type ListWatch = watch::Receiver<Option<HolderList>>;
+type ClosedWatch = watch::Receiver<bool>;
 /// Resolves to the next changed list, and hands the receivers back.
-type NextList = Pin<Box<dyn Future<Output = Option<(Stays, List, Closed)>> + Send>>;
+type NextList = Pin<Box<dyn Future<Output = Option<(HolderList, ListWatch, ClosedWatch)>> + Send>>;
 
 impl HolderChanges {
     /// The next change; `None` after the node was closed.
@@ -140,16 +140,16 @@ impl HolderChanges {
 }
 
 /// The nodes whose stays are in `these` and not in `those`.
-fn missing(these: &[Stay], those: &[Stay]) -> impl Iterator<Item = NodeId> {
-    let is_in = |stay: &Stay| {
-        let place = those.binary_search_by_key(&stay.node(), Stay::node);
-        place.is_ok_and(|place| those[place] == *stay)
+fn missing(these: &[HolderEntry], those: &[HolderEntry]) -> impl Iterator<Item = NodeId> {
+    let is_in = |entry: &HolderEntry| {
+        let index = those.binary_search_by_key(&entry.node(), HolderEntry::node);
+        index.is_ok_and(|index| those[index] == *entry)
     };
-    let missing = these.iter().filter(move |stay| !is_in(stay));
-    missing.map(Stay::node)
+    let missing = these.iter().filter(move |entry| !is_in(entry));
+    missing.map(HolderEntry::node)
 }
 
-fn next_list(mut list: List, mut closed: Closed) -> NextList {
+fn next_list(mut list: ListWatch, mut closed: ClosedWatch) -> NextList {
     Box::pin(async move {
         let next = async {
             loop {
@@ -230,7 +230,7 @@ impl WaitForHolders<'_> {
             return tokio::select! {
                 biased;
                 waited = wait => Ok(waited?),
-                why = shared.waits_in_vain() => Err(WaitError::NotJoined(Box::new(why))),
+                why = shared.wait_for_join_failure() => Err(WaitError::NotJoined(Box::new(why))),
             };
         };
         if let Some(waited) = shared.timeout_at(deadline_in(timeout), wait).await {

@@ -33,7 +33,7 @@ use tokio::task::coop;
 
 use crate::error::ClosedReason;
 use crate::messaging::calls::responder::Responder;
-use crate::messaging::inbox::message::{Message, Sent, Source};
+use crate::messaging::inbox::message::{Addressing, Message, Source};
 use crate::messaging::large::{Download, LargeMessage, PayloadReader};
 use crate::node::driver::command::{Command, Reply};
 use crate::node::layer::{InboxLease, OrderedWindow};
@@ -81,16 +81,16 @@ pub struct Inbox {
     /// Whether the role is still to be given up.
     held: bool,
     arrived: VecDeque<Arrival>,
-    current: Option<Current>,
+    current: Option<CurrentBatch>,
     /// The totally ordered batch that is being unpacked.
-    ordered: Option<InOrder>,
+    ordered: Option<OrderedBatch>,
     /// The lease, if the node owns the role.
     lease: Option<Arc<dyn InboxLease>>,
     ended: bool,
 }
 
 /// A totally ordered batch of one sender.
-struct InOrder {
+struct OrderedBatch {
     messages: rolecast_quorum::Messages,
     source: Arc<Source>,
     next: Seq,
@@ -99,7 +99,7 @@ struct InOrder {
 }
 
 /// The batch that is being unpacked.
-struct Current {
+struct CurrentBatch {
     messages: Messages,
     source: Arc<Source>,
     next: Seq,
@@ -260,7 +260,7 @@ impl Inbox {
     ) -> Poll<usize> {
         let before = into.len();
         while into.len() - before < limit.max(1) {
-            let is_due = (into.len() - before).is_multiple_of(TAKEN_AT_ONCE);
+            let is_due = (into.len() - before).is_multiple_of(ITEMS_PER_BUDGET_UNIT);
             let next = match is_due {
                 true => self.poll_fairly(cx),
                 false => self.poll_item(cx),
@@ -327,9 +327,9 @@ impl Inbox {
 
     /// Moves all that the driver has queued into `arrived`.
     fn take_arrivals(&mut self, cx: &mut Context<'_>) {
-        let mut come = VecDeque::new();
-        while self.queue.poll_take(cx, &mut come) == Poll::Ready(true) {
-            self.arrived.append(&mut come);
+        let mut arrivals = VecDeque::new();
+        while self.queue.poll_take(cx, &mut arrivals) == Poll::Ready(true) {
+            self.arrived.append(&mut arrivals);
         }
     }
 
@@ -397,10 +397,10 @@ impl Inbox {
                 batch,
                 ticket,
             }) => {
-                let from = (origin, Sent::ToAll(flow));
+                let from = (origin, Addressing::ToAll(flow));
                 let source = Arc::new(Source::new(&self.shared, from, &self.role));
                 let messages = batch.into_messages();
-                self.current = Some(Current {
+                self.current = Some(CurrentBatch {
                     messages,
                     source,
                     next: first,
@@ -449,7 +449,7 @@ impl Inbox {
         payload: Bytes,
         ticket: Ticket,
     ) -> Option<InboxItem> {
-        let alone = (from.origin, Sent::ToOne(from.call));
+        let alone = (from.origin, Addressing::ToOne(from.call));
         let source = Arc::new(Source::new(&self.shared, alone, &self.role));
         let mut responder = wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
         self.shared.consume(ticket);
@@ -480,7 +480,7 @@ impl Inbox {
             ticket,
         } = announced;
         self.shared.consume(ticket);
-        let from = (origin, Sent::ToAll(flow));
+        let from = (origin, Addressing::ToAll(flow));
         let source = Arc::new(Source::new(&self.shared, from, &self.role));
         let reader = PayloadReader::new(Arc::clone(&source), download);
         LargeMessage {
@@ -503,11 +503,11 @@ impl Inbox {
         };
         let mut messages = ordered.batch.messages();
         (0..known).for_each(|_| drop(messages.next()));
-        self.ordered = Some(InOrder {
+        self.ordered = Some(OrderedBatch {
             messages,
             source: Arc::new(Source::new(
                 &self.shared,
-                (origin, Sent::InOrder),
+                (origin, Addressing::InOrder),
                 &self.role,
             )),
             next: Seq(ordered.first + u64::from(known)),
@@ -686,7 +686,7 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
             to,
             answer: Err(refusal),
             done: None,
-            _asked: None,
+            _unanswered: None,
         }));
     };
     let ticket = match arrival {
@@ -727,4 +727,4 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
 }
 
 /// In `next_many`, this many items cost one unit of the task's cooperative budget.
-const TAKEN_AT_ONCE: usize = 64;
+const ITEMS_PER_BUDGET_UNIT: usize = 64;

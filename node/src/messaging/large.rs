@@ -150,8 +150,8 @@ impl LargeMessage {
     /// # Errors
     /// [`PayloadError`]: the payload did not arrive completely.
     pub async fn into_bytes(self) -> Result<Bytes, PayloadError> {
-        let mut gathering = Gathering::new(self.reader, self.length);
-        std::future::poll_fn(|cx| gathering.poll(cx)).await
+        let mut buffer = PayloadBuffer::new(self.reader, self.length);
+        std::future::poll_fn(|cx| buffer.poll(cx)).await
     }
 
     /// Waits until the payload is complete, and gives the message whole, as if it were small.
@@ -287,7 +287,11 @@ impl Drop for PayloadReader {
     fn drop(&mut self) {
         let shared = self.source.shared();
         // Warns once: a program that expects only small messages needs the hint, and one that drops them on purpose needs no more.
-        if !self.is_read && !shared.dropped_unread.swap(true, Ordering::Relaxed) {
+        if !self.is_read
+            && !shared
+                .warned_of_unread_payload
+                .swap(true, Ordering::Relaxed)
+        {
             let _node = tracing::error_span!("node", id = %shared.id).entered();
             let (role, origin) = (self.source.role(), self.source.origin().node);
             tracing::warn!(%role, %origin, "a large payload was dropped unread; further ones are not logged");
@@ -303,18 +307,18 @@ impl fmt::Debug for PayloadReader {
 }
 
 /// A large payload that is being collected in memory.
-pub(crate) struct Gathering {
+pub(crate) struct PayloadBuffer {
     reader: PayloadReader,
     gathered: BytesMut,
 }
 
-impl Gathering {
+impl PayloadBuffer {
     pub(crate) fn new(reader: PayloadReader, length: Option<u64>) -> Self {
         // The length is only the sender's claim, so the allocation is capped.
-        let believed = length.unwrap_or(0).min(ALLOCATED_AT_ONCE);
-        Gathering {
+        let capacity = length.unwrap_or(0).min(PREALLOCATED_BYTES_MAX);
+        PayloadBuffer {
             reader,
-            gathered: BytesMut::with_capacity(believed as usize),
+            gathered: BytesMut::with_capacity(capacity as usize),
         }
     }
 
@@ -329,11 +333,11 @@ impl Gathering {
 /// The unread chunks of a payload, between the driver and one reader.
 #[derive(Default)]
 pub(crate) struct Download {
-    state: Mutex<State>,
+    state: Mutex<DownloadState>,
 }
 
 #[derive(Default)]
-struct State {
+struct DownloadState {
     /// Each with its ticket, unless that went back already.
     chunks: VecDeque<(Bytes, Option<Ticket>)>,
     /// Whether a chunk counts as taken as soon as the next one arrives.
@@ -425,13 +429,13 @@ impl Download {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, DownloadState> {
         // The state is well-formed at every point.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn wake(mut state: MutexGuard<'_, State>) {
+fn wake(mut state: MutexGuard<'_, DownloadState>) {
     let reader = state.reader.take();
     drop(state);
     if let Some(reader) = reader {
@@ -440,4 +444,4 @@ fn wake(mut state: MutexGuard<'_, State>) {
 }
 
 /// The most memory that is allocated for a payload before it has arrived.
-const ALLOCATED_AT_ONCE: u64 = 16 << 20;
+const PREALLOCATED_BYTES_MAX: u64 = 16 << 20;

@@ -202,7 +202,7 @@ impl<'a> Multicasting<'a> {
         }
         let room = match &mut self.room {
             Some(room) => ready!(room.as_mut().poll(cx))?,
-            None => match reserve_at_once(outbox, self.multicast.room_bytes()) {
+            None => match try_reserve(outbox, self.multicast.room_bytes()) {
                 Some(room) => room,
                 None => ready!(self.poll_wait(cx, outbox))?,
             },
@@ -262,7 +262,7 @@ impl<'a> Multicasting<'a> {
 
 /// Reserves room without waiting, if the outbox is open and has some, and the role has enough holders.
 #[inline]
-fn reserve_at_once(outbox: &Outbox, bytes: usize) -> Option<SemaphorePermit<'_>> {
+fn try_reserve(outbox: &Outbox, bytes: usize) -> Option<SemaphorePermit<'_>> {
     if !outbox.is_open() || check_holders(outbox).is_err() {
         return None;
     }
@@ -356,9 +356,9 @@ pub(crate) struct Outbox {
     node: Weak<Shared>,
     room: Semaphore,
     /// One permit for each large payload that may be in flight.
-    larges: Arc<Semaphore>,
+    large_permits: Arc<Semaphore>,
     /// How many senders wait for such a permit.
-    larges_awaited: AtomicUsize,
+    large_waiters: AtomicUsize,
     open: AtomicBool,
     /// Whether `open_soon` has asked the driver to open the flow.
     opening: AtomicBool,
@@ -369,7 +369,7 @@ pub(crate) struct Outbox {
 }
 
 /// What the driver takes out of an outbox, in order.
-pub(crate) struct Parcel {
+pub(crate) struct OutboxEntry {
     pub(crate) content: Content,
     /// The room it takes up, in bytes, to be released when the engine has taken it.
     pub(crate) cost: usize,
@@ -394,7 +394,7 @@ pub(crate) struct QueuedRequestAll {
 struct Buffered {
     /// Why the outbox accepts no more messages, once it is closed.
     refused: Option<NotSent>,
-    parcels: VecDeque<Parcel>,
+    entries: VecDeque<OutboxEntry>,
     builder: BatchBuilder,
     /// The room that the messages in the builder take up.
     builder_cost: usize,
@@ -417,16 +417,16 @@ impl Outbox {
             policy,
             settlement: Settlement::default(),
             node,
-            room: Semaphore::new(ROOM_BYTES),
-            larges: Arc::new(Semaphore::new(LARGE_OPEN_MAX)),
-            larges_awaited: AtomicUsize::new(0),
+            room: Semaphore::new(CAPACITY_BYTES),
+            large_permits: Arc::new(Semaphore::new(LARGE_OPEN_MAX)),
+            large_waiters: AtomicUsize::new(0),
             open: AtomicBool::new(false),
             opening: AtomicBool::new(false),
             slowest: Mutex::new(None),
             flow: OnceLock::new(),
             buffered: Mutex::new(Buffered {
                 refused: None,
-                parcels: VecDeque::new(),
+                entries: VecDeque::new(),
                 builder: BatchBuilder::new(),
                 builder_cost: 0,
                 last: 0,
@@ -501,7 +501,7 @@ impl Outbox {
         if payload.len() >= SINGLE_BYTES_MIN {
             buffered.seal();
             let content = Content::Batch(Batch::single(payload.clone(), None).keyed(key));
-            buffered.parcels.push_back(Parcel {
+            buffered.entries.push_back(OutboxEntry {
                 content,
                 cost: room.num_permits(),
             });
@@ -534,7 +534,7 @@ impl Outbox {
             deadline,
             slot,
         });
-        buffered.parcels.push_back(Parcel {
+        buffered.entries.push_back(OutboxEntry {
             content,
             cost: room.num_permits(),
         });
@@ -542,27 +542,27 @@ impl Outbox {
     }
 
     /// Waits until there may be one more large payload in flight.
-    pub(crate) async fn place_for_large(
+    pub(crate) async fn reserve_large(
         self: &Arc<Self>,
         shared: &Shared,
     ) -> Result<OwnedSemaphorePermit, NotSent> {
-        if let Ok(place) = Arc::clone(&self.larges).try_acquire_owned() {
-            return Ok(place);
+        if let Ok(permit) = Arc::clone(&self.large_permits).try_acquire_owned() {
+            return Ok(permit);
         }
-        self.larges_awaited.fetch_add(1, Ordering::AcqRel);
-        let awaited = Awaited {
+        self.large_waiters.fetch_add(1, Ordering::AcqRel);
+        let waiter = LargeWaiter {
             outbox: self,
             shared,
         };
         // The driver may have to evict the holders that stall the earlier payloads.
-        awaited.tell()?;
-        let place = Arc::clone(&self.larges).acquire_owned().await;
-        place.map_err(|_| self.failure())
+        waiter.notify_driver()?;
+        let permit = Arc::clone(&self.large_permits).acquire_owned().await;
+        permit.map_err(|_| self.failure())
     }
 
     /// Whether a sender waits until one more large payload may be in flight.
-    pub(crate) fn is_awaited_by_large(&self) -> bool {
-        self.larges_awaited.load(Ordering::Acquire) > 0
+    pub(crate) fn has_large_waiters(&self) -> bool {
+        self.large_waiters.load(Ordering::Acquire) > 0
     }
 
     /// Appends the announcement of a large payload, for which there is room.
@@ -578,7 +578,7 @@ impl Outbox {
         }
         buffered.seal();
         let content = Content::Large(Announcement(Arc::clone(upload)));
-        buffered.parcels.push_back(Parcel {
+        buffered.entries.push_back(OutboxEntry {
             content,
             cost: room.num_permits(),
         });
@@ -604,11 +604,11 @@ impl Outbox {
     }
 
     /// Takes everything out, in order.
-    pub(crate) fn take(&self, into: &mut VecDeque<Parcel>) {
+    pub(crate) fn take(&self, into: &mut VecDeque<OutboxEntry>) {
         let mut buffered = self.lock();
         buffered.scheduled = false;
         buffered.seal();
-        into.append(&mut buffered.parcels);
+        into.append(&mut buffered.entries);
     }
 
     /// The engine has taken messages that cost this much room.
@@ -637,14 +637,14 @@ impl Outbox {
         drop(buffered);
         self.open.store(false, Ordering::Release);
         self.room.close();
-        self.larges.close();
+        self.large_permits.close();
     }
 
     /// Drops the unsent messages, and fails the receipts that wait for acknowledgements.
     pub(crate) fn close(&self) {
         let mut buffered = self.lock();
         buffered.seal();
-        let dropped = std::mem::take(&mut buffered.parcels);
+        let dropped = std::mem::take(&mut buffered.entries);
         drop(buffered);
         drop(dropped);
         self.settlement.close();
@@ -677,24 +677,24 @@ impl Outbox {
 }
 
 /// Counts a sender as waiting for a large payload's permit, until it is dropped.
-struct Awaited<'a> {
+struct LargeWaiter<'a> {
     outbox: &'a Arc<Outbox>,
     shared: &'a Shared,
 }
 
-impl Awaited<'_> {
+impl LargeWaiter<'_> {
     /// Tells the driver that the set of waiting senders has changed.
-    fn tell(&self) -> Result<(), ClosedReason> {
+    fn notify_driver(&self) -> Result<(), ClosedReason> {
         let outbox = Arc::clone(self.outbox);
         self.shared.submit(Command::AwaitLarge { outbox })
     }
 }
 
-impl Drop for Awaited<'_> {
+impl Drop for LargeWaiter<'_> {
     fn drop(&mut self) {
-        if self.outbox.larges_awaited.fetch_sub(1, Ordering::AcqRel) == 1 {
+        if self.outbox.large_waiters.fetch_sub(1, Ordering::AcqRel) == 1 {
             // A closed node need not be told.
-            let _ = self.tell();
+            let _ = self.notify_driver();
         }
     }
 }
@@ -704,7 +704,7 @@ impl Buffered {
     fn seal(&mut self) {
         if let Some(batch) = self.builder.take() {
             let cost = std::mem::take(&mut self.builder_cost);
-            self.parcels.push_back(Parcel {
+            self.entries.push_back(OutboxEntry {
                 content: Content::Batch(batch),
                 cost,
             });
@@ -714,13 +714,13 @@ impl Buffered {
 
 /// The room that one message takes up; a large one takes all of it, but no more.
 fn cost(payload_bytes: usize) -> u32 {
-    (payload_bytes + MESSAGE_OVERHEAD_BYTES).min(ROOM_BYTES) as u32
+    (payload_bytes + MESSAGE_OVERHEAD_BYTES).min(CAPACITY_BYTES) as u32
 }
 
 /// The longest key.
 const KEY_BYTES_MAX: usize = 256;
 /// The capacity of an outbox: four full batches.
 /// One can be built while others are sent, and QUIC gets enough at once to fill its sends to the kernel; with two batches these are only half full.
-const ROOM_BYTES: usize = 4 * BATCH_BYTES_FULL;
+const CAPACITY_BYTES: usize = 4 * BATCH_BYTES_FULL;
 /// What a message costs beyond its payload, so that empty messages are bounded too.
 const MESSAGE_OVERHEAD_BYTES: usize = 8;

@@ -142,7 +142,7 @@ pub(crate) async fn start_holder(
     role: &Arc<Role>,
     deadline: Option<Instant>,
 ) {
-    let deadline = deadline.unwrap_or_else(|| deadline_in(START_WITHIN));
+    let deadline = deadline.unwrap_or_else(|| deadline_in(START_TIMEOUT));
     while role.holders() == Some(0) && await_start(shared, role, deadline).await {}
 }
 
@@ -182,7 +182,7 @@ pub(crate) fn start_holder_soon(shared: &Arc<Shared>, role: &Arc<Role>) {
 }
 
 /// How long a sender without a timeout waits for a program to start: as long as a daemon does by default.
-const START_WITHIN: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// The daemon that was asked may have died, or its program may have failed.
 const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(20);

@@ -18,27 +18,27 @@ pub(crate) struct Role {
     holders: AtomicUsize,
     /// Whether a task is asking a daemon to start a holder.
     pub(crate) is_starting: AtomicBool,
-    list: watch::Sender<Option<Stays>>,
+    list: watch::Sender<Option<HolderList>>,
 }
 
 /// The holders of a role at one moment, in the order of their ids.
-pub(crate) type Stays = Arc<[Stay]>;
+pub(crate) type HolderList = Arc<[HolderEntry]>;
 
 /// An uninterrupted period in which a node holds a role.
 ///
 /// A node that crashes and is back at once, or drops the role and takes it up again, begins another stay, even if it was in every list.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Stay {
+pub(crate) struct HolderEntry {
     /// The incarnation and the registration with which the stay began.
     began: Holder,
     /// The version of the node's record at which the driver saw it last.
     seen: u64,
 }
 
-impl Stay {
+impl HolderEntry {
     /// A holder whose record has this version. Unless the role is a pattern, the version of the registration is enough.
     pub(crate) fn new(holder: Holder, version: u64) -> Self {
-        Stay {
+        HolderEntry {
             began: holder,
             seen: version,
         }
@@ -51,14 +51,14 @@ impl Stay {
     /// Whether this is the stay that was seen earlier.
     ///
     /// A registration is numbered by the version of the record that first named it, so it existed earlier if its number is at most the version seen then.
-    fn goes_on_from(&self, earlier: &Stay) -> bool {
+    fn continues(&self, earlier: &HolderEntry) -> bool {
         self.node() == earlier.node()
             && self.began.epoch == earlier.began.epoch
             && self.began.registration.0 <= earlier.seen
     }
 }
 
-impl PartialEq for Stay {
+impl PartialEq for HolderEntry {
     fn eq(&self, other: &Self) -> bool {
         self.began == other.began
     }
@@ -83,18 +83,18 @@ impl Role {
     }
 
     /// The driver reports the role's holders, in the order of their ids.
-    pub(crate) fn set_holders(&self, mut holders: Vec<Stay>) {
+    pub(crate) fn set_holders(&self, mut holders: Vec<HolderEntry>) {
         self.holders.store(holders.len(), Ordering::Release);
         self.list.send_if_modified(|list| {
             let mut before = list.as_deref().unwrap_or_default().iter().peekable();
-            for stay in &mut holders {
+            for entry in &mut holders {
                 // Both are in the order of their ids.
                 while before
-                    .next_if(|earlier| earlier.node() < stay.node())
+                    .next_if(|earlier| earlier.node() < entry.node())
                     .is_some()
                 {}
-                if let Some(earlier) = before.next_if(|earlier| stay.goes_on_from(earlier)) {
-                    stay.began = earlier.began;
+                if let Some(earlier) = before.next_if(|earlier| entry.continues(earlier)) {
+                    entry.began = earlier.began;
                 }
             }
             let changed = list.as_deref() != Some(&holders[..]);
@@ -108,7 +108,7 @@ impl Role {
     pub(crate) fn follow(
         self: &Arc<Self>,
         shared: &Shared,
-    ) -> Result<watch::Receiver<Option<Stays>>, ClosedReason> {
+    ) -> Result<watch::Receiver<Option<HolderList>>, ClosedReason> {
         if self.holders().is_none() {
             shared.submit(Command::Follow {
                 role: Arc::clone(self),
@@ -126,7 +126,8 @@ impl Role {
     ) -> Result<usize, ClosedReason> {
         let mut list = self.follow(shared)?;
         let mut closed = shared.watch_closed();
-        let enough = |list: &Option<Stays>| list.as_ref().is_some_and(|list| list.len() >= wanted);
+        let enough =
+            |list: &Option<HolderList>| list.as_ref().is_some_and(|list| list.len() >= wanted);
         tokio::select! {
             biased;
             _ = closed.wait_for(|closed| *closed) => Err(shared.closed_reason()),
@@ -148,17 +149,17 @@ mod tests {
     use super::*;
 
     /// What the driver sees of one node: its epoch, its oldest registration and its record's version.
-    fn stay((epoch, registration, version): (u64, u64, u64)) -> Stay {
+    fn entry((epoch, registration, version): (u64, u64, u64)) -> HolderEntry {
         let holder = Holder {
             node: NodeId::from_bytes([1; 32]),
             epoch: Epoch(epoch),
             registration: Registration(registration),
         };
-        Stay::new(holder, version)
+        HolderEntry::new(holder, version)
     }
 
     #[test]
-    fn another_incarnation_or_registration_is_another_stay() {
+    fn another_incarnation_or_registration_is_another_entry() {
         for (after, same) in [
             // Nothing but its labels changed.
             ((1, 2, 5), true),
@@ -170,13 +171,13 @@ mod tests {
             ((2, 2, 4), false),
         ] {
             let role = Role::new(RoleName::everyone());
-            role.set_holders(vec![stay((1, 2, 4))]);
+            role.set_holders(vec![entry((1, 2, 4))]);
             let mut list = role.list.subscribe();
-            role.set_holders(vec![stay(after)]);
-            let told = list.has_changed().expect("the role is there");
-            assert_eq!(told, !same, "{after:?}");
+            role.set_holders(vec![entry(after)]);
+            let notified = list.has_changed().expect("the role is there");
+            assert_eq!(notified, !same, "{after:?}");
             list.mark_unchanged();
-            role.set_holders(vec![stay(after)]);
+            role.set_holders(vec![entry(after)]);
             assert!(!list.has_changed().expect("the role is there"));
         }
     }

@@ -105,7 +105,7 @@ impl Attachment {
             },
             Credentials::Own(trust) => ToDaemon::Announce(trust.node_id()),
         };
-        let attached = timeout(ANSWER_WITHIN, Connection::attach(&socket, &request)).await;
+        let attached = timeout(ATTACH_TIMEOUT, Connection::attach(&socket, &request)).await;
         let attached = attached.unwrap_or_else(|_| Err("the daemon does not answer".to_owned()));
         let (connection, admission) = attached.map_err(|problem| StartError::Attach {
             socket: socket.clone(),
@@ -205,7 +205,7 @@ impl Attachment {
     async fn fall_back(&mut self, shared: &Shared) {
         let mut addrs = Vec::new();
         for seed in &self.seeds {
-            let found = timeout(LOOK_UP_WITHIN, lookup_host(seed)).await;
+            let found = timeout(LOOKUP_TIMEOUT, lookup_host(seed)).await;
             addrs.extend(found.into_iter().flatten().flatten());
         }
         // A closed node needs no seeds.
@@ -216,7 +216,7 @@ impl Attachment {
         loop {
             sleep(RETRY_AFTER).await;
             let attached = timeout(
-                ANSWER_WITHIN,
+                ATTACH_TIMEOUT,
                 Connection::attach(&self.socket, &self.request),
             )
             .await;
@@ -319,7 +319,7 @@ fn complete(builder: &mut NodeBuilder, admission: Admission) {
     };
 }
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between two attempts to reach a daemon that is gone.
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// A certificate is valid for a day, so the daemon may be away for 23 hours.
@@ -327,6 +327,6 @@ const RENEW_EVERY: Duration = Duration::from_secs(3_600);
 /// A seed is not dialled while a member has its address, as the former daemon has until it is declared down; so the node tries for a while.
 const REDIALS: u32 = 60;
 const REDIAL_EVERY: Duration = Duration::from_millis(500);
-const LOOK_UP_WITHIN: Duration = Duration::from_millis(500);
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// An admission has all certificates of a CA file.
 const LINE_BYTES_MAX: usize = 4 << 20;

@@ -53,7 +53,7 @@ use crate::node::driver::flows::Flows;
 use crate::node::driver::inboxes::Inboxes;
 use crate::node::driver::large::{Downloads, Uploads};
 use crate::node::driver::links::Dials;
-use crate::node::driver::mesh::Endings;
+use crate::node::driver::mesh::IncarnationWatches;
 use crate::node::driver::observers::Counters;
 use crate::node::driver::shutdown::Phase;
 use crate::node::driver::work::WorkCount;
@@ -63,7 +63,7 @@ use crate::node::simulation::Sight;
 use crate::node::state_dir::StateDir;
 use crate::runtime::clock::Clock;
 
-pub(crate) use mesh::Ending;
+pub(crate) use mesh::IncarnationWatch;
 pub(crate) use observers::Witnessed;
 
 pub(crate) struct Driver {
@@ -75,17 +75,17 @@ pub(crate) struct Driver {
     /// `None` once the transport is closed.
     transport: Option<Transport>,
     events: Events,
-    address_matters: bool,
+    has_fixed_port: bool,
     state: Option<StateDir>,
     /// Tasks that write the epochs of later incarnations to the state directory.
-    remembering: JoinSet<()>,
+    epoch_writes: JoinSet<()>,
     links: BTreeMap<LinkId, Link>,
     inboxes: Inboxes,
     downloads: Downloads,
     flows: Flows,
     uploads: Uploads,
     calls: Calls,
-    endings: Endings,
+    incarnations: IncarnationWatches,
     dials: Dials,
     watchers: Vec<Arc<WatchQueue>>,
     counters: Counters,
@@ -108,7 +108,7 @@ pub(crate) struct Network {
     pub(crate) transport: Transport,
     pub(crate) events: Events,
     /// Whether the port was chosen explicitly, so that another node may be waiting for it.
-    pub(crate) address_matters: bool,
+    pub(crate) has_fixed_port: bool,
     /// Observes the calls between the driver and the engine.
     pub(crate) witnessed: Witnessed,
 }
@@ -116,7 +116,7 @@ pub(crate) struct Network {
 /// The inputs of one turn, with those left from the previous turn. The lists keep their capacity between turns.
 #[derive(Default)]
 struct Ready {
-    happened: Vec<TransportEvent>,
+    events: Vec<TransportEvent>,
     work: Work,
     due: bool,
     transport_ended: bool,
@@ -145,16 +145,16 @@ impl Driver {
             now,
             transport: Some(network.transport),
             events: network.events,
-            address_matters: network.address_matters,
+            has_fixed_port: network.has_fixed_port,
             state,
-            remembering: JoinSet::new(),
+            epoch_writes: JoinSet::new(),
             links: BTreeMap::new(),
             inboxes: Inboxes::new(everyone),
             downloads: Downloads::default(),
             flows: Flows::default(),
             uploads: Uploads::default(),
             calls: Calls::default(),
-            endings: Endings::default(),
+            incarnations: IncarnationWatches::default(),
             dials: Dials::default(),
             watchers: Vec::new(),
             counters,
@@ -181,7 +181,7 @@ impl Driver {
         let mut ready = Ready::default();
         let mut sleep = Box::pin(tokio::time::sleep_until(self.clock.instant(self.now)));
         self.carry_out();
-        let mut turns_at_once = 0;
+        let mut turns_without_yield = 0;
         loop {
             let wanted = self.wakes_at();
             if sleep.is_elapsed() || wanted < sleep.deadline() {
@@ -191,14 +191,14 @@ impl Driver {
             poll_fn(|cx| {
                 let polled = self.poll_ready(cx, (sleep.as_mut(), wanted), &mut ready);
                 if polled.is_pending() {
-                    turns_at_once = 0;
+                    turns_without_yield = 0;
                 }
                 polled
             })
             .await;
             self.now = self.clock.now();
             let late = self.clock.instant(self.now).saturating_duration_since(due);
-            if late >= STOOD_STILL_MIN {
+            if late >= STALL_WARNING_MIN {
                 tracing::warn!(
                     ?late,
                     "the node stood still: the machine did, or the program blocks the threads of its runtime, where `tokio::task::spawn_blocking` helps"
@@ -212,9 +212,9 @@ impl Driver {
                 self.stop(reason).await;
                 return;
             }
-            turns_at_once += 1;
-            if was_busy || turns_at_once == TURNS_AT_ONCE_MAX {
-                turns_at_once = 0;
+            turns_without_yield += 1;
+            if was_busy || turns_without_yield == TURNS_WITHOUT_YIELD_MAX {
+                turns_without_yield = 0;
                 tokio::task::yield_now().await;
             }
         }
@@ -224,7 +224,7 @@ impl Driver {
     fn wakes_at(&self) -> Instant {
         let engine = self.engine.poll_timeout();
         let wanted = engine.into_iter().chain(self.next_step());
-        let wanted = wanted.chain(self.endings.due()).min();
+        let wanted = wanted.chain(self.incarnations.due()).min();
         self.clock.instant(wanted.unwrap_or(self.now + IDLE_WAIT))
     }
 
@@ -235,9 +235,9 @@ impl Driver {
         ready: &mut Ready,
     ) -> Poll<()> {
         // This also runs the links' readers (`read_link` in the transport), in this task.
-        let happened = match self
+        let events = match self
             .events
-            .poll_recv_many(cx, &mut ready.happened, DATA_FRAMES_MAX)
+            .poll_recv_many(cx, &mut ready.events, DATA_FRAMES_MAX)
         {
             Poll::Ready(more) => {
                 ready.transport_ended = !more;
@@ -248,12 +248,12 @@ impl Driver {
         let left = !ready.work.is_empty();
         let work = left || self.shared.poll_work(cx, &mut ready.work).is_ready();
         // While there is work, a timer that fires too early costs less than resetting it. Before sleeping, a spurious wake-up would cost more.
-        let sleeps = !happened && !work;
+        let sleeps = !events && !work;
         if sleeps && !sleep.is_elapsed() && sleep.deadline() < wanted {
             sleep.as_mut().reset(wanted);
         }
         ready.due = sleep.poll(cx).is_ready() || self.clock.was_set();
-        if happened || work || ready.due {
+        if events || work || ready.due {
             Poll::Ready(())
         } else {
             Poll::Pending
@@ -262,9 +262,9 @@ impl Driver {
 
     /// Feeds the ready inputs to the engine, at most [`COMMANDS_MAX`] commands, and carries out the outputs. Returns whether the turn moved much data.
     fn turn(&mut self, ready: &mut Ready) -> bool {
-        let small = ready.happened.len().max(ready.work.commands.len());
+        let small = ready.events.len().max(ready.work.commands.len());
         let was_busy = !ready.work.outboxes.is_empty() || small >= BUSY_MIN;
-        for event in ready.happened.drain(..) {
+        for event in ready.events.drain(..) {
             self.on_transport(event);
         }
         // Tickets go before commands, so that messages taken before a role was dropped count as taken.
@@ -311,7 +311,7 @@ impl Driver {
             }
         }
         self.refresh_patterns();
-        self.tell_endings();
+        self.notify_ended_incarnations();
         self.witnessed.saw(&self.engine, || Sight::AtRest);
         self.note_slowest();
         self.note_acknowledged();
@@ -345,7 +345,7 @@ impl Driver {
         match event {
             Event::Membership(event) => {
                 self.departed = mesh::departed(&event);
-                self.endings.note_change();
+                self.incarnations.note_change();
                 self.on_membership(*event);
             }
             Event::Holders(role) => self.on_holders(&role),
@@ -443,8 +443,8 @@ const COMMANDS_MAX: usize = 32;
 /// The driver yields after a turn with this many events or commands; a single request is not delayed by a yield.
 const BUSY_MIN: usize = 8;
 /// The driver yields after this many consecutive turns in any case.
-const TURNS_AT_ONCE_MAX: usize = 16;
+const TURNS_WITHOUT_YIELD_MAX: usize = 16;
 /// A node that wakes this late is close to being declared down.
-const STOOD_STILL_MIN: Duration = Duration::from_secs(1);
+const STALL_WARNING_MIN: Duration = Duration::from_secs(1);
 /// How long the task sleeps when nothing has a deadline.
 const IDLE_WAIT: Duration = Duration::from_secs(60);

@@ -51,26 +51,30 @@ impl Node {
 
 /// The driver's report of whether the node has joined a mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Joining {
+pub(crate) struct DialStatus {
     /// Why it is alone.
     pub(crate) why: Option<JoinError>,
     /// Whether all seeds have refused the node for so long that waiting is pointless.
-    pub(crate) in_vain: bool,
+    pub(crate) has_failed: bool,
 }
 
 impl Shared {
     /// Why this node is alone, if that persists until an operator changes something.
     pub(crate) fn why_not_joined(&self) -> Option<JoinError> {
         let joining = self.joining.borrow();
-        joining.why.as_ref().filter(|why| why.lasts()).cloned()
+        joining
+            .why
+            .as_ref()
+            .filter(|why| why.is_permanent())
+            .cloned()
     }
 
     /// Resolves when waiting for peers is pointless; never, if the node closes first.
-    pub(crate) async fn waits_in_vain(&self) -> JoinError {
-        let mut joining: watch::Receiver<Joining> = self.joining.subscribe();
+    pub(crate) async fn wait_for_join_failure(&self) -> JoinError {
+        let mut joining: watch::Receiver<DialStatus> = self.joining.subscribe();
         loop {
-            let Joining { why, in_vain } = joining.borrow_and_update().clone();
-            if let Some(why) = why.filter(|_| in_vain) {
+            let DialStatus { why, has_failed } = joining.borrow_and_update().clone();
+            if let Some(why) = why.filter(|_| has_failed) {
                 return why;
             }
             // This node owns the sender, so the wait cannot fail.

@@ -259,7 +259,7 @@ impl fmt::Debug for MeshEvents {
 }
 
 /// Sends an event to a watcher, or counts it as dropped if the queue is full.
-pub(crate) fn tell(queue: &WatchQueue, event: MeshEvent) {
+pub(crate) fn send_event(queue: &WatchQueue, event: MeshEvent) {
     queue.push_bounded(event, WATCH_MAX, |last| match last {
         MeshEvent::Lagged(events) => *events += 1,
         other => *other = MeshEvent::Lagged(2),
@@ -267,7 +267,7 @@ pub(crate) fn tell(queue: &WatchQueue, event: MeshEvent) {
 }
 
 /// Sends the final event to a watcher, even if its queue is full.
-pub(crate) fn tell_end(queue: &WatchQueue, reason: ClosedReason) {
+pub(crate) fn send_closed(queue: &WatchQueue, reason: ClosedReason) {
     // The watcher may have gone.
     let _ = queue.push(MeshEvent::Closed(reason));
     queue.close();

@@ -17,20 +17,20 @@ use crate::error::StartError;
 
 /// What a node was told of its own addresses.
 pub(crate) struct OwnAddress {
-    listen: At,
-    advertise: Option<Named>,
+    listen: ListenAddress,
+    advertise: Option<ResolvedAddress>,
     /// How long to wait for a network that leads to the seeds.
     network_until: Instant,
 }
 
 /// Where to listen.
-enum At {
+enum ListenAddress {
     Everywhere(u16),
-    Named(Named),
+    Resolved(ResolvedAddress),
 }
 
 /// An address as it was given, and what it stands for: at least one.
-struct Named {
+struct ResolvedAddress {
     text: String,
     addrs: Vec<SocketAddr>,
 }
@@ -51,21 +51,27 @@ impl OwnAddress {
         advertise: Option<&str>,
     ) -> Result<Self, StartError> {
         // The network may come up while names are resolved.
-        let network_until = Instant::now() + NETWORK_PATIENCE;
+        let network_until = Instant::now() + NETWORK_TIMEOUT;
         let listen = async {
             Ok(match listen {
-                Listen::Everywhere { port } => At::Everywhere(*port),
-                Listen::At(text) => At::Named(Named::look_up(resolver, text, "listen").await?),
+                Listen::Everywhere { port } => ListenAddress::Everywhere(*port),
+                Listen::At(text) => ListenAddress::Resolved(
+                    ResolvedAddress::look_up(resolver, text, "listen").await?,
+                ),
             })
         };
         let advertise = async {
             let Some(text) = advertise else {
                 return Ok(None);
             };
-            let named = Named::look_up(resolver, text, "advertise").await?;
-            match named.addrs.iter().find(|addr| addr.ip().is_unspecified()) {
+            let resolved = ResolvedAddress::look_up(resolver, text, "advertise").await?;
+            match resolved
+                .addrs
+                .iter()
+                .find(|addr| addr.ip().is_unspecified())
+            {
                 Some(&addr) => Err(StartError::Undialable { addr }),
-                None => Ok(Some(named)),
+                None => Ok(Some(resolved)),
             }
         };
         let (listen, advertise) = tokio::try_join!(listen, advertise)?;
@@ -79,14 +85,14 @@ impl OwnAddress {
     /// The address to listen at.
     pub(crate) fn listen(&self, seeds: &Seeds) -> SocketAddr {
         match &self.listen {
-            At::Everywhere(port) => everywhere(*port, seeds),
-            At::Named(named) => named.towards(seeds),
+            ListenAddress::Everywhere(port) => everywhere(*port, seeds),
+            ListenAddress::Resolved(resolved) => resolved.towards(seeds),
         }
     }
 
     /// The address that others are told, of a node that listens at `local`; warns if they cannot dial it.
     pub(crate) async fn advertised(&self, local: SocketAddr, seeds: &mut Seeds) -> SocketAddr {
-        if let At::Named(listen) = &self.listen
+        if let ListenAddress::Resolved(listen) = &self.listen
             && local.ip().is_loopback()
             && listen.is_for_others(seeds)
         {
@@ -107,7 +113,7 @@ impl OwnAddress {
     }
 }
 
-impl Named {
+impl ResolvedAddress {
     async fn look_up(
         resolver: &Resolver,
         text: &str,
@@ -117,9 +123,9 @@ impl Named {
         if !is_host_and_port(&text) {
             return Err(StartError::Address { what, text });
         }
-        let found = timeout(OWN_NAME_PATIENCE, resolver.look_up(&text)).await;
+        let found = timeout(OWN_LOOKUP_TIMEOUT, resolver.look_up(&text)).await;
         match found.ok().and_then(Result::ok) {
-            Some(addrs) if !addrs.is_empty() => Ok(Named { text, addrs }),
+            Some(addrs) if !addrs.is_empty() => Ok(ResolvedAddress { text, addrs }),
             _ => Err(StartError::UnknownName { what, text }),
         }
     }
@@ -127,12 +133,12 @@ impl Named {
     /// The first address of the kind that the seeds have.
     fn towards(&self, seeds: &Seeds) -> SocketAddr {
         let mut mesh = seeds.addrs();
-        let is_far = mesh.is_empty() || mesh.iter().any(|seed| !seed.ip().is_loopback());
-        mesh.retain(|seed| seed.ip().is_loopback() != is_far);
+        let is_remote = mesh.is_empty() || mesh.iter().any(|seed| !seed.ip().is_loopback());
+        mesh.retain(|seed| seed.ip().is_loopback() != is_remote);
         let is_ipv6 = !mesh.is_empty() && mesh.iter().all(SocketAddr::is_ipv6);
         let misfit = |addr: &&SocketAddr| {
             let on_loopback = addr.ip().is_loopback();
-            (on_loopback == is_far, addr.is_ipv6() != is_ipv6)
+            (on_loopback == is_remote, addr.is_ipv6() != is_ipv6)
         };
         let fitting = self.addrs.iter().min_by_key(misfit);
         *fitting.expect("a name without addresses is unknown")
@@ -140,8 +146,8 @@ impl Named {
 
     /// Whether nodes on other machines are to use this address: there are some, or it is a machine's name.
     fn is_for_others(&self, seeds: &Seeds) -> bool {
-        let far = |seed: &SocketAddr| !seed.ip().is_loopback();
-        seeds.addrs().iter().any(far) || self.is_machine()
+        let remote = |seed: &SocketAddr| !seed.ip().is_loopback();
+        seeds.addrs().iter().any(remote) || self.is_machine()
     }
 
     /// Whether this is the name of a machine, and neither an address nor `localhost`.
@@ -194,9 +200,11 @@ async fn wait_for_network(local: SocketAddr, seeds: &mut Seeds, until: Instant) 
             tracing::warn!(%addr, "no network is known that leads to the seeds: others are told an address that only this machine reaches; start the node again when there is one, or say what to advertise");
             return addr;
         }
-        let again = Instant::now() + NETWORK_AGAIN_AFTER;
+        let again = Instant::now() + NETWORK_POLL_INTERVAL;
         // A name that becomes known may tell which network it is.
-        seeds.hear(again, NETWORK_AGAIN_AFTER, |_| ()).await;
+        seeds
+            .await_lookups(again, NETWORK_POLL_INTERVAL, |_| ())
+            .await;
         sleep_until(again).await;
     }
 }
@@ -221,8 +229,8 @@ fn dialable(local: SocketAddr, seeds: &Seeds) -> SocketAddr {
         SocketAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),
         SocketAddr::V6(_) => IpAddr::V6(Ipv6Addr::LOCALHOST),
     };
-    let far = ips.iter().find(|ip| !ip.is_loopback());
-    let ip = far.or(ips.first()).copied().unwrap_or(loopback);
+    let remote = ips.iter().find(|ip| !ip.is_loopback());
+    let ip = remote.or(ips.first()).copied().unwrap_or(loopback);
     SocketAddr::new(ip, local.port())
 }
 
@@ -262,10 +270,10 @@ fn open(ip: IpAddr) -> io::Result<UdpSocket> {
 }
 
 /// How long a start waits for the node's own names, which it needs: several times a resolver's usual 5 s timeout for a silent name server.
-const OWN_NAME_PATIENCE: Duration = Duration::from_secs(30);
+const OWN_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a start waits for a network that leads to the seeds, counted from its beginning.
-const NETWORK_PATIENCE: Duration = Duration::from_secs(5);
-const NETWORK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
+const NETWORK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
 mod tests {
@@ -284,10 +292,10 @@ mod tests {
 
     #[tokio::test]
     async fn an_unknown_name_is_no_malformed_address() {
-        let nobody = Resolver::new(|_| Box::pin(async { Err(io::ErrorKind::NotFound.into()) }));
+        let failing = Resolver::new(|_| Box::pin(async { Err(io::ErrorKind::NotFound.into()) }));
         let refused = async |text| {
-            let named = Named::look_up(&nobody, text, "advertise").await;
-            named.err().expect("it has no address")
+            let resolved = ResolvedAddress::look_up(&failing, text, "advertise").await;
+            resolved.err().expect("it has no address")
         };
         let unknown = refused("node-1.example:7400").await;
         assert!(matches!(unknown, StartError::UnknownName { .. }));
@@ -303,8 +311,11 @@ mod tests {
                 Ok(addrs(&["10.0.0.1:7400"]))
             })
         });
-        let named = Named::look_up(&second, "node-1.example:7400", "listen").await;
-        assert_eq!(named.expect("it is known").addrs, addrs(&["10.0.0.1:7400"]));
+        let resolved = ResolvedAddress::look_up(&second, "node-1.example:7400", "listen").await;
+        assert_eq!(
+            resolved.expect("it is known").addrs,
+            addrs(&["10.0.0.1:7400"])
+        );
     }
 
     #[test]
@@ -322,11 +333,11 @@ mod tests {
             (&machine, &["127.0.0.1:1", "[fd00::2]:1"], "[fd00::1]:7400"),
             (&machine[..1], &["10.0.0.2:1"], "127.0.1.1:7400"),
         ] {
-            let named = Named {
+            let resolved = ResolvedAddress {
                 text: "name.example:7400".to_owned(),
                 addrs: addrs(name),
             };
-            let chosen = named.towards(&seeds(seeds_at));
+            let chosen = resolved.towards(&seeds(seeds_at));
             assert_eq!(chosen.to_string(), fitting, "{name:?} towards {seeds_at:?}");
         }
     }
@@ -341,14 +352,14 @@ mod tests {
             ("node-1:7400", true),
         ] {
             let (text, addrs) = (text.to_owned(), addrs(&["127.0.0.1:7400"]));
-            let named = Named { text, addrs };
+            let resolved = ResolvedAddress { text, addrs };
             assert_eq!(
-                named.is_for_others(&seeds(&[])),
+                resolved.is_for_others(&seeds(&[])),
                 is_machine,
                 "{}",
-                named.text
+                resolved.text
             );
-            assert!(named.is_for_others(&seeds(&["10.0.0.1:7400"])));
+            assert!(resolved.is_for_others(&seeds(&["10.0.0.1:7400"])));
         }
     }
 
@@ -377,9 +388,9 @@ mod tests {
         assert_eq!(dialable(either, &seeds(&["127.0.0.1:7401"])), loopback);
         assert_eq!(dialable(either, &seeds(&[])).ip(), Ipv6Addr::LOCALHOST);
         // Seeds of the other family, and this node under its own name, say nothing about where the mesh is.
-        let far = dialable(listen, &seeds(&["192.0.2.7:7401"]));
+        let remote = dialable(listen, &seeds(&["192.0.2.7:7401"]));
         for first in ["[2001:db8::1]:7401", "[::1]:7401", "127.0.1.1:7400"] {
-            assert_eq!(dialable(listen, &seeds(&[first, "192.0.2.7:7401"])), far);
+            assert_eq!(dialable(listen, &seeds(&[first, "192.0.2.7:7401"])), remote);
         }
         assert_eq!(dialable(listen, &seeds(&[])), loopback);
         let unknown = dialable(listen, &seeds(&["a.example:7401"]));

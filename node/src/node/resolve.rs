@@ -80,19 +80,19 @@ pub(crate) fn is_host_and_port(text: &str) -> bool {
 }
 
 /// The result of a lookup. An error is kept as its kind and text, since several callers may wait for it.
-type Answer = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
+type LookupResult = Result<Vec<SocketAddr>, (io::ErrorKind, String)>;
 
 /// Looks up a `HOST:PORT`, and blocks meanwhile.
-type Ask = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
+type BlockingLookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 /// The addresses that the system knows for a `HOST:PORT`.
 async fn look_up(name: String) -> io::Result<Vec<SocketAddr>> {
-    static THREADS: LazyLock<Arc<Threads>> = LazyLock::new(|| Threads::asking(ask_system));
+    static THREADS: LazyLock<Arc<ThreadPool>> = LazyLock::new(|| ThreadPool::new(resolve_blocking));
     THREADS.look_up(name).await
 }
 
 /// Asks the system, and blocks meanwhile.
-fn ask_system(name: &str) -> io::Result<Vec<SocketAddr>> {
+fn resolve_blocking(name: &str) -> io::Result<Vec<SocketAddr>> {
     let (host, port) = name.rsplit_once(':').ok_or(io::ErrorKind::InvalidInput)?;
     let port: u16 = port.parse().map_err(|_| io::ErrorKind::InvalidInput)?;
     // The system knows the names of interfaces, as in `fe80::1%eth0`, and does not know brackets.
@@ -102,26 +102,26 @@ fn ask_system(name: &str) -> io::Result<Vec<SocketAddr>> {
 }
 
 /// Threads that look names up.
-struct Threads {
-    ask: Box<Ask>,
+struct ThreadPool {
+    resolve: Box<BlockingLookup>,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
     /// The callers that wait for each name.
-    asked: BTreeMap<String, Vec<oneshot::Sender<Answer>>>,
+    waiters: BTreeMap<String, Vec<oneshot::Sender<LookupResult>>>,
     /// The names that no thread has taken yet.
     waiting: VecDeque<String>,
     threads: usize,
 }
 
-impl Threads {
-    fn asking(
-        ask: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
+impl ThreadPool {
+    fn new(
+        resolve: impl Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        Arc::new(Threads {
-            ask: Box::new(ask),
+        Arc::new(ThreadPool {
+            resolve: Box::new(resolve),
             state: Mutex::default(),
         })
     }
@@ -133,12 +133,12 @@ impl Threads {
     }
 
     /// Has a name looked up, unless it is being looked up already.
-    fn submit(self: &Arc<Self>, name: String) -> io::Result<oneshot::Receiver<Answer>> {
-        let (tell, told) = oneshot::channel();
+    fn submit(self: &Arc<Self>, name: String) -> io::Result<oneshot::Receiver<LookupResult>> {
+        let (sender, receiver) = oneshot::channel();
         let mut state = self.state();
-        if let Some(others) = state.asked.get_mut(&name) {
-            others.push(tell);
-            return Ok(told);
+        if let Some(others) = state.waiters.get_mut(&name) {
+            others.push(sender);
+            return Ok(receiver);
         }
         if state.threads < THREADS_MAX {
             let threads = Arc::clone(self);
@@ -150,19 +150,19 @@ impl Threads {
                 Err(_) => {}
             }
         }
-        state.asked.insert(name.clone(), vec![tell]);
+        state.waiters.insert(name.clone(), vec![sender]);
         state.waiting.push_back(name);
-        Ok(told)
+        Ok(receiver)
     }
 
     /// Looks up one name after the other, until none is left.
     fn work(&self) {
         while let Some(name) = self.take() {
-            let found = (self.ask)(&name).map_err(|error| (error.kind(), error.to_string()));
-            let asked = self.state().asked.remove(&name);
-            for tell in asked.into_iter().flatten() {
+            let found = (self.resolve)(&name).map_err(|error| (error.kind(), error.to_string()));
+            let waiters = self.state().waiters.remove(&name);
+            for sender in waiters.into_iter().flatten() {
                 // Some callers may have given up.
-                let _ = tell.send(found.clone());
+                let _ = sender.send(found.clone());
             }
         }
     }
@@ -171,11 +171,11 @@ impl Threads {
     fn take(&self) -> Option<String> {
         let mut state = self.state();
         while let Some(name) = state.waiting.pop_front() {
-            let asked = state.asked.get(&name);
-            if asked.is_some_and(|asked| asked.iter().any(|tell| !tell.is_closed())) {
+            let waiters = state.waiters.get(&name);
+            if waiters.is_some_and(|waiters| waiters.iter().any(|sender| !sender.is_closed())) {
                 return Some(name);
             }
-            state.asked.remove(&name);
+            state.waiters.remove(&name);
         }
         state.threads -= 1;
         None
@@ -236,12 +236,12 @@ mod tests {
     const PATIENCE: Duration = Duration::from_secs(20);
 
     /// Threads that say which name they are asked for, and are stuck until the test lets one of them go.
-    fn stuck() -> (Arc<Threads>, mpsc::Receiver<String>, mpsc::Sender<()>) {
-        let (tell, asked) = mpsc::channel();
+    fn stuck() -> (Arc<ThreadPool>, mpsc::Receiver<String>, mpsc::Sender<()>) {
+        let (sender, asked) = mpsc::channel();
         let (go, gone) = mpsc::channel();
         let gone = Mutex::new(gone);
-        let threads = Threads::asking(move |name| {
-            tell.send(name.to_owned()).map_err(io::Error::other)?;
+        let threads = ThreadPool::new(move |name| {
+            sender.send(name.to_owned()).map_err(io::Error::other)?;
             let gone = gone.lock().map_err(|_| io::ErrorKind::Other)?;
             gone.recv().map_err(io::Error::other)?;
             Ok(vec![SocketAddr::from(([10, 0, 0, 1], 7400))])
@@ -258,10 +258,10 @@ mod tests {
         runtime.spawn(async move { threads.look_up(wanted).await });
         runtime.block_on(tokio::task::yield_now());
         assert_eq!(asked.recv_timeout(PATIENCE), Ok(name));
-        let (tell, ended) = mpsc::channel();
+        let (sender, ended) = mpsc::channel();
         thread::spawn(move || {
             drop(runtime);
-            tell.send(())
+            sender.send(())
         });
         assert_eq!(ended.recv_timeout(PATIENCE), Ok(()));
         drop(go);
@@ -271,10 +271,10 @@ mod tests {
     fn there_are_few_threads_and_one_for_each_name() {
         let (threads, asked, go) = stuck();
         let name = |number: usize| format!("{number}.example:7400");
-        let mut told = Vec::new();
+        let mut receiver = Vec::new();
         for number in 0..=THREADS_MAX {
             for _ in 0..2 {
-                told.push(threads.submit(name(number)).expect("there are threads"));
+                receiver.push(threads.submit(name(number)).expect("there are threads"));
             }
         }
         let mut first: Vec<String> = (0..THREADS_MAX)
@@ -293,18 +293,18 @@ mod tests {
         for _ in 0..THREADS_MAX {
             go.send(()).expect("they wait");
         }
-        for told in told {
-            let answer = told.blocking_recv().expect("each is answered");
+        for receiver in receiver {
+            let answer = receiver.blocking_recv().expect("each is answered");
             assert_eq!(answer.map(|addrs| addrs.len()), Ok(1));
         }
     }
 
     #[test]
     fn interfaces_have_names() {
-        let lo = ask_system("[fe80::1%lo]:7400");
+        let lo = resolve_blocking("[fe80::1%lo]:7400");
         let scopes: Vec<_> = lo.into_iter().flatten().collect();
         let by_number: SocketAddr = "[fe80::1%1]:7400".parse().expect("an address");
         assert_eq!(scopes, [by_number], "loopback is the first interface");
-        assert!(ask_system("[fe80::1%nosuch]:7400").is_err());
+        assert!(resolve_blocking("[fe80::1%nosuch]:7400").is_err());
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct Seeds {
     seeds: Vec<Seed>,
     resolver: Resolver,
     /// The lookups in progress, with the indices of their seeds.
-    answers: JoinSet<(usize, io::Result<Vec<SocketAddr>>)>,
+    lookups: JoinSet<(usize, io::Result<Vec<SocketAddr>>)>,
     /// The address from which they are dialled, once there is one.
     from: Option<SocketAddr>,
 }
@@ -34,9 +34,9 @@ struct Seed {
     text: String,
     addrs: Vec<SocketAddr>,
     /// Whether it is being looked up.
-    is_asked: bool,
+    is_resolving: bool,
     /// Whether the failure to resolve the name was logged.
-    missed: bool,
+    has_warned: bool,
 }
 
 impl Seeds {
@@ -49,8 +49,8 @@ impl Seeds {
             Ok(Seed {
                 text: text.clone(),
                 addrs: text.parse().into_iter().collect(),
-                is_asked: false,
-                missed: false,
+                is_resolving: false,
+                has_warned: false,
             })
         };
         let seeds = texts.iter().map(parse).collect::<Result<_, _>>()?;
@@ -58,7 +58,7 @@ impl Seeds {
         Ok(Seeds {
             seeds,
             resolver,
-            answers: JoinSet::new(),
+            lookups: JoinSet::new(),
             from,
         })
     }
@@ -66,23 +66,23 @@ impl Seeds {
     /// Looks up all names at the same time, and says whenever one is known.
     ///
     /// Waits until the deadline at most, and for `grace` at most once there is an address.
-    /// What is not known by then is looked up further, and [`Seeds::hear`] takes the answer.
+    /// What is not known by then is looked up further, and [`Seeds::await_lookups`] takes the answer.
     pub(crate) async fn look_up(
         &mut self,
         deadline: Instant,
         grace: Duration,
         mut known: impl FnMut(&Self),
     ) {
-        for (place, seed) in self.seeds.iter_mut().enumerate() {
-            if seed.is_name() && !std::mem::replace(&mut seed.is_asked, true) {
+        for (index, seed) in self.seeds.iter_mut().enumerate() {
+            if seed.is_name() && !std::mem::replace(&mut seed.is_resolving, true) {
                 let (resolver, name) = (self.resolver.clone(), seed.text.clone());
-                let answer = async move { (place, resolver.look_up(&name).await) };
-                self.answers.spawn(answer);
+                let answer = async move { (index, resolver.look_up(&name).await) };
+                self.lookups.spawn(answer);
             }
         }
-        self.hear(deadline, grace, &mut known).await;
-        if Instant::now() >= deadline && self.are_asked() {
-            for seed in self.seeds.iter_mut().filter(|seed| seed.is_asked) {
+        self.await_lookups(deadline, grace, &mut known).await;
+        if Instant::now() >= deadline && self.are_resolving() {
+            for seed in self.seeds.iter_mut().filter(|seed| seed.is_resolving) {
                 seed.found(Err(io::ErrorKind::TimedOut.into()));
             }
             known(self);
@@ -90,24 +90,27 @@ impl Seeds {
     }
 
     /// Takes the answers for names that are being looked up; ends as [`Seeds::look_up`] does.
-    pub(crate) async fn hear(
+    pub(crate) async fn await_lookups(
         &mut self,
         mut until: Instant,
         grace: Duration,
         mut known: impl FnMut(&Self),
     ) {
-        while self.are_asked() {
+        while self.are_resolving() {
             if !self.addrs().is_empty() {
                 until = until.min(Instant::now() + grace);
             }
-            match timeout_at(until, self.answers.join_next()).await {
-                Ok(Some(Ok((place, found)))) => {
-                    self.seeds[place].is_asked = false;
-                    self.seeds[place].found(found);
+            match timeout_at(until, self.lookups.join_next()).await {
+                Ok(Some(Ok((index, found)))) => {
+                    self.seeds[index].is_resolving = false;
+                    self.seeds[index].found(found);
                     known(self);
                 }
                 // The runtime ends, and its tasks with it.
-                Ok(_) => self.seeds.iter_mut().for_each(|seed| seed.is_asked = false),
+                Ok(_) => self
+                    .seeds
+                    .iter_mut()
+                    .for_each(|seed| seed.is_resolving = false),
                 Err(_) => return,
             }
         }
@@ -150,8 +153,8 @@ impl Seeds {
     }
 
     /// Whether there is a name among them that is being looked up.
-    fn are_asked(&self) -> bool {
-        self.seeds.iter().any(|seed| seed.is_asked)
+    fn are_resolving(&self) -> bool {
+        self.seeds.iter().any(|seed| seed.is_resolving)
     }
 
     /// The names among them that were never known.
@@ -169,14 +172,14 @@ impl Seeds {
         }
         let mut closed = shared.watch_closed();
         let mut has_peers = shared.watch_has_peers();
-        let mut told: BTreeSet<SocketAddr> = self.addrs().into_iter().collect();
-        let mut tell = |seeds: &Self| {
+        let mut reported: BTreeSet<SocketAddr> = self.addrs().into_iter().collect();
+        let mut report = |seeds: &Self| {
             shared.set_unknown_seeds(seeds.unknown());
             let addrs = seeds.addrs();
             let known: BTreeSet<SocketAddr> = addrs.iter().copied().collect();
-            if known != told {
+            if known != reported {
                 tracing::info!(?addrs, "the addresses of the seeds changed");
-                told = known;
+                reported = known;
                 // A closed node needs no seeds.
                 let _ = shared.submit(Command::Seeds { addrs });
             }
@@ -187,9 +190,9 @@ impl Seeds {
             let urgent = !*has_peers.borrow_and_update() || !self.unknown().is_empty();
             let wait = match urgent {
                 // The start did not wait for all answers.
-                _ if self.are_asked() => Duration::ZERO,
+                _ if self.are_resolving() => Duration::ZERO,
                 true => pause,
-                false => PAUSE_IN_COMPANY,
+                false => PAUSE_WITH_PEERS,
             };
             tokio::select! {
                 biased;
@@ -203,7 +206,7 @@ impl Seeds {
             tokio::select! {
                 biased;
                 _ = closed.wait_for(|closed| *closed) => return,
-                () = self.look_up(Instant::now() + PATIENCE, PATIENCE, &mut tell) => {}
+                () = self.look_up(Instant::now() + LOOKUP_TIMEOUT, LOOKUP_TIMEOUT, &mut report) => {}
             }
         }
     }
@@ -233,15 +236,15 @@ impl Seed {
         match found {
             Ok(addrs) if !addrs.is_empty() => {
                 self.addrs = addrs;
-                self.missed = false;
+                self.has_warned = false;
             }
             Ok(_) => tracing::debug!(%seed, "the seed's name has no address"),
-            Err(error) if self.missed => {
+            Err(error) if self.has_warned => {
                 tracing::debug!(%seed, %error, "the seed's name is not known");
             }
             Err(error) => {
                 tracing::warn!(%seed, %error, "the seed's name is not known: it is looked up again later");
-                self.missed = true;
+                self.has_warned = true;
             }
         }
     }
@@ -275,9 +278,9 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// The longest pause of such a node.
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The pause of a node that has peers.
-const PAUSE_IN_COMPANY: Duration = Duration::from_secs(300);
+const PAUSE_WITH_PEERS: Duration = Duration::from_secs(300);
 /// How long a name may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
 mod tests {
@@ -354,7 +357,7 @@ mod tests {
     }
 
     /// What the driver is told next.
-    async fn told(shared: &Shared) -> Vec<SocketAddr> {
+    async fn reported(shared: &Shared) -> Vec<SocketAddr> {
         let mut work = Work::default();
         let heard = std::future::poll_fn(|cx| shared.poll_work(cx, &mut work));
         let heard = tokio::time::timeout(Duration::from_secs(3_600), heard).await;
@@ -371,8 +374,8 @@ mod tests {
         let names = Names::default();
         let texts = ["127.0.0.1:2".to_owned(), "a.example:3".to_owned()];
         let mut seeds = Seeds::parse(&texts, names.resolver()).expect("well-formed");
-        let deadline = Instant::now() + PATIENCE;
-        seeds.look_up(deadline, PATIENCE, |_| ()).await;
+        let deadline = Instant::now() + LOOKUP_TIMEOUT;
+        seeds.look_up(deadline, LOOKUP_TIMEOUT, |_| ()).await;
         assert_eq!(seeds.addrs(), [addr(2)]);
         shared.set_has_peers(true);
         let following = tokio::spawn(seeds.follow(Arc::clone(&shared), 7));
@@ -383,12 +386,12 @@ mod tests {
         assert!((0.5..=1.01).contains(&pauses[0]), "{pauses:?}");
         assert!(pauses.iter().all(|pause| *pause <= 30.1), "{pauses:?}");
         names.set("a.example:3", addr(3));
-        assert_eq!(told(&shared).await, [addr(2), addr(3)]);
+        assert_eq!(reported(&shared).await, [addr(2), addr(3)]);
 
         // It is known, and the node is not alone.
         names.asked.lock().expect("no panic").clear();
         names.set("a.example:3", addr(4));
-        assert_eq!(told(&shared).await, [addr(2), addr(4)]);
+        assert_eq!(reported(&shared).await, [addr(2), addr(4)]);
         sleep(Duration::from_secs(600)).await;
         let pauses = names.pauses_s();
         assert!(
@@ -425,9 +428,11 @@ mod tests {
         let start = Instant::now();
         let mut known_at = Vec::new();
         let known = |seeds: &Seeds| known_at.push((start.elapsed(), seeds.addrs()));
-        seeds.look_up(start + PATIENCE, PATIENCE, known).await;
+        seeds
+            .look_up(start + LOOKUP_TIMEOUT, LOOKUP_TIMEOUT, known)
+            .await;
         let at_once = (Duration::ZERO, vec![addr(2)]);
-        assert_eq!(known_at, [at_once, (PATIENCE, vec![addr(2)])]);
+        assert_eq!(known_at, [at_once, (LOOKUP_TIMEOUT, vec![addr(2)])]);
         assert_eq!(seeds.unknown(), ["dead.example:1"]);
     }
 
@@ -445,13 +450,13 @@ mod tests {
         let texts = ["a.example:3".to_owned(), "127.0.0.1:2".to_owned()];
         let mut seeds = Seeds::parse(&texts, resolver).expect("well-formed");
         let grace = Duration::from_millis(200);
-        seeds.look_up(asked + PATIENCE, grace, |_| ()).await;
+        seeds.look_up(asked + LOOKUP_TIMEOUT, grace, |_| ()).await;
         assert!(asked.elapsed() <= grace * 2, "{:?}", asked.elapsed());
         assert_eq!(seeds.addrs(), [addr(2)]);
 
         let shared = shared();
         let following = tokio::spawn(seeds.follow(Arc::clone(&shared), 7));
-        assert_eq!(told(&shared).await, [addr(3), addr(2)]);
+        assert_eq!(reported(&shared).await, [addr(3), addr(2)]);
         let late = asked.elapsed().saturating_sub(answer_after);
         assert!(late < Duration::from_millis(100), "{late:?}");
         shared.close();

@@ -26,7 +26,7 @@ use crate::messaging::large::upload::Upload;
 use crate::messaging::multicast::Outbox;
 use crate::messaging::on_demand::Startable;
 use crate::messaging::role::Role;
-use crate::node::joining::Joining;
+use crate::node::joining::DialStatus;
 use crate::node::restrictions::Restrictions;
 use crate::runtime::clock::{Clock, deadline_in};
 use crate::runtime::watch;
@@ -36,7 +36,7 @@ pub(crate) struct Shared {
     pub(crate) addr: SocketAddr,
     pub(crate) limits: Limits,
     epoch: AtomicU64,
-    gate: Mutex<Gate>,
+    queue: Mutex<WorkQueue>,
     /// Why the node accepts no more work.
     closing: OnceLock<ClosedReason>,
     /// Whether the node has closed.
@@ -46,7 +46,7 @@ pub(crate) struct Shared {
     /// Whether the node was given no seeds.
     pub(crate) seedless: AtomicBool,
     /// Why the node has no peers.
-    pub(crate) joining: watch::Sender<Joining>,
+    pub(crate) joining: watch::Sender<DialStatus>,
     /// Where the node runs, if it has a runtime of its own.
     pub(crate) runtime: OnceLock<Handle>,
     /// The counter for calls to one holder. It starts above every number that an earlier process with this key may have used.
@@ -64,12 +64,12 @@ pub(crate) struct Shared {
     shutdown_guards: AtomicUsize,
     pub(crate) clock: Clock,
     /// Whether the program has dropped a large payload unread.
-    pub(crate) dropped_unread: AtomicBool,
+    pub(crate) warned_of_unread_payload: AtomicBool,
     call_room: Semaphore,
-    names: Mutex<Names>,
+    registry: Mutex<Registry>,
     me: Weak<Shared>,
     /// Where the node's tasks run.
-    tasks: OnceLock<Place>,
+    tasks: OnceLock<Spawner>,
     pub(crate) restrictions: Restrictions,
     pub(crate) startable: Startable,
     pub(crate) other_work: OtherWork,
@@ -77,11 +77,11 @@ pub(crate) struct Shared {
 }
 
 /// Where tasks are started.
-struct Place(Tasks);
+struct Spawner(Tasks);
 
 // Spawning a task leaves no state half changed.
-impl UnwindSafe for Place {}
-impl RefUnwindSafe for Place {}
+impl UnwindSafe for Spawner {}
+impl RefUnwindSafe for Spawner {}
 
 /// Work that waits for the driver.
 #[derive(Default)]
@@ -95,7 +95,7 @@ pub(crate) struct Work {
 
 /// Where work is handed over.
 #[derive(Default)]
-struct Gate {
+struct WorkQueue {
     work: Work,
     /// The driver's waker, while the driver sleeps.
     driver: Option<Waker>,
@@ -104,7 +104,7 @@ struct Gate {
 
 /// One [`Role`] per role in use, one [`Outbox`] per role, mode and policy.
 #[derive(Default)]
-struct Names {
+struct Registry {
     roles: BTreeMap<RoleName, Weak<Role>>,
     /// Those of the names that are patterns.
     patterns: BTreeSet<RoleName>,
@@ -123,7 +123,7 @@ impl Shared {
             addr: identity.addr,
             limits,
             epoch: AtomicU64::new(identity.epoch.0),
-            gate: Mutex::default(),
+            queue: Mutex::default(),
             closing: OnceLock::new(),
             closed: watch::Sender::new(false),
             has_peers: watch::Sender::new(false),
@@ -138,9 +138,9 @@ impl Shared {
             stops: watch::Sender::new(false),
             shutdown_guards: AtomicUsize::new(0),
             clock,
-            dropped_unread: AtomicBool::new(false),
-            call_room: Semaphore::new(CALL_ROOM_BYTES),
-            names: Mutex::default(),
+            warned_of_unread_payload: AtomicBool::new(false),
+            call_room: Semaphore::new(CALL_QUEUE_BYTES),
+            registry: Mutex::default(),
             me: Weak::clone(me),
             tasks: OnceLock::new(),
             restrictions: Restrictions::new(record.may().clone()),
@@ -153,12 +153,12 @@ impl Shared {
     /// Says where the node's tasks run.
     pub(crate) fn set_tasks(&self, tasks: Tasks) {
         // This is the only place that sets it.
-        let _ = self.tasks.set(Place(tasks));
+        let _ = self.tasks.set(Spawner(tasks));
     }
 
     /// Spawns a task of the node. The task has to end when the node closes.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(Place(tasks)) = self.tasks.get() {
+        if let Some(Spawner(tasks)) = self.tasks.get() {
             // Most jobs that wait have no span, and there may be a million.
             match Span::current() {
                 span if span.is_none() => tasks.spawn(task),
@@ -211,52 +211,52 @@ impl Shared {
 
     /// Hands a command to the driver.
     pub(crate) fn submit(&self, command: Command) -> Result<(), ClosedReason> {
-        let mut gate = self.gate();
-        if gate.closed {
-            drop(gate);
+        let mut queue = self.queue();
+        if queue.closed {
+            drop(queue);
             return Err(self.closed_reason());
         }
-        gate.work.commands.push_back(command);
-        wake(gate);
+        queue.work.commands.push_back(command);
+        wake(queue);
         Ok(())
     }
 
     /// Tells the driver that an outbox is no longer empty.
     pub(crate) fn schedule(&self, outbox: Arc<Outbox>) {
-        let mut gate = self.gate();
-        if !gate.closed {
-            gate.work.outboxes.push(outbox);
-            wake(gate);
+        let mut queue = self.queue();
+        if !queue.closed {
+            queue.work.outboxes.push(outbox);
+            wake(queue);
         }
     }
 
     /// Tells the driver that an upload has buffered chunks.
     pub(crate) fn schedule_upload(&self, upload: Arc<Upload>) {
-        let mut gate = self.gate();
-        if !gate.closed {
-            gate.work.uploads.push(upload);
-            wake(gate);
+        let mut queue = self.queue();
+        if !queue.closed {
+            queue.work.uploads.push(upload);
+            wake(queue);
         }
     }
 
     /// Gives a ticket back.
     pub(crate) fn consume(&self, ticket: Ticket) {
-        let mut gate = self.gate();
-        if !gate.closed {
-            gate.work.tickets.push(ticket);
-            wake(gate);
+        let mut queue = self.queue();
+        if !queue.closed {
+            queue.work.tickets.push(ticket);
+            wake(queue);
         }
     }
 
     /// Swaps everything that waits into `into`, which must be empty.
     pub(crate) fn poll_work(&self, cx: &mut Context<'_>, into: &mut Work) -> Poll<()> {
         debug_assert!(into.is_empty(), "what was taken before would be reordered");
-        let mut gate = self.gate();
-        if !gate.work.is_empty() {
-            std::mem::swap(&mut gate.work, into);
+        let mut queue = self.queue();
+        if !queue.work.is_empty() {
+            std::mem::swap(&mut queue.work, into);
             return Poll::Ready(());
         }
-        match &mut gate.driver {
+        match &mut queue.driver {
             Some(driver) => driver.clone_from(cx.waker()),
             none => *none = Some(cx.waker().clone()),
         }
@@ -265,10 +265,10 @@ impl Shared {
 
     /// Closes all outboxes to further messages. Returns those with open flows, in a fixed order.
     pub(crate) fn refuse_multicasts(&self, reason: ClosedReason) -> Vec<Arc<Outbox>> {
-        let mut names = self.names();
-        names.closing.get_or_insert(reason);
-        let outboxes: Vec<_> = names.outboxes.values().cloned().collect();
-        drop(names);
+        let mut registry = self.registry();
+        registry.closing.get_or_insert(reason);
+        let outboxes: Vec<_> = registry.outboxes.values().cloned().collect();
+        drop(registry);
         for outbox in &outboxes {
             outbox.refuse(NotSent::Closed(reason));
         }
@@ -279,10 +279,10 @@ impl Shared {
     pub(crate) fn refuse_all(&self, reason: ClosedReason) {
         // The reason is set first, so that a caller that finds the gate closed finds the reason too.
         let _ = self.closing.set(reason);
-        let mut gate = self.gate();
-        gate.closed = true;
-        let dropped = std::mem::take(&mut gate.work);
-        drop(gate);
+        let mut queue = self.queue();
+        queue.closed = true;
+        let dropped = std::mem::take(&mut queue.work);
+        drop(queue);
         for command in dropped.commands {
             command.fail(reason);
         }
@@ -291,7 +291,7 @@ impl Shared {
         for outbox in self.refuse_multicasts(reason) {
             outbox.close();
         }
-        self.names().outboxes.clear();
+        self.registry().outboxes.clear();
     }
 
     /// Marks the node as closed, after [`Shared::refuse_all`].
@@ -329,7 +329,7 @@ impl Shared {
     }
 
     /// Begins to stop the node: no further calls are taken from other nodes.
-    pub(crate) fn begin_to_stop(&self) {
+    pub(crate) fn begin_stopping(&self) {
         self.stopping.store(true, Ordering::Release);
         self.stops.send_replace(true);
     }
@@ -387,7 +387,7 @@ impl Shared {
         &self,
         payload_bytes: usize,
     ) -> Result<SemaphorePermit<'_>, NotSent> {
-        let cost = payload_bytes.clamp(1, CALL_ROOM_BYTES) as u32;
+        let cost = payload_bytes.clamp(1, CALL_QUEUE_BYTES) as u32;
         let room = self.call_room.acquire_many(cost).await;
         room.map_err(|_| NotSent::Closed(self.closed_reason()))
     }
@@ -415,35 +415,35 @@ impl Shared {
 
     /// The states in use for this role, its scoped roles and the patterns that match it.
     pub(crate) fn roles_in_use(&self, name: &RoleName) -> Vec<Arc<Role>> {
-        let names = self.names();
+        let registry = self.registry();
         // A scoped role sorts directly after its base role.
-        let within = names.roles.range(name.clone()..);
+        let within = registry.roles.range(name.clone()..);
         let within = within.take_while(|(role, _)| role.is_within(name));
-        let patterns = names.patterns.iter().filter(|role| role.matches(name));
-        let patterns = patterns.filter_map(|role| names.roles.get(role));
+        let patterns = registry.patterns.iter().filter(|role| role.matches(name));
+        let patterns = patterns.filter_map(|role| registry.roles.get(role));
         let states = within.map(|(_, role)| role).chain(patterns);
         states.filter_map(Weak::upgrade).collect()
     }
 
     /// The one outbox for this role, mode and policy.
     pub(crate) fn outbox(&self, name: RoleName, mode: Mode, policy: SlowMembers) -> Arc<Outbox> {
-        let mut names = self.names();
-        names.prune();
-        let role = names.role(&name);
+        let mut registry = self.registry();
+        registry.prune();
+        let role = registry.role(&name);
         let create = || Arc::new(Outbox::new(role, mode, policy, Weak::clone(&self.me)));
-        if let Some(reason) = names.closing {
+        if let Some(reason) = registry.closing {
             let outbox = create();
             outbox.refuse(NotSent::Closed(reason));
             outbox.close();
             return outbox;
         }
-        let outbox = names.outboxes.entry((name, mode, policy));
+        let outbox = registry.outboxes.entry((name, mode, policy));
         Arc::clone(outbox.or_insert_with(create))
     }
 
     // A panic while one of the locks is held leaves lists that are still well-formed.
-    fn gate(&self) -> MutexGuard<'_, Gate> {
-        self.gate.lock().unwrap_or_else(PoisonError::into_inner)
+    fn queue(&self) -> MutexGuard<'_, WorkQueue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn unknown_seeds_lock(&self) -> MutexGuard<'_, Vec<String>> {
@@ -451,8 +451,8 @@ impl Shared {
         seeds.unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn names(&self) -> MutexGuard<'_, Names> {
-        self.names.lock().unwrap_or_else(PoisonError::into_inner)
+    fn registry(&self) -> MutexGuard<'_, Registry> {
+        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -466,15 +466,15 @@ impl Work {
 }
 
 /// Wakes a sleeping driver, after releasing the lock so that the driver does not block on it.
-fn wake(mut gate: MutexGuard<'_, Gate>) {
-    let driver = gate.driver.take();
-    drop(gate);
+fn wake(mut queue: MutexGuard<'_, WorkQueue>) {
+    let driver = queue.driver.take();
+    drop(queue);
     if let Some(driver) = driver {
         driver.wake();
     }
 }
 
-impl Names {
+impl Registry {
     fn role(&mut self, name: &RoleName) -> Arc<Role> {
         if let Some(role) = self.roles.get(name).and_then(Weak::upgrade) {
             return role;
@@ -513,7 +513,7 @@ impl Drop for ShutdownGuard {
     fn drop(&mut self) {
         self.0.shutdown_guards.fetch_sub(1, Ordering::AcqRel);
         // A closed node waits for nothing.
-        let _ = self.0.submit(Command::LookWhetherToStop);
+        let _ = self.0.submit(Command::CheckShutdown);
     }
 }
 
@@ -533,4 +533,4 @@ const NUMBERS_PER_EPOCH_BITS: u32 = 20;
 /// Up to this many names are never pruned.
 const PRUNE_ABOVE_MIN: usize = 64;
 /// Bytes of calls that may wait for the driver.
-const CALL_ROOM_BYTES: usize = 4 << 20;
+const CALL_QUEUE_BYTES: usize = 4 << 20;

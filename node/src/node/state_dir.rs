@@ -65,15 +65,15 @@ impl StateDir {
             now
         } else {
             // The step is random: copies of this directory would otherwise reach the same epoch, and not notice that they are two.
-            former.saturating_add(1 + entropy::word() % APART_MS)
+            former.saturating_add(1 + entropy::random_u64() % EPOCH_STEP_MS_MAX)
         });
-        self.remember(epoch)
+        self.store_epoch(epoch)
             .map_err(|error| unusable(&path, "cannot be written", error))?;
         Ok(epoch)
     }
 
     /// Stores the epoch of the current incarnation, unless a later one was stored meanwhile.
-    pub(crate) fn remember(&self, epoch: Epoch) -> io::Result<()> {
+    pub(crate) fn store_epoch(&self, epoch: Epoch) -> io::Result<()> {
         let mut written = self.written.lock().expect("nothing panics while it writes");
         if epoch > *written {
             let text = format!("{epoch}\n");
@@ -175,7 +175,7 @@ fn sync_directory(_: &Path) -> io::Result<()> {
 }
 
 /// If the clock is behind the stored epoch, the next epoch is at most this much above it.
-const APART_MS: u64 = 1_000;
+const EPOCH_STEP_MS_MAX: u64 = 1_000;
 const KEY_FILE: &str = "node.key";
 const EPOCH_FILE: &str = "epoch";
 
@@ -193,8 +193,8 @@ mod tests {
         let state = StateDir::open(dir.path().join("a/b")).expect("makes it");
         let first = state.next_epoch().expect("writes it");
         let far = Epoch(u64::MAX / 2);
-        state.remember(far).expect("writes it");
-        state.remember(first).expect("leaves the later one");
+        state.store_epoch(far).expect("writes it");
+        state.store_epoch(first).expect("leaves the later one");
         let second = state.next_epoch().expect("writes it");
         assert!(first < far && far < second, "{first} {second}");
     }

@@ -90,11 +90,11 @@ impl Surroundings {
             let first = environment.seed.first_chunk();
             return u64::from_le_bytes(*first.expect("the seed is longer than its first part"));
         }
-        entropy::word()
+        entropy::random_u64()
     }
 
     /// Whether another node may wait for this address to be free.
-    pub(crate) fn address_matters(&self, listen: SocketAddr) -> bool {
+    pub(crate) fn has_fixed_port(&self, listen: SocketAddr) -> bool {
         #[cfg(feature = "simulation")]
         if self.simulated.is_some() {
             return false;

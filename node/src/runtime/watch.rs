@@ -97,13 +97,13 @@ impl<T> Sender<T> {
     /// Changes the value, and says whether that is news for the receivers.
     pub(crate) fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let mut state = self.shared.write();
-        let is_news = change(&mut state.value);
-        state.version += u64::from(is_news);
+        let is_modified = change(&mut state.value);
+        state.version += u64::from(is_modified);
         drop(state);
-        if is_news {
+        if is_modified {
             self.shared.changed.notify_waiters();
         }
-        is_news
+        is_modified
     }
 
     pub(crate) fn send_modify(&self, change: impl FnOnce(&mut T)) {
@@ -126,11 +126,11 @@ impl<T> Sender<T> {
     /// Resolves when there is no receiver. Cancel safe.
     pub(crate) async fn closed(&self) {
         loop {
-            let deserted = self.shared.changed.notified();
+            let changed = self.shared.changed.notified();
             if self.receiver_count() == 0 {
                 return;
             }
-            deserted.await;
+            changed.await;
         }
     }
 }

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use super::{DecodeError, decode};
 use crate::error::{ClosedReason, ReplyError};
 use crate::messaging::inbox::message::{Message, MessageId, Source};
-use crate::messaging::large::{Gathering, LargeMessage, PayloadError};
+use crate::messaging::large::{LargeMessage, PayloadBuffer, PayloadError};
 use crate::{Inbox, InboxItem};
 
 /// What comes out of a [`TypedInbox`].
@@ -214,7 +214,7 @@ impl<T: DeserializeOwned> Stream for TypedInbox<T> {
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<TypedItem<T>>> {
         loop {
             if let Some(large) = &mut self.large {
-                let Poll::Ready(gathered) = large.gathering.poll(cx) else {
+                let Poll::Ready(gathered) = large.buffer.poll(cx) else {
                     self.inbox.gather_ahead(cx);
                     return Poll::Pending;
                 };
@@ -247,7 +247,7 @@ fn decoded<T: DeserializeOwned>(message: Message) -> TypedItem<T> {
 
 /// A large value that has not wholly come.
 pub(super) struct Large {
-    gathering: Gathering,
+    buffer: PayloadBuffer,
     source: Arc<Source>,
     seq: Option<Seq>,
 }
@@ -255,7 +255,7 @@ pub(super) struct Large {
 impl Large {
     fn new(large: LargeMessage) -> Self {
         Large {
-            gathering: Gathering::new(large.reader, large.length),
+            buffer: PayloadBuffer::new(large.reader, large.length),
             source: large.source,
             seq: large.seq,
         }

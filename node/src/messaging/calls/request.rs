@@ -13,7 +13,7 @@ use rolecast_protocol::{Answer as EngineAnswer, CallId, CallKind, Origin, Pick, 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{CallEnd, CallSlot, CallState, CancelOnDrop, Ended};
+use super::{CallResult, CallSlot, CallState, CancelOnDrop, ResultSender};
 use crate::error::{NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
 use crate::messaging::inbox::message::MessageId;
@@ -357,7 +357,7 @@ impl<'a> OneCall<'a> {
                 false => call.make().await,
                 true => call.repeat(role).await,
             };
-            if !ended.as_ref().is_err_and(is_for_want_of_holders)
+            if !ended.as_ref().is_err_and(is_no_holder_error)
                 || !await_holder(shared, role, self.node, call.deadline).await
             {
                 return ended;
@@ -407,7 +407,7 @@ impl Call<'_> {
         let (end, ended) = oneshot::channel();
         let slot = CallSlot {
             state: Arc::clone(&state),
-            end: CallEnd::One(end),
+            end: ResultSender::One(end),
             _permit: permit,
         };
         shared
@@ -432,7 +432,7 @@ impl Call<'_> {
         let ended = ended.await;
         cancel.armed = false;
         match ended {
-            Ok(Ok(ended)) => judge(ended),
+            Ok(Ok(ended)) => classify(ended),
             Ok(Err(not_sent)) => Err(not_sent.into()),
             Err(_) => Err(Unknown::Closed(shared.closed_reason()).into()),
         }
@@ -462,20 +462,20 @@ impl Call<'_> {
             let may_start =
                 !matches!(self.target, Target::Node(..)) && self.shared.startable.has(&role.name);
             if may_start
-                && is_for_want_of_holders(&error)
+                && is_no_holder_error(&error)
                 && await_holder(self.shared, role, None, self.deadline).await
             {
                 continue;
             }
-            let comes = async {
+            let holders_changed = async {
                 tokio::select! {
                     biased;
                     _ = closed.wait_for(|closed| *closed) => false,
                     changed = holders.changed() => changed.is_ok(),
                 }
             };
-            let comes = self.shared.timeout_at(self.deadline, comes);
-            if !is_for_want_of_holders(&error) || !comes.await.unwrap_or(false) {
+            let holders_changed = self.shared.timeout_at(self.deadline, holders_changed);
+            if !is_no_holder_error(&error) || !holders_changed.await.unwrap_or(false) {
                 return Err(gone);
             }
         }
@@ -483,7 +483,7 @@ impl Call<'_> {
 }
 
 /// Whether a call failed because no holder was available.
-fn is_for_want_of_holders(error: &SendError) -> bool {
+fn is_no_holder_error(error: &SendError) -> bool {
     matches!(
         error,
         SendError::NotSent(NotSent::NoHolder { .. } | NotSent::NoLink)
@@ -495,7 +495,7 @@ fn is_for_want_of_holders(error: &SendError) -> bool {
 }
 
 /// Separates a call's failures from its answers.
-fn judge(Ended { at, answer }: Ended) -> Result<(Origin, EngineAnswer), SendError> {
+fn classify(CallResult { at, answer }: CallResult) -> Result<(Origin, EngineAnswer), SendError> {
     match (answer, at) {
         (EngineAnswer::Refused(reason), Some(at)) => Err(SendError::Refused {
             node: at.node,

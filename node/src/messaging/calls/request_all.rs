@@ -14,7 +14,7 @@ use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
 use super::request::DEFAULT_TIMEOUT;
-use super::{CallEnd, CallSlot, CallState, CancelOnDrop};
+use super::{CallSlot, CallState, CancelOnDrop, ResultSender};
 use crate::error::{NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
 use crate::messaging::multicast::{Outbox, pattern, reserve};
@@ -87,19 +87,19 @@ impl<'a> RequestAll<'a> {
         shared.check_payload(payload.len())?;
         let room = reserve(shared, outbox, payload.len(), Some(deadline)).await?;
         let room = (room, shared.begin_call()?);
-        let asking = Asking::begin(shared, outbox, (payload, deadline), room)?;
-        asking.sent(shared, deadline).await
+        let pending = PendingRequestAll::begin(shared, outbox, (payload, deadline), room)?;
+        pending.sent(shared, deadline).await
     }
 }
 
 /// A request to all holders of one role that the driver has not sent yet.
-pub(crate) struct Asking {
+pub(crate) struct PendingRequestAll {
     queue: Arc<Queue<Answer>>,
     holders: oneshot::Receiver<Result<usize, NotSent>>,
     cancel: CancelOnDrop,
 }
 
-impl Asking {
+impl PendingRequestAll {
     pub(crate) fn begin(
         shared: &Arc<Shared>,
         outbox: &Arc<Outbox>,
@@ -111,14 +111,14 @@ impl Asking {
         let (sent, holders) = oneshot::channel();
         let slot = CallSlot {
             state: Arc::clone(&state),
-            end: CallEnd::Many {
+            end: ResultSender::Many {
                 queue: Arc::clone(&queue),
                 sent: Some(sent),
             },
             _permit: permit,
         };
         outbox.push_request_all(shared, payload, deadline, slot, room)?;
-        Ok(Asking {
+        Ok(PendingRequestAll {
             queue,
             holders,
             cancel: CancelOnDrop {
@@ -135,7 +135,7 @@ impl Asking {
         shared: &Shared,
         deadline: Instant,
     ) -> Result<Answers, SendError> {
-        let Asking {
+        let PendingRequestAll {
             queue,
             holders,
             mut cancel,
@@ -225,7 +225,7 @@ impl Answers {
     }
 
     /// Merges the answers of several roles.
-    pub(crate) fn of_all(mut all: Vec<Answers>) -> Option<Self> {
+    pub(crate) fn merge(mut all: Vec<Answers>) -> Option<Self> {
         let mut first = all.pop()?;
         first.others = all;
         Some(first)

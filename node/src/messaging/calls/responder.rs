@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::error::ReplyError;
 use crate::messaging::inbox::message::Source;
-use crate::node::driver::command::{Asked, Command, Reply};
+use crate::node::driver::command::{Command, Reply, UnansweredGuard};
 
 /// The right to answer one request.
 ///
@@ -44,28 +44,28 @@ pub struct Responder {
     source: Arc<Source>,
     call: CallId,
     /// `None` once the request is answered.
-    asked: Option<Asked>,
+    unanswered: Option<UnansweredGuard>,
 }
 
 impl Responder {
     pub(crate) fn new(source: Arc<Source>, call: CallId) -> Self {
-        let asked = Some(Asked::new(source.shared()));
+        let unanswered = Some(UnansweredGuard::new(source.shared()));
         Responder {
             source,
             call,
-            asked,
+            unanswered,
         }
     }
 
     /// Refuses an unanswered request that the program has not seen.
     pub(crate) fn refuse(&mut self, refusal: Refusal) {
-        if let asked @ Some(_) = self.asked.take() {
+        if let unanswered @ Some(_) = self.unanswered.take() {
             // A closed node has refused everything already.
             let _ = self.source.shared().submit(Command::Reply(Reply {
                 to: self.to(),
                 answer: Err(refusal),
                 done: None,
-                _asked: asked,
+                _unanswered: unanswered,
             }));
         }
     }
@@ -114,7 +114,7 @@ impl Responder {
             to: self.to(),
             answer: Ok(payload),
             done,
-            _asked: self.asked.take(),
+            _unanswered: self.unanswered.take(),
         };
         self.source.shared().submit(Command::Reply(reply))?;
         Ok(())
@@ -155,11 +155,11 @@ impl Responder {
     pub(crate) fn on_cancel(&self) -> Option<oneshot::Receiver<()>> {
         let (done, cancelled) = oneshot::channel();
         let to = self.to();
-        let heard = self
+        let submitted = self
             .source
             .shared()
             .submit(Command::AwaitCancel { to, done });
-        heard.is_ok().then_some(cancelled)
+        submitted.is_ok().then_some(cancelled)
     }
 
     fn to(&self) -> ReplyTo {

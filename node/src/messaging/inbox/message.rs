@@ -44,13 +44,13 @@ pub struct Message {
 pub(crate) struct Source {
     shared: Arc<Shared>,
     origin: Origin,
-    sent: Sent,
+    addressing: Addressing,
     role: RoleName,
 }
 
 /// To whom something was sent, and under which number.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Sent {
+pub(crate) enum Addressing {
     /// To all holders, in this flow.
     ToAll(FlowId),
     /// To this holder alone, in this call.
@@ -61,25 +61,25 @@ pub(crate) enum Sent {
 
 impl Source {
     pub(crate) fn flow(&self) -> Option<FlowId> {
-        match self.sent {
-            Sent::ToAll(flow) => Some(flow),
-            Sent::ToOne(_) | Sent::InOrder => None,
+        match self.addressing {
+            Addressing::ToAll(flow) => Some(flow),
+            Addressing::ToOne(_) | Addressing::InOrder => None,
         }
     }
 
     fn is_ordered(&self) -> bool {
-        matches!(self.sent, Sent::InOrder)
+        matches!(self.addressing, Addressing::InOrder)
     }
 
     /// The id of the message at this position.
     pub(crate) fn id(&self, seq: Option<Seq>) -> MessageId {
         let Origin { node, epoch } = self.origin;
-        match self.sent {
-            Sent::ToAll(flow) => {
+        match self.addressing {
+            Addressing::ToAll(flow) => {
                 MessageId::of_multicast((node, epoch), flow, seq.unwrap_or_default())
             }
-            Sent::ToOne(call) => MessageId::of_call(node, call),
-            Sent::InOrder => MessageId::of_ordered(node, &self.role, seq.unwrap_or_default()),
+            Addressing::ToOne(call) => MessageId::of_call(node, call),
+            Addressing::InOrder => MessageId::of_ordered(node, &self.role, seq.unwrap_or_default()),
         }
     }
 
@@ -97,13 +97,13 @@ impl Source {
 
     pub(crate) fn new(
         shared: &Arc<Shared>,
-        (origin, sent): (Origin, Sent),
+        (origin, addressing): (Origin, Addressing),
         role: &RoleName,
     ) -> Self {
         Source {
             shared: Arc::clone(shared),
             origin,
-            sent,
+            addressing,
             role: role.clone(),
         }
     }

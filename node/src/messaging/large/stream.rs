@@ -12,7 +12,7 @@ use futures_core::Stream;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Instant;
 
-use super::upload::{Broke, CHUNK_BYTES_MAX, Cut, Upload};
+use super::upload::{AbortOutcome, CHUNK_BYTES_MAX, Upload, UploadError};
 use crate::error::{CutShort, NotSent, SendError};
 use crate::messaging::channel::Channel;
 use crate::messaging::multicast::receipt::Receipt;
@@ -46,13 +46,13 @@ use crate::runtime::clock::deadline_in;
 #[must_use = "nothing is sent before this is awaited"]
 pub struct MulticastStream<'a> {
     channel: &'a Channel,
-    source: Source<'a>,
+    source: ByteStream<'a>,
     length: Option<u64>,
     timeout: Option<Duration>,
 }
 
 /// Where the bytes come from.
-type Source<'a> = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send + 'a>>;
+type ByteStream<'a> = Pin<Box<dyn Stream<Item = io::Result<Bytes>> + Send + 'a>>;
 
 impl<'a> MulticastStream<'a> {
     pub(crate) fn from_reader(channel: &'a Channel, reader: impl AsyncRead + Send + 'a) -> Self {
@@ -90,7 +90,7 @@ impl<'a> MulticastStream<'a> {
         }
     }
 
-    fn new(channel: &'a Channel, source: Source<'a>) -> Self {
+    fn new(channel: &'a Channel, source: ByteStream<'a>) -> Self {
         MulticastStream {
             channel,
             source,
@@ -121,29 +121,29 @@ impl<'a> MulticastStream<'a> {
             Ok(outbox) => Arc::clone(outbox),
             Err(error) => return Err(NotSent::from(error.clone()).into()),
         };
-        let room_by = deadline.or(self.channel.slow.deadline().map(deadline_in));
-        let begin = begin(self.channel, &outbox, self.length, room_by);
-        let (upload, receipt) = within(self.channel, room_by, begin)
+        let reserve_deadline = deadline.or(self.channel.slow.deadline().map(deadline_in));
+        let begin = begin(self.channel, &outbox, self.length, reserve_deadline);
+        let (upload, receipt) = within(self.channel, reserve_deadline, begin)
             .await
             .unwrap_or(Err(NotSent::TimedOut))?;
-        let patience = self.channel.slow.deadline();
+        let chunk_timeout = self.channel.slow.deadline();
         let sending = Sending {
             channel: self.channel,
             upload,
             // A timeout for the whole payload replaces the timeout for each chunk.
-            patience: patience.filter(|_| deadline.is_none()),
+            chunk_timeout: chunk_timeout.filter(|_| deadline.is_none()),
         };
         match within(self.channel, deadline, sending.send(&mut self.source)).await {
             Some(Ok(())) => Ok(receipt),
-            Some(Err(Broke::NotSent(NotSent::Closed(_)))) => {
+            Some(Err(UploadError::NotSent(NotSent::Closed(_)))) => {
                 Err(NotSent::Closed(self.channel.shared.closed_reason()).into())
             }
-            Some(Err(Broke::NotSent(why))) => Err(why.into()),
-            Some(Err(Broke::CutShort(why))) => Err(why.into()),
-            Some(Err(Broke::Stalled)) | None => match sending.cut() {
-                Cut::TooLate => Ok(receipt),
-                Cut::Short => Err(CutShort::TimedOut.into()),
-                Cut::NotSent => Err(NotSent::TimedOut.into()),
+            Some(Err(UploadError::NotSent(why))) => Err(why.into()),
+            Some(Err(UploadError::CutShort(why))) => Err(why.into()),
+            Some(Err(UploadError::Stalled)) | None => match sending.cut() {
+                AbortOutcome::TooLate => Ok(receipt),
+                AbortOutcome::Short => Err(CutShort::TimedOut.into()),
+                AbortOutcome::NotSent => Err(NotSent::TimedOut.into()),
             },
         }
     }
@@ -157,9 +157,9 @@ async fn begin(
     deadline: Option<Instant>,
 ) -> Result<(Arc<Upload>, Receipt), NotSent> {
     let shared = &channel.shared;
-    let place = outbox.place_for_large(shared).await?;
+    let permit = outbox.reserve_large(shared).await?;
     let room = reserve(shared, outbox, 0, deadline).await?;
-    let upload = Arc::new(Upload::new(length, place));
+    let upload = Arc::new(Upload::new(length, permit));
     let seq = outbox.push_large(shared, &upload, room)?;
     let receipt = Receipt {
         outbox: Arc::clone(outbox),
@@ -187,11 +187,11 @@ struct Sending<'a> {
     channel: &'a Channel,
     upload: Arc<Upload>,
     /// How long a chunk may wait for room.
-    patience: Option<Duration>,
+    chunk_timeout: Option<Duration>,
 }
 
 impl Sending<'_> {
-    async fn send(&self, source: &mut Source<'_>) -> Result<(), Broke> {
+    async fn send(&self, source: &mut ByteStream<'_>) -> Result<(), UploadError> {
         let mut sent = 0u64;
         let chunk_bytes = self.chunk_bytes();
         loop {
@@ -204,18 +204,24 @@ impl Sending<'_> {
             let mut bytes = match next {
                 None => break,
                 Some(Ok(bytes)) => bytes,
-                Some(Err(error)) => return Err(Broke::CutShort(CutShort::from_source(&error))),
+                Some(Err(error)) => {
+                    return Err(UploadError::CutShort(CutShort::from_source(&error)));
+                }
             };
             sent += bytes.len() as u64;
             if let Some(announced) = self.upload.length
                 && sent > announced
             {
-                return Err(Broke::CutShort(CutShort::Length { announced, sent }));
+                return Err(UploadError::CutShort(CutShort::Length { announced, sent }));
             }
             while !bytes.is_empty() {
                 let chunk = bytes.split_to(bytes.len().min(chunk_bytes));
-                let pushed = within(self.channel, self.room_by(), self.upload.push(chunk));
-                match pushed.await.ok_or(Broke::Stalled)? {
+                let pushed = within(
+                    self.channel,
+                    self.reserve_deadline(),
+                    self.upload.push(chunk),
+                );
+                match pushed.await.ok_or(UploadError::Stalled)? {
                     Some(true) => self.schedule(),
                     Some(false) => {}
                     // The receipt says what has become of the holders.
@@ -226,7 +232,7 @@ impl Sending<'_> {
         if let Some(announced) = self.upload.length
             && sent < announced
         {
-            return Err(Broke::CutShort(CutShort::Length { announced, sent }));
+            return Err(UploadError::CutShort(CutShort::Length { announced, sent }));
         }
         if self.upload.end(true) {
             self.schedule();
@@ -235,23 +241,28 @@ impl Sending<'_> {
     }
 
     /// Waits until the engine has taken the whole payload, as long as it makes progress.
-    async fn wait_taken(&self) -> Result<(), Broke> {
+    async fn wait_taken(&self) -> Result<(), UploadError> {
         let mut left = usize::MAX;
         loop {
-            let taken = within(self.channel, self.room_by(), self.upload.wait_taken()).await;
+            let taken = within(
+                self.channel,
+                self.reserve_deadline(),
+                self.upload.wait_taken(),
+            )
+            .await;
             if let Some(taken) = taken {
                 return taken;
             }
             let before = std::mem::replace(&mut left, self.upload.chunks_left());
             if left == before {
-                return Err(Broke::Stalled);
+                return Err(UploadError::Stalled);
             }
         }
     }
 
     /// Until when it waits for room for the next part.
-    fn room_by(&self) -> Option<Instant> {
-        self.patience.map(deadline_in)
+    fn reserve_deadline(&self) -> Option<Instant> {
+        self.chunk_timeout.map(deadline_in)
     }
 
     /// A chunk size at which several chunks fit into this node's window.
@@ -265,9 +276,9 @@ impl Sending<'_> {
     }
 
     /// Cuts the payload short, unless it is complete.
-    fn cut(&self) -> Cut {
-        let (tell, cut) = self.upload.cut();
-        if tell {
+    fn cut(&self) -> AbortOutcome {
+        let (wake, cut) = self.upload.cut();
+        if wake {
             self.schedule();
         }
         cut

@@ -12,20 +12,20 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{ClosedReason, CutShort, NotSent};
 use crate::messaging::multicast::receipt::HolderOutcome;
-use crate::messaging::multicast::settlement::Fates;
+use crate::messaging::multicast::settlement::KnownOutcomes;
 
 pub(crate) struct Upload {
     pub(crate) length: Option<u64>,
     flow: OnceLock<FlowId>,
     room: Semaphore,
-    state: Mutex<State>,
+    state: Mutex<UploadState>,
     changed: Notify,
 }
 
-struct State {
+struct UploadState {
     chunks: VecDeque<Bytes>,
     /// Whether anything was ever appended.
-    any: bool,
+    has_chunks: bool,
     /// Set once nothing more is appended: whether the payload is complete.
     end: Option<bool>,
     /// The end is being handed to the engine, and is final.
@@ -36,20 +36,20 @@ struct State {
     begun: bool,
     /// The engine has taken the end, or takes nothing more.
     taken: bool,
-    fate: Fate,
+    status: UploadStatus,
     /// The payload's destination set.
     members: Arc<[NodeId]>,
     lost: Vec<(NodeId, HolderOutcome)>,
     refused: Vec<NodeId>,
     evicted: Vec<NodeId>,
     /// The permit that counts the payload against its channel's limit, until it is over.
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
-impl State {
+impl UploadState {
     /// The known outcomes, with the whole destination set.
-    fn ends(&self) -> Ends {
-        Ends {
+    fn outcome(&self) -> UploadOutcome {
+        UploadOutcome {
             members: Arc::clone(&self.members),
             lost: self.lost.clone(),
             refused: self.refused.clone(),
@@ -60,8 +60,8 @@ impl State {
 
 /// The state of the upload as a whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Fate {
-    UnderWay,
+enum UploadStatus {
+    InProgress,
     /// Every holder has the whole payload, or has another known outcome.
     Over,
     /// It was not announced.
@@ -71,22 +71,22 @@ enum Fate {
 }
 
 /// How a large payload ended at its holders.
-pub(crate) struct Ends {
+pub(crate) struct UploadOutcome {
     pub(crate) members: Arc<[NodeId]>,
     pub(crate) lost: Vec<(NodeId, HolderOutcome)>,
     pub(crate) refused: Vec<NodeId>,
     pub(crate) evicted: Vec<NodeId>,
 }
 
-impl Ends {
+impl UploadOutcome {
     /// What became of it at each holder.
-    pub(crate) fn fates(&self) -> impl Iterator<Item = (NodeId, HolderOutcome)> + '_ {
+    pub(crate) fn outcomes(&self) -> impl Iterator<Item = (NodeId, HolderOutcome)> + '_ {
         self.members.iter().map(|&node| (node, self.of(node)))
     }
 
     /// The outcomes at the holders that will not get the payload.
     fn missing(&self) -> Vec<(NodeId, HolderOutcome)> {
-        self.fates()
+        self.outcomes()
             .filter(|&(_, how)| how != HolderOutcome::Acknowledged)
             .collect()
     }
@@ -104,31 +104,31 @@ impl Ends {
 }
 
 /// What the driver is to hand to the engine next.
-pub(crate) enum Next {
+pub(crate) enum UploadItem {
     Chunk(Bytes),
     End { complete: bool },
 }
 
 impl Upload {
-    pub(crate) fn new(length: Option<u64>, place: OwnedSemaphorePermit) -> Self {
+    pub(crate) fn new(length: Option<u64>, permit: OwnedSemaphorePermit) -> Self {
         Upload {
             length,
             flow: OnceLock::new(),
-            room: Semaphore::new(ROOM_BYTES),
-            state: Mutex::new(State {
+            room: Semaphore::new(CAPACITY_BYTES),
+            state: Mutex::new(UploadState {
                 chunks: VecDeque::new(),
-                any: false,
+                has_chunks: false,
                 end: None,
                 ending: false,
                 scheduled: false,
                 begun: false,
                 taken: false,
-                fate: Fate::UnderWay,
+                status: UploadStatus::InProgress,
                 members: Arc::from([]),
                 lost: Vec::new(),
                 refused: Vec::new(),
                 evicted: Vec::new(),
-                _place: Some(place),
+                _permit: Some(permit),
             }),
             changed: Notify::new(),
         }
@@ -136,7 +136,7 @@ impl Upload {
 
     /// Waits for room and appends a chunk of at most [`CHUNK_BYTES_MAX`] bytes. Returns whether the driver has to be woken, or `None` if no more chunks are accepted.
     pub(crate) async fn push(&self, chunk: Bytes) -> Option<bool> {
-        let bytes = chunk.len().min(ROOM_BYTES) as u32;
+        let bytes = chunk.len().min(CAPACITY_BYTES) as u32;
         let room = self.room.acquire_many(bytes).await.ok()?;
         let mut state = self.lock();
         if state.taken {
@@ -145,7 +145,7 @@ impl Upload {
         // The driver releases the room when the engine has taken the chunk.
         room.forget();
         state.chunks.push_back(chunk);
-        state.any = true;
+        state.has_chunks = true;
         Some(!std::mem::replace(&mut state.scheduled, true))
     }
 
@@ -153,8 +153,8 @@ impl Upload {
     /// A complete payload may still be cut short until the engine has its end.
     pub(crate) fn end(&self, complete: bool) -> bool {
         let mut state = self.lock();
-        let stands = state.end.is_some_and(|before| complete || !before);
-        if stands || state.ending || state.taken {
+        let is_final = state.end.is_some_and(|before| complete || !before);
+        if is_final || state.ending || state.taken {
             return false;
         }
         if !complete {
@@ -162,7 +162,7 @@ impl Upload {
             let dropped = std::mem::take(&mut state.chunks);
             let bytes = dropped
                 .iter()
-                .map(|chunk| chunk.len().min(ROOM_BYTES))
+                .map(|chunk| chunk.len().min(CAPACITY_BYTES))
                 .sum();
             self.room.add_permits(bytes);
         }
@@ -176,23 +176,23 @@ impl Upload {
     }
 
     /// The next item for the engine, which stays buffered until the engine has taken it.
-    pub(crate) fn next(&self) -> Option<Next> {
+    pub(crate) fn next(&self) -> Option<UploadItem> {
         let mut state = self.lock();
         if state.taken {
             return None;
         }
         if let Some(chunk) = state.chunks.front() {
-            return Some(Next::Chunk(chunk.clone()));
+            return Some(UploadItem::Chunk(chunk.clone()));
         }
         let complete = state.end?;
         state.ending = true;
-        Some(Next::End { complete })
+        Some(UploadItem::End { complete })
     }
 
     /// The engine has taken the chunk.
     pub(crate) fn chunk_taken(&self) {
         let chunk = self.lock().chunks.pop_front();
-        let bytes = chunk.map_or(0, |chunk| chunk.len().min(ROOM_BYTES));
+        let bytes = chunk.map_or(0, |chunk| chunk.len().min(CAPACITY_BYTES));
         self.room.add_permits(bytes);
     }
 
@@ -210,25 +210,25 @@ impl Upload {
     pub(crate) fn begin(&self) -> bool {
         let mut state = self.lock();
         // A payload that broke off before its first chunk is not announced.
-        state.begun = state.any || state.end != Some(false);
+        state.begun = state.has_chunks || state.end != Some(false);
         state.begun
     }
 
     /// The engine had no room for the announcement.
-    pub(crate) fn put_off(&self) {
+    pub(crate) fn defer(&self) {
         self.lock().begun = false;
     }
 
     /// Ends the payload as [`Upload::end`] does, and also returns the effect of that.
-    pub(crate) fn cut(&self) -> (bool, Cut) {
-        let tell = self.end(false);
+    pub(crate) fn cut(&self) -> (bool, AbortOutcome) {
+        let wake = self.end(false);
         let state = self.lock();
         let cut = match state.end {
-            Some(true) => Cut::TooLate,
-            _ if state.begun || state.any => Cut::Short,
-            _ => Cut::NotSent,
+            Some(true) => AbortOutcome::TooLate,
+            _ if state.begun || state.has_chunks => AbortOutcome::Short,
+            _ => AbortOutcome::NotSent,
         };
-        (tell, cut)
+        (wake, cut)
     }
 
     /// Records the payload's flow and destination set after its announcement.
@@ -264,28 +264,28 @@ impl Upload {
 
     /// Every holder has the whole payload, or has another known outcome.
     pub(crate) fn over(&self) {
-        self.settle(Fate::Over);
+        self.settle(UploadStatus::Over);
     }
 
     /// It will not be announced.
     pub(crate) fn not_sent(&self, why: NotSent) {
-        self.settle(Fate::NotSent(why));
+        self.settle(UploadStatus::NotSent(why));
     }
 
     /// The node closes.
     pub(crate) fn close(&self, reason: ClosedReason) {
         self.settle(match self.flow() {
-            Some(_) => Fate::Closed(reason),
-            None => Fate::NotSent(NotSent::Closed(reason)),
+            Some(_) => UploadStatus::Closed(reason),
+            None => UploadStatus::NotSent(NotSent::Closed(reason)),
         });
     }
 
-    fn settle(&self, fate: Fate) {
+    fn settle(&self, status: UploadStatus) {
         let mut state = self.lock();
-        if state.fate == Fate::UnderWay {
-            state.fate = fate;
+        if state.status == UploadStatus::InProgress {
+            state.status = status;
         }
-        state._place = None;
+        state._permit = None;
         drop(state);
         self.all_taken();
     }
@@ -296,19 +296,23 @@ impl Upload {
     }
 
     /// Waits until the engine has taken the whole payload, or accepts no more of it.
-    pub(crate) async fn wait_taken(&self) -> Result<(), Broke> {
+    pub(crate) async fn wait_taken(&self) -> Result<(), UploadError> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
                 let state = self.lock();
-                match &state.fate {
-                    Fate::NotSent(why) => return Err(Broke::NotSent(why.clone())),
+                match &state.status {
+                    UploadStatus::NotSent(why) => return Err(UploadError::NotSent(why.clone())),
                     // The whole payload was sent before the node closed; the receipt says whether it arrived.
-                    Fate::Closed(_) if state.ending && state.end == Some(true) => return Ok(()),
-                    Fate::Closed(reason) => return Err(Broke::CutShort((*reason).into())),
-                    Fate::UnderWay | Fate::Over if state.taken => return Ok(()),
-                    Fate::UnderWay | Fate::Over => {}
+                    UploadStatus::Closed(_) if state.ending && state.end == Some(true) => {
+                        return Ok(());
+                    }
+                    UploadStatus::Closed(reason) => {
+                        return Err(UploadError::CutShort((*reason).into()));
+                    }
+                    UploadStatus::InProgress | UploadStatus::Over if state.taken => return Ok(()),
+                    UploadStatus::InProgress | UploadStatus::Over => {}
                 }
             }
             changed.await;
@@ -316,17 +320,17 @@ impl Upload {
     }
 
     /// Waits until it is over.
-    pub(crate) async fn wait_over(&self) -> Result<Ends, Option<ClosedReason>> {
+    pub(crate) async fn wait_over(&self) -> Result<UploadOutcome, Option<ClosedReason>> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
                 let state = self.lock();
-                match &state.fate {
-                    Fate::Over => return Ok(state.ends()),
-                    Fate::Closed(reason) => return Err(Some(*reason)),
-                    Fate::NotSent(_) => return Err(None),
-                    Fate::UnderWay => {}
+                match &state.status {
+                    UploadStatus::Over => return Ok(state.outcome()),
+                    UploadStatus::Closed(reason) => return Err(Some(*reason)),
+                    UploadStatus::NotSent(_) => return Err(None),
+                    UploadStatus::InProgress => {}
                 }
             }
             changed.await;
@@ -334,17 +338,19 @@ impl Upload {
     }
 
     /// Waits until more than `known` outcomes are known, or the upload is over; `None` if no more will ever be known.
-    pub(crate) async fn wait_fates(&self, known: usize) -> Option<Fates> {
+    pub(crate) async fn wait_outcomes(&self, known: usize) -> Option<KnownOutcomes> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             {
                 let state = self.lock();
-                match &state.fate {
-                    Fate::Over => return Some((state.ends().fates().collect(), true)),
-                    Fate::Closed(_) | Fate::NotSent(_) => return None,
-                    Fate::UnderWay => {
-                        let missing = state.ends().missing();
+                match &state.status {
+                    UploadStatus::Over => {
+                        return Some((state.outcome().outcomes().collect(), true));
+                    }
+                    UploadStatus::Closed(_) | UploadStatus::NotSent(_) => return None,
+                    UploadStatus::InProgress => {
+                        let missing = state.outcome().missing();
                         if missing.len() > known {
                             return Some((missing, false));
                         }
@@ -355,14 +361,14 @@ impl Upload {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, UploadState> {
         // The state is well-formed at every point.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Why a large payload did not go out.
-pub(crate) enum Broke {
+pub(crate) enum UploadError {
     NotSent(NotSent),
     CutShort(CutShort),
     /// There was no room for as long as its channel waits.
@@ -371,7 +377,7 @@ pub(crate) enum Broke {
 
 /// What becomes of a payload that is broken off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Cut {
+pub(crate) enum AbortOutcome {
     /// It was not announced, and will not be.
     NotSent,
     /// It was announced, or may have been, and its holders hear that it is cut short.
@@ -392,7 +398,7 @@ impl Drop for Announcement {
 }
 
 /// The most buffered bytes of one payload.
-const ROOM_BYTES: usize = 8 * CHUNK_BYTES_MAX;
+const CAPACITY_BYTES: usize = 8 * CHUNK_BYTES_MAX;
 /// The length of the chunks into which a payload is cut, if the window has room for several of them.
 pub(crate) const CHUNK_BYTES_MAX: usize = 64 << 10;
 
@@ -401,9 +407,9 @@ mod tests {
     use super::*;
 
     async fn upload(chunks: usize) -> Upload {
-        let places = Arc::new(Semaphore::new(1));
-        let place = places.acquire_owned().await.expect("it is free");
-        let upload = Upload::new(None, place);
+        let permits = Arc::new(Semaphore::new(1));
+        let permit = permits.acquire_owned().await.expect("it is free");
+        let upload = Upload::new(None, permit);
         for _ in 0..chunks {
             assert!(upload.push(Bytes::from_static(b"some")).await.is_some());
         }
@@ -414,17 +420,23 @@ mod tests {
     async fn it_can_be_cut_short_until_the_engine_hears_of_its_end() {
         let before = upload(2).await;
         before.end(true);
-        assert!(matches!(before.next(), Some(Next::Chunk(_))));
-        assert_eq!(before.cut().1, Cut::Short);
+        assert!(matches!(before.next(), Some(UploadItem::Chunk(_))));
+        assert_eq!(before.cut().1, AbortOutcome::Short);
         before.chunk_taken();
-        assert!(matches!(before.next(), Some(Next::End { complete: false })));
+        assert!(matches!(
+            before.next(),
+            Some(UploadItem::End { complete: false })
+        ));
 
         let behind = upload(0).await;
         behind.end(true);
-        assert!(matches!(behind.next(), Some(Next::End { complete: true })));
-        assert_eq!(behind.cut(), (false, Cut::TooLate));
+        assert!(matches!(
+            behind.next(),
+            Some(UploadItem::End { complete: true })
+        ));
+        assert_eq!(behind.cut(), (false, AbortOutcome::TooLate));
         behind.all_taken();
-        assert_eq!(behind.cut(), (false, Cut::TooLate));
-        assert_eq!(upload(0).await.cut().1, Cut::NotSent);
+        assert_eq!(behind.cut(), (false, AbortOutcome::TooLate));
+        assert_eq!(upload(0).await.cut().1, AbortOutcome::NotSent);
     }
 }

@@ -14,7 +14,7 @@ use super::receipt::Receipt;
 use super::{Outbox, check_key, reserve};
 use crate::error::{ClosedReason, NotSent, SendError, Unknown};
 use crate::messaging::calls::request_all::Answers;
-use crate::messaging::calls::request_all::Asking;
+use crate::messaging::calls::request_all::PendingRequestAll;
 use crate::messaging::channel::Channel;
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
@@ -32,9 +32,9 @@ pub(crate) async fn multicast(
         return Err(NotSent::TooLarge { bytes, max }.into());
     }
     let outboxes = outboxes_with_room(channel, bytes + key.len(), deadline).await?;
-    let rooms = rooms(channel, &outboxes, bytes + key.len(), deadline).await?;
-    let mut receipts = Vec::with_capacity(rooms.len());
-    for (outbox, room) in rooms {
+    let reservations = reserve_all(channel, &outboxes, bytes + key.len(), deadline).await?;
+    let mut receipts = Vec::with_capacity(reservations.len());
+    for (outbox, room) in reservations {
         match outbox.push(shared, (&payload, &key), room) {
             Ok(seq) => receipts.push(Receipt::new(shared, outbox, seq)),
             Err(why) if receipts.is_empty() => return Err(why.into()),
@@ -58,31 +58,31 @@ pub(crate) async fn request_all(
     let shared = &channel.shared;
     shared.check_payload(payload.len())?;
     let outboxes = outboxes_with_room(channel, payload.len(), Some(deadline)).await?;
-    let rooms = rooms(channel, &outboxes, payload.len(), Some(deadline)).await?;
-    let mut permits = Vec::with_capacity(rooms.len());
-    for _ in &rooms {
+    let reservations = reserve_all(channel, &outboxes, payload.len(), Some(deadline)).await?;
+    let mut permits = Vec::with_capacity(reservations.len());
+    for _ in &reservations {
         permits.push(shared.begin_call()?);
     }
-    let mut asking = Vec::with_capacity(rooms.len());
-    for ((outbox, room), permit) in rooms.into_iter().zip(permits) {
+    let mut pending = Vec::with_capacity(reservations.len());
+    for ((outbox, room), permit) in reservations.into_iter().zip(permits) {
         let question = (payload.clone(), deadline);
-        match Asking::begin(shared, outbox, question, (room, permit)) {
-            Ok(asked) => asking.push(asked),
-            Err(why) if asking.is_empty() => return Err(why.into()),
+        match PendingRequestAll::begin(shared, outbox, question, (room, permit)) {
+            Ok(asked) => pending.push(asked),
+            Err(why) if pending.is_empty() => return Err(why.into()),
             // The others may have gone out before the node was closed.
             Err(_) => return Err(Unknown::Closed(shared.closed_reason()).into()),
         }
     }
     let (mut all, mut failure) = (Vec::new(), None::<SendError>);
-    for asking in asking {
-        match asking.sent(shared, deadline).await {
+    for pending in pending {
+        match pending.sent(shared, deadline).await {
             Ok(answers) => all.push(answers),
             // That role has lost its holders, or had no room in time; other roles may have answered.
             Err(why) => failure = Some(why),
         }
     }
     let none = || no_holder(channel).into();
-    Answers::of_all(all).ok_or_else(|| failure.unwrap_or_else(none))
+    Answers::merge(all).ok_or_else(|| failure.unwrap_or_else(none))
 }
 
 /// The outboxes of the roles that the channel's pattern stands for.
@@ -102,7 +102,7 @@ async fn outboxes_with_room(
     payload_bytes: usize,
     deadline: Option<Instant>,
 ) -> Result<Vec<Arc<Outbox>>, NotSent> {
-    for _ in 0..LOOKS_MAX {
+    for _ in 0..ATTEMPTS_MAX {
         let outboxes = outboxes(channel).await?;
         let mut waited = false;
         for outbox in &outboxes {
@@ -131,28 +131,28 @@ async fn matching(shared: &Shared, pattern: RoleName) -> Result<Vec<RoleName>, C
 }
 
 /// Reserves room in each outbox whose role has a holder, in the order of their names, so that two senders cannot deadlock.
-async fn rooms<'a>(
+async fn reserve_all<'a>(
     channel: &'a Channel,
     outboxes: &'a [Arc<Outbox>],
     payload_bytes: usize,
     deadline: Option<Instant>,
 ) -> Result<Vec<(&'a Arc<Outbox>, SemaphorePermit<'a>)>, NotSent> {
-    let mut rooms = Vec::with_capacity(outboxes.len());
+    let mut reservations = Vec::with_capacity(outboxes.len());
     for outbox in outboxes {
         match reserve(&channel.shared, outbox, payload_bytes, deadline).await {
-            Ok(room) => rooms.push((outbox, room)),
+            Ok(room) => reservations.push((outbox, room)),
             Err(NotSent::NoHolder { .. }) => {}
             Err(why) => return Err(why),
         }
     }
-    match rooms.is_empty() {
+    match reservations.is_empty() {
         true => Err(no_holder(channel)),
-        false => Ok(rooms),
+        false => Ok(reservations),
     }
 }
 
 /// How often to check whether all roles have room at once. After that, the sender waits for one role after the other.
-const LOOKS_MAX: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
 fn no_holder(channel: &Channel) -> NotSent {
     let role = channel.role().map(RoleName::to_string);

@@ -12,7 +12,7 @@ use rolecast_membership::{NodeId, RoleName};
 use rolecast_protocol::Seq;
 
 use super::Outbox;
-use super::settlement::{Fates, Waited};
+use super::settlement::{KnownOutcomes, WaitOutcome};
 use crate::error::{NotStable, Unknown};
 use crate::messaging::inbox::message::MessageId;
 use crate::messaging::large::upload::Upload;
@@ -118,60 +118,63 @@ impl Receipt {
     /// # Errors
     /// [`Unknown::Closed`] if this node is closed before that is known; [`Unknown::Forgotten`] if too much has changed since the message was sent.
     pub async fn acked(&self) -> Result<Outcome, Unknown> {
-        let mut outcome = self.acked_alone().await?;
+        let mut outcome = self.acked_in_role().await?;
         for other in self.others.iter().flat_map(|others| others.iter()) {
-            outcome.add(other.acked_alone().await?);
+            outcome.add(other.acked_in_role().await?);
         }
         Ok(outcome)
     }
 
-    async fn acked_alone(&self) -> Result<Outcome, Unknown> {
+    async fn acked_in_role(&self) -> Result<Outcome, Unknown> {
         if let Some(upload) = &self.upload {
             return self.acked_large(upload).await;
         }
         let (settlement, k_safe) = (&self.outbox.settlement, self.outbox.mode.k_safe);
         let settled = match settlement.wait(self.seq).await {
             // A message that was given up is settled too, so its stability has to be checked.
-            Waited::Done if k_safe > 1 => settlement.wait_stable(self.seq, k_safe).await,
+            WaitOutcome::Done if k_safe > 1 => settlement.wait_stable(self.seq, k_safe).await,
             settled => settled,
         };
         match settled {
-            Waited::Closed => Err(Unknown::Closed(self.outbox.closed_reason())),
-            Waited::Refused => Ok(Outcome {
+            WaitOutcome::Closed => Err(Unknown::Closed(self.outbox.closed_reason())),
+            WaitOutcome::Refused => Ok(Outcome {
                 refused: true,
                 ..Outcome::default()
             }),
-            Waited::Forgotten => Err(Unknown::Forgotten),
-            Waited::Done | Waited::GivenUp | Waited::Evicted | Waited::Superseded => {
-                let ends = self.outbox.settlement.outcome(self.seq);
-                let ends = ends.ok_or(Unknown::Forgotten)?;
-                let acknowledged_by = ends.takers().collect();
+            WaitOutcome::Forgotten => Err(Unknown::Forgotten),
+            WaitOutcome::Done
+            | WaitOutcome::GivenUp
+            | WaitOutcome::Evicted
+            | WaitOutcome::Superseded => {
+                let outcome = self.outbox.settlement.outcome(self.seq);
+                let outcome = outcome.ok_or(Unknown::Forgotten)?;
+                let acknowledged_by = outcome.acknowledgers().collect();
                 Ok(Outcome {
-                    acknowledged: ends.members.all.saturating_sub(ends.missing()),
+                    acknowledged: outcome.members.all.saturating_sub(outcome.missing()),
                     acknowledged_by,
-                    evicted: ends.evicted,
-                    superseded: ends.superseded,
-                    ..Outcome::of_lost(&ends.lost)
+                    evicted: outcome.evicted,
+                    superseded: outcome.superseded,
+                    ..Outcome::of_lost(&outcome.lost)
                 })
             }
         }
     }
 
     async fn acked_large(&self, upload: &Upload) -> Result<Outcome, Unknown> {
-        let ends = upload.wait_over().await;
-        let ends = ends.map_err(|why| {
+        let outcome = upload.wait_over().await;
+        let outcome = outcome.map_err(|why| {
             let reason = why.unwrap_or_else(|| self.outbox.closed_reason());
             Unknown::Closed(reason)
         })?;
-        let missing = ends.lost.len() + ends.refused.len() + ends.evicted.len();
-        let takers = ends.fates();
-        let takers = takers.filter(|&(_, how)| how == HolderOutcome::Acknowledged);
+        let missing = outcome.lost.len() + outcome.refused.len() + outcome.evicted.len();
+        let acknowledgers = outcome.outcomes();
+        let acknowledgers = acknowledgers.filter(|&(_, how)| how == HolderOutcome::Acknowledged);
         Ok(Outcome {
-            acknowledged: ends.members.len().saturating_sub(missing),
-            acknowledged_by: takers.map(|(node, _)| node).collect(),
-            evicted: ends.evicted,
-            too_large: ends.refused,
-            ..Outcome::of_lost(&ends.lost)
+            acknowledged: outcome.members.len().saturating_sub(missing),
+            acknowledged_by: acknowledgers.map(|(node, _)| node).collect(),
+            evicted: outcome.evicted,
+            too_large: outcome.refused,
+            ..Outcome::of_lost(&outcome.lost)
         })
     }
 
@@ -211,13 +214,13 @@ impl Receipt {
     }
 
     /// Waits for more than `known` outcomes in one role, and says whether they are complete; `None` if no more will be known.
-    pub(crate) async fn wait_fates(self, known: usize) -> Option<Fates> {
+    pub(crate) async fn wait_outcomes(self, known: usize) -> Option<KnownOutcomes> {
         let settlement = &self.outbox.settlement;
         let Some(upload) = &self.upload else {
             let k_safe = self.outbox.mode.k_safe;
-            return settlement.wait_fates(self.seq, k_safe, known).await;
+            return settlement.wait_outcomes(self.seq, k_safe, known).await;
         };
-        upload.wait_fates(known).await
+        upload.wait_outcomes(known).await
     }
 
     /// Waits until as many holders have received the message as the channel's [`k_safe`](crate::Channel::k_safe) asks for: it is in their memory, though their programs may not have looked at it.
@@ -252,21 +255,21 @@ impl Receipt {
     /// [`NotStable`]: too few holders received the message, or it will never be known whether enough did.
     pub async fn stable(&self) -> Result<(), NotStable> {
         for each in self.each() {
-            each.stable_alone().await?;
+            each.stable_in_role().await?;
         }
         Ok(())
     }
 
-    async fn stable_alone(&self) -> Result<(), NotStable> {
+    async fn stable_in_role(&self) -> Result<(), NotStable> {
         let k_safe = self.outbox.mode.k_safe;
         match self.outbox.settlement.wait_stable(self.seq, k_safe).await {
-            Waited::Done => Ok(()),
-            Waited::Refused => Err(NotStable::TooFewHolders),
-            Waited::GivenUp => Err(NotStable::GivenUp),
-            Waited::Evicted => Err(NotStable::Evicted),
-            Waited::Superseded => Err(NotStable::Superseded),
-            Waited::Forgotten => Err(NotStable::Forgotten),
-            Waited::Closed => Err(NotStable::Closed(self.outbox.closed_reason())),
+            WaitOutcome::Done => Ok(()),
+            WaitOutcome::Refused => Err(NotStable::TooFewHolders),
+            WaitOutcome::GivenUp => Err(NotStable::GivenUp),
+            WaitOutcome::Evicted => Err(NotStable::Evicted),
+            WaitOutcome::Superseded => Err(NotStable::Superseded),
+            WaitOutcome::Forgotten => Err(NotStable::Forgotten),
+            WaitOutcome::Closed => Err(NotStable::Closed(self.outbox.closed_reason())),
         }
     }
 }
@@ -376,10 +379,10 @@ pub struct Outcomes {
     /// The holders of the first of these roles that were reported.
     told: BTreeSet<NodeId>,
     known: VecDeque<(NodeId, HolderOutcome)>,
-    next: Option<NextFates>,
+    next: Option<NextOutcomes>,
 }
 
-type NextFates = Pin<Box<dyn Future<Output = Option<Fates>> + Send>>;
+type NextOutcomes = Pin<Box<dyn Future<Output = Option<KnownOutcomes>> + Send>>;
 
 /// Keeps the per-holder acknowledgements of an outbox tracked, until it is dropped.
 struct Followed(Arc<Outbox>);
@@ -432,15 +435,15 @@ impl Outcomes {
             };
             let next = self.next.get_or_insert_with(|| {
                 let known = self.told.len();
-                Box::pin(receipt.clone().wait_fates(known))
+                Box::pin(receipt.clone().wait_outcomes(known))
             });
-            let fates = ready!(next.as_mut().poll(cx));
+            let outcomes = ready!(next.as_mut().poll(cx));
             self.next = None;
-            let (fates, all) = fates.unwrap_or_else(|| (Vec::new(), true));
-            let news = fates
+            let (outcomes, all) = outcomes.unwrap_or_else(|| (Vec::new(), true));
+            let unreported = outcomes
                 .into_iter()
                 .filter(|(node, _)| self.told.insert(*node));
-            self.known.extend(news);
+            self.known.extend(unreported);
             if all {
                 self.receipts.pop_front();
                 self.told.clear();

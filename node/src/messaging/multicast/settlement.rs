@@ -33,7 +33,7 @@ pub(crate) struct Settlement {
 
 /// How a wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Waited {
+pub(crate) enum WaitOutcome {
     /// The awaited condition holds.
     Done,
     /// The message was never sent, because too few nodes hold the role.
@@ -51,14 +51,14 @@ pub(crate) enum Waited {
 }
 
 /// The known outcomes of a message, and whether they are complete.
-pub(crate) type Fates = (Vec<(NodeId, HolderOutcome)>, bool);
+pub(crate) type KnownOutcomes = (Vec<(NodeId, HolderOutcome)>, bool);
 
 impl Settlement {
     /// Records that messages `first..=last` went to this version of the destination set, which `nodes` lists.
     pub(crate) fn sent(
         &self,
         (first, last): (Seq, Seq),
-        (version, members): (u32, Members),
+        (version, members): (u32, MemberCount),
         nodes: impl FnOnce() -> Arc<[NodeId]>,
     ) {
         self.history()
@@ -87,39 +87,44 @@ impl Settlement {
     }
 
     /// The known outcomes of message `seq`, and whether they are complete.
-    fn fates(&self, seq: Seq, k_safe: u8) -> Fates {
+    fn known_outcomes(&self, seq: Seq, k_safe: u8) -> KnownOutcomes {
         // A message that was given up is settled too.
-        let sure = k_safe <= 1 || self.stability_of(seq, k_safe).is_some();
+        let is_stability_known = k_safe <= 1 || self.stability_of(seq, k_safe).is_some();
         let settled = match self.settlement_of(seq) {
-            Some(Waited::Refused) => return (Vec::new(), true),
-            settled => settled.is_some() && sure,
+            Some(WaitOutcome::Refused) => return (Vec::new(), true),
+            settled => settled.is_some() && is_stability_known,
         };
         if !self.history().is_sent(seq) {
             return (Vec::new(), false);
         }
-        let Some(ends) = self.outcome(seq) else {
+        let Some(outcome) = self.outcome(seq) else {
             return (Vec::new(), true);
         };
         let history = self.history();
-        let has_taken = |node| settled || sure && history.has_acknowledged(node, seq);
-        let fate = |&node: &NodeId| {
+        let has_taken = |node| settled || is_stability_known && history.has_acknowledged(node, seq);
+        let outcome_at = |&node: &NodeId| {
             let taken = || has_taken(node).then_some(HolderOutcome::Acknowledged);
-            Some((node, ends.of_missing(node).or_else(taken)?))
+            Some((node, outcome.of_missing(node).or_else(taken)?))
         };
-        let known: Vec<_> = ends.nodes.iter().filter_map(fate).collect();
-        let all = settled || known.len() == ends.nodes.len();
+        let known: Vec<_> = outcome.nodes.iter().filter_map(outcome_at).collect();
+        let all = settled || known.len() == outcome.nodes.len();
         (known, all)
     }
 
     /// Waits until more than `known` outcomes of message `seq` are known, or all are; `None` if no more will ever be known.
-    pub(crate) async fn wait_fates(&self, seq: Seq, k_safe: u8, known: usize) -> Option<Fates> {
+    pub(crate) async fn wait_outcomes(
+        &self,
+        seq: Seq,
+        k_safe: u8,
+        known: usize,
+    ) -> Option<KnownOutcomes> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             let closed = self.closed.load(Ordering::Acquire);
-            let fates = self.fates(seq, k_safe);
-            if fates.1 || fates.0.len() > known {
-                return Some(fates);
+            let known_outcomes = self.known_outcomes(seq, k_safe);
+            if known_outcomes.1 || known_outcomes.0.len() > known {
+                return Some(known_outcomes);
             }
             if closed {
                 return None;
@@ -179,68 +184,68 @@ impl Settlement {
     }
 
     /// Waits until `seq` is settled.
-    pub(crate) async fn wait(&self, seq: Seq) -> Waited {
+    pub(crate) async fn wait(&self, seq: Seq) -> WaitOutcome {
         self.wait_for(|| self.settlement_of(seq)).await
     }
 
-    fn settlement_of(&self, seq: Seq) -> Option<Waited> {
+    fn settlement_of(&self, seq: Seq) -> Option<WaitOutcome> {
         let history = self.history();
         if history.is_refused(seq) {
-            return Some(Waited::Refused);
+            return Some(WaitOutcome::Refused);
         }
         if self.settled.load(Ordering::Acquire) >= seq.0 {
-            return Some(Waited::Done);
+            return Some(WaitOutcome::Done);
         }
         // A refused message whose refusal has been forgotten would never be settled.
-        history.is_forgotten(seq).then_some(Waited::Forgotten)
+        history.is_forgotten(seq).then_some(WaitOutcome::Forgotten)
     }
 
     /// Waits until `k_safe` members hold `seq`; with `k_safe` of one, until any member has taken it, if that comes first.
-    pub(crate) async fn wait_stable(&self, seq: Seq, k_safe: u8) -> Waited {
+    pub(crate) async fn wait_stable(&self, seq: Seq, k_safe: u8) -> WaitOutcome {
         self.wait_for(|| self.stability_of(seq, k_safe)).await
     }
 
-    fn stability_of(&self, seq: Seq, k_safe: u8) -> Option<Waited> {
+    fn stability_of(&self, seq: Seq, k_safe: u8) -> Option<WaitOutcome> {
         let stable = self.stable.load(Ordering::Acquire) >= seq.0;
         let settled = self.settlement_of(seq);
-        if matches!(settled, Some(Waited::Refused | Waited::Forgotten)) {
+        if matches!(settled, Some(WaitOutcome::Refused | WaitOutcome::Forgotten)) {
             return settled;
         }
         if self.history().is_unstable(seq) {
-            return Some(Waited::GivenUp);
+            return Some(WaitOutcome::GivenUp);
         }
         if (k_safe > 1 || settled.is_none()) && !stable {
             return None;
         }
-        let Some(ends) = self.outcome(seq) else {
-            return Some(Waited::Forgotten);
+        let Some(outcome) = self.outcome(seq) else {
+            return Some(WaitOutcome::Forgotten);
         };
         // A later message may have superseded this one.
-        if !ends.superseded.is_empty() && ends.missing() >= ends.members.others {
-            return Some(Waited::Superseded);
+        if !outcome.superseded.is_empty() && outcome.missing() >= outcome.members.others {
+            return Some(WaitOutcome::Superseded);
         }
         // A message that was lost with all its members is not stable merely because later ones are.
         if stable && (k_safe > 1 || settled.is_none()) {
-            return Some(Waited::Done);
+            return Some(WaitOutcome::Done);
         }
-        Some(match ends.members.others > ends.missing() {
-            true => Waited::Done,
-            false if ends.evicted.is_empty() => Waited::GivenUp,
-            false => Waited::Evicted,
+        Some(match outcome.members.others > outcome.missing() {
+            true => WaitOutcome::Done,
+            false if outcome.evicted.is_empty() => WaitOutcome::GivenUp,
+            false => WaitOutcome::Evicted,
         })
     }
 
-    async fn wait_for(&self, look: impl Fn() -> Option<Waited>) -> Waited {
+    async fn wait_for(&self, check: impl Fn() -> Option<WaitOutcome>) -> WaitOutcome {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             // Known outcomes stay valid after the node has closed.
             let closed = self.closed.load(Ordering::Acquire);
-            if let Some(waited) = look() {
+            if let Some(waited) = check() {
                 return waited;
             }
             if closed {
-                return Waited::Closed;
+                return WaitOutcome::Closed;
             }
             changed.await;
         }
@@ -252,8 +257,8 @@ impl Settlement {
     }
 
     /// How many members message `seq` went to, and what became of those that have not taken it; `None` if not all of that is remembered.
-    pub(crate) fn outcome(&self, seq: Seq) -> Option<Ends> {
-        self.history().ends(seq)
+    pub(crate) fn outcome(&self, seq: Seq) -> Option<MessageOutcome> {
+        self.history().outcome(seq)
     }
 
     fn history(&self) -> MutexGuard<'_, History> {
@@ -264,7 +269,7 @@ impl Settlement {
 
 /// How many members a message went to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Members {
+pub(crate) struct MemberCount {
     pub(crate) all: usize,
     /// Without this node.
     pub(crate) others: usize,
@@ -272,9 +277,9 @@ pub(crate) struct Members {
 
 /// How a message ended.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Ends {
+pub(crate) struct MessageOutcome {
     /// How many members it went to.
-    pub(crate) members: Members,
+    pub(crate) members: MemberCount,
     /// Which ones.
     pub(crate) nodes: Arc<[NodeId]>,
     /// Those that were lost before they took it, and how.
@@ -285,7 +290,7 @@ pub(crate) struct Ends {
     pub(crate) superseded: Vec<NodeId>,
 }
 
-impl Ends {
+impl MessageOutcome {
     /// How many members did not take it.
     pub(crate) fn missing(&self) -> usize {
         let lost = self.lost.iter().map(|(node, _)| node);
@@ -306,7 +311,7 @@ impl Ends {
     }
 
     /// The members that took the message, once all outcomes are known.
-    pub(crate) fn takers(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn acknowledgers(&self) -> impl Iterator<Item = NodeId> + '_ {
         let nodes = self.nodes.iter().copied();
         nodes.filter(|&node| self.of_missing(node).is_none())
     }
@@ -320,7 +325,7 @@ mod tests {
     fn outcomes_name_the_members_of_the_time_and_the_lost() {
         let node = |byte| NodeId::from_bytes([byte; 32]);
         let settlement = Settlement::default();
-        let members = |all| Members { all, others: all };
+        let members = |all| MemberCount { all, others: all };
         let nodes = |count: u8| (0..count).map(|number| node(7 - number)).collect();
         let sent = |first, version, count: u8| {
             let range = (Seq(first), Seq(first + 3));
@@ -338,14 +343,14 @@ mod tests {
             (8, 3, vec![down]),
             (9, 2, vec![]),
         ] {
-            let ends = Ends {
+            let outcome = MessageOutcome {
                 members: members(all.into()),
                 nodes: nodes(all),
                 lost,
                 evicted: Vec::new(),
                 superseded: Vec::new(),
             };
-            assert_eq!(settlement.outcome(Seq(seq)), Some(ends), "message {seq}");
+            assert_eq!(settlement.outcome(Seq(seq)), Some(outcome), "message {seq}");
         }
     }
 
@@ -353,21 +358,25 @@ mod tests {
     fn what_was_superseded_everywhere_else_is_not_stable_however_far_the_others_are() {
         let node = |byte| NodeId::from_bytes([byte; 32]);
         let settlement = Settlement::default();
-        let members = Members { all: 3, others: 2 };
+        let members = MemberCount { all: 3, others: 2 };
         settlement.sent((Seq(1), Seq(8)), (1, members), || Arc::from([]));
         settlement.superseded(node(7), Seq(2), Seq(4));
         settlement.superseded(node(7), Seq(6), Seq(7));
         settlement.superseded(node(8), Seq(4), Seq(4));
         settlement.stable(Seq(8));
-        let superseded = |seq| settlement.outcome(Seq(seq)).map(|ends| ends.superseded);
+        let superseded = |seq| {
+            settlement
+                .outcome(Seq(seq))
+                .map(|outcome| outcome.superseded)
+        };
         assert_eq!(superseded(1), Some(vec![]));
         assert_eq!(superseded(4), Some(vec![node(7), node(8)]));
         assert_eq!(superseded(5), Some(vec![]));
         assert_eq!(superseded(7), Some(vec![node(7)]));
         for (seq, waited) in [
-            (2, Waited::Done),
-            (4, Waited::Superseded),
-            (8, Waited::Done),
+            (2, WaitOutcome::Done),
+            (4, WaitOutcome::Superseded),
+            (8, WaitOutcome::Done),
         ] {
             assert_eq!(settlement.stability_of(Seq(seq), 1), Some(waited), "{seq}");
         }
@@ -378,7 +387,7 @@ mod tests {
     fn what_was_lost_everywhere_is_not_stable_because_later_messages_are() {
         let node = |byte| NodeId::from_bytes([byte; 32]);
         let settlement = Settlement::default();
-        let members = Members { all: 1, others: 1 };
+        let members = MemberCount { all: 1, others: 1 };
         settlement.sent((Seq(1), Seq(1)), (1, members), || Arc::from([node(1)]));
         settlement.sent((Seq(2), Seq(2)), (2, members), || Arc::from([node(2)]));
         settlement.lost(node(1), HolderOutcome::DeclaredDown, Seq(0), Seq(1));
@@ -387,7 +396,7 @@ mod tests {
         let stable = |seq| settlement.stability_of(Seq(seq), 1);
         assert_eq!(
             (stable(1), stable(2)),
-            (Some(Waited::GivenUp), Some(Waited::Done))
+            (Some(WaitOutcome::GivenUp), Some(WaitOutcome::Done))
         );
     }
 }

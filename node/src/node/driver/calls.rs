@@ -16,7 +16,7 @@ use super::Driver;
 use super::command::Reply;
 use crate::error::{ClosedReason, NoAnswer, NotSent, ReplyError, Unknown};
 use crate::messaging::calls::request_all::Answer;
-use crate::messaging::calls::{CallEnd, CallSlot, CallState, Ended};
+use crate::messaging::calls::{CallResult, CallSlot, CallState, ResultSender};
 use crate::node::simulation::Sight;
 
 #[derive(Default)]
@@ -56,7 +56,7 @@ impl Calls {
     /// Drops all calls, which notifies their callers. Holders that did not answer a request to all are reported.
     pub(super) fn close(&mut self, engine: &Engine, reason: ClosedReason) {
         for (id, slot) in std::mem::take(&mut self.outstanding) {
-            let CallEnd::Many { queue, .. } = slot.end else {
+            let ResultSender::Many { queue, .. } = slot.end else {
                 continue;
             };
             for node in engine.awaited(id) {
@@ -148,7 +148,7 @@ impl Driver {
         let Some(slot) = self.calls.outstanding.get(&id) else {
             return;
         };
-        if let (CallEnd::Many { queue, .. }, Some(node)) = (&slot.end, node) {
+        if let (ResultSender::Many { queue, .. }, Some(node)) = (&slot.end, node) {
             // The caller may have gone in this very moment.
             let _ = queue.push(Answer {
                 node,
@@ -165,15 +165,15 @@ impl Driver {
             .expect("it was just found");
         match slot.end {
             // The caller continues in `Call::make`, which awaits the other end.
-            CallEnd::One(end) => {
+            ResultSender::One(end) => {
                 let epoch = |node| self.engine.epoch_of(node).unwrap_or(Epoch(0));
                 let at = node.map(|node| Origin {
                     node,
                     epoch: epoch(node),
                 });
-                drop(end.send(Ok(Ended { at, answer })));
+                drop(end.send(Ok(CallResult { at, answer })));
             }
-            CallEnd::Many { queue, .. } => queue.close(),
+            ResultSender::Many { queue, .. } => queue.close(),
         }
     }
 

@@ -11,14 +11,14 @@ use rolecast_protocol::{CallId, CallKind, InboxId, Refusal, ReplyTo, Target};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use super::{Driver, Ending};
+use super::{Driver, IncarnationWatch};
 use crate::error::{ClosedReason, NotSent, RegisterError, ReplyError};
 use crate::messaging::calls::{CallSlot, CallState};
 use crate::messaging::inbox::Inbox;
 use crate::messaging::multicast::Outbox;
 use crate::messaging::role::Role;
 use crate::node::describe::DescriptionChange;
-use crate::node::members::{MemberInfo, WatchQueue, tell_end};
+use crate::node::members::{MemberInfo, WatchQueue, send_closed};
 use crate::node::shared::Shared;
 use crate::node::simulation::Sight;
 
@@ -86,7 +86,7 @@ pub(crate) enum Command {
     AwaitEnd {
         node: NodeId,
         epoch: Epoch,
-        done: oneshot::Sender<Option<Ending>>,
+        done: oneshot::Sender<Option<IncarnationWatch>>,
     },
     /// Look for the mesh at these addresses.
     Seeds { addrs: Vec<SocketAddr> },
@@ -108,7 +108,7 @@ pub(crate) enum Command {
     /// Refuse the requests that the program has not taken.
     RefuseWaiting,
     /// A task of the node has finished its work for the shutdown.
-    LookWhetherToStop,
+    CheckShutdown,
     /// Drain, leave and stop.
     Shutdown {
         reason: ClosedReason,
@@ -123,20 +123,20 @@ pub(crate) struct Reply {
     /// Notified when the reply is sent.
     pub(crate) done: Option<oneshot::Sender<Result<(), ReplyError>>>,
     /// Set if the program took the request. The node does not stop before the engine has the reply.
-    pub(crate) _asked: Option<Asked>,
+    pub(crate) _unanswered: Option<UnansweredGuard>,
 }
 
 /// One request that the program has taken and not answered.
-pub(crate) struct Asked(Arc<Shared>);
+pub(crate) struct UnansweredGuard(Arc<Shared>);
 
-impl Asked {
+impl UnansweredGuard {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         shared.asked.fetch_add(1, Ordering::AcqRel);
-        Asked(Arc::clone(shared))
+        UnansweredGuard(Arc::clone(shared))
     }
 }
 
-impl Drop for Asked {
+impl Drop for UnansweredGuard {
     fn drop(&mut self) {
         self.0.asked.fetch_sub(1, Ordering::AcqRel);
     }
@@ -147,7 +147,7 @@ impl Command {
     pub(crate) fn fail(self, reason: ClosedReason) {
         match self {
             Command::Call { slot, .. } => slot.fail(NotSent::Closed(reason)),
-            Command::Watch { queue } => tell_end(&queue, reason),
+            Command::Watch { queue } => send_closed(&queue, reason),
             // Dropping the other commands notifies their callers.
             _ => {}
         }
@@ -188,7 +188,7 @@ impl Driver {
             Command::Open { outbox, done } => self.open_flow(&outbox, done),
             Command::AwaitLarge { outbox } => {
                 if let Some(flow) = outbox.flow() {
-                    match outbox.is_awaited_by_large() {
+                    match outbox.has_large_waiters() {
                         true => self.engine.await_large(self.now, flow),
                         false => self.engine.await_no_large(flow),
                     }
@@ -213,7 +213,7 @@ impl Driver {
             Command::Sever { peer } => self.sever(peer),
             Command::RefuseWaiting => self.refuse_waiting(),
             // Every turn checks this.
-            Command::LookWhetherToStop => {}
+            Command::CheckShutdown => {}
             Command::Shutdown { reason, patience } => {
                 if !self
                     .shared

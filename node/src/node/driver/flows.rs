@@ -11,8 +11,8 @@ use super::Driver;
 use crate::error::NotSent;
 use crate::messaging::large::upload::Announcement;
 use crate::messaging::multicast::receipt::HolderOutcome;
-use crate::messaging::multicast::settlement::Members;
-use crate::messaging::multicast::{Content, Outbox, Parcel, QueuedRequestAll};
+use crate::messaging::multicast::settlement::MemberCount;
+use crate::messaging::multicast::{Content, Outbox, OutboxEntry, QueuedRequestAll};
 use crate::node::simulation::Sight;
 
 /// The flows that are open.
@@ -30,7 +30,7 @@ pub(super) struct Flows {
 struct Flow {
     outbox: Arc<Outbox>,
     /// Parcels taken from the outbox that the engine has not accepted yet.
-    parcels: VecDeque<Parcel>,
+    entries: VecDeque<OutboxEntry>,
     /// The last message that the engine has taken.
     last: Seq,
     skipped: Skipped,
@@ -144,25 +144,25 @@ impl Flows {
     }
 
     /// The next parcel for the engine.
-    fn next_parcel(&mut self, id: FlowId) -> Option<Parcel> {
+    fn next_entry(&mut self, id: FlowId) -> Option<OutboxEntry> {
         let flow = self.flows.get_mut(&id)?;
         if self.full.remove(&id) {
             flow.outbox.set_slowest(None);
         }
-        flow.parcels.pop_front()
+        flow.entries.pop_front()
     }
 
     /// Requeues a parcel for which the engine has no room.
-    fn put_back(&mut self, id: FlowId, parcel: Parcel) {
+    fn requeue(&mut self, id: FlowId, entry: OutboxEntry) {
         if let Some(flow) = self.flows.get_mut(&id) {
-            flow.parcels.push_front(parcel);
+            flow.entries.push_front(entry);
             self.full.insert(id);
         }
     }
 
     /// Whether everything that was taken out of the outboxes has been taken by the engine.
     pub(super) fn is_empty(&self) -> bool {
-        self.flows.values().all(|flow| flow.parcels.is_empty())
+        self.flows.values().all(|flow| flow.entries.is_empty())
     }
 }
 
@@ -192,7 +192,7 @@ impl Flow {
         self.last = accepted.last;
         let first = self.skipped.to_outbox_seq(accepted.first);
         let own = engine.is_holder(&self.outbox.role.name);
-        let members = Members {
+        let members = MemberCount {
             all: accepted.members,
             others: accepted.members.saturating_sub(usize::from(own)),
         };
@@ -255,7 +255,7 @@ impl Driver {
             Ok(id) => {
                 self.flows.flows.entry(id).or_insert_with(|| Flow {
                     outbox: Arc::clone(outbox),
-                    parcels: VecDeque::new(),
+                    entries: VecDeque::new(),
                     last: Seq(0),
                     skipped: Skipped::default(),
                 });
@@ -288,8 +288,8 @@ impl Driver {
         };
         // A full flow leaves the rest in the outbox, whose bound holds the senders back.
         if !self.flows.full.contains(&id) {
-            outbox.take(&mut flow.parcels);
-            self.send_parcels(id);
+            outbox.take(&mut flow.entries);
+            self.send_entries(id);
         }
     }
 
@@ -302,7 +302,7 @@ impl Driver {
                 self.resume_upload(id);
                 continue;
             }
-            self.send_parcels(id);
+            self.send_entries(id);
             if !self.flows.full.contains(&id)
                 && let Some(flow) = self.flows.flows.get(&id)
             {
@@ -314,8 +314,8 @@ impl Driver {
     }
 
     /// Hands over what was taken out of an outbox, until the engine has no room.
-    fn send_parcels(&mut self, id: FlowId) {
-        while let Some(Parcel { content, cost }) = self.flows.next_parcel(id) {
+    fn send_entries(&mut self, id: FlowId) {
+        while let Some(OutboxEntry { content, cost }) = self.flows.next_entry(id) {
             let refused = match content {
                 Content::Batch(batch) => self.send_batch(id, batch, cost),
                 Content::RequestAll(request) => self.send_request_all(id, request, cost),
@@ -324,7 +324,7 @@ impl Driver {
             if let Some(content) = refused {
                 let sight = || Sight::Refused { flow: id };
                 self.witnessed.saw(&self.engine, sight);
-                self.flows.put_back(id, Parcel { content, cost });
+                self.flows.requeue(id, OutboxEntry { content, cost });
                 self.counters.full.increment(1);
                 return;
             }
@@ -378,7 +378,7 @@ impl Driver {
                 tracing::warn!(%why, "messages were not sent");
                 flow.outbox.refuse(why);
                 flow.outbox.close();
-                flow.parcels.clear();
+                flow.entries.clear();
             }
         }
         None
@@ -411,7 +411,7 @@ impl Driver {
                 };
                 self.witnessed.saw(&self.engine, sight);
                 self.counters.messages_sent.increment(1);
-                let awaited = flow.outbox.is_awaited_by_large();
+                let awaited = flow.outbox.has_large_waiters();
                 let seq = flow.skipped.to_outbox_seq(accepted.last);
                 let to = flow.outbox.settlement.nodes(seq);
                 self.begin_upload(large, &upload, to.expect("it was just sent"));
@@ -420,7 +420,7 @@ impl Driver {
                 }
             }
             Err(MulticastError::Full) => {
-                upload.put_off();
+                upload.defer();
                 return Some(Content::Large(announcement));
             }
             Err(error) => {

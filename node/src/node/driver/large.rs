@@ -9,7 +9,7 @@ use rolecast_protocol::{ChunkError, FlowId, InboxId, LargeEnd, Origin, Ticket};
 
 use super::Driver;
 use crate::error::ClosedReason;
-use crate::messaging::large::upload::{Next, Upload};
+use crate::messaging::large::upload::{Upload, UploadItem};
 use crate::messaging::large::{Download, PayloadError};
 use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::node::simulation::Sight;
@@ -72,11 +72,11 @@ impl Driver {
         while let Some(next) = upload.next() {
             self.witnessed.saw(&self.engine, || Sight::Asks);
             let sent = match &next {
-                Next::Chunk(chunk) => self.engine.send_chunk(self.now, large, chunk.clone()),
-                Next::End { complete } => self.engine.end_large(self.now, large, *complete),
+                UploadItem::Chunk(chunk) => self.engine.send_chunk(self.now, large, chunk.clone()),
+                UploadItem::End { complete } => self.engine.end_large(self.now, large, *complete),
             };
             match (sent, next) {
-                (Ok(()), Next::Chunk(chunk)) => {
+                (Ok(()), UploadItem::Chunk(chunk)) => {
                     upload.chunk_taken();
                     let sight = || Sight::SentChunk {
                         flow: large,
@@ -85,7 +85,7 @@ impl Driver {
                     self.witnessed.saw(&self.engine, sight);
                     self.counters.bytes_sent.increment(chunk.len() as u64);
                 }
-                (Ok(()), Next::End { complete }) => {
+                (Ok(()), UploadItem::End { complete }) => {
                     upload.all_taken();
                     let sight = || Sight::SentEnd {
                         flow: large,
@@ -118,10 +118,10 @@ impl Driver {
 
 /// Large payloads that have not ended or have not been announced yet. Chunks may overtake the announcement.
 #[derive(Default)]
-pub(super) struct Downloads(BTreeMap<Key, Entry>);
+pub(super) struct Downloads(BTreeMap<DownloadKey, Entry>);
 
 /// Identifies a large payload in an inbox.
-pub(super) type Key = (InboxId, Origin, FlowId);
+pub(super) type DownloadKey = (InboxId, Origin, FlowId);
 
 #[derive(Default)]
 struct Entry {
@@ -135,7 +135,7 @@ const UNANNOUNCED_MAX: usize = 1_024;
 
 impl Downloads {
     /// Marks a large payload as announced, and returns its download.
-    pub(super) fn announced(&mut self, key: Key) -> Arc<Download> {
+    pub(super) fn announced(&mut self, key: DownloadKey) -> Arc<Download> {
         let entry = self.0.entry(key).or_default();
         entry.announced = true;
         let download = Arc::clone(&entry.download);
@@ -145,11 +145,11 @@ impl Downloads {
         download
     }
 
-    fn chunk(&mut self, key: Key, chunk: Bytes, ticket: Ticket) -> Option<Ticket> {
+    fn chunk(&mut self, key: DownloadKey, chunk: Bytes, ticket: Ticket) -> Option<Ticket> {
         self.0.entry(key).or_default().download.push(chunk, ticket)
     }
 
-    fn ended(&mut self, key: Key, end: Result<(), PayloadError>) -> Arc<Download> {
+    fn ended(&mut self, key: DownloadKey, end: Result<(), PayloadError>) -> Arc<Download> {
         let entry = self.0.entry(key).or_default();
         entry.download.end(end);
         entry.ended = true;
@@ -190,14 +190,14 @@ impl Downloads {
 }
 
 impl Driver {
-    pub(super) fn take_chunk(&mut self, key: Key, chunk: Bytes, ticket: Ticket) {
+    pub(super) fn take_chunk(&mut self, key: DownloadKey, chunk: Bytes, ticket: Ticket) {
         self.counters.bytes_delivered.increment(chunk.len() as u64);
         if let Some(ticket) = self.downloads.chunk(key, chunk, ticket) {
             self.shared.consume(ticket);
         }
     }
 
-    pub(super) fn end_download(&mut self, key: Key, end: LargeEnd) {
+    pub(super) fn end_download(&mut self, key: DownloadKey, end: LargeEnd) {
         let end = match end {
             LargeEnd::Complete => Ok(()),
             LargeEnd::CutShort => Err(PayloadError::CutShort),

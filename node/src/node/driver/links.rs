@@ -15,8 +15,8 @@ use rolecast_transport::{
 };
 
 use super::Driver;
-use crate::error::{JoinError, lasts};
-use crate::node::joining::Joining;
+use crate::error::{JoinError, is_permanent};
+use crate::node::joining::DialStatus;
 use crate::node::members::MeshEvent;
 use crate::node::simulation::Sight;
 
@@ -77,7 +77,7 @@ impl Driver {
         self.certify(peer, link.may());
         self.links.insert(id, link);
         self.counters.links.set(self.links.len() as f64);
-        self.tell_watchers(&MeshEvent::LinkUp(peer));
+        self.notify_watchers(&MeshEvent::LinkUp(peer));
         Input::LinkUp {
             link: id,
             peer,
@@ -98,7 +98,7 @@ impl Driver {
             self.certify(peer, May::ALL);
         }
         self.counters.links.set(self.links.len() as f64);
-        self.tell_watchers(&MeshEvent::LinkDown(peer));
+        self.notify_watchers(&MeshEvent::LinkDown(peer));
         Input::LinkDown { link: LinkId(id) }
     }
 
@@ -118,7 +118,7 @@ impl Driver {
         // A seed list that includes this node is not an error.
         if why != DialError::Myself {
             self.note_dial_failed(addr, &why);
-            self.tell_watchers(&MeshEvent::DialFailed { addr, why });
+            self.notify_watchers(&MeshEvent::DialFailed { addr, why });
         }
         Input::DialFailed { addr }
     }
@@ -167,7 +167,7 @@ impl Driver {
         while self.events.recv_many(&mut left, usize::MAX).await {
             left.clear();
         }
-        if !self.address_matters {
+        if !self.has_fixed_port {
             return;
         }
         // The endpoint drops its socket in a task of its own, without notice: usually within milliseconds, or after seconds if a handshake was in progress.
@@ -176,7 +176,10 @@ impl Driver {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        if tokio::time::timeout(SOCKET_PATIENCE, free).await.is_err() {
+        if tokio::time::timeout(SOCKET_RELEASE_TIMEOUT, free)
+            .await
+            .is_err()
+        {
             tracing::debug!(%addr, "the socket is still in use");
         }
     }
@@ -239,19 +242,19 @@ pub(super) struct Dials {
 
 impl Dials {
     /// Records a failed dial, and returns the resulting join state.
-    fn note(&mut self, now: Time, addr: SocketAddr, why: DialError) -> Option<Joining> {
+    fn note(&mut self, now: Time, addr: SocketAddr, why: DialError) -> Option<DialStatus> {
         if self.failed.len() < SEEDS_MAX || self.failed.contains_key(&addr) {
             self.failed.insert(addr, why);
         }
-        let refused = self.failed.values().all(lasts);
+        let refused = self.failed.values().all(is_permanent);
         let since = self.refused_since.filter(|_| refused);
         self.refused_since = since.or(refused.then_some(now));
         // A failure that an operator has to fix is reported first.
-        let (&addr, why) = (self.failed.iter()).min_by_key(|(_, why)| !lasts(why))?;
+        let (&addr, why) = (self.failed.iter()).min_by_key(|(_, why)| !is_permanent(why))?;
         let why = why.clone();
-        Some(Joining {
+        Some(DialStatus {
             why: Some(JoinError::Seed { addr, why }),
-            in_vain: since.is_some_and(|since| since + REFUSED_MIN <= now),
+            has_failed: since.is_some_and(|since| since + REFUSED_MIN <= now),
         })
     }
 }
@@ -264,7 +267,7 @@ impl Driver {
         }
         if let Some(mut joining) = self.dials.note(self.now, addr, why.clone()) {
             // A seed whose name is not resolved yet may still admit this node.
-            joining.in_vain &= self.shared.unknown_seeds().is_empty();
+            joining.has_failed &= self.shared.unknown_seeds().is_empty();
             self.shared.joining.send_replace(joining);
         }
     }
@@ -272,7 +275,7 @@ impl Driver {
     /// Forgets failed dials, because the seeds have changed or the node has peers.
     pub(super) fn forget_dials(&mut self) {
         self.dials = Dials::default();
-        let known = |joining: &mut Joining| std::mem::take(joining) != Joining::default();
+        let known = |joining: &mut DialStatus| std::mem::take(joining) != DialStatus::default();
         self.shared.joining.send_if_modified(known);
     }
 }
@@ -287,7 +290,7 @@ const CLOSE_SEVERED: CloseCode = CloseCode(3);
 /// No path is this slow.
 const RTT_MAX: std::time::Duration = std::time::Duration::from_secs(30);
 /// How long a node that closes waits for its socket to be gone.
-const SOCKET_PATIENCE: Duration = Duration::from_secs(4);
+const SOCKET_RELEASE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A node that all seeds refuse for this long will not join by waiting: nodes that are started together have the same secret by then.
 const REFUSED_MIN: Duration = Duration::from_secs(10);
 
@@ -307,11 +310,11 @@ mod tests {
     }
 
     #[test]
-    fn waiting_is_in_vain_when_all_seeds_refuse_for_long() {
+    fn joining_fails_when_all_seeds_refuse_for_long() {
         let [one, other] = [1, 2].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let (refuses, silent) = (DialError::AnotherMesh, DialError::TimedOut);
         let mut dials = Dials::default();
-        for (at_s, addr, why, told, in_vain) in [
+        for (at_s, addr, why, reported, has_failed) in [
             (0, one, &silent, (one, &silent), false),
             (1, other, &refuses, (other, &refuses), false),
             // A node that does not refuse may yet start at this address.
@@ -324,9 +327,9 @@ mod tests {
         ] {
             let now = Time::from_millis(at_s * 1_000);
             let known = dials.note(now, addr, why.clone());
-            let (addr, why) = (told.0, told.1.clone());
+            let (addr, why) = (reported.0, reported.1.clone());
             let why = Some(JoinError::Seed { addr, why });
-            assert_eq!(known, Some(Joining { why, in_vain }), "at {at_s} s");
+            assert_eq!(known, Some(DialStatus { why, has_failed }), "at {at_s} s");
         }
     }
 }

@@ -14,9 +14,9 @@ use super::Driver;
 use super::shutdown::Phase;
 use crate::error::ClosedReason;
 use crate::messaging::multicast::receipt::HolderOutcome;
-use crate::messaging::role::{Role, Stay};
+use crate::messaging::role::{HolderEntry, Role};
 use crate::node::layer::Occupancy;
-use crate::node::members::{LinkState, MemberInfo, MeshEvent, WatchQueue, tell};
+use crate::node::members::{LinkState, MemberInfo, MeshEvent, WatchQueue, send_event};
 use crate::runtime::watch;
 
 /// The node that this event reports as gone, and the cause.
@@ -51,9 +51,9 @@ impl Driver {
             }
             Event::Updated { before, after } => {
                 let changes = role_changes(&before, &after);
-                self.tell_watchers(&MeshEvent::Updated(self.member_of(after)));
+                self.notify_watchers(&MeshEvent::Updated(self.member_of(after)));
                 for change in changes {
-                    self.tell_watchers(&change);
+                    self.notify_watchers(&change);
                 }
                 return;
             }
@@ -85,7 +85,7 @@ impl Driver {
                 return;
             }
         };
-        self.tell_watchers(&event);
+        self.notify_watchers(&event);
     }
 
     /// Why a holder was lost: the holder is gone, this node was declared down, or the holder dropped the role.
@@ -145,20 +145,20 @@ impl Driver {
             true => self.engine.record().version,
             false => (self.engine.other(node)).map_or(0, |member| member.record.version),
         };
-        let stay = |mut holder: Holder| {
+        let entry = |mut holder: Holder| {
             if holder.node == own {
                 // This node keeps its roles when it is declared down and renews its epoch.
                 holder.epoch = Epoch(0);
             }
             match role.name.is_pattern() {
-                true => Stay::new(holder, version(holder.node)),
-                false => Stay::new(holder, holder.registration.0),
+                true => HolderEntry::new(holder, version(holder.node)),
+                false => HolderEntry::new(holder, holder.registration.0),
             }
         };
         let holders = self.engine.registrations(&role.name).into_iter();
         let retiring = self.shared.startable.retiring_from(&role.name);
         let holders = holders.filter(|holder| !retiring.contains(&holder.node));
-        role.set_holders(holders.map(stay).collect());
+        role.set_holders(holders.map(entry).collect());
     }
 
     pub(super) fn members(&self) -> Vec<MemberInfo> {
@@ -181,10 +181,10 @@ impl Driver {
         self.watchers.retain(|queue| Arc::strong_count(queue) > 1);
     }
 
-    pub(super) fn tell_watchers(&mut self, event: &MeshEvent) {
+    pub(super) fn notify_watchers(&mut self, event: &MeshEvent) {
         self.forget_watchers();
         for queue in &self.watchers {
-            tell(queue, event.clone());
+            send_event(queue, event.clone());
         }
     }
 
@@ -219,9 +219,9 @@ impl Driver {
         tracing::warn!(%epoch, "this node was declared down while it was alive, or another process has its key: it goes on with a new epoch");
         self.shared.set_epoch(epoch);
         if let Some(state) = self.state.clone() {
-            while self.remembering.try_join_next().is_some() {}
-            self.remembering.spawn_blocking(move || {
-                if let Err(error) = state.remember(epoch) {
+            while self.epoch_writes.try_join_next().is_some() {}
+            self.epoch_writes.spawn_blocking(move || {
+                if let Err(error) = state.store_epoch(epoch) {
                     tracing::warn!(%error, "the epoch could not be written to the state directory");
                 }
             });
@@ -265,24 +265,24 @@ fn role_changes(before: &Record, after: &Record) -> Vec<MeshEvent> {
 }
 
 /// Becomes true when an incarnation ends.
-pub(crate) type Ending = watch::Receiver<bool>;
+pub(crate) type IncarnationWatch = watch::Receiver<bool>;
 
 #[derive(Default)]
-pub(super) struct Endings {
-    awaited: BTreeMap<(NodeId, Epoch), Awaited>,
+pub(super) struct IncarnationWatches {
+    awaited: BTreeMap<(NodeId, Epoch), WatchedIncarnation>,
     /// Whether an awaited incarnation may have ended.
     changed: bool,
     /// When the next unknown incarnation counts as ended.
     due: Option<Time>,
 }
 
-struct Awaited {
+struct WatchedIncarnation {
     over: watch::Sender<bool>,
     /// Since when there is no sign of the incarnation.
     unheard_since: Option<Time>,
 }
 
-impl Endings {
+impl IncarnationWatches {
     /// Notes a change of the membership.
     pub(super) fn note_change(&mut self) {
         self.changed = !self.awaited.is_empty();
@@ -299,34 +299,34 @@ impl Driver {
     pub(super) fn await_end(
         &mut self,
         (node, epoch): (NodeId, Epoch),
-        done: oneshot::Sender<Option<Ending>>,
+        done: oneshot::Sender<Option<IncarnationWatch>>,
     ) {
         let over = self.engine.incarnation(node, epoch) == Incarnation::Over;
         let ending = (!over).then(|| {
-            let awaited = &mut self.endings.awaited;
+            let awaited = &mut self.incarnations.awaited;
             awaited.retain(|_, awaited| awaited.over.receiver_count() > 0);
-            let begin = || Awaited {
+            let begin = || WatchedIncarnation {
                 over: watch::Sender::new(false),
                 unheard_since: None,
             };
             let awaited = awaited.entry((node, epoch)).or_insert_with(begin);
             awaited.over.subscribe()
         });
-        self.endings.note_change();
+        self.incarnations.note_change();
         // The caller may have gone.
         let _ = done.send(ending);
     }
 
     /// Notifies the waiters of every incarnation that has ended.
-    pub(super) fn tell_endings(&mut self) {
+    pub(super) fn notify_ended_incarnations(&mut self) {
         let (engine, now) = (&self.engine, self.now);
-        let endings = &mut self.endings;
-        let is_due = endings.due.is_some_and(|due| due <= now);
-        if !std::mem::take(&mut endings.changed) && !is_due {
+        let incarnations = &mut self.incarnations;
+        let is_due = incarnations.due.is_some_and(|due| due <= now);
+        if !std::mem::take(&mut incarnations.changed) && !is_due {
             return;
         }
-        endings.due = None;
-        endings.awaited.retain(|&(node, epoch), awaited| {
+        incarnations.due = None;
+        incarnations.awaited.retain(|&(node, epoch), awaited| {
             let known = engine.incarnation(node, epoch);
             let unheard = known == Incarnation::Unheard;
             let since = awaited.unheard_since.filter(|_| unheard);
@@ -336,7 +336,7 @@ impl Driver {
             if over {
                 awaited.over.send_replace(true);
             } else {
-                endings.due = endings.due.into_iter().chain(gives_up).min();
+                incarnations.due = incarnations.due.into_iter().chain(gives_up).min();
             }
             !over
         });

@@ -16,18 +16,18 @@ use tokio::time::timeout;
 
 use super::Driver;
 use super::command::Command;
-use super::mesh::Endings;
+use super::mesh::IncarnationWatches;
 use crate::error::ClosedReason;
-use crate::node::members::tell_end;
+use crate::node::members::send_closed;
 use crate::node::simulation::Sight;
 
 /// A disk that takes longer than this does not hold up the end.
-const WRITTEN_WITHIN: Duration = Duration::from_secs(10);
+const EPOCH_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Added to two round trips, because the announcement is not sent at once and peers may be busy.
-const TOLD_MIN: Duration = Duration::from_millis(10);
+const ANNOUNCE_MARGIN: Duration = Duration::from_millis(10);
 /// The longest wait for distant peers.
-const TOLD_MAX: Duration = Duration::from_millis(500);
+const ANNOUNCE_MAX: Duration = Duration::from_millis(500);
 
 /// Where a node stands between its start and its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl Driver {
             return;
         }
         tracing::info!(%reason, "the node is shutting down");
-        let known = self.now + self.time_to_tell();
+        let known = self.now + self.announcement_delay();
         self.phase = Phase::Answering {
             reason,
             until,
@@ -97,7 +97,7 @@ impl Driver {
         };
         self.engine.stop_taking_calls(self.now);
         // From here on the inboxes refuse requests. Requests that the program took earlier are reported before this command arrives.
-        self.shared.begin_to_stop();
+        self.shared.begin_stopping();
         let _ = self.shared.submit(Command::RefuseWaiting);
     }
 
@@ -113,7 +113,7 @@ impl Driver {
     }
 
     /// The time until peers have the announcement and their earlier messages have arrived. A node that has held no role need not announce anything.
-    fn time_to_tell(&self) -> Duration {
+    fn announcement_delay(&self) -> Duration {
         if !self.engine.may_be_called() {
             return Duration::ZERO;
         }
@@ -124,10 +124,12 @@ impl Driver {
             .saturating_sub(1);
         if others > self.links.len() {
             // The delay of a route over other nodes is unknown, and an idle-closed link has to be reopened first.
-            return TOLD_MAX;
+            return ANNOUNCE_MAX;
         }
         let longest = self.links.values().map(|link| link.stats().rtt).max();
-        longest.map_or(Duration::ZERO, |rtt| TOLD_MAX.min(2 * rtt + TOLD_MIN))
+        longest.map_or(Duration::ZERO, |rtt| {
+            ANNOUNCE_MAX.min(2 * rtt + ANNOUNCE_MARGIN)
+        })
     }
 
     /// The deadline of the shutdown.
@@ -201,8 +203,8 @@ impl Driver {
         self.refuse_everything(reason);
         self.close_transport().await;
         // The next start of the node reads the stored epoch.
-        let written = async { while self.remembering.join_next().await.is_some() {} };
-        if timeout(WRITTEN_WITHIN, written).await.is_err() {
+        let written = async { while self.epoch_writes.join_next().await.is_some() {} };
+        if timeout(EPOCH_WRITE_TIMEOUT, written).await.is_err() {
             tracing::warn!("the epoch is not yet written to the state directory");
         }
         tracing::info!(%reason, "the node is closed");
@@ -216,7 +218,7 @@ impl Driver {
         self.inboxes.close(reason);
         self.downloads.close_all();
         for queue in std::mem::take(&mut self.watchers) {
-            tell_end(&queue, reason);
+            send_closed(&queue, reason);
         }
     }
 
@@ -224,7 +226,7 @@ impl Driver {
     fn refuse_everything(&mut self, reason: ClosedReason) {
         self.shared.refuse_all(reason);
         self.calls.close(&self.engine, reason);
-        self.endings = Endings::default();
+        self.incarnations = IncarnationWatches::default();
         self.uploads.close(reason);
     }
 

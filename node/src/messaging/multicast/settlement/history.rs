@@ -6,14 +6,14 @@ use std::sync::Arc;
 use rolecast_membership::NodeId;
 use rolecast_protocol::Seq;
 
-use super::{Ends, Members};
+use super::{MemberCount, MessageOutcome};
 use crate::messaging::multicast::receipt::HolderOutcome;
 
 /// What is needed to say later how one message ended.
 #[derive(Default)]
 pub(super) struct History {
     /// The destination sets, one entry per change.
-    sent: VecDeque<Sent>,
+    sent: VecDeque<DestinationSet>,
     /// The last message that was sent.
     last: Seq,
     /// Each member's acknowledgement, while there are followers.
@@ -32,15 +32,15 @@ pub(super) struct History {
     /// Messages up to here are partly forgotten, so no outcome is reported for them.
     forgotten: Seq,
     /// How many nodes `sent` names.
-    named: usize,
+    node_ids: usize,
 }
 
 /// The destination set from one message on.
-struct Sent {
+struct DestinationSet {
     first: Seq,
     /// The version of the destination set.
     version: u32,
-    members: Members,
+    members: MemberCount,
     nodes: Arc<[NodeId]>,
 }
 
@@ -49,13 +49,13 @@ impl History {
     pub(super) fn on_sent(
         &mut self,
         (first, last): (Seq, Seq),
-        (version, members): (u32, Members),
+        (version, members): (u32, MemberCount),
         nodes: impl FnOnce() -> Arc<[NodeId]>,
     ) {
         self.last = last;
         let before = self.sent.back();
         if before.is_none_or(|before| (before.version, before.members) != (version, members)) {
-            self.remember_sent(Sent {
+            self.remember_sent(DestinationSet {
                 first,
                 version,
                 members,
@@ -66,13 +66,13 @@ impl History {
 
     /// These members have acknowledged everything up to these messages; returns whether that is news.
     pub(super) fn on_acknowledged(&mut self, members: impl Iterator<Item = (NodeId, Seq)>) -> bool {
-        let mut news = false;
+        let mut changed = false;
         for (node, upto) in members {
             let before = self.acknowledged.entry(node).or_default();
-            news |= upto > *before;
+            changed |= upto > *before;
             *before = upto.max(*before);
         }
-        news
+        changed
     }
 
     /// Forgets the members' acknowledgements, because there are no more followers.
@@ -156,7 +156,7 @@ impl History {
     }
 
     /// How many members a message went to, and what became of those that have not taken it; `None` if not all of that is remembered.
-    pub(super) fn ends(&self, seq: Seq) -> Option<Ends> {
+    pub(super) fn outcome(&self, seq: Seq) -> Option<MessageOutcome> {
         if self.is_forgotten(seq) {
             return None;
         }
@@ -166,36 +166,36 @@ impl History {
             let next = ranges.partition_point(|&(first, _)| first <= seq);
             next > 0 && seq <= ranges[next - 1].1
         });
-        let mut ends = Ends {
-            members: sent.map_or(Members::default(), |sent| sent.members),
+        let mut outcome = MessageOutcome {
+            members: sent.map_or(MemberCount::default(), |sent| sent.members),
             nodes: sent.map_or_else(|| Arc::from([]), |sent| Arc::clone(&sent.nodes)),
             lost: named(&self.lost, seq),
             evicted: named(&self.evicted, seq),
             superseded: superseded.map(|(&node, _)| node).collect(),
         };
         if self.is_unstable(seq) {
-            let left: Vec<_> = ends.takers().collect();
+            let left: Vec<_> = outcome.acknowledgers().collect();
             let given_up = left.into_iter().map(|node| (node, HolderOutcome::GivenUp));
-            ends.lost.extend(given_up);
+            outcome.lost.extend(given_up);
         }
-        Some(ends)
+        Some(outcome)
     }
 
     /// Records the next destination set, and forgets the oldest ones above the bound.
-    fn remember_sent(&mut self, sent: Sent) {
-        self.named += sent.cost();
+    fn remember_sent(&mut self, sent: DestinationSet) {
+        self.node_ids += sent.cost();
         self.sent.push_back(sent);
-        while self.named > NAMED_MAX
+        while self.node_ids > NODE_IDS_MAX
             && let [oldest, next, ..] = self.sent.make_contiguous()
         {
             let (cost, upto) = (oldest.cost(), Seq(next.first.0 - 1));
             self.sent.pop_front();
-            self.named -= cost;
+            self.node_ids -= cost;
             self.forget(upto);
         }
     }
 
-    fn sent_at(&self, seq: Seq) -> Option<&Sent> {
+    fn sent_at(&self, seq: Seq) -> Option<&DestinationSet> {
         let next = self.sent.partition_point(|sent| sent.first <= seq);
         self.sent.get(next.checked_sub(1)?)
     }
@@ -221,9 +221,9 @@ impl History {
     }
 }
 
-impl Sent {
+impl DestinationSet {
     fn cost(&self) -> usize {
-        self.nodes.len() + SENT_COST
+        self.nodes.len() + SET_OVERHEAD
     }
 }
 
@@ -249,9 +249,9 @@ fn push_bounded<T>(list: &mut VecDeque<T>, item: T) -> Option<T> {
 /// How many losses are remembered, how many evictions, and how many messages that were refused or given up.
 const HISTORY_MAX: usize = 1_024;
 /// The most node ids in all remembered destination sets, each of which may be as large as the mesh: 8 MiB.
-const NAMED_MAX: usize = 1 << 18;
+const NODE_IDS_MAX: usize = 1 << 18;
 /// What a set costs beside its names.
-const SENT_COST: usize = 4;
+const SET_OVERHEAD: usize = 4;
 /// How many runs of superseded messages are remembered of each holder, as many as there may be keys.
 const SUPERSEDED_MAX: usize = 65_536;
 /// The same for all holders together: 16 MiB.
@@ -260,12 +260,12 @@ const SUPERSEDED_OF_ALL_MAX: usize = 16 * SUPERSEDED_MAX;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messaging::multicast::settlement::{Settlement, Waited};
+    use crate::messaging::multicast::settlement::{Settlement, WaitOutcome};
 
     /// A settlement of which every message went to two members, and was settled.
     fn settled(last: u64) -> Settlement {
         let settlement = Settlement::default();
-        let members = Members { all: 2, others: 2 };
+        let members = MemberCount { all: 2, others: 2 };
         let nodes = || Arc::from([1, 2].map(|byte| NodeId::from_bytes([byte; 32])));
         settlement.sent((Seq(1), Seq(last)), (1, members), nodes);
         settlement.settle(Seq(last));
@@ -301,11 +301,18 @@ mod tests {
             assert!(settlement.outcome(Seq(1)).is_some(), "{what}");
             happens(&settlement, max + 1);
             assert_eq!(settlement.outcome(Seq(1)), None, "{what}");
-            assert_eq!(settlement.stability_of(Seq(1), 1), Some(Waited::Forgotten));
-            assert_eq!(settlement.fates(Seq(1), 1), (Vec::new(), true), "{what}");
+            assert_eq!(
+                settlement.stability_of(Seq(1), 1),
+                Some(WaitOutcome::Forgotten)
+            );
+            assert_eq!(
+                settlement.known_outcomes(Seq(1), 1),
+                (Vec::new(), true),
+                "{what}"
+            );
             assert!(settlement.outcome(Seq(2)).is_some(), "{what}");
             let last = settlement.outcome(Seq(max + 2)).expect("nothing happened");
-            assert!(last.takers().any(|taker| taker == node), "{what}");
+            assert!(last.acknowledgers().any(|taker| taker == node), "{what}");
         }
     }
 
@@ -316,9 +323,12 @@ mod tests {
             settlement.refused(Seq(seq), Seq(seq));
         }
         let settled = |seq| settlement.settlement_of(Seq(seq));
-        assert_eq!(settled(1), Some(Waited::Forgotten));
-        assert_eq!(settled(2), Some(Waited::Refused));
-        assert_eq!(settlement.stability_of(Seq(1), 2), Some(Waited::Forgotten));
+        assert_eq!(settled(1), Some(WaitOutcome::Forgotten));
+        assert_eq!(settled(2), Some(WaitOutcome::Refused));
+        assert_eq!(
+            settlement.stability_of(Seq(1), 2),
+            Some(WaitOutcome::Forgotten)
+        );
     }
 
     #[test]
@@ -347,18 +357,18 @@ mod tests {
     fn sets_of_members_are_remembered_as_long_as_they_have_few_names() {
         let settlement = Settlement::default();
         let each = 1_000;
-        let members = Members {
+        let members = MemberCount {
             all: each,
             others: each,
         };
         let nodes: Arc<[NodeId]> = vec![NodeId::from_bytes([1; 32]); each].into();
-        let most = (NAMED_MAX / (each + SENT_COST)) as u32;
+        let most = (NODE_IDS_MAX / (each + SET_OVERHEAD)) as u32;
         let send = |version: u32| {
             let seq = Seq(version.into());
             settlement.sent((seq, seq), (version, members), || Arc::clone(&nodes));
         };
         (1..=most).for_each(send);
-        let counted = |seq| settlement.outcome(Seq(seq)).map(|ends| ends.members);
+        let counted = |seq| settlement.outcome(Seq(seq)).map(|outcome| outcome.members);
         assert_eq!(counted(1), Some(members));
         send(most + 1);
         assert_eq!([counted(1), counted(2)], [None, Some(members)]);

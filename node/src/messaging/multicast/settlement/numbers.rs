@@ -12,12 +12,12 @@ use tokio::sync::Notify;
 /// The mapping, as the driver reports it.
 #[derive(Default)]
 pub(crate) struct Numbers {
-    known: Mutex<Known>,
+    mapping: Mutex<Mapping>,
     changed: Notify,
 }
 
 #[derive(Default)]
-struct Known {
+struct Mapping {
     runs: VecDeque<Run>,
     /// What becomes of messages up to here is decided.
     decided: Seq,
@@ -38,35 +38,35 @@ struct Run {
 impl Numbers {
     /// Messages `first..=last` of the outbox were sent in this epoch, the first one under this number.
     pub(crate) fn sent(&self, (first, last): (Seq, Seq), epoch: Epoch, sent_as: Seq) {
-        let mut known = self.known();
-        known.decided = last;
-        match known.runs.back_mut() {
-            Some(run) if run.goes_on(first, epoch, sent_as) => run.last = last,
-            _ => known.runs.push_back(Run {
+        let mut mapping = self.mapping();
+        mapping.decided = last;
+        match mapping.runs.back_mut() {
+            Some(run) if run.is_continued_by(first, epoch, sent_as) => run.last = last,
+            _ => mapping.runs.push_back(Run {
                 first,
                 last,
                 sent_as,
                 epoch,
             }),
         }
-        if known.runs.len() > RUNS_MAX {
-            known.runs.pop_front();
+        if mapping.runs.len() > RUNS_MAX {
+            mapping.runs.pop_front();
         }
-        drop(known);
+        drop(mapping);
         self.changed.notify_waiters();
     }
 
     /// Messages up to this one will not be sent, unless they were.
     pub(crate) fn skipped(&self, last: Seq) {
-        let mut known = self.known();
-        known.decided = last.max(known.decided);
-        drop(known);
+        let mut mapping = self.mapping();
+        mapping.decided = last.max(mapping.decided);
+        drop(mapping);
         self.changed.notify_waiters();
     }
 
     /// No further message will be sent.
     pub(crate) fn close(&self) {
-        self.known().closed = true;
+        self.mapping().closed = true;
         self.changed.notify_waiters();
     }
 
@@ -75,27 +75,27 @@ impl Numbers {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
-            if let Some(number) = self.known().number(seq) {
+            if let Some(number) = self.mapping().number(seq) {
                 return number;
             }
             changed.await;
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn mapping(&self) -> MutexGuard<'_, Mapping> {
         // The list is well-formed at every point.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mapping.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Known {
+impl Mapping {
     /// The number of a message, if it has one; `None` as long as that is not decided.
     fn number(&self, seq: Seq) -> Option<Option<(Epoch, Seq)>> {
         if seq > self.decided {
             return self.closed.then_some(None);
         }
         let after = self.runs.partition_point(|run| run.first <= seq);
-        let run = after.checked_sub(1).map(|place| &self.runs[place]);
+        let run = after.checked_sub(1).map(|index| &self.runs[index]);
         let run = run.filter(|run| seq <= run.last);
         Some(run.map(|run| (run.epoch, Seq(run.sent_as.0 + (seq.0 - run.first.0)))))
     }
@@ -103,7 +103,7 @@ impl Known {
 
 impl Run {
     /// Whether these messages continue this run.
-    fn goes_on(&self, first: Seq, epoch: Epoch, sent_as: Seq) -> bool {
+    fn is_continued_by(&self, first: Seq, epoch: Epoch, sent_as: Seq) -> bool {
         let next = self.sent_as.0 + (self.last.0 + 1 - self.first.0);
         (first.0, epoch, sent_as.0) == (self.last.0 + 1, self.epoch, next)
     }
@@ -125,7 +125,7 @@ mod tests {
         numbers.skipped(Seq(6));
         numbers.sent((Seq(7), Seq(8)), epoch, Seq(5));
         numbers.sent((Seq(9), Seq(9)), Epoch(8), Seq(7));
-        assert_eq!(numbers.known().runs.len(), 3);
+        assert_eq!(numbers.mapping().runs.len(), 3);
         for (seq, number) in [
             (1, Some((epoch, Seq(1)))),
             (4, Some((epoch, Seq(4)))),
@@ -136,7 +136,7 @@ mod tests {
         ] {
             assert_eq!(numbers.of(Seq(seq)).await, number, "{seq}");
         }
-        assert!(numbers.known().number(Seq(10)).is_none(), "it may come");
+        assert!(numbers.mapping().number(Seq(10)).is_none(), "it may come");
         numbers.close();
         assert_eq!(numbers.of(Seq(10)).await, None);
     }
