@@ -397,8 +397,8 @@ impl Inbox {
                 batch,
                 ticket,
             }) => {
-                let from = (origin, Addressing::ToAll(flow));
-                let source = Arc::new(Source::new(&self.shared, from, &self.role));
+                let addressing = Addressing::ToAll(flow);
+                let source = Arc::new(Source::new(&self.shared, origin, addressing, &self.role));
                 let messages = batch.into_messages();
                 self.current = Some(CurrentBatch {
                     messages,
@@ -449,8 +449,13 @@ impl Inbox {
         payload: Bytes,
         ticket: Ticket,
     ) -> Option<InboxItem> {
-        let alone = (from.origin, Addressing::ToOne(from.call));
-        let source = Arc::new(Source::new(&self.shared, alone, &self.role));
+        let addressing = Addressing::ToOne(from.call);
+        let source = Arc::new(Source::new(
+            &self.shared,
+            from.origin,
+            addressing,
+            &self.role,
+        ));
         let mut responder = wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
         self.shared.consume(ticket);
         // The driver has refused the requests that were still queued, and another holder may already have this one.
@@ -480,8 +485,8 @@ impl Inbox {
             ticket,
         } = announced;
         self.shared.consume(ticket);
-        let from = (origin, Addressing::ToAll(flow));
-        let source = Arc::new(Source::new(&self.shared, from, &self.role));
+        let addressing = Addressing::ToAll(flow);
+        let source = Arc::new(Source::new(&self.shared, origin, addressing, &self.role));
         let reader = PayloadReader::new(Arc::clone(&source), download);
         LargeMessage {
             source,
@@ -507,7 +512,8 @@ impl Inbox {
             messages,
             source: Arc::new(Source::new(
                 &self.shared,
-                (origin, Addressing::InOrder),
+                origin,
+                Addressing::InOrder,
                 &self.role,
             )),
             next: Seq(ordered.first + u64::from(known)),

@@ -208,7 +208,7 @@ impl<'a> Multicasting<'a> {
             },
         };
         let (payload, key) = (self.multicast.payload()?, &self.multicast.key);
-        let seq = outbox.push(shared, (payload, key), room)?;
+        let seq = outbox.push(shared, payload, key, room)?;
         Poll::Ready(Ok(Receipt::new(shared, outbox, seq)))
     }
 
@@ -239,7 +239,7 @@ impl<'a> Multicasting<'a> {
         let begin = || -> SendBoxed<'a> {
             let (payload, key) = (payload.clone(), key.clone());
             let deadline = deadline.map(deadline_in);
-            Box::pin(pattern::multicast(channel, (payload, key), deadline))
+            Box::pin(pattern::multicast(channel, payload, key, deadline))
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
@@ -485,7 +485,8 @@ impl Outbox {
     pub(crate) fn push(
         self: &Arc<Self>,
         shared: &Shared,
-        (payload, key): (&Bytes, &Bytes),
+        payload: &Bytes,
+        key: &Bytes,
         room: SemaphorePermit<'_>,
     ) -> Result<Seq, NotSent> {
         let keeps_last = self.policy == SlowMembers::KeepLast;

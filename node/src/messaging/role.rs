@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     /// What the driver sees of one node: its epoch, its oldest registration and its record's version.
-    fn entry((epoch, registration, version): (u64, u64, u64)) -> HolderEntry {
+    fn entry(epoch: u64, registration: u64, version: u64) -> HolderEntry {
         let holder = Holder {
             node: NodeId::from_bytes([1; 32]),
             epoch: Epoch(epoch),
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn another_incarnation_or_registration_is_another_entry() {
-        for (after, same) in [
+        for ((epoch, registration, version), same) in [
             // Nothing but its labels changed.
             ((1, 2, 5), true),
             // Of a pattern's roles it dropped the one that it had held longest.
@@ -170,14 +170,15 @@ mod tests {
             // It crashed, and holds the role in the same registration by chance.
             ((2, 2, 4), false),
         ] {
+            let after = entry(epoch, registration, version);
             let role = Role::new(RoleName::everyone());
-            role.set_holders(vec![entry((1, 2, 4))]);
+            role.set_holders(vec![entry(1, 2, 4)]);
             let mut list = role.list.subscribe();
-            role.set_holders(vec![entry(after)]);
+            role.set_holders(vec![after]);
             let notified = list.has_changed().expect("the role is there");
             assert_eq!(notified, !same, "{after:?}");
             list.mark_unchanged();
-            role.set_holders(vec![entry(after)]);
+            role.set_holders(vec![after]);
             assert!(!list.has_changed().expect("the role is there"));
         }
     }

@@ -22,6 +22,7 @@ use super::Node;
 use super::builder::{DEFAULT_PORT, Listen, NodeBuilder};
 use crate::error::{ClosedReason, StartError};
 use crate::node::driver::command::Command;
+use crate::node::driver::work::WorkSample;
 use crate::node::shared::Shared;
 
 impl Node {
@@ -75,8 +76,10 @@ pub(crate) struct Attachment {
     /// The daemon's address and its seeds, at which the node looks for the mesh while the daemon is away.
     seeds: Vec<String>,
     connection: Connection,
-    /// The address of a daemon that has restarted, and how often it is still to be dialled.
-    redial: (Vec<SocketAddr>, u32),
+    /// The address of a daemon that has restarted.
+    redial_addrs: Vec<SocketAddr>,
+    /// How many more times that address is dialled.
+    redials_left: u32,
 }
 
 /// How an attached node proves that it belongs to the mesh.
@@ -123,7 +126,8 @@ impl Attachment {
             seeds,
             trust,
             connection,
-            redial: (Vec::new(), 0),
+            redial_addrs: Vec::new(),
+            redials_left: 0,
         })
     }
 
@@ -155,7 +159,7 @@ impl Attachment {
         let mut renewal = interval(RENEW_EVERY);
         renewal.reset();
         let mut redial = interval(REDIAL_EVERY);
-        let (mut sampling, mut reported) = (interval(attach::WORK_PERIOD), (0, 0));
+        let (mut sampling, mut reported) = (interval(attach::WORK_PERIOD), WorkSample::default());
         sampling.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let message = tokio::select! {
@@ -166,10 +170,10 @@ impl Attachment {
                     self.connection.send(&ToDaemon::Claims(roles)).await?;
                     continue;
                 }
-                _ = redial.tick(), if self.redial.1 > 0 => {
-                    self.redial.1 -= 1;
+                _ = redial.tick(), if self.redials_left > 0 => {
+                    self.redials_left -= 1;
                     // Seeds that come back to the list are dialled at once.
-                    for addrs in [Vec::new(), self.redial.0.clone()] {
+                    for addrs in [Vec::new(), self.redial_addrs.clone()] {
                         let _ = shared.submit(Command::Seeds { addrs });
                     }
                     continue;
@@ -177,8 +181,9 @@ impl Attachment {
                 _ = sampling.tick() => {
                     let (done, work) = oneshot::channel();
                     let _ = shared.submit(Command::Work { done });
-                    let (delivered, open) = work.await.unwrap_or(reported);
-                    if std::mem::replace(&mut reported, (delivered, open)) != (delivered, open) {
+                    let sample = work.await.unwrap_or(reported);
+                    if std::mem::replace(&mut reported, sample) != sample {
+                        let WorkSample { delivered, open } = sample;
                         self.connection.send(&ToDaemon::Work { delivered, open }).await?;
                     }
                     continue;
@@ -224,7 +229,8 @@ impl Attachment {
                 self.connection = connection;
                 self.seeds.clone_from(&admission.seeds);
                 let daemon = self.seeds.first().and_then(|seed| seed.parse().ok());
-                self.redial = (daemon.into_iter().collect(), REDIALS);
+                self.redial_addrs = daemon.into_iter().collect();
+                self.redials_left = REDIALS;
                 if let Some(node) = admission.daemon {
                     let _ = shared.submit(Command::Daemon { node });
                 }

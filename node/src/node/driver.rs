@@ -46,7 +46,6 @@ use tokio::time::{Instant, Sleep};
 use tracing::Instrument as _;
 
 use crate::error::ClosedReason;
-use crate::messaging::multicast::receipt::HolderOutcome;
 use crate::messaging::role::Role;
 use crate::node::driver::calls::Calls;
 use crate::node::driver::flows::Flows;
@@ -94,7 +93,7 @@ pub(crate) struct Driver {
     /// When the links were last checked for an implausible round trip.
     stalls_checked_at: Time,
     /// The node whose departure the engine reported last, and the cause. The engine's reports of lost holders follow that event directly.
-    departed: Option<(NodeId, HolderOutcome)>,
+    departed: Option<mesh::Departure>,
     /// Patterns for which the holders of some role have changed.
     patterns_changed: Vec<Arc<Role>>,
     witnessed: Witnessed,
@@ -189,7 +188,7 @@ impl Driver {
             }
             let due = wanted.max(self.clock.instant(self.now));
             poll_fn(|cx| {
-                let polled = self.poll_ready(cx, (sleep.as_mut(), wanted), &mut ready);
+                let polled = self.poll_ready(cx, sleep.as_mut(), wanted, &mut ready);
                 if polled.is_pending() {
                     turns_without_yield = 0;
                 }
@@ -231,7 +230,8 @@ impl Driver {
     fn poll_ready(
         &mut self,
         cx: &mut Context<'_>,
-        (mut sleep, wanted): (Pin<&mut Sleep>, Instant),
+        mut sleep: Pin<&mut Sleep>,
+        wanted: Instant,
         ready: &mut Ready,
     ) -> Poll<()> {
         // This also runs the links' readers (`read_link` in the transport), in this task.
@@ -374,7 +374,7 @@ impl Driver {
                 upto,
             } => {
                 let why = self.why_lost(node);
-                self.flows.lost(flow, (node, why), after, upto);
+                self.flows.lost(flow, node, why, after, upto);
             }
             Event::Evicted {
                 flow,

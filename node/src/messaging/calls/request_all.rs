@@ -86,8 +86,8 @@ impl<'a> RequestAll<'a> {
         }
         shared.check_payload(payload.len())?;
         let room = reserve(shared, outbox, payload.len(), Some(deadline)).await?;
-        let room = (room, shared.begin_call()?);
-        let pending = PendingRequestAll::begin(shared, outbox, (payload, deadline), room)?;
+        let permit = shared.begin_call()?;
+        let pending = PendingRequestAll::begin(shared, outbox, payload, deadline, room, permit)?;
         pending.sent(shared, deadline).await
     }
 }
@@ -103,8 +103,10 @@ impl PendingRequestAll {
     pub(crate) fn begin(
         shared: &Arc<Shared>,
         outbox: &Arc<Outbox>,
-        (payload, deadline): (Bytes, Instant),
-        (room, permit): (SemaphorePermit<'_>, CallPermit),
+        payload: Bytes,
+        deadline: Instant,
+        room: SemaphorePermit<'_>,
+        permit: CallPermit,
     ) -> Result<Self, NotSent> {
         let state = CallState::new();
         let queue = Arc::new(Queue::new());

@@ -76,7 +76,7 @@ impl Source {
         let Origin { node, epoch } = self.origin;
         match self.addressing {
             Addressing::ToAll(flow) => {
-                MessageId::of_multicast((node, epoch), flow, seq.unwrap_or_default())
+                MessageId::of_multicast(node, epoch, flow, seq.unwrap_or_default())
             }
             Addressing::ToOne(call) => MessageId::of_call(node, call),
             Addressing::InOrder => MessageId::of_ordered(node, &self.role, seq.unwrap_or_default()),
@@ -97,7 +97,8 @@ impl Source {
 
     pub(crate) fn new(
         shared: &Arc<Shared>,
-        (origin, addressing): (Origin, Addressing),
+        origin: Origin,
+        addressing: Addressing,
         role: &RoleName,
     ) -> Self {
         Source {
@@ -283,11 +284,7 @@ impl MessageId {
         MessageId { origin, number }
     }
 
-    pub(crate) fn of_multicast(
-        (origin, epoch): (NodeId, Epoch),
-        flow: FlowId,
-        Seq(seq): Seq,
-    ) -> Self {
+    pub(crate) fn of_multicast(origin: NodeId, epoch: Epoch, flow: FlowId, Seq(seq): Seq) -> Self {
         let number = Number::All { epoch, flow, seq };
         MessageId { origin, number }
     }

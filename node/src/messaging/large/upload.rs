@@ -346,13 +346,15 @@ impl Upload {
                 let state = self.lock();
                 match &state.status {
                     UploadStatus::Over => {
-                        return Some((state.outcome().outcomes().collect(), true));
+                        return Some(KnownOutcomes::complete(
+                            state.outcome().outcomes().collect(),
+                        ));
                     }
                     UploadStatus::Closed(_) | UploadStatus::NotSent(_) => return None,
                     UploadStatus::InProgress => {
                         let missing = state.outcome().missing();
                         if missing.len() > known {
-                            return Some((missing, false));
+                            return Some(KnownOutcomes::partial(missing));
                         }
                     }
                 }

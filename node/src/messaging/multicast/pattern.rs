@@ -22,7 +22,8 @@ use crate::node::shared::Shared;
 /// Sends to all holders of all matching roles: to all of these roles, or if there is no room in time, to none.
 pub(crate) async fn multicast(
     channel: &Channel,
-    (payload, key): (Bytes, Bytes),
+    payload: Bytes,
+    key: Bytes,
     deadline: Option<Instant>,
 ) -> Result<Receipt, SendError> {
     let shared = &channel.shared;
@@ -35,7 +36,7 @@ pub(crate) async fn multicast(
     let reservations = reserve_all(channel, &outboxes, bytes + key.len(), deadline).await?;
     let mut receipts = Vec::with_capacity(reservations.len());
     for (outbox, room) in reservations {
-        match outbox.push(shared, (&payload, &key), room) {
+        match outbox.push(shared, &payload, &key, room) {
             Ok(seq) => receipts.push(Receipt::new(shared, outbox, seq)),
             Err(why) if receipts.is_empty() => return Err(why.into()),
             // The others may have gone out before the node was closed.
@@ -65,8 +66,7 @@ pub(crate) async fn request_all(
     }
     let mut pending = Vec::with_capacity(reservations.len());
     for ((outbox, room), permit) in reservations.into_iter().zip(permits) {
-        let question = (payload.clone(), deadline);
-        match PendingRequestAll::begin(shared, outbox, question, (room, permit)) {
+        match PendingRequestAll::begin(shared, outbox, payload.clone(), deadline, room, permit) {
             Ok(asked) => pending.push(asked),
             Err(why) if pending.is_empty() => return Err(why.into()),
             // The others may have gone out before the node was closed.

@@ -77,7 +77,7 @@ impl Permit<'_> {
         let outbox = outbox
             .as_ref()
             .expect("nothing is reserved where the name is invalid");
-        let seq = outbox.push(shared, (&payload, &key), self.room)?;
+        let seq = outbox.push(shared, &payload, &key, self.room)?;
         Ok(Receipt::new(shared, outbox, seq))
     }
 }
@@ -185,7 +185,7 @@ impl Channel {
                 payload,
             });
         };
-        match outbox.push(&self.shared, (&payload, &key), room) {
+        match outbox.push(&self.shared, &payload, &key, room) {
             Ok(seq) => Ok(Receipt::new(&self.shared, outbox, seq)),
             Err(why) => Err(not_sent(why)),
         }

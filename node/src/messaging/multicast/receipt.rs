@@ -92,7 +92,7 @@ impl Receipt {
     pub async fn id(&self) -> Option<MessageId> {
         let (epoch, seq) = self.outbox.settlement.numbers.of(self.seq).await?;
         let flow = self.outbox.flow()?;
-        Some(MessageId::of_multicast((self.origin, epoch), flow, seq))
+        Some(MessageId::of_multicast(self.origin, epoch, flow, seq))
     }
 
     /// The receipts of all the roles to which the message went: this one, and if it was sent to a pattern such as `user-list:*`, those of the other roles.
@@ -439,12 +439,15 @@ impl Outcomes {
             });
             let outcomes = ready!(next.as_mut().poll(cx));
             self.next = None;
-            let (outcomes, all) = outcomes.unwrap_or_else(|| (Vec::new(), true));
-            let unreported = outcomes
+            let KnownOutcomes {
+                holders,
+                is_complete,
+            } = outcomes.unwrap_or_else(|| KnownOutcomes::complete(Vec::new()));
+            let unreported = holders
                 .into_iter()
                 .filter(|(node, _)| self.told.insert(*node));
             self.known.extend(unreported);
-            if all {
+            if is_complete {
                 self.receipts.pop_front();
                 self.told.clear();
             }

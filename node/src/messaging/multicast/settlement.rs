@@ -50,19 +50,41 @@ pub(crate) enum WaitOutcome {
     Closed,
 }
 
-/// The known outcomes of a message, and whether they are complete.
-pub(crate) type KnownOutcomes = (Vec<(NodeId, HolderOutcome)>, bool);
+/// The outcomes of a message that are known so far.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct KnownOutcomes {
+    pub(crate) holders: Vec<(NodeId, HolderOutcome)>,
+    /// Whether no further outcome will follow.
+    pub(crate) is_complete: bool,
+}
+
+impl KnownOutcomes {
+    pub(crate) fn complete(holders: Vec<(NodeId, HolderOutcome)>) -> Self {
+        KnownOutcomes {
+            holders,
+            is_complete: true,
+        }
+    }
+
+    pub(crate) fn partial(holders: Vec<(NodeId, HolderOutcome)>) -> Self {
+        KnownOutcomes {
+            holders,
+            is_complete: false,
+        }
+    }
+}
 
 impl Settlement {
     /// Records that messages `first..=last` went to this version of the destination set, which `nodes` lists.
     pub(crate) fn sent(
         &self,
-        (first, last): (Seq, Seq),
-        (version, members): (u32, MemberCount),
+        first: Seq,
+        last: Seq,
+        version: u32,
+        members: MemberCount,
         nodes: impl FnOnce() -> Arc<[NodeId]>,
     ) {
-        self.history()
-            .on_sent((first, last), (version, members), nodes);
+        self.history().on_sent(first, last, version, members, nodes);
     }
 
     /// Whether a stream follows each holder's acknowledgements.
@@ -91,14 +113,14 @@ impl Settlement {
         // A message that was given up is settled too.
         let is_stability_known = k_safe <= 1 || self.stability_of(seq, k_safe).is_some();
         let settled = match self.settlement_of(seq) {
-            Some(WaitOutcome::Refused) => return (Vec::new(), true),
+            Some(WaitOutcome::Refused) => return KnownOutcomes::complete(Vec::new()),
             settled => settled.is_some() && is_stability_known,
         };
         if !self.history().is_sent(seq) {
-            return (Vec::new(), false);
+            return KnownOutcomes::partial(Vec::new());
         }
         let Some(outcome) = self.outcome(seq) else {
-            return (Vec::new(), true);
+            return KnownOutcomes::complete(Vec::new());
         };
         let history = self.history();
         let has_taken = |node| settled || is_stability_known && history.has_acknowledged(node, seq);
@@ -106,9 +128,12 @@ impl Settlement {
             let taken = || has_taken(node).then_some(HolderOutcome::Acknowledged);
             Some((node, outcome.of_missing(node).or_else(taken)?))
         };
-        let known: Vec<_> = outcome.nodes.iter().filter_map(outcome_at).collect();
-        let all = settled || known.len() == outcome.nodes.len();
-        (known, all)
+        let holders: Vec<_> = outcome.nodes.iter().filter_map(outcome_at).collect();
+        let is_complete = settled || holders.len() == outcome.nodes.len();
+        KnownOutcomes {
+            holders,
+            is_complete,
+        }
     }
 
     /// Waits until more than `known` outcomes of message `seq` are known, or all are; `None` if no more will ever be known.
@@ -122,9 +147,9 @@ impl Settlement {
             let mut changed = std::pin::pin!(self.changed.notified());
             changed.as_mut().enable();
             let closed = self.closed.load(Ordering::Acquire);
-            let known_outcomes = self.known_outcomes(seq, k_safe);
-            if known_outcomes.1 || known_outcomes.0.len() > known {
-                return Some(known_outcomes);
+            let outcomes = self.known_outcomes(seq, k_safe);
+            if outcomes.is_complete || outcomes.holders.len() > known {
+                return Some(outcomes);
             }
             if closed {
                 return None;
@@ -135,7 +160,7 @@ impl Settlement {
 
     /// A member is gone before it took the messages above `after` and up to `upto`.
     pub(crate) fn lost(&self, node: NodeId, how: HolderOutcome, after: Seq, upto: Seq) {
-        self.history().on_lost((node, how), after, upto);
+        self.history().on_lost(node, how, after, upto);
         self.changed.notify_waiters();
     }
 
@@ -328,8 +353,8 @@ mod tests {
         let members = |all| MemberCount { all, others: all };
         let nodes = |count: u8| (0..count).map(|number| node(7 - number)).collect();
         let sent = |first, version, count: u8| {
-            let range = (Seq(first), Seq(first + 3));
-            settlement.sent(range, (version, members(count.into())), || nodes(count));
+            let (first, last) = (Seq(first), Seq(first + 3));
+            settlement.sent(first, last, version, members(count.into()), || nodes(count));
         };
         sent(1, 1, 3);
         sent(5, 1, 3);
@@ -359,7 +384,7 @@ mod tests {
         let node = |byte| NodeId::from_bytes([byte; 32]);
         let settlement = Settlement::default();
         let members = MemberCount { all: 3, others: 2 };
-        settlement.sent((Seq(1), Seq(8)), (1, members), || Arc::from([]));
+        settlement.sent(Seq(1), Seq(8), 1, members, || Arc::from([]));
         settlement.superseded(node(7), Seq(2), Seq(4));
         settlement.superseded(node(7), Seq(6), Seq(7));
         settlement.superseded(node(8), Seq(4), Seq(4));
@@ -388,8 +413,8 @@ mod tests {
         let node = |byte| NodeId::from_bytes([byte; 32]);
         let settlement = Settlement::default();
         let members = MemberCount { all: 1, others: 1 };
-        settlement.sent((Seq(1), Seq(1)), (1, members), || Arc::from([node(1)]));
-        settlement.sent((Seq(2), Seq(2)), (2, members), || Arc::from([node(2)]));
+        settlement.sent(Seq(1), Seq(1), 1, members, || Arc::from([node(1)]));
+        settlement.sent(Seq(2), Seq(2), 2, members, || Arc::from([node(2)]));
         settlement.lost(node(1), HolderOutcome::DeclaredDown, Seq(0), Seq(1));
         settlement.settle(Seq(1));
         settlement.stable(Seq(2));

@@ -74,7 +74,8 @@ impl Calls {
 impl Driver {
     pub(super) fn call(
         &mut self,
-        (id, target): (CallId, Target),
+        id: CallId,
+        target: Target,
         kind: CallKind,
         payload: Bytes,
         deadline: Instant,

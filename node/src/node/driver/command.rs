@@ -11,6 +11,7 @@ use rolecast_protocol::{CallId, CallKind, InboxId, Refusal, ReplyTo, Target};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::work::WorkSample;
 use super::{Driver, IncarnationWatch};
 use crate::error::{ClosedReason, NotSent, RegisterError, ReplyError};
 use crate::messaging::calls::{CallSlot, CallState};
@@ -95,7 +96,7 @@ pub(crate) enum Command {
     /// A channel that wants direct links to the holders of a role was made or dropped.
     Direct { role: RoleName, is_added: bool },
     /// Report the number of deliveries and of unanswered requests.
-    Work { done: oneshot::Sender<(u64, usize)> },
+    Work { done: oneshot::Sender<WorkSample> },
     /// List the members.
     Members {
         done: oneshot::Sender<Vec<MemberInfo>>,
@@ -166,12 +167,12 @@ impl Driver {
                 slot,
                 cost,
             } => {
-                self.call((id, target), kind, payload, deadline, slot);
+                self.call(id, target, kind, payload, deadline, slot);
                 self.shared.release_calls(cost);
             }
             Command::Reply(reply) => self.reply(reply),
             Command::Cancel { call } => self.cancel_call(&call),
-            Command::AwaitEnd { node, epoch, done } => self.await_end((node, epoch), done),
+            Command::AwaitEnd { node, epoch, done } => self.await_end(node, epoch, done),
             Command::AwaitCancel { to, done } => self.await_cancel(to, done),
             Command::Register { role, replay, done } => self.register(role, replay, done),
             Command::Unregister { inbox, done } => self.unregister(inbox, done),

@@ -58,13 +58,7 @@ impl Flows {
         }
     }
 
-    pub(super) fn lost(
-        &self,
-        id: FlowId,
-        (node, why): (NodeId, HolderOutcome),
-        after: Seq,
-        upto: Seq,
-    ) {
+    pub(super) fn lost(&self, id: FlowId, node: NodeId, why: HolderOutcome, after: Seq, upto: Seq) {
         if let Some(flow) = self.flows.get(&id) {
             let (after, upto) = (
                 flow.skipped.to_outbox_seq(after),
@@ -200,11 +194,9 @@ impl Flow {
         let version = engine.destination_version(id);
         let nodes = || engine.destinations(id).into();
         let settlement = &self.outbox.settlement;
-        settlement.sent((first, last), (version, members), nodes);
+        settlement.sent(first, last, version, members, nodes);
         let epoch = engine.identity().epoch;
-        settlement
-            .numbers
-            .sent((first, last), epoch, accepted.first);
+        settlement.numbers.sent(first, last, epoch, accepted.first);
     }
 
     /// What a witness sees of a batch that the engine has taken.

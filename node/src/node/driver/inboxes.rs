@@ -8,6 +8,7 @@ use rolecast_protocol::{Delivery, InboxId, LagReason, TakeUpError};
 use tokio::sync::oneshot;
 
 use super::Driver;
+use super::large::DownloadKey;
 use crate::error::{ClosedReason, RegisterError};
 use crate::messaging::inbox::{Announced, Arrival, Inbox, InboxQueue, refuse};
 use crate::node::simulation::Sight;
@@ -46,18 +47,23 @@ impl Driver {
         };
         self.witnessed.saw(&self.engine, sight);
         self.work.on_delivered(&self.engine, inbox, &delivery);
+        let key = |origin, flow| DownloadKey {
+            inbox,
+            origin,
+            flow,
+        };
         let arrival = match delivery {
             Delivery::Chunk {
                 origin,
                 flow,
                 chunk,
                 ticket,
-            } => return self.take_chunk((inbox, origin, flow), chunk, ticket),
+            } => return self.take_chunk(key(origin, flow), chunk, ticket),
             Delivery::LargeEnd { origin, flow, end } => {
-                return self.end_download((inbox, origin, flow), end);
+                return self.end_download(key(origin, flow), end);
             }
             Delivery::Unannounced { origin, large } => {
-                let unread = self.downloads.announced((inbox, origin, large));
+                let unread = self.downloads.announced(key(origin, large));
                 return unread.abandon(&self.shared);
             }
             Delivery::Large {
@@ -69,7 +75,7 @@ impl Driver {
                 ticket,
             } => {
                 self.counters.messages_delivered.increment(1);
-                let download = self.downloads.announced((inbox, origin, large));
+                let download = self.downloads.announced(key(origin, large));
                 Arrival::Large(Announced {
                     origin,
                     flow,

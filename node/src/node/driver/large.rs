@@ -121,7 +121,12 @@ impl Driver {
 pub(super) struct Downloads(BTreeMap<DownloadKey, Entry>);
 
 /// Identifies a large payload in an inbox.
-pub(super) type DownloadKey = (InboxId, Origin, FlowId);
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DownloadKey {
+    pub(super) inbox: InboxId,
+    pub(super) origin: Origin,
+    pub(super) flow: FlowId,
+}
 
 #[derive(Default)]
 struct Entry {
@@ -173,11 +178,11 @@ impl Downloads {
 
     /// Ends the incomplete downloads of a closed inbox.
     pub(super) fn close(&mut self, inbox: InboxId) {
-        self.0.retain(|&(of, ..), entry| {
-            if of == inbox {
+        self.0.retain(|key, entry| {
+            if key.inbox == inbox {
                 entry.download.end(Err(PayloadError::CutShort));
             }
-            of != inbox
+            key.inbox != inbox
         });
     }
 
@@ -202,12 +207,12 @@ impl Driver {
             LargeEnd::Complete => Ok(()),
             LargeEnd::CutShort => Err(PayloadError::CutShort),
             LargeEnd::Lagged => {
-                tracing::warn!(origin = %key.1.node, "a large payload was read too slowly: its sender goes on without this node");
+                tracing::warn!(origin = %key.origin.node, "a large payload was read too slowly: its sender goes on without this node");
                 Err(PayloadError::Lagged)
             }
             LargeEnd::TooLarge => {
                 let max = self.shared.limits.large_bytes_max;
-                tracing::warn!(origin = %key.1.node, max, "a large payload was refused: it is longer than this node takes");
+                tracing::warn!(origin = %key.origin.node, max, "a large payload was refused: it is longer than this node takes");
                 Err(PayloadError::TooLarge { max })
             }
         };

@@ -19,16 +19,24 @@ use crate::node::layer::Occupancy;
 use crate::node::members::{LinkState, MemberInfo, MeshEvent, WatchQueue, send_event};
 use crate::runtime::watch;
 
-/// The node that this event reports as gone, and the cause.
-pub(super) fn departed(event: &Event) -> Option<(NodeId, HolderOutcome)> {
-    match event {
-        Event::Left(identity) => Some((identity.id, HolderOutcome::Left)),
+/// A node that has left the mesh or was declared down.
+#[derive(Clone, Copy)]
+pub(super) struct Departure {
+    node: NodeId,
+    cause: HolderOutcome,
+}
+
+/// The departure that this event reports, if any.
+pub(super) fn departed(event: &Event) -> Option<Departure> {
+    let (node, cause) = match event {
+        Event::Left(identity) => (identity.id, HolderOutcome::Left),
         Event::Down(identity) | Event::Renewed(identity) => {
-            Some((identity.id, HolderOutcome::DeclaredDown))
+            (identity.id, HolderOutcome::DeclaredDown)
         }
-        Event::Replaced { before, .. } => Some((before.identity.id, HolderOutcome::DeclaredDown)),
-        _ => None,
-    }
+        Event::Replaced { before, .. } => (before.identity.id, HolderOutcome::DeclaredDown),
+        _ => return None,
+    };
+    Some(Departure { node, cause })
 }
 
 impl Driver {
@@ -91,8 +99,8 @@ impl Driver {
     /// Why a holder was lost: the holder is gone, this node was declared down, or the holder dropped the role.
     pub(super) fn why_lost(&self, node: NodeId) -> HolderOutcome {
         match self.departed {
-            Some((gone, how)) if gone == node => how,
-            Some((gone, _)) if gone == self.shared.id => HolderOutcome::SenderDeclaredDown,
+            Some(gone) if gone.node == node => gone.cause,
+            Some(gone) if gone.node == self.shared.id => HolderOutcome::SenderDeclaredDown,
             _ => HolderOutcome::Unregistered,
         }
     }
@@ -110,7 +118,7 @@ impl Driver {
         let is_held = || !self.engine.holders(role).is_empty();
         let occupancy = || match self.departed {
             _ if is_held() => Occupancy::Held,
-            Some((_, how)) if how != HolderOutcome::Left => Occupancy::Failed,
+            Some(gone) if gone.cause != HolderOutcome::Left => Occupancy::Failed,
             _ => Occupancy::Vacant,
         };
         self.shared.layers.consensus.on_holders(role, &occupancy);
@@ -298,7 +306,8 @@ impl Driver {
     /// Answers with a watch on the end of the incarnation, or with `None` if it has ended.
     pub(super) fn await_end(
         &mut self,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         done: oneshot::Sender<Option<IncarnationWatch>>,
     ) {
         let over = self.engine.incarnation(node, epoch) == Incarnation::Over;

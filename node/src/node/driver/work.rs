@@ -15,6 +15,15 @@ pub(crate) struct OtherWork {
     pub(crate) jobs: AtomicUsize,
 }
 
+/// What a node reports to its daemon.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct WorkSample {
+    /// The deliveries since the first sample.
+    pub(crate) delivered: u64,
+    /// The unanswered requests and jobs.
+    pub(crate) open: usize,
+}
+
 /// Counts deliveries to the program's own roles, once the daemon has asked.
 #[derive(Default)]
 pub(super) struct WorkCount {
@@ -53,15 +62,13 @@ impl WorkCount {
         }
     }
 
-    /// The deliveries since the first call, and the requests and jobs that are unanswered.
-    pub(super) fn sample(&mut self, engine: &Engine, other: &OtherWork) -> (u64, usize) {
+    /// Samples the counts. The first call starts the counting.
+    pub(super) fn sample(&mut self, engine: &Engine, other: &OtherWork) -> WorkSample {
         self.is_wanted = true;
         self.prune(engine);
         let delivered = self.delivered + other.ordered.load(Ordering::Relaxed);
-        (
-            delivered,
-            self.open.len().max(other.jobs.load(Ordering::Relaxed)),
-        )
+        let open = self.open.len().max(other.jobs.load(Ordering::Relaxed));
+        WorkSample { delivered, open }
     }
 
     fn prune(&mut self, engine: &Engine) {

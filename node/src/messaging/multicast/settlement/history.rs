@@ -18,10 +18,9 @@ pub(super) struct History {
     last: Seq,
     /// Each member's acknowledgement, while there are followers.
     acknowledged: BTreeMap<NodeId, Seq>,
-    /// The lost members, with the cause and the messages affected: above the first number and up to the second.
-    lost: VecDeque<((NodeId, HolderOutcome), Seq, Seq)>,
-    /// The evicted members, with the messages that they had not taken: above the first number and up to the second.
-    evicted: VecDeque<(NodeId, Seq, Seq)>,
+    /// The lost members, each with the cause.
+    lost: VecDeque<Untaken<(NodeId, HolderOutcome)>>,
+    evicted: VecDeque<Untaken<NodeId>>,
     /// Which messages each holder does not get because later ones took their place: from the first to the second, in order.
     superseded: BTreeMap<NodeId, VecDeque<(Seq, Seq)>>,
     /// How many runs of messages those are.
@@ -33,6 +32,13 @@ pub(super) struct History {
     forgotten: Seq,
     /// How many nodes `sent` names.
     node_ids: usize,
+}
+
+/// The messages above `after` and up to `upto`, which a member has not taken.
+struct Untaken<T> {
+    member: T,
+    after: Seq,
+    upto: Seq,
 }
 
 /// The destination set from one message on.
@@ -48,8 +54,10 @@ impl History {
     /// Records that messages `first..=last` went to this version of the destination set, which `nodes` lists.
     pub(super) fn on_sent(
         &mut self,
-        (first, last): (Seq, Seq),
-        (version, members): (u32, MemberCount),
+        first: Seq,
+        last: Seq,
+        version: u32,
+        members: MemberCount,
         nodes: impl FnOnce() -> Arc<[NodeId]>,
     ) {
         self.last = last;
@@ -81,16 +89,31 @@ impl History {
     }
 
     /// A member is gone before it took the messages above `after` and up to `upto`.
-    pub(super) fn on_lost(&mut self, lost: (NodeId, HolderOutcome), after: Seq, upto: Seq) {
-        if let Some((.., upto)) = push_bounded(&mut self.lost, (lost, after, upto)) {
-            self.forget(upto);
+    pub(super) fn on_lost(&mut self, node: NodeId, how: HolderOutcome, after: Seq, upto: Seq) {
+        let member = (node, how);
+        if let Some(oldest) = push_bounded(
+            &mut self.lost,
+            Untaken {
+                member,
+                after,
+                upto,
+            },
+        ) {
+            self.forget(oldest.upto);
         }
     }
 
     /// A member was evicted before it took the messages above `after` and up to `upto`.
-    pub(super) fn on_evicted(&mut self, node: NodeId, after: Seq, upto: Seq) {
-        if let Some((.., upto)) = push_bounded(&mut self.evicted, (node, after, upto)) {
-            self.forget(upto);
+    pub(super) fn on_evicted(&mut self, member: NodeId, after: Seq, upto: Seq) {
+        if let Some(oldest) = push_bounded(
+            &mut self.evicted,
+            Untaken {
+                member,
+                after,
+                upto,
+            },
+        ) {
+            self.forget(oldest.upto);
         }
     }
 
@@ -169,8 +192,8 @@ impl History {
         let mut outcome = MessageOutcome {
             members: sent.map_or(MemberCount::default(), |sent| sent.members),
             nodes: sent.map_or_else(|| Arc::from([]), |sent| Arc::clone(&sent.nodes)),
-            lost: named(&self.lost, seq),
-            evicted: named(&self.evicted, seq),
+            lost: members_without(&self.lost, seq),
+            evicted: members_without(&self.evicted, seq),
             superseded: superseded.map(|(&node, _)| node).collect(),
         };
         if self.is_unstable(seq) {
@@ -227,11 +250,12 @@ impl DestinationSet {
     }
 }
 
-/// The entries whose ranges include this message.
-fn named<T: Copy>(ranges: &VecDeque<(T, Seq, Seq)>, seq: Seq) -> Vec<T> {
-    let named = ranges.iter();
-    let named = named.filter(|&&(_, after, upto)| after < seq && seq <= upto);
-    named.map(|&(who, ..)| who).collect()
+/// The members whose untaken messages include this one.
+fn members_without<T: Copy>(untaken: &VecDeque<Untaken<T>>, seq: Seq) -> Vec<T> {
+    let including = untaken
+        .iter()
+        .filter(|run| run.after < seq && seq <= run.upto);
+    including.map(|run| run.member).collect()
 }
 
 fn is_in(ranges: &VecDeque<(Seq, Seq)>, seq: Seq) -> bool {
@@ -260,14 +284,14 @@ const SUPERSEDED_OF_ALL_MAX: usize = 16 * SUPERSEDED_MAX;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messaging::multicast::settlement::{Settlement, WaitOutcome};
+    use crate::messaging::multicast::settlement::{KnownOutcomes, Settlement, WaitOutcome};
 
     /// A settlement of which every message went to two members, and was settled.
     fn settled(last: u64) -> Settlement {
         let settlement = Settlement::default();
         let members = MemberCount { all: 2, others: 2 };
         let nodes = || Arc::from([1, 2].map(|byte| NodeId::from_bytes([byte; 32])));
-        settlement.sent((Seq(1), Seq(last)), (1, members), nodes);
+        settlement.sent(Seq(1), Seq(last), 1, members, nodes);
         settlement.settle(Seq(last));
         settlement
     }
@@ -307,7 +331,7 @@ mod tests {
             );
             assert_eq!(
                 settlement.known_outcomes(Seq(1), 1),
-                (Vec::new(), true),
+                KnownOutcomes::complete(Vec::new()),
                 "{what}"
             );
             assert!(settlement.outcome(Seq(2)).is_some(), "{what}");
@@ -365,7 +389,7 @@ mod tests {
         let most = (NODE_IDS_MAX / (each + SET_OVERHEAD)) as u32;
         let send = |version: u32| {
             let seq = Seq(version.into());
-            settlement.sent((seq, seq), (version, members), || Arc::clone(&nodes));
+            settlement.sent(seq, seq, version, members, || Arc::clone(&nodes));
         };
         (1..=most).for_each(send);
         let counted = |seq| settlement.outcome(Seq(seq)).map(|outcome| outcome.members);

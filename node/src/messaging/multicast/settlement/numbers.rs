@@ -37,7 +37,7 @@ struct Run {
 
 impl Numbers {
     /// Messages `first..=last` of the outbox were sent in this epoch, the first one under this number.
-    pub(crate) fn sent(&self, (first, last): (Seq, Seq), epoch: Epoch, sent_as: Seq) {
+    pub(crate) fn sent(&self, first: Seq, last: Seq, epoch: Epoch, sent_as: Seq) {
         let mut mapping = self.mapping();
         mapping.decided = last;
         match mapping.runs.back_mut() {
@@ -120,11 +120,11 @@ mod tests {
     async fn a_message_has_the_number_under_which_it_was_sent() {
         let numbers = Numbers::default();
         let epoch = Epoch(7);
-        numbers.sent((Seq(1), Seq(3)), epoch, Seq(1));
-        numbers.sent((Seq(4), Seq(4)), epoch, Seq(4));
+        numbers.sent(Seq(1), Seq(3), epoch, Seq(1));
+        numbers.sent(Seq(4), Seq(4), epoch, Seq(4));
         numbers.skipped(Seq(6));
-        numbers.sent((Seq(7), Seq(8)), epoch, Seq(5));
-        numbers.sent((Seq(9), Seq(9)), Epoch(8), Seq(7));
+        numbers.sent(Seq(7), Seq(8), epoch, Seq(5));
+        numbers.sent(Seq(9), Seq(9), Epoch(8), Seq(7));
         assert_eq!(numbers.mapping().runs.len(), 3);
         for (seq, number) in [
             (1, Some((epoch, Seq(1)))),
