@@ -94,6 +94,7 @@ pub struct Node {
 /// Stops the node when the last clone is dropped.
 struct Handle {
     shared: Arc<Shared>,
+    addr: SocketAddr,
     everyone: Channel,
     /// Where the node runs, if that is not the runtime in which it was started.
     thread: OnceLock<OwnThread>,
@@ -137,11 +138,12 @@ impl Node {
         NodeBuilder::new()
     }
 
-    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, addr: SocketAddr) -> Self {
         let everyone = Channel::new(Arc::clone(&shared), Ok(RoleName::everyone()));
         Node {
             handle: Arc::new(Handle {
                 shared,
+                addr,
                 everyone,
                 thread: OnceLock::new(),
             }),
@@ -163,7 +165,7 @@ impl Node {
     /// Where the other nodes dial this one.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
-        self.shared().addr
+        self.handle.addr
     }
 
     /// The number of this node's incarnation. It rises with every start, and when the node is declared down while it is alive.

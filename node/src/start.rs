@@ -7,7 +7,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 use std::{io, thread};
 
@@ -26,6 +25,7 @@ use crate::jobs::Backlogs;
 use crate::node::attach::{Attachment, Credentials};
 use crate::node::builder::{NodeBuilder, TrustSource};
 use crate::node::driver::{Driver, Network};
+use crate::node::joining::JoinState;
 use crate::node::layer::{Core, Layers};
 use crate::node::own_address::OwnAddress;
 use crate::node::resolve::Resolver;
@@ -56,13 +56,10 @@ impl NodeBuilder {
 #[inline(never)]
 fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, StartError>> + Send>> {
     Box::pin(async move {
-        let seedless = builder.seeds.is_empty() && builder.daemon_socket.is_none();
-        let node = match builder.own_thread && !builder.surroundings.are_simulated() {
-            true => start_on_own_thread(builder).await?,
-            false => start_in_current_runtime(builder).await?,
-        };
-        node.shared().seedless.store(seedless, Ordering::Release);
-        Ok(node)
+        match builder.own_thread && !builder.surroundings.are_simulated() {
+            true => start_on_own_thread(builder).await,
+            false => start_in_current_runtime(builder).await,
+        }
     })
 }
 
@@ -71,6 +68,7 @@ fn start(builder: NodeBuilder) -> Pin<Box<dyn Future<Output = Result<Node, Start
 /// Everything that can be refused is checked before the socket is opened, and the epoch is used up last.
 async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, StartError> {
     let elector = elector_seat(&builder)?;
+    let is_seedless = builder.seeds.is_empty() && builder.daemon_socket.is_none();
     let mut surroundings = std::mem::take(&mut builder.surroundings);
     builder.limits = builder.limits.workable();
     #[cfg(unix)]
@@ -112,8 +110,8 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
         jobs: Box::new(Backlogs::default()),
     };
     let limits = builder.limits.clone();
-    let shared = Shared::new(&record, limits, clock.clone(), layers);
-    shared.set_unknown_seeds(seeds.unknown());
+    let join_state = JoinState::new(is_seedless, seeds.unknown());
+    let shared = Shared::new(&record, limits, clock.clone(), join_state, layers);
     let config = Config::new(record, seeds.addrs(), builder.profile, builder.limits);
     #[cfg(feature = "canaries")]
     let config = Config { canary, ..config };
@@ -145,7 +143,7 @@ async fn start_in_current_runtime(mut builder: NodeBuilder) -> Result<Node, Star
     if let Some(number) = elector {
         tasks.spawn(serve(Core::new(&shared), number, store, seed).instrument(span));
     }
-    Ok(Node::new(shared))
+    Ok(Node::new(shared, addr))
 }
 
 /// Attaches to the daemon, if the builder says so.
@@ -351,8 +349,7 @@ fn run(builder: NodeBuilder, mut started: Started) {
         };
         let closed = node.as_ref().map(|node| {
             let shared = node.shared();
-            // This is the only place that sets it.
-            let _ = shared.runtime.set(Handle::current());
+            shared.set_own_runtime(Handle::current());
             shared.watch_closed()
         });
         let closed = closed.ok();

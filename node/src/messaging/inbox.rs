@@ -461,7 +461,7 @@ impl Inbox {
         // The driver has refused the requests that were still queued, and another holder may already have this one.
         if let Some(responder) = &mut responder
             && from.origin.node != self.shared.id
-            && self.shared.stopping.load(Ordering::Acquire)
+            && self.shared.is_stopping()
         {
             responder.refuse(Refusal::NotHolder);
             return None;
@@ -501,7 +501,7 @@ impl Inbox {
         self.shared
             .other_work
             .ordered
-            .fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            .fetch_add(1, Ordering::Relaxed);
         let origin = Origin {
             node: ordered.client.node,
             epoch: ordered.batch.epoch,

@@ -1,6 +1,6 @@
 //! Why a node is alone, as far as it knows.
 
-use std::sync::atomic::Ordering;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::Node;
 use crate::error::{JoinError, NotSent, SendError};
@@ -36,23 +36,79 @@ impl Node {
     /// ```
     #[must_use]
     pub fn why_alone(&self) -> Option<JoinError> {
-        let shared = self.shared();
-        if shared.has_peers() {
-            return None;
-        }
-        let dialled = shared.joining.borrow().why.clone();
-        let unknown = shared.unknown_seeds().into_iter().next();
-        let unknown = unknown.map(|seed| JoinError::UnknownSeed { seed });
-        let seedless = shared.seedless.load(Ordering::Acquire);
-        let seedless = seedless.then_some(JoinError::NoSeed);
-        dialled.or(unknown).or(seedless)
+        self.shared().join_state.why_alone()
     }
 }
 
-/// The driver's report of whether the node has joined a mesh.
+/// Whether the node has peers, and the reasons if it has none.
+pub(crate) struct JoinState {
+    has_peers: watch::Sender<bool>,
+    /// Whether the node was given neither seeds nor a daemon.
+    is_seedless: bool,
+    /// The seeds whose names do not resolve.
+    unknown_seeds: Mutex<Vec<String>>,
+    pub(crate) dial_status: watch::Sender<DialStatus>,
+}
+
+impl JoinState {
+    pub(crate) fn new(is_seedless: bool, unknown_seeds: Vec<String>) -> Self {
+        JoinState {
+            has_peers: watch::Sender::new(false),
+            is_seedless,
+            unknown_seeds: Mutex::new(unknown_seeds),
+            dial_status: watch::Sender::default(),
+        }
+    }
+
+    pub(crate) fn set_has_peers(&self, has_peers: bool) {
+        self.has_peers
+            .send_if_modified(|before| std::mem::replace(before, has_peers) != has_peers);
+    }
+
+    pub(crate) fn has_peers(&self) -> bool {
+        *self.has_peers.borrow()
+    }
+
+    pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
+        self.has_peers.subscribe()
+    }
+
+    /// Whether the node has seeds, and has not met another node yet.
+    pub(crate) fn is_joining(&self) -> bool {
+        !self.has_peers() && !self.is_seedless
+    }
+
+    pub(crate) fn set_unknown_seeds(&self, seeds: Vec<String>) {
+        *self.lock_unknown_seeds() = seeds;
+    }
+
+    pub(crate) fn unknown_seeds(&self) -> Vec<String> {
+        self.lock_unknown_seeds().clone()
+    }
+
+    fn why_alone(&self) -> Option<JoinError> {
+        if self.has_peers() {
+            return None;
+        }
+        let dialled = self.dial_status.borrow().why.clone();
+        let unknown = self.unknown_seeds().into_iter().next();
+        let unknown = unknown.map(|seed| JoinError::UnknownSeed { seed });
+        let seedless = self.is_seedless.then_some(JoinError::NoSeed);
+        dialled.or(unknown).or(seedless)
+    }
+
+    fn lock_unknown_seeds(&self) -> MutexGuard<'_, Vec<String>> {
+        // The list is only ever replaced as a whole.
+        self.unknown_seeds
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The driver's summary of the dials that failed while the node had no peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct DialStatus {
-    /// Why it is alone.
+    /// The failure to report.
     pub(crate) why: Option<JoinError>,
     /// Whether all seeds have refused the node for so long that waiting is pointless.
     pub(crate) has_failed: bool,
@@ -61,8 +117,8 @@ pub(crate) struct DialStatus {
 impl Shared {
     /// Why this node is alone, if that persists until an operator changes something.
     pub(crate) fn why_not_joined(&self) -> Option<JoinError> {
-        let joining = self.joining.borrow();
-        joining
+        let status = self.join_state.dial_status.borrow();
+        status
             .why
             .as_ref()
             .filter(|why| why.is_permanent())
@@ -71,14 +127,14 @@ impl Shared {
 
     /// Resolves when waiting for peers is pointless; never, if the node closes first.
     pub(crate) async fn wait_for_join_failure(&self) -> JoinError {
-        let mut joining: watch::Receiver<DialStatus> = self.joining.subscribe();
+        let mut status = self.join_state.dial_status.subscribe();
         loop {
-            let DialStatus { why, has_failed } = joining.borrow_and_update().clone();
+            let DialStatus { why, has_failed } = status.borrow_and_update().clone();
             if let Some(why) = why.filter(|_| has_failed) {
                 return why;
             }
             // This node owns the sender, so the wait cannot fail.
-            let _ = joining.changed().await;
+            let _ = status.changed().await;
         }
     }
 

@@ -168,11 +168,11 @@ impl Core {
 
     /// Whether the node has seeds, and has not met another node yet.
     pub(crate) fn is_joining(&self) -> bool {
-        !self.0.has_peers() && !self.0.is_seedless()
+        self.0.join_state.is_joining()
     }
 
     pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
-        self.0.watch_has_peers()
+        self.0.join_state.watch_has_peers()
     }
 
     /// Spawns a task, which has to end when the node closes.

@@ -171,10 +171,10 @@ impl Seeds {
             return;
         }
         let mut closed = shared.watch_closed();
-        let mut has_peers = shared.watch_has_peers();
+        let mut has_peers = shared.join_state.watch_has_peers();
         let mut reported: BTreeSet<SocketAddr> = self.addrs().into_iter().collect();
         let mut report = |seeds: &Self| {
-            shared.set_unknown_seeds(seeds.unknown());
+            shared.join_state.set_unknown_seeds(seeds.unknown());
             let addrs = seeds.addrs();
             let known: BTreeSet<SocketAddr> = addrs.iter().copied().collect();
             if known != reported {
@@ -256,7 +256,7 @@ impl Node {
     /// A node without other seeds is alone until the name service knows one of them, or until others find it.
     #[must_use]
     pub fn unknown_seeds(&self) -> Vec<String> {
-        self.shared().unknown_seeds()
+        self.shared().join_state.unknown_seeds()
     }
 }
 
@@ -352,6 +352,7 @@ mod tests {
             &rolecast_membership::Record::new(identity),
             Limits::default(),
             Clock::start(None),
+            crate::node::joining::JoinState::new(false, Vec::new()),
             layers,
         )
     }
@@ -377,7 +378,7 @@ mod tests {
         let deadline = Instant::now() + LOOKUP_TIMEOUT;
         seeds.look_up(deadline, LOOKUP_TIMEOUT, |_| ()).await;
         assert_eq!(seeds.addrs(), [addr(2)]);
-        shared.set_has_peers(true);
+        shared.join_state.set_has_peers(true);
         let following = tokio::spawn(seeds.follow(Arc::clone(&shared), 7));
 
         sleep(Duration::from_secs(120)).await;
@@ -402,7 +403,7 @@ mod tests {
         // Alone, it looks at once; a name that is gone keeps its address.
         names.known.lock().expect("no panic").clear();
         names.asked.lock().expect("no panic").clear();
-        shared.set_has_peers(false);
+        shared.join_state.set_has_peers(false);
         sleep(Duration::from_secs(10)).await;
         assert!(names.pauses_s().len() >= 2, "{:?}", names.pauses_s());
         let mut work = Work::default();

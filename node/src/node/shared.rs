@@ -3,7 +3,6 @@
 //! Handles never touch the engine: they queue commands, non-empty outboxes and consumed tickets here and wake the driver, which takes the whole queue at once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::SocketAddr;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -26,54 +25,61 @@ use crate::messaging::large::upload::Upload;
 use crate::messaging::multicast::Outbox;
 use crate::messaging::on_demand::Startable;
 use crate::messaging::role::Role;
-use crate::node::joining::DialStatus;
+use crate::node::joining::JoinState;
 use crate::node::restrictions::Restrictions;
 use crate::runtime::clock::{Clock, deadline_in};
 use crate::runtime::watch;
 
 pub(crate) struct Shared {
     pub(crate) id: NodeId,
-    pub(crate) addr: SocketAddr,
-    pub(crate) limits: Limits,
     epoch: AtomicU64,
-    queue: Mutex<WorkQueue>,
-    /// Why the node accepts no more work.
-    closing: OnceLock<ClosedReason>,
-    /// Whether the node has closed.
-    closed: watch::Sender<bool>,
-    /// Whether there are other nodes in the mesh.
-    has_peers: watch::Sender<bool>,
-    /// Whether the node was given no seeds.
-    pub(crate) seedless: AtomicBool,
-    /// Why the node has no peers.
-    pub(crate) joining: watch::Sender<DialStatus>,
-    /// Where the node runs, if it has a runtime of its own.
-    pub(crate) runtime: OnceLock<Handle>,
-    /// The counter for calls to one holder. It starts above every number that an earlier process with this key may have used.
-    numbered: AtomicU64,
-    /// The seeds without an address.
-    unknown_seeds: Mutex<Vec<String>>,
-    calls: AtomicUsize,
-    /// How many requests the program has taken and not answered.
-    pub(crate) asked: AtomicUsize,
-    /// Whether the node is stopping, and refuses requests that the program has not taken.
-    pub(crate) stopping: AtomicBool,
-    /// [`Shared::stopping`] as a watch.
-    stops: watch::Sender<bool>,
-    /// How many tasks have to finish their work before the node closes.
-    shutdown_guards: AtomicUsize,
+    pub(crate) limits: Limits,
     pub(crate) clock: Clock,
-    /// Whether the program has dropped a large payload unread.
-    pub(crate) warned_of_unread_payload: AtomicBool,
-    call_room: Semaphore,
+    queue: Mutex<WorkQueue>,
     registry: Mutex<Registry>,
-    me: Weak<Shared>,
-    /// Where the node's tasks run.
-    tasks: OnceLock<Spawner>,
+    calls: CallBudget,
+    executor: Executor,
+    lifecycle: Lifecycle,
+    pub(crate) join_state: JoinState,
     pub(crate) restrictions: Restrictions,
     pub(crate) startable: Startable,
     pub(crate) other_work: OtherWork,
+    /// Whether the log has a warning that the program dropped a large payload unread.
+    pub(crate) warned_of_unread_payload: AtomicBool,
     pub(crate) layers: Layers,
+}
+
+/// The numbers of this node's calls, and the bounds on them.
+struct CallBudget {
+    /// The next number for a call to one holder. It starts above every number that an earlier process with this key may have used.
+    next_number: AtomicU64,
+    outstanding: AtomicUsize,
+    /// One permit for each byte of calls that may wait for the driver.
+    queue_bytes: Semaphore,
+}
+
+/// How far a shutdown has come, and what it waits for.
+#[derive(Default)]
+struct Lifecycle {
+    /// Whether the node refuses requests that the program has not taken.
+    stopping: watch::Sender<bool>,
+    /// A copy of `stopping` that inboxes read for every request, without a lock.
+    is_stopping: AtomicBool,
+    /// How many requests the program has taken and not answered.
+    unanswered: AtomicUsize,
+    /// How many tasks have to finish their work before the node closes.
+    shutdown_guards: AtomicUsize,
+    /// Why the node accepts no more work.
+    closing: OnceLock<ClosedReason>,
+    closed: watch::Sender<bool>,
+}
+
+/// Where the node's tasks and timers run.
+#[derive(Default)]
+struct Executor {
+    tasks: OnceLock<Spawner>,
+    /// Set only if the node has a runtime of its own.
+    own_runtime: OnceLock<Handle>,
 }
 
 /// Where tasks are started.
@@ -116,49 +122,52 @@ struct Registry {
 }
 
 impl Shared {
-    pub(crate) fn new(record: &Record, limits: Limits, clock: Clock, layers: Layers) -> Arc<Self> {
+    pub(crate) fn new(
+        record: &Record,
+        limits: Limits,
+        clock: Clock,
+        join_state: JoinState,
+        layers: Layers,
+    ) -> Arc<Self> {
         let identity = record.identity;
-        Arc::new_cyclic(|me| Shared {
+        Arc::new(Shared {
             id: identity.id,
-            addr: identity.addr,
-            limits,
             epoch: AtomicU64::new(identity.epoch.0),
-            queue: Mutex::default(),
-            closing: OnceLock::new(),
-            closed: watch::Sender::new(false),
-            has_peers: watch::Sender::new(false),
-            seedless: AtomicBool::new(false),
-            joining: watch::Sender::default(),
-            runtime: OnceLock::new(),
-            numbered: AtomicU64::new(identity.epoch.0.max(1) << NUMBERS_PER_EPOCH_BITS),
-            unknown_seeds: Mutex::default(),
-            calls: AtomicUsize::new(0),
-            asked: AtomicUsize::new(0),
-            stopping: AtomicBool::new(false),
-            stops: watch::Sender::new(false),
-            shutdown_guards: AtomicUsize::new(0),
+            limits,
             clock,
-            warned_of_unread_payload: AtomicBool::new(false),
-            call_room: Semaphore::new(CALL_QUEUE_BYTES),
+            queue: Mutex::default(),
             registry: Mutex::default(),
-            me: Weak::clone(me),
-            tasks: OnceLock::new(),
+            calls: CallBudget {
+                next_number: AtomicU64::new(identity.epoch.0.max(1) << NUMBERS_PER_EPOCH_BITS),
+                outstanding: AtomicUsize::new(0),
+                queue_bytes: Semaphore::new(CALL_QUEUE_BYTES),
+            },
+            executor: Executor::default(),
+            lifecycle: Lifecycle::default(),
+            join_state,
             restrictions: Restrictions::new(record.may().clone()),
             startable: Startable::default(),
             other_work: OtherWork::default(),
+            warned_of_unread_payload: AtomicBool::new(false),
             layers,
         })
+    }
+
+    /// Records that the node has a runtime of its own.
+    pub(crate) fn set_own_runtime(&self, runtime: Handle) {
+        // A node starts only once.
+        let _ = self.executor.own_runtime.set(runtime);
     }
 
     /// Says where the node's tasks run.
     pub(crate) fn set_tasks(&self, tasks: Tasks) {
         // This is the only place that sets it.
-        let _ = self.tasks.set(Spawner(tasks));
+        let _ = self.executor.tasks.set(Spawner(tasks));
     }
 
     /// Spawns a task of the node. The task has to end when the node closes.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
-        if let Some(Spawner(tasks)) = self.tasks.get() {
+        if let Some(Spawner(tasks)) = self.executor.tasks.get() {
             // Most jobs that wait have no span, and there may be a million.
             match Span::current() {
                 span if span.is_none() => tasks.spawn(task),
@@ -175,7 +184,7 @@ impl Shared {
         deadline: Instant,
         wait: impl Future<Output = T>,
     ) -> Option<T> {
-        let own = self.runtime.get();
+        let own = self.executor.own_runtime.get();
         let Some(own) = own.filter(|_| Handle::try_current().is_err()) else {
             return tokio::time::timeout_at(deadline, wait).await.ok();
         };
@@ -278,7 +287,7 @@ impl Shared {
     /// Accepts no more work, and drops the queued work, which fails its operations.
     pub(crate) fn refuse_all(&self, reason: ClosedReason) {
         // The reason is set first, so that a caller that finds the gate closed finds the reason too.
-        let _ = self.closing.set(reason);
+        let _ = self.lifecycle.closing.set(reason);
         let mut queue = self.queue();
         queue.closed = true;
         let dropped = std::mem::take(&mut queue.work);
@@ -286,7 +295,7 @@ impl Shared {
         for command in dropped.commands {
             command.fail(reason);
         }
-        self.call_room.close();
+        self.calls.queue_bytes.close();
         self.layers.consensus.on_closing();
         for outbox in self.refuse_multicasts(reason) {
             outbox.close();
@@ -296,78 +305,56 @@ impl Shared {
 
     /// Marks the node as closed, after [`Shared::refuse_all`].
     pub(crate) fn close(&self) {
-        self.closed.send_replace(true);
+        self.lifecycle.closed.send_replace(true);
     }
 
     /// Why the node is closed, or is about to be.
     pub(crate) fn closed_reason(&self) -> ClosedReason {
-        let reason = self.closing.get().copied();
+        let reason = self.lifecycle.closing.get().copied();
         reason.unwrap_or(ClosedReason::Transport)
     }
 
     pub(crate) fn watch_closed(&self) -> watch::Receiver<bool> {
-        self.closed.subscribe()
-    }
-
-    /// The driver reports whether there are other nodes in the mesh.
-    pub(crate) fn set_has_peers(&self, has_peers: bool) {
-        self.has_peers
-            .send_if_modified(|before| std::mem::replace(before, has_peers) != has_peers);
-    }
-
-    pub(crate) fn has_peers(&self) -> bool {
-        *self.has_peers.borrow()
-    }
-
-    pub(crate) fn watch_has_peers(&self) -> watch::Receiver<bool> {
-        self.has_peers.subscribe()
-    }
-
-    /// Whether the node was given no seeds.
-    pub(crate) fn is_seedless(&self) -> bool {
-        self.seedless.load(Ordering::Acquire)
+        self.lifecycle.closed.subscribe()
     }
 
     /// Begins to stop the node: no further calls are taken from other nodes.
     pub(crate) fn begin_stopping(&self) {
-        self.stopping.store(true, Ordering::Release);
-        self.stops.send_replace(true);
+        self.lifecycle.is_stopping.store(true, Ordering::Release);
+        self.lifecycle.stopping.send_replace(true);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.lifecycle.is_stopping.load(Ordering::Acquire)
     }
 
     pub(crate) fn watch_stopping(&self) -> watch::Receiver<bool> {
-        self.stops.subscribe()
+        self.lifecycle.stopping.subscribe()
     }
 
     /// Delays the node's shutdown until the guard is dropped or the shutdown times out.
     pub(crate) fn delay_shutdown(self: &Arc<Self>) -> ShutdownGuard {
-        self.shutdown_guards.fetch_add(1, Ordering::AcqRel);
+        self.lifecycle
+            .shutdown_guards
+            .fetch_add(1, Ordering::AcqRel);
         ShutdownGuard(Arc::clone(self))
     }
 
     /// Whether no task delays the shutdown.
     pub(crate) fn is_shutdown_unblocked(&self) -> bool {
-        self.shutdown_guards.load(Ordering::Acquire) == 0
+        self.lifecycle.shutdown_guards.load(Ordering::Acquire) == 0
     }
 
     /// Whether the program has requests that it has not answered.
     pub(crate) fn has_requests_to_answer(&self) -> bool {
-        self.asked.load(Ordering::Acquire) > 0
-    }
-
-    /// Records which seed names do not resolve.
-    pub(crate) fn set_unknown_seeds(&self, seeds: Vec<String>) {
-        *self.unknown_seeds_lock() = seeds;
-    }
-
-    pub(crate) fn unknown_seeds(&self) -> Vec<String> {
-        self.unknown_seeds_lock().clone()
+        self.lifecycle.unanswered.load(Ordering::Acquire) > 0
     }
 
     /// A number for a call to one holder, which no other call of this node has or ever had.
     ///
     /// Epochs are at least the wall clock in milliseconds, so no process uses up the numbers between its epoch and the next.
     pub(crate) fn number_call(&self) -> CallId {
-        CallId(self.numbered.fetch_add(1, Ordering::Relaxed))
+        CallId(self.calls.next_number.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Counts a call as outstanding until the permit is dropped.
@@ -376,7 +363,7 @@ impl Shared {
         let permit = CallPermit {
             shared: Arc::clone(self),
         };
-        if self.calls.fetch_add(1, Ordering::Relaxed) >= max {
+        if self.calls.outstanding.fetch_add(1, Ordering::Relaxed) >= max {
             return Err(NotSent::TooManyCalls { max });
         }
         Ok(permit)
@@ -388,13 +375,13 @@ impl Shared {
         payload_bytes: usize,
     ) -> Result<SemaphorePermit<'_>, NotSent> {
         let cost = payload_bytes.clamp(1, CALL_QUEUE_BYTES) as u32;
-        let room = self.call_room.acquire_many(cost).await;
+        let room = self.calls.queue_bytes.acquire_many(cost).await;
         room.map_err(|_| NotSent::Closed(self.closed_reason()))
     }
 
     /// The engine has taken calls that cost this much room.
     pub(crate) fn release_calls(&self, cost: usize) {
-        self.call_room.add_permits(cost);
+        self.calls.queue_bytes.add_permits(cost);
     }
 
     /// The longest payload of a multicast that travels in one piece.
@@ -426,11 +413,16 @@ impl Shared {
     }
 
     /// The one outbox for this role, mode and policy.
-    pub(crate) fn outbox(&self, name: RoleName, mode: Mode, policy: SlowMembers) -> Arc<Outbox> {
+    pub(crate) fn outbox(
+        self: &Arc<Self>,
+        name: RoleName,
+        mode: Mode,
+        policy: SlowMembers,
+    ) -> Arc<Outbox> {
         let mut registry = self.registry();
         registry.prune();
         let role = registry.role(&name);
-        let create = || Arc::new(Outbox::new(role, mode, policy, Weak::clone(&self.me)));
+        let create = || Arc::new(Outbox::new(role, mode, policy, Arc::downgrade(self)));
         if let Some(reason) = registry.closing {
             let outbox = create();
             outbox.refuse(NotSent::Closed(reason));
@@ -444,11 +436,6 @@ impl Shared {
     // A panic while one of the locks is held leaves lists that are still well-formed.
     fn queue(&self) -> MutexGuard<'_, WorkQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn unknown_seeds_lock(&self) -> MutexGuard<'_, Vec<String>> {
-        let seeds = self.unknown_seeds.lock();
-        seeds.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {
@@ -511,9 +498,28 @@ pub(crate) struct ShutdownGuard(Arc<Shared>);
 
 impl Drop for ShutdownGuard {
     fn drop(&mut self) {
-        self.0.shutdown_guards.fetch_sub(1, Ordering::AcqRel);
+        self.0
+            .lifecycle
+            .shutdown_guards
+            .fetch_sub(1, Ordering::AcqRel);
         // A closed node waits for nothing.
         let _ = self.0.submit(Command::CheckShutdown);
+    }
+}
+
+/// One request that the program has taken and not answered.
+pub(crate) struct UnansweredGuard(Arc<Shared>);
+
+impl UnansweredGuard {
+    pub(crate) fn new(shared: &Arc<Shared>) -> Self {
+        shared.lifecycle.unanswered.fetch_add(1, Ordering::AcqRel);
+        UnansweredGuard(Arc::clone(shared))
+    }
+}
+
+impl Drop for UnansweredGuard {
+    fn drop(&mut self) {
+        self.0.lifecycle.unanswered.fetch_sub(1, Ordering::AcqRel);
     }
 }
 
@@ -524,7 +530,10 @@ pub(crate) struct CallPermit {
 
 impl Drop for CallPermit {
     fn drop(&mut self) {
-        self.shared.calls.fetch_sub(1, Ordering::Relaxed);
+        self.shared
+            .calls
+            .outstanding
+            .fetch_sub(1, Ordering::Relaxed);
     }
 }
 

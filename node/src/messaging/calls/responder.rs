@@ -9,7 +9,8 @@ use tokio::sync::oneshot;
 
 use crate::error::ReplyError;
 use crate::messaging::inbox::message::Source;
-use crate::node::driver::command::{Command, Reply, UnansweredGuard};
+use crate::node::driver::command::{Command, Reply};
+use crate::node::shared::UnansweredGuard;
 
 /// The right to answer one request.
 ///

@@ -2,7 +2,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,7 +19,7 @@ use crate::messaging::multicast::Outbox;
 use crate::messaging::role::Role;
 use crate::node::describe::DescriptionChange;
 use crate::node::members::{MemberInfo, WatchQueue, send_closed};
-use crate::node::shared::Shared;
+use crate::node::shared::UnansweredGuard;
 use crate::node::simulation::Sight;
 
 pub(crate) enum Command {
@@ -125,22 +124,6 @@ pub(crate) struct Reply {
     pub(crate) done: Option<oneshot::Sender<Result<(), ReplyError>>>,
     /// Set if the program took the request. The node does not stop before the engine has the reply.
     pub(crate) _unanswered: Option<UnansweredGuard>,
-}
-
-/// One request that the program has taken and not answered.
-pub(crate) struct UnansweredGuard(Arc<Shared>);
-
-impl UnansweredGuard {
-    pub(crate) fn new(shared: &Arc<Shared>) -> Self {
-        shared.asked.fetch_add(1, Ordering::AcqRel);
-        UnansweredGuard(Arc::clone(shared))
-    }
-}
-
-impl Drop for UnansweredGuard {
-    fn drop(&mut self) {
-        self.0.asked.fetch_sub(1, Ordering::AcqRel);
-    }
 }
 
 impl Command {

@@ -262,21 +262,21 @@ impl Dials {
 impl Driver {
     /// Records a failed dial to an address.
     pub(super) fn note_dial_failed(&mut self, addr: SocketAddr, why: &DialError) {
-        if self.shared.has_peers() {
+        if self.shared.join_state.has_peers() {
             return;
         }
-        if let Some(mut joining) = self.dials.note(self.now, addr, why.clone()) {
+        if let Some(mut status) = self.dials.note(self.now, addr, why.clone()) {
             // A seed whose name is not resolved yet may still admit this node.
-            joining.has_failed &= self.shared.unknown_seeds().is_empty();
-            self.shared.joining.send_replace(joining);
+            status.has_failed &= self.shared.join_state.unknown_seeds().is_empty();
+            self.shared.join_state.dial_status.send_replace(status);
         }
     }
 
     /// Forgets failed dials, because the seeds have changed or the node has peers.
     pub(super) fn forget_dials(&mut self) {
         self.dials = Dials::default();
-        let known = |joining: &mut DialStatus| std::mem::take(joining) != DialStatus::default();
-        self.shared.joining.send_if_modified(known);
+        let known = |status: &mut DialStatus| std::mem::take(status) != DialStatus::default();
+        self.shared.join_state.dial_status.send_if_modified(known);
     }
 }
 

@@ -110,7 +110,7 @@ impl Driver {
         if *role == RoleName::everyone() {
             let holders = self.engine.holders(role).len();
             self.counters.members.set(holders as f64);
-            self.shared.set_has_peers(holders > 1);
+            self.shared.join_state.set_has_peers(holders > 1);
             if holders > 1 {
                 self.forget_dials();
             }

@@ -7,7 +7,6 @@
 //!
 //! When the shutdown's timeout expires, the driver skips to the last step.
 
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use rolecast_membership::{RoleName, Time};
@@ -149,7 +148,7 @@ impl Driver {
     /// Advances a shutdown; returns the reason when nothing is left to wait for.
     pub(super) fn finished(&mut self) -> Option<ClosedReason> {
         // The callers of the program's unanswered requests may have stopped waiting.
-        let answered = self.shared.asked.load(Ordering::Acquire) == 0 || !self.engine.is_asked();
+        let answered = !self.shared.has_requests_to_answer() || !self.engine.is_asked();
         if let Phase::Answering {
             reason,
             until,
