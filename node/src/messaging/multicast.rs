@@ -525,21 +525,12 @@ impl Outbox {
         slot: CallSlot,
         room: SemaphorePermit<'_>,
     ) -> Result<Seq, NotSent> {
-        let mut buffered = self.lock();
-        if let Some(why) = &buffered.refused {
-            return Err(why.clone());
-        }
-        buffered.seal();
-        let content = Content::RequestAll(QueuedRequestAll {
+        let request = QueuedRequestAll {
             payload,
             deadline,
             slot,
-        });
-        buffered.entries.push_back(OutboxEntry {
-            content,
-            cost: room.num_permits(),
-        });
-        Ok(self.appended(shared, buffered, room))
+        };
+        self.push_alone(shared, || Content::RequestAll(request), room)
     }
 
     /// Waits until there may be one more large payload in flight.
@@ -573,14 +564,24 @@ impl Outbox {
         upload: &Arc<Upload>,
         room: SemaphorePermit<'_>,
     ) -> Result<Seq, NotSent> {
+        let content = || Content::Large(Announcement(Arc::clone(upload)));
+        self.push_alone(shared, content, room)
+    }
+
+    /// Appends an entry that is not part of a batch. `content` is called only if the outbox accepts it, since dropping an [`Announcement`] fails its upload.
+    fn push_alone(
+        self: &Arc<Self>,
+        shared: &Shared,
+        content: impl FnOnce() -> Content,
+        room: SemaphorePermit<'_>,
+    ) -> Result<Seq, NotSent> {
         let mut buffered = self.lock();
         if let Some(why) = &buffered.refused {
             return Err(why.clone());
         }
         buffered.seal();
-        let content = Content::Large(Announcement(Arc::clone(upload)));
         buffered.entries.push_back(OutboxEntry {
-            content,
+            content: content(),
             cost: room.num_permits(),
         });
         Ok(self.appended(shared, buffered, room))

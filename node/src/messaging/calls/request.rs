@@ -27,6 +27,47 @@ use crate::runtime::clock::deadline_in;
 /// The timeout of a request, or of a message to one holder, that sets none.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Defines the constructor and the options that [`Request`] and [`Anycast`] share. The argument is further documentation for `sticky`.
+macro_rules! call_options {
+    ($(#[$sticky_example:meta])*) => {
+        pub(crate) fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
+            Self {
+                call: OneCall::new(channel, payload),
+            }
+        }
+
+        /// Sets how the holder is chosen, instead of the channel's [`Channel::pick`].
+        pub fn pick(mut self, pick: Pick) -> Self {
+            self.call.pick = Some(pick);
+            self
+        }
+
+        /// Always chooses the same holder for the same key, as long as that node holds the role.
+        $(#[$sticky_example])*
+        pub fn sticky(self, key: impl Into<Bytes>) -> Self {
+            self.pick(Pick::Sticky(key.into()))
+        }
+
+        /// Sends to this node and no other.
+        pub fn to(mut self, node: NodeId) -> Self {
+            self.call.node = Some(node);
+            self
+        }
+
+        /// The id of the message, which the holder sees as [`Message::id`](crate::Message::id).
+        #[must_use]
+        pub fn id(&self) -> MessageId {
+            self.call.id()
+        }
+
+        /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
+        pub fn timeout(mut self, timeout: Duration) -> Self {
+            self.call.timeout = timeout;
+            self
+        }
+    };
+}
+
 /// A request to one holder, to be awaited; see [`Channel::request`].
 /// Dropped before it resolved, the request is cancelled: if it has arrived, the holder is told ([`Message::cancelled`](crate::Message::cancelled)).
 ///
@@ -61,47 +102,27 @@ pub struct Request<'a> {
 }
 
 impl<'a> Request<'a> {
-    pub(crate) fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
-        Request {
-            call: OneCall::new(channel, payload),
-        }
-    }
-
-    /// Sets how the holder is chosen, instead of the channel's [`Channel::pick`].
-    pub fn pick(mut self, pick: Pick) -> Self {
-        self.call.pick = Some(pick);
-        self
-    }
-
-    /// Always chooses the same holder for the same key, as long as that node holds the role.
-    ///
-    /// ```
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    /// # use rolecast::{MeshSecret, Node};
-    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
-    /// # let mut inbox = node.register("db").await?;
-    /// # tokio::spawn(async move {
-    /// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
-    /// #         let _ = message.reply("42").await;
-    /// #     }
-    /// # });
-    ///
-    /// let channel = node.channel("db");
-    /// let one = channel.request("balance").sticky("user 17").await?;
-    /// let other = channel.request("balance").sticky("user 17").await?;
-    /// assert_eq!(one.node, other.node);
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn sticky(self, key: impl Into<Bytes>) -> Self {
-        self.pick(Pick::Sticky(key.into()))
-    }
-
-    /// Sends to this node and no other.
-    pub fn to(mut self, node: NodeId) -> Self {
-        self.call.node = Some(node);
-        self
+    call_options! {
+        ///
+        /// ```
+        /// # #[tokio::main(flavor = "current_thread")]
+        /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+        /// # use rolecast::{MeshSecret, Node};
+        /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+        /// # let mut inbox = node.register("db").await?;
+        /// # tokio::spawn(async move {
+        /// #     while let Some(rolecast::InboxItem::Message(message)) = inbox.next().await {
+        /// #         let _ = message.reply("42").await;
+        /// #     }
+        /// # });
+        ///
+        /// let channel = node.channel("db");
+        /// let one = channel.request("balance").sticky("user 17").await?;
+        /// let other = channel.request("balance").sticky("user 17").await?;
+        /// assert_eq!(one.node, other.node);
+        /// # Ok(())
+        /// # }
+        /// ```
     }
 
     /// Resends the request to the next holder if the current one dies or leaves, until the timeout expires.
@@ -145,18 +166,6 @@ impl<'a> Request<'a> {
         self.call.idempotent = true;
         self
     }
-
-    /// The id of the request, which the holder sees as [`Message::id`](crate::Message::id).
-    #[must_use]
-    pub fn id(&self) -> MessageId {
-        self.call.id()
-    }
-
-    /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.call.timeout = timeout;
-        self
-    }
 }
 
 /// What a holder answered.
@@ -178,7 +187,10 @@ impl<'a> IntoFuture for Request<'a> {
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
             match self.call.run(CallKind::Request).await? {
-                (Origin { node, epoch }, EngineAnswer::Reply(payload)) => Ok(Reply {
+                Answered {
+                    holder: Origin { node, epoch },
+                    answer: EngineAnswer::Reply(payload),
+                } => Ok(Reply {
                     node,
                     epoch,
                     payload,
@@ -217,40 +229,7 @@ pub struct Anycast<'a> {
 }
 
 impl<'a> Anycast<'a> {
-    pub(crate) fn new(channel: &'a Channel, payload: Result<Bytes, NotSent>) -> Self {
-        Anycast {
-            call: OneCall::new(channel, payload),
-        }
-    }
-
-    /// Sets how the holder is chosen, instead of the channel's [`Channel::pick`].
-    pub fn pick(mut self, pick: Pick) -> Self {
-        self.call.pick = Some(pick);
-        self
-    }
-
-    /// Always chooses the same holder for the same key, as long as that node holds the role.
-    pub fn sticky(self, key: impl Into<Bytes>) -> Self {
-        self.pick(Pick::Sticky(key.into()))
-    }
-
-    /// Sends to this node and no other.
-    pub fn to(mut self, node: NodeId) -> Self {
-        self.call.node = Some(node);
-        self
-    }
-
-    /// The id of the message, which the holder sees as [`Message::id`](crate::Message::id).
-    #[must_use]
-    pub fn id(&self) -> MessageId {
-        self.call.id()
-    }
-
-    /// Gives up after this long instead of [`DEFAULT_TIMEOUT`].
-    pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.call.timeout = timeout;
-        self
-    }
+    call_options! {}
 }
 
 /// Confirms that a message is in a holder's inbox.
@@ -269,10 +248,16 @@ impl<'a> IntoFuture for Anycast<'a> {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let (Origin { node, epoch }, _) = self.call.run(CallKind::OneWay).await?;
+            let Origin { node, epoch } = self.call.run(CallKind::OneWay).await?.holder;
             Ok(Delivered { node, epoch })
         })
     }
+}
+
+/// The successful end of a call.
+struct Answered {
+    holder: Origin,
+    answer: EngineAnswer,
 }
 
 /// What [`Request`] and [`Anycast`] have in common.
@@ -326,14 +311,14 @@ impl<'a> OneCall<'a> {
     }
 
     /// Makes the call and awaits its result, with the holder that answered.
-    async fn run(self, kind: CallKind) -> Result<(Origin, EngineAnswer), SendError> {
+    async fn run(self, kind: CallKind) -> Result<Answered, SendError> {
         let shared = &self.channel.shared;
         let ended = self.run_with_retries(kind).await;
         ended.map_err(|error| shared.explain(error))
     }
 
     /// Makes the call, and repeats it if it is idempotent and its holder died, or if the role gets a holder in time.
-    async fn run_with_retries(self, kind: CallKind) -> Result<(Origin, EngineAnswer), SendError> {
+    async fn run_with_retries(self, kind: CallKind) -> Result<Answered, SendError> {
         let shared = &self.channel.shared;
         let outbox = self.channel.outbox.as_ref();
         let role = &outbox.map_err(|error| NotSent::from(error.clone()))?.role;
@@ -396,7 +381,7 @@ struct Call<'a> {
 
 impl Call<'_> {
     /// Makes the call once.
-    async fn make(&self) -> Result<(Origin, EngineAnswer), SendError> {
+    async fn make(&self) -> Result<Answered, SendError> {
         let shared = self.shared;
         let room = shared.timeout_at(self.deadline, shared.reserve_call(self.payload.len()));
         let room = room.await.unwrap_or(Err(NotSent::TimedOut))?;
@@ -439,7 +424,7 @@ impl Call<'_> {
     }
 
     /// Repeats the call whenever its holder is gone, until the deadline; waits for a holder if there is none.
-    async fn repeat(&self, role: &Arc<Role>) -> Result<(Origin, EngineAnswer), SendError> {
+    async fn repeat(&self, role: &Arc<Role>) -> Result<Answered, SendError> {
         let mut holders = role.follow(self.shared).map_err(NotSent::from)?;
         let mut closed = self.shared.watch_closed();
         let gone = SendError::Unknown(Unknown::HolderGone);
@@ -495,7 +480,7 @@ fn is_no_holder_error(error: &SendError) -> bool {
 }
 
 /// Separates a call's failures from its answers.
-fn classify(CallResult { at, answer }: CallResult) -> Result<(Origin, EngineAnswer), SendError> {
+fn classify(CallResult { at, answer }: CallResult) -> Result<Answered, SendError> {
     match (answer, at) {
         (EngineAnswer::Refused(reason), Some(at)) => Err(SendError::Refused {
             node: at.node,
@@ -503,7 +488,9 @@ fn classify(CallResult { at, answer }: CallResult) -> Result<(Origin, EngineAnsw
         }),
         (EngineAnswer::NotSent, _) => Err(SendError::NotSent(NotSent::NoLink)),
         (EngineAnswer::TimedOut, _) => Err(SendError::Unknown(Unknown::TimedOut)),
-        (answer @ (EngineAnswer::Taken | EngineAnswer::Reply(_)), Some(at)) => Ok((at, answer)),
+        (answer @ (EngineAnswer::Taken | EngineAnswer::Reply(_)), Some(holder)) => {
+            Ok(Answered { holder, answer })
+        }
         _ => Err(SendError::Unknown(Unknown::HolderGone)),
     }
 }
