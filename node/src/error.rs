@@ -109,7 +109,7 @@ pub enum StartError {
         seat: u8,
         /// The configured number of seats.
         seats: u8,
-        /// What is wrong with that.
+        /// Why the seat is invalid.
         problem: &'static str,
     },
     /// No daemon answers at this socket, or it refuses this process.
@@ -130,12 +130,12 @@ pub enum StartError {
         path: PathBuf,
         /// What is wrong with it, as the end of a sentence.
         problem: String,
-        /// The system's reason, if it had one.
+        /// The underlying I/O error, if any.
         source: Option<io::Error>,
     },
 }
 
-/// Why a role was not taken up; the node holds what it held before.
+/// Why a role was not registered; the node's other roles are unchanged.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RegisterError {
@@ -171,7 +171,7 @@ pub enum RegisterError {
     Closed(#[from] ClosedReason),
 }
 
-/// Why a wait ended without what was waited for.
+/// Why a wait for holders failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WaitError {
@@ -179,7 +179,7 @@ pub enum WaitError {
     #[error(transparent)]
     Role(#[from] RoleNameError),
     /// The timeout passed.
-    #[error("{holders} of {wanted} holders of {role} were there within the timeout")]
+    #[error("found only {holders} of {wanted} holders of {role} within the timeout")]
     TimedOut {
         /// The role.
         role: String,
@@ -217,14 +217,14 @@ pub enum ClosedReason {
         /// The epoch of the other process.
         epoch: Epoch,
     },
-    /// The role of an inbox was given up with [`Inbox::unregister`](crate::Inbox::unregister): the inbox ends, and the node goes on.
+    /// The role of an inbox was given up with [`Inbox::unregister`](crate::Inbox::unregister): the inbox ends, and the node keeps running.
     #[error("the role was given up")]
     Unregistered,
     /// The node's socket failed or its runtime is going away.
     #[error("the node's socket is closed, or the runtime in which it was started has ended")]
     Transport,
-    /// The node does not own the role of this inbox any more ([`Node::register_unique`](crate::Node::register_unique)); the node goes on.
-    #[error("this node owns the role no longer")]
+    /// The node has lost ownership of this inbox's role ([`Node::register_unique`](crate::Node::register_unique)), and keeps running.
+    #[error("this node has lost ownership of the role")]
     NotOwner,
 }
 

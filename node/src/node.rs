@@ -63,7 +63,7 @@ use crate::runtime::queue::Queue;
 /// A process's membership of the mesh; cheap to clone.
 ///
 /// The node runs until [`Node::shutdown`] or until its last `Node` handle is dropped; channels and inboxes do not keep it running.
-/// A node that was dropped leaves the mesh as in a shutdown with a patience of one second, as long as the runtime runs.
+/// A node that was dropped leaves the mesh as in a shutdown with a timeout of one second, as long as the runtime runs.
 /// The program does not learn whether the last messages arrived.
 /// Several nodes may run in one process.
 ///
@@ -150,7 +150,7 @@ impl Node {
         }
     }
 
-    /// Says that the node runs on this thread.
+    /// Records the thread on which the node runs.
     pub(crate) fn runs_on(&self, thread: OwnThread) {
         // This is the only place that sets it.
         let _ = self.handle.thread.set(thread);
@@ -174,14 +174,14 @@ impl Node {
         self.shared().epoch()
     }
 
-    /// Takes up a role; what is sent to it comes out of the inbox.
+    /// Takes up a role, and returns the inbox that receives its messages.
     ///
     /// The rest of the mesh knows within about a second.
     /// Messages that were sent earlier are not addressed to this inbox, unless it asks for a replay ([`Register::replay`]).
     /// Cancel safe: if the future is dropped, the role is given up again.
     ///
     /// # Errors
-    /// The node holds what it held before, and [`RegisterError`](crate::RegisterError) says why: the name is invalid (`Name`), the node holds the role already (`Held`) or too many roles (`Record`), or is closed (`Closed`).
+    /// The node's roles are unchanged, and [`RegisterError`](crate::RegisterError) says why: the name is invalid (`Name`), the node holds the role already (`Held`) or too many roles (`Record`), or is closed (`Closed`).
     pub fn register(&self, role: impl AsRef<str>) -> Register<'_> {
         Register::new(self, role.as_ref())
     }
@@ -225,7 +225,7 @@ impl Node {
     }
 
     /// The live members as this node sees them, itself first; empty once the node is closed.
-    /// Cancel safe: it only looks.
+    /// Cancel safe: it only reads.
     pub async fn members(&self) -> Vec<MemberInfo> {
         let (done, members) = oneshot::channel();
         if self.shared().submit(Command::Members { done }).is_err() {
@@ -256,7 +256,7 @@ impl Node {
     /// Cancel safe: it only waits.
     ///
     /// # Errors
-    /// [`WaitError::Role`] if the name is invalid, [`WaitError::NotJoined`] if no seed takes this node in, as with the wrong secret, and [`WaitError::Closed`] if the node is closed.
+    /// [`WaitError::Role`] if the name is invalid, [`WaitError::NotJoined`] if no seed admits this node, as with the wrong secret, and [`WaitError::Closed`] if the node is closed.
     pub async fn wait_for(
         &self,
         role: impl AsRef<str>,

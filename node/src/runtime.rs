@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 
 pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
     let bytes = postcard::to_stdvec(value);
-    bytes.expect("memory takes everything").into()
+    bytes.expect("encoding into memory cannot fail").into()
 }
 
 /// Decodes a peer's message; `None` if it is malformed.

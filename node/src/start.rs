@@ -1,6 +1,6 @@
 //! From a builder to a running node, in the current runtime or on a thread of its own.
 //!
-//! This is the one place that knows all rooms of the library, and joins them.
+//! This is the one place that knows all parts of the library, and wires them together.
 //! A node's own thread ends when the node is closed, by whatever cause.
 
 use std::net::SocketAddr;
@@ -171,7 +171,7 @@ async fn attach(
     Ok(Some(attachment))
 }
 
-/// Looks up the node's own address and the seeds, side by side.
+/// Resolves the node's own address and the seeds concurrently.
 ///
 /// The builder is borrowed mutably because it is not `Sync` in a simulation, and the future must be `Send`.
 async fn look_up_names(
@@ -306,7 +306,7 @@ fn record(builder: &NodeBuilder, id: NodeId, addr: SocketAddr) -> Record {
 
 /// The error text for a file that is not text.
 const NOT_PEM: &str = "it is not text; certificates and keys are read as PEM, into which `openssl x509 -inform der` turns a certificate and `openssl pkey -inform der` a key";
-/// How long a start waits for the names of seeds while no seed's address is known; they are looked up further when it has ended.
+/// How long a start waits for the names of seeds while no seed's address is known; the lookups continue after the start.
 const SEED_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long it waits for further names once one address is known, which is where the mesh may be found.
 const SEED_LOOKUP_GRACE: Duration = Duration::from_millis(200);
@@ -328,7 +328,7 @@ async fn start_on_own_thread(builder: NodeBuilder) -> Result<Node, StartError> {
     };
     let thread = thread::Builder::new().name(NAME.to_owned());
     let thread = thread.spawn(work).map_err(StartError::Thread)?;
-    let died = || Err(StartError::Thread(io::Error::other("it has panicked")));
+    let died = || Err(StartError::Thread(io::Error::other("the thread panicked")));
     let node = node.await.unwrap_or_else(|_| died())?;
     node.runs_on(OwnThread(thread));
     Ok(node)

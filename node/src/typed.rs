@@ -110,7 +110,7 @@ impl Node {
 
 /// Bytes that are not a value of the expected type.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("the payload is no {expected}: {why}")]
+#[error("the payload is not a valid {expected}: {why}")]
 pub struct DecodeError {
     expected: &'static str,
     why: Why,

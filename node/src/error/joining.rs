@@ -21,7 +21,7 @@ pub enum JoinError {
         /// The seed as it was given.
         seed: String,
     },
-    /// No node of the mesh was met at the address of a seed.
+    /// No node of the mesh could be reached at the address of a seed.
     #[error("{}", advice(addr, why))]
     Seed {
         /// The address.
@@ -41,7 +41,7 @@ impl JoinError {
     }
 }
 
-/// Whether a dial that failed so will fail again as long as both ends stay as they are.
+/// Whether the dial will keep failing until one of the ends is reconfigured.
 pub(crate) fn is_permanent(why: &DialError) -> bool {
     matches!(
         why,

@@ -8,7 +8,7 @@ use rolecast_protocol::{CallError, MulticastError, Refusal};
 use super::{ClosedReason, Forbidden, refusal_text};
 use super::{JoinError, NO_ELECTORS};
 
-/// Why something was not sent, or not known to have arrived.
+/// Why a message was not sent, or is not known to have arrived.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -115,16 +115,16 @@ pub enum NotSent {
     NoElectors,
     /// Total order applies only to all holders of one role, not to a pattern, a place, a service or a broadcast.
     #[error(
-        "only what goes to all holders of one role has one order, not what goes to a pattern, a place, a service or all nodes"
+        "total order applies only to all holders of one role, not to a pattern, a place, a service or a broadcast"
     )]
     NotOrdered,
     /// No node holds the role, because this node could not join its mesh, for the reason given.
     #[error("this node is alone: {0}")]
     NotJoined(Box<JoinError>),
-    /// There was no room until the timeout: the slowest holder has not yet taken what was sent before.
+    /// There was no room before the timeout: the slowest holder has not read the earlier messages yet.
     #[error("there was no room for it within the timeout, because a holder is slow")]
     TimedOut,
-    /// Too much already waits for the chosen holder: try again later, or choose another holder.
+    /// Too much data is queued for the chosen holder: try again later, or choose another holder.
     #[error("too much already waits for the holder")]
     Full,
     /// Fewer nodes hold the role than the channel's [`k_safe`](crate::Channel::k_safe) asks for.
@@ -134,7 +134,7 @@ pub enum NotSent {
         role: String,
         /// How many hold it.
         holders: usize,
-        /// How many there have to be.
+        /// How many are required.
         wanted: usize,
     },
     /// The channel is [`k_safe`](crate::Channel::k_safe), which needs holders that keep messages, and [`Dissemination::BestEffort`](crate::Dissemination::BestEffort) keeps none.
@@ -254,7 +254,7 @@ pub enum CutShort {
     Length {
         /// What was announced.
         announced: u64,
-        /// How many bytes its source had given when that was noticed.
+        /// How many bytes the source had produced when that was noticed.
         sent: u64,
     },
     /// The timeout expired before the whole payload was in flight.
@@ -288,7 +288,7 @@ pub enum Unknown {
     #[error("this node was cut off from the electors")]
     CutOff,
     /// The outcome has been forgotten, because too many later messages of the channel had outcomes to record (receipts only).
-    #[error("it was too long ago to be remembered")]
+    #[error("the outcome is too old and has been discarded")]
     Forgotten,
     /// This node was closed before the answer came.
     #[error(transparent)]
@@ -312,7 +312,7 @@ pub enum NotStable {
     #[error("the message was not sent: too few nodes hold the role")]
     TooFewHolders,
     /// The outcome has been forgotten, because too many later messages of the channel had outcomes to record.
-    #[error("it was too long ago to be remembered")]
+    #[error("the outcome is too old and has been discarded")]
     Forgotten,
     /// This node was closed before the outcome was known.
     #[error(transparent)]

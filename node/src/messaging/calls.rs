@@ -35,7 +35,7 @@ pub(crate) struct CallSlot {
 
 /// How a call to one holder ended.
 pub(crate) struct CallResult {
-    /// The holder in its incarnation, if one had the call.
+    /// The incarnation of the holder, if the call reached one.
     pub(crate) at: Option<Origin>,
     pub(crate) answer: EngineAnswer,
 }

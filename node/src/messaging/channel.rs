@@ -55,7 +55,7 @@ pub struct Channel {
     pub(crate) outbox: Result<Arc<Outbox>, RoleNameError>,
     pub(crate) pick: Pick,
     pub(crate) slow: SlowReceivers,
-    /// The place whose holders calls prefer.
+    /// The site whose holders get anycasts and requests first.
     pub(crate) near: Option<Place>,
     direct: Option<Arc<Direct>>,
 }
@@ -319,7 +319,7 @@ impl Channel {
     /// Cancel safe: it only waits.
     ///
     /// # Errors
-    /// [`WaitError::TimedOut`](crate::WaitError::TimedOut) after [`WaitForHolders::timeout`], [`WaitError::NotJoined`](crate::WaitError::NotJoined) if no seed takes this node in, [`WaitError::Role`](crate::WaitError::Role) if the name is invalid, and [`WaitError::Closed`](crate::WaitError::Closed) if this node is closed.
+    /// [`WaitError::TimedOut`](crate::WaitError::TimedOut) after [`WaitForHolders::timeout`], [`WaitError::NotJoined`](crate::WaitError::NotJoined) if no seed admits this node, [`WaitError::Role`](crate::WaitError::Role) if the name is invalid, and [`WaitError::Closed`](crate::WaitError::Closed) if this node is closed.
     pub fn wait_for_holders(&self, holders: usize) -> WaitForHolders<'_> {
         WaitForHolders {
             channel: self,

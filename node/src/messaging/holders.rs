@@ -21,7 +21,7 @@ use crate::runtime::watch;
 
 impl Channel {
     /// The nodes to which a message over this channel would go at this moment, in this node's view, sorted by id.
-    /// Cancel safe: it only looks.
+    /// Cancel safe: it only reads.
     ///
     /// # Errors
     /// [`WaitError::Role`] if the role's name is invalid, and [`WaitError::Closed`] if this node is closed.
@@ -139,7 +139,7 @@ impl HolderChanges {
     }
 }
 
-/// The nodes whose stays are in `these` and not in `those`.
+/// The nodes whose entries are in `these` and not in `those`.
 fn missing(these: &[HolderEntry], those: &[HolderEntry]) -> impl Iterator<Item = NodeId> {
     let is_in = |entry: &HolderEntry| {
         let index = those.binary_search_by_key(&entry.node(), HolderEntry::node);

@@ -369,7 +369,7 @@ impl Inbox {
         Some(Some(InboxItem::Closed(ClosedReason::NotOwner)))
     }
 
-    /// The next message that has a position.
+    /// The next message of the totally ordered batch that is being unpacked.
     fn next_in_order(&mut self) -> Option<Message> {
         let ordered = self.ordered.as_mut()?;
         let Some(payload) = ordered.messages.next() else {
@@ -568,7 +568,7 @@ impl fmt::Debug for Inbox {
     }
 }
 
-/// What comes out of an [`Inbox`].
+/// An item of an [`Inbox`].
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -608,7 +608,7 @@ pub enum InboxItem {
     Message(Message),
     /// A message of more than 64 KiB ([`Limits::large_bytes_min`](crate::Limits::large_bytes_min) of its sender), to be read as it comes, or gathered.
     ///
-    /// A program that drops it has taken it, as far as the sender's receipt goes.
+    /// If the program drops it, the sender's receipt counts it as acknowledged.
     /// To treat messages of all sizes alike, use [`LargeMessage::into_message`].
     Large(LargeMessage),
     /// Messages that were addressed to this inbox and will never arrive.
@@ -666,7 +666,7 @@ pub(crate) enum Arrival {
     Closed(ClosedReason),
 }
 
-/// A large payload in its place among the messages.
+/// The announcement of a large payload, at its position among the messages.
 pub(crate) struct Announced {
     pub(crate) origin: Origin,
     pub(crate) flow: FlowId,

@@ -32,10 +32,10 @@ use crate::node::shared::Shared;
 #[non_exhaustive]
 pub enum PayloadError {
     /// The payload ended early: its sender broke off or died, or this node was declared down, dropped the role or was closed.
-    #[error("the payload was cut short: what has come is all that will come of it")]
+    #[error("the payload was cut short: the rest will not arrive")]
     CutShort,
     /// The payload exceeds this node's limit, and its sender was told.
-    #[error("the payload has more than {max} bytes, which is all that this node takes")]
+    #[error("the payload exceeds this node's limit of {max} bytes")]
     TooLarge {
         /// [`Limits::large_bytes_max`](crate::Limits::large_bytes_max).
         max: u64,
@@ -214,7 +214,7 @@ pub struct PayloadReader {
     download: Arc<Download>,
     /// What is left of the chunk that is being read.
     rest: Bytes,
-    /// The stream has given the error that ends it.
+    /// Whether the stream has returned its final error.
     failed: bool,
     /// Whether the program has tried to read.
     is_read: bool,
@@ -338,11 +338,11 @@ pub(crate) struct Download {
 
 #[derive(Default)]
 struct DownloadState {
-    /// Each with its ticket, unless that went back already.
+    /// Each chunk with its ticket, unless the ticket has been returned.
     chunks: VecDeque<(Bytes, Option<Ticket>)>,
     /// Whether a chunk counts as taken as soon as the next one arrives.
     gathers: bool,
-    /// How it ended, once it has.
+    /// How the payload ended, once it has.
     end: Option<Result<(), PayloadError>>,
     reader: Option<Waker>,
     /// Whether the reader has gone.
@@ -386,7 +386,7 @@ impl Download {
         wake(state);
     }
 
-    /// The next chunk; `None` behind the last one of a payload that is complete.
+    /// The next chunk; `None` after the last one of a complete payload.
     pub(crate) fn poll_chunk(
         &self,
         cx: &mut Context<'_>,

@@ -295,7 +295,7 @@ pub(crate) async fn reserve<'a>(
     }
 }
 
-/// Has the driver open the flow.
+/// Asks the driver to open the flow.
 async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
     outbox.check()?;
     let (done, opened) = tokio::sync::oneshot::channel();
@@ -309,7 +309,7 @@ async fn open(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
     }
 }
 
-/// Has the driver open the flow without waiting for it.
+/// Asks the driver to open the flow without waiting for it.
 pub(crate) fn open_soon(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), NotSent> {
     outbox.check()?;
     if outbox.begin_opening() {
@@ -352,7 +352,7 @@ pub(crate) struct Outbox {
     pub(crate) mode: Mode,
     pub(crate) policy: SlowMembers,
     pub(crate) settlement: Settlement,
-    /// The driver and what it shares with the handles.
+    /// The node's shared state, through which commands reach the driver.
     node: Weak<Shared>,
     room: Semaphore,
     /// One permit for each large payload that may be in flight.
@@ -380,7 +380,7 @@ pub(crate) enum Content {
     Batch(Batch),
     /// A request to all holders.
     RequestAll(QueuedRequestAll),
-    /// The place of a large payload.
+    /// The announcement of a large payload.
     Large(Announcement),
 }
 
@@ -533,7 +533,7 @@ impl Outbox {
         self.push_alone(shared, || Content::RequestAll(request), room)
     }
 
-    /// Waits until there may be one more large payload in flight.
+    /// Waits for a permit to have one more large payload in flight.
     pub(crate) async fn reserve_large(
         self: &Arc<Self>,
         shared: &Shared,
@@ -552,7 +552,7 @@ impl Outbox {
         permit.map_err(|_| self.failure())
     }
 
-    /// Whether a sender waits until one more large payload may be in flight.
+    /// Whether a sender waits for such a permit.
     pub(crate) fn has_large_waiters(&self) -> bool {
         self.large_waiters.load(Ordering::Acquire) > 0
     }
@@ -613,12 +613,12 @@ impl Outbox {
         into.append(&mut buffered.entries);
     }
 
-    /// The engine has taken messages that cost this much room.
+    /// Releases the room of messages that the engine has taken.
     pub(crate) fn release(&self, cost: usize) {
         self.room.add_permits(cost);
     }
 
-    /// The driver opened the flow.
+    /// Records that the driver has opened the flow.
     pub(crate) fn opened(&self, flow: FlowId) {
         // The flow is set first, so that a sender that sees the outbox open finds it.
         let _ = self.flow.set(flow);
@@ -652,7 +652,7 @@ impl Outbox {
         self.settlement.close();
     }
 
-    /// Why nothing can be sent, if so.
+    /// Fails if the outbox refuses messages.
     pub(crate) fn check(&self) -> Result<(), NotSent> {
         match &self.lock().refused {
             Some(why) => Err(why.clone()),

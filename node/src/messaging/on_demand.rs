@@ -2,7 +2,7 @@
 //!
 //! A daemon holds `rolecast:start:ROLE` for each role of its on-demand programs, and starts the program at any message there.
 //! Before it stops such a program as idle, it holds `rolecast:stop:NODE` for a moment.
-//! Senders then count that node as no holder and ask for a start, so that nothing is on its way to the node when it leaves.
+//! Senders then stop counting that node as a holder and request a start, so that no message is in flight to the node when it leaves.
 
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ pub(crate) struct Startable {
     roles: Mutex<BTreeSet<String>>,
     /// The nodes that their daemons are about to stop.
     retiring: Mutex<BTreeSet<NodeId>>,
-    /// Whether there has ever been one; most meshes need no lock.
+    /// Whether `roles` ever had an entry; most meshes never take its lock.
     any: AtomicBool,
 }
 
@@ -42,7 +42,7 @@ impl Startable {
         }
     }
 
-    /// The same report; returns the node if the role says whether one is about to be stopped.
+    /// Handles the same report for a `rolecast:stop:NODE` role, and returns its node.
     pub(crate) fn on_retirement(
         &self,
         role: &RoleName,
@@ -56,7 +56,7 @@ impl Startable {
         Some(node)
     }
 
-    /// The nodes that count as no holders of this role.
+    /// The nodes that are about to be stopped, and do not count as holders of this role.
     pub(crate) fn retiring_from(&self, role: &RoleName) -> BTreeSet<NodeId> {
         match self.has(role) {
             true => self.retiring().clone(),
@@ -111,9 +111,9 @@ pub(crate) async fn request_start(
     )
 }
 
-/// Has a holder started, and waits until the holders change or it is time to ask again.
+/// Requests the start of a holder, and waits until the holders change or it is time to ask again.
 ///
-/// Returns whether the sender should try again. A holder that is leaving is still listed, so one being there is not enough.
+/// Returns whether the sender should try again. A holder that is leaving is still listed, so a non-empty list is not enough.
 pub(crate) async fn await_start(shared: &Arc<Shared>, role: &Arc<Role>, deadline: Instant) -> bool {
     let Ok(mut holders) = role.follow(shared) else {
         return false;
@@ -136,7 +136,7 @@ pub(crate) async fn await_start(shared: &Arc<Shared>, role: &Arc<Role>, deadline
     Instant::now() < deadline
 }
 
-/// Has a holder started, and waits until there is one.
+/// Requests the start of a holder, and waits until there is one.
 pub(crate) async fn start_holder(
     shared: &Arc<Shared>,
     role: &Arc<Role>,
@@ -170,7 +170,7 @@ pub(crate) fn replace_retiring<'a>(
     })
 }
 
-/// Has a holder started for a sender that does not wait, unless that is under way.
+/// Requests the start of a holder in the background, unless a request is in flight.
 pub(crate) fn start_holder_soon(shared: &Arc<Shared>, role: &Arc<Role>) {
     if shared.startable.has(&role.name) && !role.is_starting.swap(true, Ordering::AcqRel) {
         let (node, role) = (Arc::clone(shared), Arc::clone(role));

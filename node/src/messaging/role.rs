@@ -1,4 +1,4 @@
-//! What is known of one role.
+//! The holders of one role, which the driver keeps up to date for the handles.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -24,12 +24,12 @@ pub(crate) struct Role {
 /// The holders of a role at one moment, in the order of their ids.
 pub(crate) type HolderList = Arc<[HolderEntry]>;
 
-/// An uninterrupted period in which a node holds a role.
+/// One holder in a role's list, for as long as it holds the role without interruption.
 ///
-/// A node that crashes and is back at once, or drops the role and takes it up again, begins another stay, even if it was in every list.
+/// A node that crashes and is back at once, or drops the role and takes it up again, gets a different entry, even if no list was without it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct HolderEntry {
-    /// The incarnation and the registration with which the stay began.
+    /// The incarnation and the registration with which the entry began.
     began: Holder,
     /// The version of the node's record at which the driver saw it last.
     seen: u64,
@@ -48,7 +48,7 @@ impl HolderEntry {
         self.began.node
     }
 
-    /// Whether this is the stay that was seen earlier.
+    /// Whether this entry continues one that was seen earlier.
     ///
     /// A registration is numbered by the version of the record that first named it, so it existed earlier if its number is at most the version seen then.
     fn continues(&self, earlier: &HolderEntry) -> bool {
@@ -104,7 +104,7 @@ impl Role {
         });
     }
 
-    /// Has the driver keep the holders up to date; returns them as they change, `None` until the driver has looked.
+    /// Asks the driver to keep the holders up to date, and returns a watch on them, which is `None` until the first update.
     pub(crate) fn follow(
         self: &Arc<Self>,
         shared: &Shared,
@@ -132,7 +132,7 @@ impl Role {
             biased;
             _ = closed.wait_for(|closed| *closed) => Err(shared.closed_reason()),
             list = list.wait_for(enough) => {
-                let list = list.expect("this role has the other end");
+                let list = list.expect("the role owns the sender");
                 Ok(list.as_ref().map_or(0, |list| list.len()))
             }
         }

@@ -67,10 +67,10 @@ impl NodeBuilder {
     }
 }
 
-/// A node's place at its daemon.
+/// A node's connection to its daemon, and what it needs to reconnect.
 pub(crate) struct Attachment {
     socket: PathBuf,
-    /// What the node says to be admitted.
+    /// The admission request, which also renews the certificate.
     request: ToDaemon,
     trust: Trust,
     /// The daemon's address and its seeds, at which the node looks for the mesh while the daemon is away.
@@ -96,7 +96,7 @@ struct Connection {
 }
 
 impl Attachment {
-    /// Asks to be admitted, and completes the builder with what the daemon says.
+    /// Asks to be admitted, and completes the builder with the daemon's answer.
     pub(crate) async fn open(
         socket: PathBuf,
         credentials: Credentials,
@@ -141,7 +141,7 @@ impl Attachment {
         let attached = async {
             loop {
                 let Err(error) = self.serve(&shared).await;
-                tracing::info!(%error, "the daemon is gone: the node goes on, and attaches again when it is back");
+                tracing::info!(%error, "the daemon is gone: the node keeps running, and attaches again when the daemon is back");
                 self.fall_back(&shared).await;
                 self.reconnect(&shared).await;
             }
@@ -249,7 +249,7 @@ impl Attachment {
 }
 
 impl Connection {
-    /// An error is the end of a sentence.
+    /// Connects and requests admission. The error text completes [`StartError::Attach`].
     async fn attach(socket: &Path, request: &ToDaemon) -> Result<(Self, Admission), String> {
         let stream = UnixStream::connect(socket).await.map_err(|error| match error.kind() {
             io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused => {
@@ -289,7 +289,7 @@ impl Connection {
     }
 }
 
-/// Fills in what the program has left open.
+/// Takes the settings that the program has not set from the admission.
 fn complete(builder: &mut NodeBuilder, admission: Admission) {
     builder.seeds.extend(admission.seeds.into_iter().take(1));
     builder.daemon = admission.daemon;

@@ -1,4 +1,4 @@
-//! A node that keeps one link, to its daemon, and when it has others.
+//! A node that keeps one link, to its daemon, and the direct links that channels add.
 
 use std::sync::Arc;
 
@@ -32,7 +32,7 @@ impl NodeBuilder {
     }
 }
 
-/// Has the engine dial the holders of a role, until this is dropped.
+/// Makes the engine dial the holders of a role, until this is dropped.
 pub(crate) struct Direct {
     shared: Arc<Shared>,
     role: RoleName,

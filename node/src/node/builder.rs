@@ -259,7 +259,7 @@ impl NodeBuilder {
     /// Electors agree on who owns a role ([`Node::register_unique`](crate::Node::register_unique)) and on one order for messages ([`Channel::total_order`](crate::Channel::total_order)); no other node needs any setting for that.
     /// One elector is enough to try it. Three on three machines tolerate the loss of one, five of two, seven of three.
     /// Electors vote in memory, and a restarted one gets its state from the others.
-    /// Give each one a [`state_dir`](Self::state_dir) in production: then a majority of them works again after a power cut, fences rise whatever the clock says, and a replaced seat founds no second group.
+    /// Give each one a [`state_dir`](Self::state_dir) in production: then a majority of them works again after a power cut, fences rise whatever the clock says, and a replaced seat does not bootstrap a second group.
     pub fn elector(self, seat: u8, seats: u8) -> Self {
         NodeBuilder {
             elector: Some((seat, seats)),
@@ -276,7 +276,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Has an elector keep its state directory on this disk: for simulators.
+    /// Makes an elector keep its state directory on this disk: for simulators.
     #[cfg(feature = "simulation")]
     pub fn disk(mut self, disk: crate::node::simulation::Disk) -> Self {
         self.surroundings.disk = Some(disk);
@@ -369,7 +369,7 @@ impl IntoSeeds<OneSeed> for SocketAddr {
 #[derive(Debug)]
 pub(crate) enum TrustSource {
     None,
-    /// What the daemon has signed.
+    /// A certificate that the daemon has signed.
     Attached(rolecast_transport::Trust),
     Secret(Result<MeshSecret, ParseSecretError>),
     Pem {

@@ -53,7 +53,7 @@ impl Node {
 /// A change of this node's description, to be awaited; see [`Node::describe`].
 ///
 /// Cancel safe: once polled, the change is made, even if the future is dropped.
-#[must_use = "nothing is said before this is awaited"]
+#[must_use = "nothing changes before this is awaited"]
 pub struct Describe<'a> {
     node: &'a Node,
     change: DescriptionChange,

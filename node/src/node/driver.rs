@@ -200,7 +200,7 @@ impl Driver {
             if late >= STALL_WARNING_MIN {
                 tracing::warn!(
                     ?late,
-                    "the node stood still: the machine did, or the program blocks the threads of its runtime, where `tokio::task::spawn_blocking` helps"
+                    "the node stalled: the machine was paused, or the program blocks the threads of its runtime and should use `tokio::task::spawn_blocking`"
                 );
             }
             let was_busy = self.turn(&mut ready);

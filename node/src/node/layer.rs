@@ -225,7 +225,7 @@ impl Core {
     }
 }
 
-/// The node's end.
+/// Shutdown.
 impl Core {
     pub(crate) fn watch_stopping(&self) -> watch::Receiver<bool> {
         self.0.watch_stopping()
@@ -249,7 +249,7 @@ impl Core {
         self.0.has_requests_to_answer()
     }
 
-    /// Goes on with a shutdown that was [deferred](Consensus::defers_shutdown).
+    /// Resumes a shutdown that was [deferred](Consensus::defers_shutdown).
     pub(crate) fn shut_down(&self, reason: ClosedReason, patience: Duration) {
         // A closed node need not be told.
         let _ = self.0.submit(Command::Shutdown { reason, patience });
@@ -285,12 +285,12 @@ impl Core {
         request_start(&self.0, name, deadline).await;
     }
 
-    /// Has that program started if the role has no holder, and waits for it.
+    /// Requests that program's start if the role has no holder, and waits for it.
     pub(crate) async fn ensure_holder(&self, role: RoleName) {
         ensure_holder(&self.0, role).await;
     }
 
-    /// Counts the program as busy until the guard is dropped, for work that is no open request.
+    /// Counts the program as busy until the guard is dropped, for work that is not an open request.
     pub(crate) fn mark_busy(&self) -> Busy {
         self.0.other_work.jobs.fetch_add(1, Ordering::Relaxed);
         Busy(self.clone())

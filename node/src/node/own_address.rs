@@ -1,4 +1,4 @@
-//! Where a node listens, and where others are told to dial it.
+//! The address at which a node listens, and the one that it advertises.
 //!
 //! Both may be names that resolve to several addresses: `localhost` to one of each IP version, and a machine's own name often to a loopback address.
 //! The seeds tell where the mesh is, and so which of them fits.
@@ -15,7 +15,7 @@ use super::resolve::{Resolver, is_host_and_port};
 use super::seeds::Seeds;
 use crate::error::StartError;
 
-/// What a node was told of its own addresses.
+/// A node's configured addresses, resolved.
 pub(crate) struct OwnAddress {
     listen: ListenAddress,
     advertise: Option<ResolvedAddress>,
@@ -29,7 +29,7 @@ enum ListenAddress {
     Resolved(ResolvedAddress),
 }
 
-/// An address as it was given, and what it stands for: at least one.
+/// An address as it was given, and the socket addresses to which it resolves: at least one.
 struct ResolvedAddress {
     text: String,
     addrs: Vec<SocketAddr>,
@@ -90,7 +90,7 @@ impl OwnAddress {
         }
     }
 
-    /// The address that others are told, of a node that listens at `local`; warns if they cannot dial it.
+    /// The address to advertise for a node that listens at `local`; warns if peers cannot dial it.
     pub(crate) async fn advertised(&self, local: SocketAddr, seeds: &mut Seeds) -> SocketAddr {
         if let ListenAddress::Resolved(listen) = &self.listen
             && local.ip().is_loopback()
@@ -106,7 +106,7 @@ impl OwnAddress {
             addr.set_port(local.port());
         }
         if matches!(addr.ip(), IpAddr::V6(ip) if ip.is_unicast_link_local()) {
-            tracing::warn!(%addr, "others cannot dial a link-local address that they are told, since it lacks their interface: name this node among their seeds, or advertise another address");
+            tracing::warn!(%addr, "peers cannot dial an advertised link-local address, since it lacks their interface: add this node to their seeds, or advertise another address");
         }
         // Peers are told only the IP address and the port, and the address that they echo has to be equal.
         SocketAddr::new(addr.ip(), addr.port())
@@ -130,7 +130,7 @@ impl ResolvedAddress {
         }
     }
 
-    /// The first address of the kind that the seeds have.
+    /// The first address that matches the seeds in reach (loopback or not) and IP version.
     fn towards(&self, seeds: &Seeds) -> SocketAddr {
         let mut mesh = seeds.addrs();
         let is_remote = mesh.is_empty() || mesh.iter().any(|seed| !seed.ip().is_loopback());
@@ -144,7 +144,7 @@ impl ResolvedAddress {
         *fitting.expect("a name without addresses is unknown")
     }
 
-    /// Whether nodes on other machines are to use this address: there are some, or it is a machine's name.
+    /// Whether the address is meant for other machines: a seed is remote, or the address is a machine's name.
     fn is_for_others(&self, seeds: &Seeds) -> bool {
         let remote = |seed: &SocketAddr| !seed.ip().is_loopback();
         seeds.addrs().iter().any(remote) || self.is_machine()
@@ -167,15 +167,15 @@ impl ResolvedAddress {
         let advertise = &self.text;
         let instead = SocketAddr::new(dialable(local, seeds).ip(), addr.port());
         if self.is_machine() && !instead.ip().is_loopback() {
-            tracing::warn!(%advertise, stands_for = %addr, told = %instead, "only this machine reaches the loopback address that the name to advertise stands for here: others are told that of the interface that leads to them");
+            tracing::warn!(%advertise, stands_for = %addr, told = %instead, "only this machine reaches the loopback address to which the advertised name resolves here: the node advertises the address of the interface that leads to its peers instead");
             return instead;
         }
-        tracing::warn!(%advertise, %addr, "only this machine reaches the loopback address that others are told: advertise the machine's address in its network");
+        tracing::warn!(%advertise, %addr, "only this machine reaches the loopback address that this node advertises: advertise the machine's address in its network");
         addr
     }
 }
 
-/// All addresses of the host, of the kinds that the seeds have.
+/// The wildcard address for the IP versions that the seeds have.
 fn everywhere(port: u16, seeds: &Seeds) -> SocketAddr {
     let addrs = seeds.addrs();
     let only_ipv6 = !addrs.is_empty() && addrs.iter().all(SocketAddr::is_ipv6);
@@ -197,7 +197,7 @@ async fn wait_for_network(local: SocketAddr, seeds: &mut Seeds, until: Instant) 
             return addr;
         }
         if Instant::now() >= until {
-            tracing::warn!(%addr, "no network is known that leads to the seeds: others are told an address that only this machine reaches; start the node again when there is one, or say what to advertise");
+            tracing::warn!(%addr, "no network leads to the seeds, so the node advertises an address that only this machine reaches: restart it when the network is up, or set the address to advertise");
             return addr;
         }
         let again = Instant::now() + NETWORK_POLL_INTERVAL;
@@ -214,7 +214,7 @@ fn dialable(local: SocketAddr, seeds: &Seeds) -> SocketAddr {
     if !local.ip().is_unspecified() {
         return local;
     }
-    // All nodes may have the same list of seeds, so that this one is among them; many a host has its own name on loopback.
+    // All nodes may have the same list of seeds, which then includes this node; many hosts resolve their own name to loopback.
     let is_myself = |seed: &SocketAddr| seed.ip().is_loopback() && seed.port() == local.port();
     let (own, mut towards): (Vec<_>, Vec<_>) = seeds.addrs().into_iter().partition(is_myself);
     if towards.is_empty() && !seeds.is_empty() {
@@ -234,7 +234,7 @@ fn dialable(local: SocketAddr, seeds: &Seeds) -> SocketAddr {
     SocketAddr::new(ip, local.port())
 }
 
-/// Addresses that default routes lead to, of those that stand for no host (RFC 5737 and RFC 3849).
+/// Documentation addresses (RFC 5737 and RFC 3849), which only a default route covers.
 const ELSEWHERE: [SocketAddr; 2] = [
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9),
     SocketAddr::new(
@@ -243,7 +243,7 @@ const ELSEWHERE: [SocketAddr; 2] = [
     ),
 ];
 
-/// The own address on the interface that leads to `to`, if the socket can reach it; nothing is sent to find it.
+/// The local address on the interface that leads to `to`, if the socket can reach it; nothing is sent to find it.
 fn interface_towards(local: SocketAddr, to: SocketAddr) -> Option<IpAddr> {
     let to = match (local, to.ip()) {
         (SocketAddr::V6(_), IpAddr::V4(ip)) => {

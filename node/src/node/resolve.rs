@@ -31,7 +31,7 @@ impl Resolver {
         }
     }
 
-    /// The system's.
+    /// The system's resolver.
     pub(crate) fn system() -> Self {
         Resolver::new(|name| Box::pin(look_up(name)))
     }
@@ -132,7 +132,7 @@ impl ThreadPool {
         answer.map_err(|(kind, why)| io::Error::new(kind, why))
     }
 
-    /// Has a name looked up, unless it is being looked up already.
+    /// Queues a lookup, or joins the one in progress for this name.
     fn submit(self: &Arc<Self>, name: String) -> io::Result<oneshot::Receiver<LookupResult>> {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.state();

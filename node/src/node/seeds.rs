@@ -1,7 +1,7 @@
 //! Where a node looks for its mesh: the names it was given, and the addresses behind them.
 //!
 //! A name may be unknown when the node starts and known later, and its addresses may change.
-//! So names are looked up again as long as the node runs: soon, while the node is alone or a name was never known, and once in a long while otherwise.
+//! So names are looked up again as long as the node runs: soon, while the node is alone or a name was never known, and rarely otherwise.
 //! A name that cannot be looked up keeps the addresses it had.
 
 use std::collections::BTreeSet;
@@ -63,10 +63,10 @@ impl Seeds {
         })
     }
 
-    /// Looks up all names at the same time, and says whenever one is known.
+    /// Looks up all names at the same time, and calls `known` after each result.
     ///
     /// Waits until the deadline at most, and for `grace` at most once there is an address.
-    /// What is not known by then is looked up further, and [`Seeds::await_lookups`] takes the answer.
+    /// Unfinished lookups continue, and [`Seeds::await_lookups`] collects their results.
     pub(crate) async fn look_up(
         &mut self,
         deadline: Instant,
@@ -89,7 +89,7 @@ impl Seeds {
         }
     }
 
-    /// Takes the answers for names that are being looked up; ends as [`Seeds::look_up`] does.
+    /// Collects the results of the lookups in progress; ends as [`Seeds::look_up`] does.
     pub(crate) async fn await_lookups(
         &mut self,
         mut until: Instant,
@@ -116,7 +116,7 @@ impl Seeds {
         }
     }
 
-    /// Says from where the seeds are dialled.
+    /// Sets the local address from which the seeds are dialled.
     pub(crate) fn dial_from(&mut self, local: SocketAddr) {
         self.from = Some(local);
         for addr in self.addrs() {
@@ -127,7 +127,7 @@ impl Seeds {
         }
     }
 
-    /// All addresses, in the order of the seeds; of a name with addresses for both IP versions those that can be dialled.
+    /// All addresses, in the order of the seeds. A name with both IP versions contributes only the addresses that can be dialled.
     pub(crate) fn addrs(&self) -> Vec<SocketAddr> {
         let addrs = self
             .seeds
@@ -140,24 +140,24 @@ impl Seeds {
         self.seeds.is_empty()
     }
 
-    /// Whether some are on other machines, or names of which nothing is known yet.
+    /// Whether a seed is on another machine, or no seed has resolved yet.
     pub(crate) fn are_elsewhere(&self) -> bool {
         let addrs = self.addrs();
         let far = addrs.iter().any(|addr| !addr.ip().is_loopback());
         far || addrs.is_empty() && !self.is_empty()
     }
 
-    /// Whether there is a name among them, whose addresses may change.
+    /// Whether a seed is a name, whose addresses may change.
     fn have_names(&self) -> bool {
         self.seeds.iter().any(Seed::is_name)
     }
 
-    /// Whether there is a name among them that is being looked up.
+    /// Whether a lookup is in progress.
     fn are_resolving(&self) -> bool {
         self.seeds.iter().any(|seed| seed.is_resolving)
     }
 
-    /// The names among them that were never known.
+    /// The names that have never resolved.
     pub(crate) fn unknown(&self) -> Vec<String> {
         let unknown = self.seeds.iter().filter(|seed| seed.addrs.is_empty());
         unknown.map(|seed| seed.text.clone()).collect()
@@ -218,7 +218,7 @@ impl Seed {
         self.text.parse::<SocketAddr>().is_err()
     }
 
-    /// The addresses that can be dialled from here, or all if none can, so that the reason is told.
+    /// The addresses that can be dialled from here, or all if none can, so that a failed dial reports the reason.
     fn addrs_from(&self, from: Option<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
         let can = move |addr: &SocketAddr| match from {
             Some(from) if from.ip() == Ipv6Addr::UNSPECIFIED => true,
@@ -260,7 +260,7 @@ impl Node {
     }
 }
 
-/// Spreads pauses, so that nodes that started together do not ask together for ever.
+/// Randomises pauses, so that nodes that started together do not keep resolving in lockstep.
 struct Jitter(u64);
 
 impl Jitter {
@@ -279,7 +279,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// The pause of a node that has peers.
 const PAUSE_WITH_PEERS: Duration = Duration::from_secs(300);
-/// How long a name may take.
+/// The timeout of one lookup.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[cfg(test)]
@@ -296,7 +296,7 @@ mod tests {
     use crate::runtime::clock::Clock;
     use crate::{MeshSecret, Node, NodeBuilder, Profile};
 
-    /// A name service of which the test says what it knows, and that notes when it is asked.
+    /// A name service that the test controls, and that records the times of its queries.
     #[derive(Clone, Default)]
     struct Names {
         known: Arc<Mutex<BTreeMap<String, SocketAddr>>>,

@@ -99,7 +99,7 @@ pub(crate) struct Work {
     pub(crate) tickets: Vec<Ticket>,
 }
 
-/// Where work is handed over.
+/// The queue from the handles to the driver.
 #[derive(Default)]
 struct WorkQueue {
     work: Work,
@@ -112,7 +112,7 @@ struct WorkQueue {
 #[derive(Default)]
 struct Registry {
     roles: BTreeMap<RoleName, Weak<Role>>,
-    /// Those of the names that are patterns.
+    /// The keys of `roles` that are patterns.
     patterns: BTreeSet<RoleName>,
     outboxes: BTreeMap<(RoleName, Mode, SlowMembers), Arc<Outbox>>,
     /// Why the outboxes accept no more messages, if the node is closing.
@@ -159,7 +159,7 @@ impl Shared {
         let _ = self.executor.own_runtime.set(runtime);
     }
 
-    /// Says where the node's tasks run.
+    /// Sets where the node's tasks run.
     pub(crate) fn set_tasks(&self, tasks: Tasks) {
         // This is the only place that sets it.
         let _ = self.executor.tasks.set(Spawner(tasks));
@@ -202,7 +202,7 @@ impl Shared {
         }
     }
 
-    /// Waits for so long, by the same clock.
+    /// Sleeps, with the same timer as [`Shared::timeout_at`].
     pub(crate) async fn pause(&self, time: Duration) {
         self.timeout_at(deadline_in(time), std::future::pending::<()>())
             .await;
@@ -248,7 +248,7 @@ impl Shared {
         }
     }
 
-    /// Gives a ticket back.
+    /// Returns a ticket to the engine.
     pub(crate) fn consume(&self, ticket: Ticket) {
         let mut queue = self.queue();
         if !queue.closed {
@@ -259,7 +259,10 @@ impl Shared {
 
     /// Swaps everything that waits into `into`, which must be empty.
     pub(crate) fn poll_work(&self, cx: &mut Context<'_>, into: &mut Work) -> Poll<()> {
-        debug_assert!(into.is_empty(), "what was taken before would be reordered");
+        debug_assert!(
+            into.is_empty(),
+            "items left from the previous call would be reordered"
+        );
         let mut queue = self.queue();
         if !queue.work.is_empty() {
             std::mem::swap(&mut queue.work, into);
@@ -286,7 +289,7 @@ impl Shared {
 
     /// Accepts no more work, and drops the queued work, which fails its operations.
     pub(crate) fn refuse_all(&self, reason: ClosedReason) {
-        // The reason is set first, so that a caller that finds the gate closed finds the reason too.
+        // The reason is set first, so that a caller that finds the queue closed finds the reason too.
         let _ = self.lifecycle.closing.set(reason);
         let mut queue = self.queue();
         queue.closed = true;
@@ -379,7 +382,7 @@ impl Shared {
         room.map_err(|_| NotSent::Closed(self.closed_reason()))
     }
 
-    /// The engine has taken calls that cost this much room.
+    /// Releases the room of calls that the engine has taken.
     pub(crate) fn release_calls(&self, cost: usize) {
         self.calls.queue_bytes.add_permits(cost);
     }
@@ -537,7 +540,7 @@ impl Drop for CallPermit {
     }
 }
 
-/// Each epoch has two to this power call numbers.
+/// Each epoch has 2^20 call numbers.
 const NUMBERS_PER_EPOCH_BITS: u32 = 20;
 /// Up to this many names are never pruned.
 const PRUNE_ABOVE_MIN: usize = 64;

@@ -36,13 +36,13 @@ pub struct Environment {
     pub key: NodeKey,
     /// The epoch in which it starts.
     pub epoch: Epoch,
-    /// From which all of its random numbers follow, except for those of TLS, which show in no packet's length or time.
+    /// The seed of all its random numbers, except those of TLS, which affect neither the length nor the time of a packet.
     pub seed: [u8; 32],
     /// The clock by which its engine keeps deadlines; the runtime's, if not given.
     pub clock: Option<Arc<dyn OwnClock>>,
     /// The witness, if any.
     pub witness: Option<Box<dyn Witness>>,
-    /// Where QUIC writes down what it does, if anywhere.
+    /// Where QUIC writes its qlog, if anywhere.
     #[cfg(feature = "qlog")]
     pub qlog: Option<Qlog>,
     /// The bug that is planted in its engine, for tests of the checks.

@@ -123,7 +123,7 @@ pub(crate) async fn beside_the_runtime<T: Send + 'static>(
     done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-/// The epoch of a node that remembers nothing.
+/// The epoch of a node without a state directory.
 pub(crate) fn fresh_epoch() -> Epoch {
     Epoch(wall_clock_ms().max(1))
 }

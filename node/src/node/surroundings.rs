@@ -1,6 +1,6 @@
-//! What a node takes from outside: its socket, its key, its epoch, its entropy and what names stand for.
+//! What a node takes from outside: its socket, key, epoch, entropy and name resolution.
 //!
-//! This is the operating system's business, unless a simulation hands it in.
+//! The operating system provides them, unless a simulation does.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -28,13 +28,13 @@ pub(crate) struct Surroundings {
 }
 
 impl Surroundings {
-    /// Whether a simulation hands them in.
+    /// Whether a simulation provides them.
     #[cfg(feature = "simulation")]
     pub(crate) fn are_simulated(&self) -> bool {
         self.simulated.is_some()
     }
 
-    /// They are the operating system's.
+    /// Without the feature `simulation`, the operating system provides them.
     #[cfg(not(feature = "simulation"))]
     #[expect(clippy::unused_self, reason = "in a simulation it matters")]
     pub(crate) fn are_simulated(&self) -> bool {
@@ -50,7 +50,7 @@ impl Surroundings {
         path
     }
 
-    /// The key of a node that remembers none.
+    /// The key of a node without a state directory.
     pub(crate) fn key(&self) -> NodeKey {
         #[cfg(feature = "simulation")]
         if let Some(environment) = &self.simulated {
@@ -59,7 +59,7 @@ impl Surroundings {
         NodeKey::generate()
     }
 
-    /// The epoch of a node that remembers none.
+    /// The epoch of a node without a state directory.
     pub(crate) fn epoch(&self) -> Epoch {
         #[cfg(feature = "simulation")]
         if let Some(environment) = &self.simulated {
@@ -93,7 +93,7 @@ impl Surroundings {
         entropy::random_u64()
     }
 
-    /// Whether another node may wait for this address to be free.
+    /// Whether the port was chosen explicitly, so that another node may be waiting for it.
     pub(crate) fn has_fixed_port(&self, listen: SocketAddr) -> bool {
         #[cfg(feature = "simulation")]
         if self.simulated.is_some() {

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 /// A clock that may run faster or slower than the runtime's, and jump ahead; it never goes back.
 #[cfg_attr(not(feature = "simulation"), expect(unreachable_pub))]
 pub trait OwnClock: Send + Sync {
-    /// What it shows when the runtime's clock shows this.
+    /// This clock's time when the runtime's clock shows `at`.
     fn shown(&self, at: Instant) -> Instant;
     /// The first moment of the runtime's clock at which it shows at least this.
     fn when(&self, shown: Instant) -> Instant;
@@ -27,9 +27,9 @@ pub trait OwnClock: Send + Sync {
 #[derive(Clone)]
 pub(crate) struct Clock {
     origin: Instant,
-    /// What a simulated node takes for the time.
+    /// The clock of a simulated node.
     own: Option<Own>,
-    /// How long the machine had slept before.
+    /// How long the machine had been suspended before the node started.
     slept_before: Duration,
 }
 
@@ -81,7 +81,7 @@ impl Clock {
         Time::ZERO + shown.saturating_duration_since(self.origin)
     }
 
-    /// The same point on the runtime's clock; a point that is too far away comes sooner.
+    /// The same point on the runtime's clock, capped at [`TIMEOUT_MAX`].
     pub(crate) fn instant(&self, time: Time) -> Instant {
         let shown = self.origin + time.since(Time::ZERO).min(TIMEOUT_MAX);
         self.own.as_ref().map_or(shown, |own| own.0.when(shown))
@@ -113,7 +113,7 @@ fn slept() -> Duration {
     }
 }
 
-/// Elsewhere the runtime's clock is all that there is.
+/// Other systems do not report the time spent suspended.
 #[cfg(not(any(target_os = "linux", target_os = "android")))]
 fn slept() -> Duration {
     Duration::ZERO
@@ -124,7 +124,7 @@ pub(crate) fn deadline_in(timeout: Duration) -> Instant {
     Instant::now() + timeout.min(TIMEOUT_MAX)
 }
 
-/// Milliseconds since 1970 by the wall clock; 0 if that lies ahead.
+/// Milliseconds since 1970 by the wall clock; 0 if the clock is set before 1970.
 pub(crate) fn wall_clock_ms() -> u64 {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.map_or(0, |since| {
@@ -132,5 +132,5 @@ pub(crate) fn wall_clock_ms() -> u64 {
     })
 }
 
-/// Ten years, which the runtime's clock can still add up.
+/// Ten years, which does not overflow the runtime's clock.
 const TIMEOUT_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);

@@ -1,7 +1,7 @@
 //! A queue from the driver to one consumer.
 //!
 //! The consumer takes everything at once by swapping, so that the lock is held once for many items on both sides.
-//! The bound on what it holds is the producer's: windows for inboxes, the number of holders for answers, a length for watchers.
+//! The producer bounds the queue: windows for inboxes, the number of holders for answers, a length for watchers.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -54,14 +54,14 @@ impl<T> Queue<T> {
         wake(state);
     }
 
-    /// Nothing is appended from here on; what is there may still be taken.
+    /// Refuses further items; queued items can still be taken.
     pub(crate) fn close(&self) {
         let mut state = self.lock();
         state.closed = true;
         wake(state);
     }
 
-    /// Whether nothing is appended any more.
+    /// Whether the queue refuses further items.
     pub(crate) fn is_closed(&self) -> bool {
         self.lock().closed
     }
@@ -73,9 +73,12 @@ impl<T> Queue<T> {
         std::mem::take(&mut state.items)
     }
 
-    /// Swaps everything that waits into `into`, which must be empty; `Ready(false)` when nothing will come any more.
+    /// Swaps everything that waits into `into`, which must be empty; `Ready(false)` once the queue is closed and empty.
     pub(crate) fn poll_take(&self, cx: &mut Context<'_>, into: &mut VecDeque<T>) -> Poll<bool> {
-        debug_assert!(into.is_empty(), "what was taken before would be reordered");
+        debug_assert!(
+            into.is_empty(),
+            "items left from the previous call would be reordered"
+        );
         let mut state = self.lock();
         if !state.items.is_empty() {
             std::mem::swap(&mut state.items, into);

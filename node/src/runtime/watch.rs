@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 /// What all handles of one value share.
 struct Shared<T> {
     state: RwLock<State<T>>,
-    /// There is a new version, no sender any more, or no receiver.
+    /// Notified on every change, and when the last sender or the last receiver is dropped.
     changed: Notify,
     senders: AtomicUsize,
     receivers: AtomicUsize,
@@ -29,7 +29,7 @@ pub(crate) struct Sender<T> {
     shared: Arc<Shared<T>>,
 }
 
-/// Hears of changes.
+/// Observes the value.
 pub(crate) struct Receiver<T> {
     shared: Arc<Shared<T>>,
     /// The version that it has seen last.
@@ -39,7 +39,7 @@ pub(crate) struct Receiver<T> {
 /// A read guard on the current value.
 pub(crate) struct Ref<'a, T>(RwLockReadGuard<'a, State<T>>);
 
-/// There is no sender any more.
+/// All senders were dropped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Closed;
 
@@ -94,7 +94,7 @@ impl<T> Sender<T> {
         Ref(self.shared.read())
     }
 
-    /// Changes the value, and says whether that is news for the receivers.
+    /// Changes the value, and notifies the receivers if `change` returns true.
     pub(crate) fn send_if_modified(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let mut state = self.shared.write();
         let is_modified = change(&mut state.value);
@@ -113,7 +113,7 @@ impl<T> Sender<T> {
         });
     }
 
-    /// Puts another value in its place, and gives the former one.
+    /// Replaces the value, and returns the previous one.
     pub(crate) fn send_replace(&self, mut value: T) -> T {
         self.send_modify(|before| std::mem::swap(before, &mut value));
         value
@@ -156,7 +156,7 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Has the current value count as news.
+    /// Marks the current value as unseen.
     pub(crate) fn mark_changed(&mut self) {
         self.seen = self.shared.read().version.wrapping_sub(1);
     }
@@ -182,7 +182,7 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// Resolves with the first value that is as wanted, also if that is there already. Cancel safe.
+    /// Resolves with the first value that satisfies the predicate, which may be the current one. Cancel safe.
     pub(crate) async fn wait_for(
         &mut self,
         mut is_wanted: impl FnMut(&T) -> bool,

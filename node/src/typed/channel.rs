@@ -94,7 +94,7 @@ impl<T: Serialize> TypedChannel<T> {
     ///
     /// # Errors
     /// - [`TypedRequestError::Send`](crate::TypedRequestError::Send): as [`Channel::request`], and [`NotSent::Encode`](crate::NotSent::Encode) if the value cannot be encoded.
-    /// - [`TypedRequestError::Decode`](crate::TypedRequestError::Decode): the holder has acted, but its reply is no `R`.
+    /// - [`TypedRequestError::Decode`](crate::TypedRequestError::Decode): the holder has acted, but its reply is not an `R`.
     pub fn request<R: DeserializeOwned>(&self, value: &T) -> TypedRequest<'_, R> {
         let request = Request::new(&self.channel, encode(value));
         TypedRequest {

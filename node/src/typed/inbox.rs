@@ -19,13 +19,13 @@ use crate::messaging::inbox::message::{Message, MessageId, Source};
 use crate::messaging::large::{LargeMessage, PayloadBuffer, PayloadError};
 use crate::{Inbox, InboxItem};
 
-/// What comes out of a [`TypedInbox`].
+/// An item of a [`TypedInbox`].
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum TypedItem<T> {
     /// A value.
     Message(TypedMessage<T>),
-    /// A message that is no value of type `T`.
+    /// A message that cannot be decoded as a `T`.
     Undecodable {
         /// The message.
         message: Message,
@@ -45,14 +45,14 @@ pub enum TypedItem<T> {
     Started(Started),
     /// This program was so slow that a sender left messages out for it; as [`InboxItem::Lagged`].
     Lagged(Lagged),
-    /// What was at these positions will not come; see [`InboxItem::Missed`].
+    /// The messages at these positions will not arrive; see [`InboxItem::Missed`].
     Missed(std::ops::Range<u64>),
     /// Nothing more will come; the inbox ends after this.
     Closed(ClosedReason),
 }
 
 impl<T> TypedItem<T> {
-    /// The value with what is known about it, if it is one.
+    /// The decoded message, if the item is one.
     #[must_use]
     pub fn into_message(self) -> Option<TypedMessage<T>> {
         match self {
@@ -153,7 +153,7 @@ impl Message {
 /// While a large value arrives, the values behind it wait, and large ones among them gather in memory.
 /// If others may send long streams to the role, use [`Node::register`](crate::Node::register), with which messages do not wait for each other.
 ///
-/// Bytes that are no such value come out as [`TypedItem::Undecodable`]; a request among them is refused when the item is dropped.
+/// Messages that cannot be decoded are returned as [`TypedItem::Undecodable`]; a request among them is refused when the item is dropped.
 ///
 /// ```
 /// # #[tokio::main(flavor = "current_thread")]
@@ -245,7 +245,7 @@ fn decoded<T: DeserializeOwned>(message: Message) -> TypedItem<T> {
     }
 }
 
-/// A large value that has not wholly come.
+/// A large value that is still arriving.
 pub(super) struct Large {
     buffer: PayloadBuffer,
     source: Arc<Source>,

@@ -90,8 +90,8 @@ pub enum TypedJobError {
     /// It has no result.
     #[error(transparent)]
     Job(#[from] JobError),
-    /// A worker has done it, and its result is something else.
-    #[error("worker {worker} gave something else: {error}")]
+    /// A worker has finished the job, but its result has another type.
+    #[error("worker {worker} returned a result of another type: {error}")]
     Decode {
         /// The worker.
         worker: NodeId,

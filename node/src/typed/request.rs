@@ -83,8 +83,8 @@ pub enum TypedRequestError {
     /// The request failed.
     #[error(transparent)]
     Send(#[from] SendError),
-    /// A holder replied with something else: it has acted on the request.
-    #[error("node {node} replied with something else: {error}")]
+    /// A holder replied with a value of another type; it has acted on the request.
+    #[error("node {node} replied with a value of another type: {error}")]
     Decode {
         /// The holder.
         node: NodeId,

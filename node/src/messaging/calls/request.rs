@@ -168,7 +168,7 @@ impl<'a> Request<'a> {
     }
 }
 
-/// What a holder answered.
+/// A holder's reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Reply {
@@ -479,7 +479,7 @@ fn is_no_holder_error(error: &SendError) -> bool {
     )
 }
 
-/// Separates a call's failures from its answers.
+/// Turns the engine's result into an answer or an error.
 fn classify(CallResult { at, answer }: CallResult) -> Result<Answered, SendError> {
     match (answer, at) {
         (EngineAnswer::Refused(reason), Some(at)) => Err(SendError::Refused {

@@ -12,7 +12,7 @@ use crate::messaging::inbox::message::Source;
 use crate::node::driver::command::{Command, Reply};
 use crate::node::shared::UnansweredGuard;
 
-/// The right to answer one request.
+/// The handle with which a holder answers one request.
 ///
 /// Dropped without a reply, it refuses the request.
 ///

@@ -48,7 +48,7 @@ pub(crate) struct Source {
     role: RoleName,
 }
 
-/// To whom something was sent, and under which number.
+/// How a message was addressed, and under which number.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Addressing {
     /// To all holders, in this flow.
@@ -111,7 +111,7 @@ impl Source {
 }
 
 impl Message {
-    /// What was sent.
+    /// The payload.
     ///
     /// Small messages that arrived in one batch share a buffer of up to about 64 KiB, and a clone of one payload keeps the whole buffer alive.
     /// Copy what you keep for long, with [`Bytes::copy_from_slice`].
@@ -120,7 +120,7 @@ impl Message {
         &self.payload
     }
 
-    /// What was sent, and the right to reply if it is a request.
+    /// The payload, and the responder if the message is a request.
     #[must_use = "dropping the responder of a request refuses it"]
     pub fn into_parts(self) -> (Bytes, Option<Responder>) {
         (self.payload, self.responder)
@@ -186,7 +186,7 @@ impl Message {
     /// Dropped before it resolved, the answer may or may not have been sent.
     ///
     /// # Errors
-    /// [`ReplyError::NotARequest`] if the message is no request; otherwise as [`Responder::reply`].
+    /// [`ReplyError::NotARequest`] if the message is not a request; otherwise as [`Responder::reply`].
     pub async fn reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
         match self.responder {
             Some(responder) => responder.reply(payload).await,
@@ -197,7 +197,7 @@ impl Message {
     /// As [`Responder::send_reply`].
     ///
     /// # Errors
-    /// [`ReplyError::NotARequest`] if the message is no request; otherwise as [`Responder::send_reply`].
+    /// [`ReplyError::NotARequest`] if the message is not a request; otherwise as [`Responder::send_reply`].
     pub fn send_reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
         match self.responder {
             Some(responder) => responder.send_reply(payload),
@@ -207,7 +207,7 @@ impl Message {
 
     /// As [`Responder::cancelled`].
     ///
-    /// Never resolves for a message that is no request.
+    /// Never resolves for a message that is not a request.
     /// Cancel safe.
     pub async fn cancelled(&self) {
         match &self.responder {

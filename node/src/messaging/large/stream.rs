@@ -76,7 +76,7 @@ impl<'a> MulticastStream<'a> {
         MulticastStream::new(channel, Box::pin(Converted(stream)))
     }
 
-    /// A payload that is there already, cut into chunks without being copied.
+    /// A payload in memory, cut into chunks without being copied.
     pub(crate) fn from_bytes(
         channel: &'a Channel,
         payload: Bytes,
@@ -224,7 +224,7 @@ impl Sending<'_> {
                 match pushed.await.ok_or(UploadError::Stalled)? {
                     Some(true) => self.schedule(),
                     Some(false) => {}
-                    // The receipt says what has become of the holders.
+                    // The receipt reports the outcome at each holder.
                     None => return self.wait_taken().await,
                 }
             }
@@ -260,7 +260,7 @@ impl Sending<'_> {
         }
     }
 
-    /// Until when it waits for room for the next part.
+    /// The deadline for reserving room for the next chunk.
     fn reserve_deadline(&self) -> Option<Instant> {
         self.chunk_timeout.map(deadline_in)
     }
@@ -316,7 +316,7 @@ impl fmt::Debug for MulticastStream<'_> {
     }
 }
 
-/// The bytes of a reader, as many at a time as there are.
+/// A reader as a stream of chunks, each with the bytes that are available.
 struct Chunks<R> {
     reader: Pin<Box<R>>,
     buffer: BytesMut,
@@ -357,7 +357,7 @@ impl<R: AsyncRead> Stream for Chunks<R> {
     }
 }
 
-/// A stream whose errors become those of a source.
+/// A stream whose errors are converted to [`io::Error`].
 struct Converted<S>(Pin<Box<S>>);
 
 impl<S, E> Stream for Converted<S>
@@ -373,7 +373,7 @@ where
     }
 }
 
-/// Bytes that are there already.
+/// A payload in memory, as a stream of one item.
 struct Whole(Bytes);
 
 impl Stream for Whole {

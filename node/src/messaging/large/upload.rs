@@ -24,7 +24,7 @@ pub(crate) struct Upload {
 
 struct UploadState {
     chunks: VecDeque<Bytes>,
-    /// Whether anything was ever appended.
+    /// Whether a chunk was ever appended.
     has_chunks: bool,
     /// Set once nothing more is appended: whether the payload is complete.
     end: Option<bool>,
@@ -64,9 +64,9 @@ enum UploadStatus {
     InProgress,
     /// Every holder has the whole payload, or has another known outcome.
     Over,
-    /// It was not announced.
+    /// The payload was not announced.
     NotSent(NotSent),
-    /// It was announced, and the node ended before it was over.
+    /// The payload was announced, and the node closed before all outcomes were known.
     Closed(ClosedReason),
 }
 
@@ -79,7 +79,7 @@ pub(crate) struct UploadOutcome {
 }
 
 impl UploadOutcome {
-    /// What became of it at each holder.
+    /// The outcome at each holder.
     pub(crate) fn outcomes(&self) -> impl Iterator<Item = (NodeId, HolderOutcome)> + '_ {
         self.members.iter().map(|&node| (node, self.of(node)))
     }
@@ -91,7 +91,7 @@ impl UploadOutcome {
             .collect()
     }
 
-    /// What became of it at one of the holders.
+    /// The outcome at one holder.
     fn of(&self, node: NodeId) -> HolderOutcome {
         let lost = self.lost.iter().find(|(lost, _)| *lost == node);
         match lost {
@@ -209,7 +209,7 @@ impl Upload {
     /// The driver is about to announce the payload; returns whether it still should.
     pub(crate) fn begin(&self) -> bool {
         let mut state = self.lock();
-        // A payload that broke off before its first chunk is not announced.
+        // A payload that was aborted before its first chunk is not announced.
         state.begun = state.has_chunks || state.end != Some(false);
         state.begun
     }
@@ -267,12 +267,12 @@ impl Upload {
         self.settle(UploadStatus::Over);
     }
 
-    /// It will not be announced.
+    /// Records that the payload will not be announced.
     pub(crate) fn not_sent(&self, why: NotSent) {
         self.settle(UploadStatus::NotSent(why));
     }
 
-    /// The node closes.
+    /// Fails the upload because the node closes.
     pub(crate) fn close(&self, reason: ClosedReason) {
         self.settle(match self.flow() {
             Some(_) => UploadStatus::Closed(reason),
@@ -319,7 +319,7 @@ impl Upload {
         }
     }
 
-    /// Waits until it is over.
+    /// Waits until the outcomes at all holders are known.
     pub(crate) async fn wait_over(&self) -> Result<UploadOutcome, Option<ClosedReason>> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -369,22 +369,22 @@ impl Upload {
     }
 }
 
-/// Why a large payload did not go out.
+/// Why a large payload was not sent completely.
 pub(crate) enum UploadError {
     NotSent(NotSent),
     CutShort(CutShort),
-    /// There was no room for as long as its channel waits.
+    /// There was no room before the channel's deadline.
     Stalled,
 }
 
-/// What becomes of a payload that is broken off.
+/// The effect of aborting an upload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AbortOutcome {
-    /// It was not announced, and will not be.
+    /// The payload was not announced, and will not be.
     NotSent,
-    /// It was announced, or may have been, and its holders hear that it is cut short.
+    /// The payload may have been announced, and its holders are told that it is cut short.
     Short,
-    /// The engine has all of it.
+    /// The engine already has the whole payload.
     TooLate,
 }
 

@@ -19,7 +19,7 @@ use crate::messaging::channel::Channel;
 use crate::node::driver::command::Command;
 use crate::node::shared::Shared;
 
-/// Sends to all holders of all matching roles: to all of these roles, or if there is no room in time, to none.
+/// Sends to all holders of all matching roles. If one role has no room in time, nothing is sent.
 pub(crate) async fn multicast(
     channel: &Channel,
     payload: Bytes,

@@ -178,7 +178,7 @@ impl Receipt {
         })
     }
 
-    /// The stream of what becomes of the message at each holder: each comes once, as soon as its outcome is known.
+    /// The stream of the message's outcome at each holder: each comes once, as soon as its outcome is known.
     ///
     /// If the message went to several roles, their holders come one role after the other.
     ///
@@ -322,7 +322,7 @@ impl Outcome {
         }
     }
 
-    /// Adds the outcome in another role.
+    /// Merges the outcome in another role into this one.
     fn add(&mut self, other: Outcome) {
         self.acknowledged += other.acknowledged;
         self.acknowledged_by.extend(other.acknowledged_by);
@@ -346,7 +346,7 @@ impl Outcome {
     }
 }
 
-/// What became of a message at one holder.
+/// The outcome of a message at one holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum HolderOutcome {
@@ -370,7 +370,7 @@ pub enum HolderOutcome {
     GivenUp,
 }
 
-/// The stream of what becomes of a message at each holder; see [`Receipt::outcomes`].
+/// The stream of a message's outcome at each holder; see [`Receipt::outcomes`].
 ///
 /// It ends when the outcomes at all holders are known, or when this node is closed.
 pub struct Outcomes {

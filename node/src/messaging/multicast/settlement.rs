@@ -31,7 +31,7 @@ pub(crate) struct Settlement {
     followers: AtomicUsize,
 }
 
-/// How a wait ended.
+/// How a wait for settlement or stability ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WaitOutcome {
     /// The awaited condition holds.
@@ -101,7 +101,7 @@ impl Settlement {
         }
     }
 
-    /// These members have acknowledged everything up to these messages.
+    /// Records each member's cumulative acknowledgement.
     pub(crate) fn acknowledged(&self, members: impl Iterator<Item = (NodeId, Seq)>) {
         if self.history().on_acknowledged(members) {
             self.changed.notify_waiters();
@@ -158,50 +158,50 @@ impl Settlement {
         }
     }
 
-    /// A member is gone before it took the messages above `after` and up to `upto`.
+    /// Records that a member was lost before it took the messages above `after` and up to `upto`.
     pub(crate) fn lost(&self, node: NodeId, how: HolderOutcome, after: Seq, upto: Seq) {
         self.history().on_lost(node, how, after, upto);
         self.changed.notify_waiters();
     }
 
-    /// A member was evicted before it took the messages above `after` and up to `upto`.
+    /// Records that a member was evicted before it took the messages above `after` and up to `upto`.
     pub(crate) fn evicted(&self, node: NodeId, after: Seq, upto: Seq) {
         self.history().on_evicted(node, after, upto);
         self.changed.notify_waiters();
     }
 
-    /// A member does not get these messages, because later ones took their place.
+    /// Records that a member gets later messages instead of these.
     pub(crate) fn superseded(&self, node: NodeId, first: Seq, last: Seq) {
         self.history().on_superseded(node, first, last);
         self.changed.notify_waiters();
     }
 
-    /// Everything up to `upto` is taken, or lost.
+    /// Records that every message up to `upto` is acknowledged or lost.
     pub(crate) fn settle(&self, upto: Seq) {
         self.settled.fetch_max(upto.0, Ordering::AcqRel);
         self.changed.notify_waiters();
     }
 
-    /// As many members as were asked for hold everything up to `upto` that was not given up.
+    /// Records that enough members hold every message up to `upto` that was not given up.
     pub(crate) fn stable(&self, upto: Seq) {
         self.stable.fetch_max(upto.0, Ordering::AcqRel);
         self.changed.notify_waiters();
     }
 
-    /// These messages are given up before enough members hold them.
+    /// Records that these messages were given up before enough members held them.
     pub(crate) fn unstable(&self, first: Seq, upto: Seq) {
         self.history().on_unstable(first, upto);
         self.changed.notify_waiters();
     }
 
-    /// These messages were never sent.
+    /// Records that these messages were never sent.
     pub(crate) fn refused(&self, first: Seq, last: Seq) {
         self.history().on_refused(first, last);
         self.numbers.skipped(last);
         self.changed.notify_waiters();
     }
 
-    /// Nothing more will be settled.
+    /// Ends all waits, because nothing more will be settled.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
         self.numbers.close();
@@ -305,7 +305,7 @@ pub(crate) struct MemberCount {
 pub(crate) struct MessageOutcome {
     /// How many members it went to.
     pub(crate) members: MemberCount,
-    /// Which ones.
+    /// Their ids.
     pub(crate) nodes: Arc<[NodeId]>,
     /// Those that were lost before they took it, and how.
     pub(crate) lost: Vec<(NodeId, HolderOutcome)>,

@@ -9,7 +9,7 @@ use rolecast_protocol::SlowMembers;
 
 use crate::error::NotSent;
 
-/// What a channel does when a holder does not take what was sent to it.
+/// What a channel does when a holder does not keep up with its messages.
 ///
 /// A holder's **window** is how much of a channel's multicasts may be in flight to it: 4 MiB unless [`Limits::flow_window_bytes`](crate::Limits::flow_window_bytes) says otherwise.
 /// The window is full when the holder has not taken that many of the bytes sent to it.
@@ -129,13 +129,13 @@ pub enum TrySendError {
     Full {
         /// The holder that has taken least and leaves no room; `None` if messages only come faster than this node sends them.
         slowest: Option<NodeId>,
-        /// What was to be sent.
+        /// The unsent payload.
         payload: Bytes,
     },
     /// Nothing was multicast over this kind of channel yet, and this node is looking up the holders: try again, or await [`Channel::reserve`](crate::Channel::reserve).
-    #[error("it is not known yet who holds the role")]
+    #[error("the holders of the role are not known yet")]
     NotReady {
-        /// What was to be sent.
+        /// The unsent payload.
         payload: Bytes,
     },
     /// It cannot be sent at all.
@@ -143,13 +143,13 @@ pub enum TrySendError {
     NotSent {
         /// The cause.
         why: NotSent,
-        /// What was to be sent.
+        /// The unsent payload.
         payload: Bytes,
     },
 }
 
 impl TrySendError {
-    /// What was to be sent.
+    /// The unsent payload.
     #[must_use]
     pub fn into_payload(self) -> Bytes {
         match self {

@@ -48,7 +48,7 @@ impl Calls {
         }
     }
 
-    /// Whether no answer waits for room.
+    /// Whether the engine has taken all replies.
     pub(super) fn are_answered(&self) -> bool {
         self.waiting.is_empty()
     }
@@ -61,7 +61,7 @@ impl Calls {
             };
             for node in engine.awaited(id) {
                 let result = Err(NoAnswer::Unknown(Unknown::Closed(reason)));
-                // The caller may have gone in this very moment.
+                // The caller may just have dropped the stream.
                 let _ = queue.push(Answer { node, result });
             }
             queue.close();
@@ -150,7 +150,7 @@ impl Driver {
             return;
         };
         if let (ResultSender::Many { queue, .. }, Some(node)) = (&slot.end, node) {
-            // The caller may have gone in this very moment.
+            // The caller may just have dropped the stream.
             let _ = queue.push(Answer {
                 node,
                 result: result(answer.clone()),

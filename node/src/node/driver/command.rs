@@ -90,7 +90,7 @@ pub(crate) enum Command {
     },
     /// Look for the mesh at these addresses.
     Seeds { addrs: Vec<SocketAddr> },
-    /// This node is the daemon from here on.
+    /// Use this node as the daemon.
     Daemon { node: NodeId },
     /// A channel that wants direct links to the holders of a role was made or dropped.
     Direct { role: RoleName, is_added: bool },

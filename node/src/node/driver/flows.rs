@@ -29,7 +29,7 @@ pub(super) struct Flows {
 
 struct Flow {
     outbox: Arc<Outbox>,
-    /// Parcels taken from the outbox that the engine has not accepted yet.
+    /// Entries taken from the outbox that the engine has not accepted yet.
     entries: VecDeque<OutboxEntry>,
     /// The last message that the engine has taken.
     last: Seq,
@@ -137,7 +137,7 @@ impl Flows {
         }
     }
 
-    /// The next parcel for the engine.
+    /// The next entry for the engine.
     fn next_entry(&mut self, id: FlowId) -> Option<OutboxEntry> {
         let flow = self.flows.get_mut(&id)?;
         if self.full.remove(&id) {
@@ -146,7 +146,7 @@ impl Flows {
         flow.entries.pop_front()
     }
 
-    /// Requeues a parcel for which the engine has no room.
+    /// Requeues an entry for which the engine has no room.
     fn requeue(&mut self, id: FlowId, entry: OutboxEntry) {
         if let Some(flow) = self.flows.get_mut(&id) {
             flow.entries.push_front(entry);
@@ -180,7 +180,7 @@ impl Skipped {
 }
 
 impl Flow {
-    /// The engine has taken a parcel.
+    /// Records that the engine has accepted an entry.
     fn taken(&mut self, id: FlowId, cost: usize, accepted: &Accepted, engine: &Engine) {
         self.outbox.release(cost);
         self.last = accepted.last;
@@ -210,7 +210,7 @@ impl Flow {
         }
     }
 
-    /// Skips a parcel of `count` messages that the engine will never take.
+    /// Skips an entry of `count` messages that the engine will never take.
     fn skip(&mut self, cost: usize, count: u64) {
         self.outbox.release(cost);
         match self.skipped.after.back_mut() {
@@ -219,7 +219,7 @@ impl Flow {
         }
     }
 
-    /// The engine refuses a batch, and may take the next one.
+    /// Records that the engine refused a batch; it may accept the next one.
     fn refuse(&mut self, cost: usize, count: u64) {
         self.skip(cost, count);
         // The outbox has assigned the engine's numbers plus the skipped ones.

@@ -116,7 +116,7 @@ impl Driver {
                     .increment(payload.len() as u64);
             }
             Delivery::Lagged(lagged) if lagged.reason == LagReason::Superseded => {
-                tracing::debug!(?lagged, "later messages took the place of some");
+                tracing::debug!(?lagged, "some messages were superseded by later ones");
             }
             Delivery::Lagged(lagged) => {
                 tracing::warn!(

@@ -38,7 +38,7 @@ impl Uploads {
 
     pub(super) fn evicted(&self, flow: FlowId, node: NodeId) {
         if let Some(upload) = self.0.get(&flow) {
-            tracing::warn!(%node, "a holder reads a large payload too slowly and is left out");
+            tracing::warn!(%node, "a holder reads a large payload too slowly and is evicted");
             upload.evicted(node);
         }
     }
@@ -212,7 +212,7 @@ impl Driver {
             }
             LargeEnd::TooLarge => {
                 let max = self.shared.limits.large_bytes_max;
-                tracing::warn!(origin = %key.origin.node, max, "a large payload was refused: it is longer than this node takes");
+                tracing::warn!(origin = %key.origin.node, max, "a large payload was refused: it exceeds this node's limit");
                 Err(PayloadError::TooLarge { max })
             }
         };

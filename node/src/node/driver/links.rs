@@ -280,9 +280,9 @@ impl Driver {
     }
 }
 
-/// What peers of a node that leaves are told.
+/// The close reason of a node that leaves.
 const LEAVING: &str = "the node leaves";
-/// What a peer is told that has agreed to close an idle link.
+/// The close reason of an idle link.
 const IDLE: &str = "neither end needs the link";
 const CLOSE_VIOLATION: CloseCode = CloseCode(2);
 const CLOSE_IDLE: CloseCode = CloseCode(4);
@@ -305,7 +305,7 @@ mod tests {
         assert!(is_in_use(addr));
         drop(socket);
         assert!(!is_in_use(addr));
-        // It stands for no host (RFC 5737), as that of an interface that is gone.
+        // No host has this address (RFC 5737), like that of an interface that is gone.
         assert!(!is_in_use(([192, 0, 2, 1], 7400).into()));
     }
 

@@ -20,7 +20,7 @@ use crate::error::ClosedReason;
 use crate::node::members::send_closed;
 use crate::node::simulation::Sight;
 
-/// A disk that takes longer than this does not hold up the end.
+/// How long a shutdown waits for the epoch to be written to disk.
 const EPOCH_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Added to two round trips, because the announcement is not sent at once and peers may be busy.
@@ -28,7 +28,7 @@ const ANNOUNCE_MARGIN: Duration = Duration::from_millis(10);
 /// The longest wait for distant peers.
 const ANNOUNCE_MAX: Duration = Duration::from_millis(500);
 
-/// Where a node stands between its start and its end.
+/// The phases of a node's lifecycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
     /// The node accepts work.

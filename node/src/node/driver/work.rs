@@ -1,4 +1,4 @@
-//! How much work the program has been given, from which its daemon tells whether it is idle.
+//! Counts the program's work, so that its daemon can tell whether it is idle.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use rolecast_protocol::{Delivery, Engine, InboxId, ReplyTo};
 pub(crate) struct OtherWork {
     /// How many batches in total order the program has taken.
     pub(crate) ordered: AtomicU64,
-    /// How many jobs it has at this moment. A job whose client does not await the result is no open request.
+    /// How many jobs it has at this moment. A job whose client does not await the result is not an open request.
     pub(crate) jobs: AtomicUsize,
 }
 

@@ -9,7 +9,7 @@ use rolecast_protocol::Seq;
 use super::{MemberCount, MessageOutcome};
 use crate::messaging::multicast::receipt::HolderOutcome;
 
-/// What is needed to say later how one message ended.
+/// The record from which the outcome of a message is reconstructed.
 #[derive(Default)]
 pub(super) struct History {
     /// The destination sets, one entry per change.
@@ -21,16 +21,16 @@ pub(super) struct History {
     /// The lost members, each with the cause.
     lost: VecDeque<Untaken<(NodeId, HolderOutcome)>>,
     evicted: VecDeque<Untaken<NodeId>>,
-    /// Which messages each holder does not get because later ones took their place: from the first to the second, in order.
+    /// The superseded messages of each holder, as sorted inclusive ranges.
     superseded: BTreeMap<NodeId, VecDeque<(Seq, Seq)>>,
-    /// How many runs of messages those are.
+    /// The total number of those ranges.
     superseded_runs: usize,
-    /// Which messages were refused, or given up before enough members held them: from the first to the second.
+    /// The messages that were refused, and those given up before enough members held them, as inclusive ranges.
     refused: VecDeque<(Seq, Seq)>,
     unstable: VecDeque<(Seq, Seq)>,
     /// Messages up to here are partly forgotten, so no outcome is reported for them.
     forgotten: Seq,
-    /// How many nodes `sent` names.
+    /// The size of `sent`, in node ids.
     node_ids: usize,
 }
 
@@ -72,7 +72,7 @@ impl History {
         }
     }
 
-    /// These members have acknowledged everything up to these messages; returns whether that is news.
+    /// Records each member's cumulative acknowledgement; returns whether any has advanced.
     pub(super) fn on_acknowledged(&mut self, members: impl Iterator<Item = (NodeId, Seq)>) -> bool {
         let mut changed = false;
         for (node, upto) in members {
@@ -88,7 +88,7 @@ impl History {
         self.acknowledged.clear();
     }
 
-    /// A member is gone before it took the messages above `after` and up to `upto`.
+    /// Records that a member was lost before it took the messages above `after` and up to `upto`.
     pub(super) fn on_lost(&mut self, node: NodeId, how: HolderOutcome, after: Seq, upto: Seq) {
         let member = (node, how);
         if let Some(oldest) = push_bounded(
@@ -103,7 +103,7 @@ impl History {
         }
     }
 
-    /// A member was evicted before it took the messages above `after` and up to `upto`.
+    /// Records that a member was evicted before it took the messages above `after` and up to `upto`.
     pub(super) fn on_evicted(&mut self, member: NodeId, after: Seq, upto: Seq) {
         if let Some(oldest) = push_bounded(
             &mut self.evicted,
@@ -117,7 +117,7 @@ impl History {
         }
     }
 
-    /// A member does not get these messages, because later ones took their place.
+    /// Records that a member gets later messages instead of these.
     pub(super) fn on_superseded(&mut self, node: NodeId, first: Seq, last: Seq) {
         let ranges = self.superseded.entry(node).or_default();
         ranges.push_back((first, last));
@@ -133,14 +133,14 @@ impl History {
         }
     }
 
-    /// These messages are given up before enough members hold them.
+    /// Records that these messages were given up before enough members held them.
     pub(super) fn on_unstable(&mut self, first: Seq, upto: Seq) {
         if let Some((_, upto)) = push_bounded(&mut self.unstable, (first, upto)) {
             self.forget(upto);
         }
     }
 
-    /// These messages were never sent.
+    /// Records that these messages were never sent.
     pub(super) fn on_refused(&mut self, first: Seq, last: Seq) {
         if let Some((_, last)) = push_bounded(&mut self.refused, (first, last)) {
             self.forget(last);
@@ -168,7 +168,7 @@ impl History {
         is_in(&self.unstable, seq)
     }
 
-    /// Whether something of a message is not remembered any more.
+    /// Whether a part of a message's history has been discarded.
     pub(super) fn is_forgotten(&self, seq: Seq) -> bool {
         seq <= self.forgotten
     }
@@ -274,7 +274,7 @@ fn push_bounded<T>(list: &mut VecDeque<T>, item: T) -> Option<T> {
 const HISTORY_MAX: usize = 1_024;
 /// The most node ids in all remembered destination sets, each of which may be as large as the mesh: 8 MiB.
 const NODE_IDS_MAX: usize = 1 << 18;
-/// What a set costs beside its names.
+/// The overhead of a destination set, in node ids.
 const SET_OVERHEAD: usize = 4;
 /// How many runs of superseded messages are remembered of each holder, as many as there may be keys.
 const SUPERSEDED_MAX: usize = 65_536;

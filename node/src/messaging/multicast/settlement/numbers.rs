@@ -19,7 +19,7 @@ pub(crate) struct Numbers {
 #[derive(Default)]
 struct Mapping {
     runs: VecDeque<Run>,
-    /// What becomes of messages up to here is decided.
+    /// Every message up to here was sent or skipped.
     decided: Seq,
     /// Nothing more will be sent.
     closed: bool,
@@ -27,7 +27,7 @@ struct Mapping {
 
 /// Messages that were sent one after the other.
 struct Run {
-    /// Of the outbox.
+    /// The first and the last message, as the outbox numbers them.
     first: Seq,
     last: Seq,
     /// The first message's number at its receivers.
@@ -56,7 +56,7 @@ impl Numbers {
         self.changed.notify_waiters();
     }
 
-    /// Messages up to this one will not be sent, unless they were.
+    /// Records that the unsent messages up to this one will never be sent.
     pub(crate) fn skipped(&self, last: Seq) {
         let mut mapping = self.mapping();
         mapping.decided = last.max(mapping.decided);
