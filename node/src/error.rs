@@ -14,7 +14,7 @@ use rolecast_protocol::Refusal;
 use rolecast_transport::{BindError, ParseSecretError, TrustError};
 
 pub use joining::JoinError;
-pub(crate) use joining::is_permanent;
+pub(crate) use joining::lasts;
 pub use sending::{CutShort, NotSent, NotStable, SendError, Unknown};
 
 /// The error text for a mesh without electors.

@@ -33,16 +33,16 @@ pub enum JoinError {
 
 impl JoinError {
     /// Whether the error persists until an operator changes something.
-    pub(crate) fn is_permanent(&self) -> bool {
+    pub(crate) fn lasts(&self) -> bool {
         match self {
-            JoinError::Seed { why, .. } => is_permanent(why),
+            JoinError::Seed { why, .. } => lasts(why),
             JoinError::NoSeed | JoinError::UnknownSeed { .. } => false,
         }
     }
 }
 
 /// Whether the dial will keep failing until one of the ends is reconfigured.
-pub(crate) fn is_permanent(why: &DialError) -> bool {
+pub(crate) fn lasts(why: &DialError) -> bool {
     matches!(
         why,
         DialError::AnotherMesh

@@ -118,11 +118,7 @@ impl Shared {
     /// Why this node is alone, if that persists until an operator changes something.
     pub(crate) fn why_not_joined(&self) -> Option<JoinError> {
         let status = self.join_state.dial_status.borrow();
-        status
-            .why
-            .as_ref()
-            .filter(|why| why.is_permanent())
-            .cloned()
+        status.why.as_ref().filter(|why| why.lasts()).cloned()
     }
 
     /// Resolves when waiting for peers is pointless; never, if the node closes first.

@@ -15,7 +15,7 @@ use rolecast_transport::{
 };
 
 use super::Driver;
-use crate::error::{JoinError, is_permanent};
+use crate::error::{JoinError, lasts};
 use crate::node::joining::DialStatus;
 use crate::node::members::MeshEvent;
 use crate::node::simulation::Sight;
@@ -246,11 +246,11 @@ impl Dials {
         if self.failed.len() < SEEDS_MAX || self.failed.contains_key(&addr) {
             self.failed.insert(addr, why);
         }
-        let refused = self.failed.values().all(is_permanent);
+        let refused = self.failed.values().all(lasts);
         let since = self.refused_since.filter(|_| refused);
         self.refused_since = since.or(refused.then_some(now));
         // A failure that an operator has to fix is reported first.
-        let (&addr, why) = (self.failed.iter()).min_by_key(|(_, why)| !is_permanent(why))?;
+        let (&addr, why) = (self.failed.iter()).min_by_key(|(_, why)| !lasts(why))?;
         let why = why.clone();
         Some(DialStatus {
             why: Some(JoinError::Seed { addr, why }),
