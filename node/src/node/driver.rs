@@ -235,7 +235,7 @@ impl Driver {
         ready: &mut Ready,
     ) -> Poll<()> {
         // This also runs the links' readers (`read_link` in the transport), in this task.
-        let events = match self
+        let has_events = match self
             .events
             .poll_recv_many(cx, &mut ready.events, DATA_FRAMES_MAX)
         {
@@ -248,12 +248,12 @@ impl Driver {
         let left = !ready.work.is_empty();
         let work = left || self.shared.poll_work(cx, &mut ready.work).is_ready();
         // While there is work, a timer that fires too early costs less than resetting it. Before sleeping, a spurious wake-up would cost more.
-        let sleeps = !events && !work;
+        let sleeps = !has_events && !work;
         if sleeps && !sleep.is_elapsed() && sleep.deadline() < wanted {
             sleep.as_mut().reset(wanted);
         }
         ready.due = sleep.poll(cx).is_ready() || self.clock.was_set();
-        if events || work || ready.due {
+        if has_events || work || ready.due {
             Poll::Ready(())
         } else {
             Poll::Pending
