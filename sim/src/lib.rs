@@ -24,7 +24,6 @@
 //! | `search` | many runs: sweeps, exhaustive searches, shrinking, planted bugs |
 //! | `report` | what a run records: trace, statistics, reach probes, diagrams |
 //! | `harness` | [`check()`] and [`Sim`], with which users test their own programs |
-//! | `swarm` | failure detectors alone, for the figures about membership |
 //! | `clock`, `random` | the clocks of nodes and the seeded random streams, which all of these share |
 
 pub mod check;
@@ -36,12 +35,10 @@ mod report;
 mod run;
 mod scenario;
 mod search;
-pub mod swarm;
 mod world;
 
 pub use clock::Clock;
 pub use harness::{Check, Outage, Sim, Verdict, check, millis, secs};
-pub use quic::{LongPath, LongPathBench, QuicBench, bench_long_path, bench_quic};
 pub use report::film::Passage;
 pub use report::statistics::{Quantiles, Statistics};
 pub use report::trace::TraceHash;

@@ -7,9 +7,8 @@
 //! Begin with `run`, which plays a scenario.
 //! `network`, `rule` and `strays` are the UDP network and its faults; `place`, `process` and `panics` start, pause and kill nodes and notice their panics.
 //! `program`, `electorate` and `workforce` are the programs on the nodes.
-//! `witness`, `watch`, `journal` and `traffic` observe them for the checker, and `bench` measures speed.
+//! `witness`, `watch`, `journal` and `traffic` observe them for the checker.
 
-mod bench;
 mod electorate;
 mod journal;
 mod network;
@@ -34,7 +33,6 @@ use crate::run::Outcome;
 use crate::scenario::Scenario;
 use run::World;
 
-pub use bench::{LongPath, LongPathBench, QuicBench, bench_long_path, bench_quic};
 pub(crate) use network::{Network, Shape};
 pub(crate) use panics::Listening;
 pub(crate) use place::{Place, bytes as seeded_bytes};

@@ -92,6 +92,14 @@ impl Sim {
         sim
     }
 
+    /// Runs `measure` once on a mesh without nodes, without the time limit and the watchdog of a check.
+    ///
+    /// For the reports of the `rolecast-sim` command; not part of the interface for programs.
+    #[doc(hidden)]
+    pub fn run_unchecked<T>(seed: u64, measure: impl AsyncFnOnce(Sim) -> T) -> T {
+        crate::quic::runtime().block_on(async { measure(Sim::new(seed)).await })
+    }
+
     /// The seed from which everything in this run follows.
     #[must_use]
     pub fn seed(&self) -> u64 {
@@ -334,7 +342,10 @@ impl Sim {
     }
 
     /// Delays every datagram by `by`, and limits each path to `bytes_per_s`, behind a queue of `queue_bytes`.
-    pub(crate) fn lengthen(&self, by: Duration, (bytes_per_s, queue_bytes): (u64, u64)) {
+    ///
+    /// For the reports of the `rolecast-sim` command; not part of the interface for programs.
+    #[doc(hidden)]
+    pub fn lengthen(&self, by: Duration, bytes_per_s: u64, queue_bytes: u64) {
         let extra_us = u64::try_from(by.as_micros()).unwrap_or(u64::MAX / 4);
         let jitter_us = 0;
         let longer = Effect::Slow {

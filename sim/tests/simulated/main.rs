@@ -6,7 +6,6 @@ mod checker;
 mod electors;
 mod goldens;
 mod incarnations;
-mod membership;
 mod partitions;
 mod planted;
 mod queues;

@@ -4,13 +4,10 @@ mod args;
 #[cfg(feature = "canaries")]
 mod canaries;
 mod exhaust;
-mod figures;
-mod guarantees;
-mod long_paths;
-mod membership;
 mod memory;
 mod output;
 mod parse;
+mod reports;
 mod run;
 mod shrink;
 mod sweep;
@@ -64,9 +61,9 @@ enum Command {
     #[cfg(not(feature = "canaries"))]
     Canaries(NoCanaries),
     /// Print figures of how fast the simulator is, each with its goal.
-    Bench(figures::BenchArgs),
+    Bench(reports::BenchArgs),
     /// Print tables of figures about the protocol, drawn from many runs.
-    Report(figures::ReportArgs),
+    Report(reports::ReportArgs),
     /// List the scenarios, with a sentence each.
     Scenarios(ScenariosArgs),
     /// Print the trace hash of each of these seeds; how a sweep asks a fresh process.
@@ -120,8 +117,8 @@ fn carry_out(command: Command) -> io::Result<ExitCode> {
         Command::Canaries(NoCanaries { .. }) => Ok(refuse(
             "this build has no planted bugs: cargo run --release -p rolecast-sim --features canaries -- canaries",
         )),
-        Command::Bench(args) => figures::bench(&args),
-        Command::Report(args) => figures::report(&args),
+        Command::Bench(args) => reports::bench(&args),
+        Command::Report(args) => reports::report(&args),
         Command::Scenarios(args) => scenarios(&args),
         Command::Hashes(args) => sweep::hashes(&args),
     }

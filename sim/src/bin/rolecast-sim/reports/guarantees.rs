@@ -14,7 +14,7 @@ use rolecast_sim::plan::{Breakage, CutShape, Fault, FaultPlan, Manner, Slot, Spa
 use rolecast_sim::workload::{Ask, Operation, Workload};
 use rolecast_sim::{Family, NetworkShape, Scenario, Statistics, run};
 
-use crate::figures::{Figure, Goal, Printer};
+use crate::reports::{Figure, Goal, Printer};
 
 /// How a measured sender sends.
 #[derive(Clone, Copy)]

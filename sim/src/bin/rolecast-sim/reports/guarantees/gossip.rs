@@ -12,7 +12,7 @@ use rolecast_sim::plan::{Breakage, CutShape, Edge, Fault, FaultPlan, Manner, Slo
 use rolecast_sim::random::{Purpose, Stream};
 
 use super::{FROM_US, PAYLOAD_BYTES, Traffic, measure, scenario};
-use crate::figures::{Figure, Goal, Printer};
+use crate::reports::{Figure, Goal, Printer};
 
 /// What came of one multicast by gossip.
 struct Epidemic {

@@ -5,9 +5,8 @@
 use std::io;
 use std::time::Duration;
 
-use rolecast_sim::{LongPath, bench_long_path};
-
-use crate::figures::{Figure, Printer};
+use crate::reports::whole_nodes::{LongPath, bench_long_path};
+use crate::reports::{Figure, Printer};
 
 pub(crate) fn print(printer: &mut Printer) -> io::Result<()> {
     for latency_ms in [1, 20, 100] {

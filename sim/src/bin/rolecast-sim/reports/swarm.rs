@@ -20,18 +20,17 @@ use rand::rngs::Xoshiro256PlusPlus;
 use rand::{RngExt as _, SeedableRng as _};
 use rolecast_membership::Time;
 
-pub use detector::{Act, Detector, Heard, Place};
-pub use own::{Fast, Lan, Own, Profiled, Wan};
-pub use plain::PlainFoca;
-pub use trials::{
-    Alarms, Grid, Healing, Restarts, RoleChanges, Spread, crash_times, false_alarms, healing,
-    idle_bytes, restarts,
+pub(crate) use detector::{Act, Detector, Heard, Place};
+pub(crate) use own::{Fast, Lan, Own, Wan};
+pub(crate) use plain::PlainFoca;
+pub(crate) use trials::{
+    Alarms, Grid, RoleChanges, Spread, crash_times, false_alarms, healing, idle_bytes, restarts,
 };
 
 use links::{Leg, Links};
 
 /// A network in which failure detectors run.
-pub struct Swarm<D> {
+pub(crate) struct Swarm<D> {
     now: Time,
     rng: Xoshiro256PlusPlus,
     nodes: Vec<Node<D>>,
@@ -77,7 +76,7 @@ struct Node<D> {
 
 /// What blocking a node means.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Slowness {
+pub(crate) enum Slowness {
     /// As in Lifeguard: incoming and outgoing packets wait, while timers run on.
     Deaf,
     /// The whole process stands still, as under a debugger, or in a virtual machine that is moved.
@@ -203,7 +202,7 @@ impl Views {
 impl<D: Detector> Swarm<D> {
     /// A mesh in which all know all, and which has come to rest.
     #[must_use]
-    pub fn at_rest(size: usize, seed: u64) -> Self {
+    pub(crate) fn at_rest(size: usize, seed: u64) -> Self {
         let now = Time::from_millis(1_000);
         let mut swarm = Swarm {
             now,
@@ -271,7 +270,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Ends a process; its peers see their links stand until they close for want of traffic.
-    pub fn crash(&mut self, place: Place) {
+    pub(crate) fn crash(&mut self, place: Place) {
         let node = &mut self.nodes[place];
         node.detector = None;
         node.mailbox.clear();
@@ -283,7 +282,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Ends a process and restarts it at once with the same key, in its next incarnation and knowing only its seed.
-    pub fn restart(&mut self, place: Place, seed: Place) {
+    pub(crate) fn restart(&mut self, place: Place, seed: Place) {
         let incarnation = self.views.present[place] + 1;
         self.crash(place);
         self.hang_up(place);
@@ -299,7 +298,7 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Splits the network, or heals it: nothing goes from one part to another.
-    pub fn split(&mut self, part_of: impl Fn(Place) -> u32) {
+    pub(crate) fn split(&mut self, part_of: impl Fn(Place) -> u32) {
         for (place, part) in self.parts.iter_mut().enumerate() {
             *part = part_of(place);
         }
@@ -309,12 +308,18 @@ impl<D: Detector> Swarm<D> {
     }
 
     /// Loses so many of a hundred packets from here on.
-    pub fn set_loss(&mut self, percent: u32) {
+    pub(crate) fn set_loss(&mut self, percent: u32) {
         self.loss_percent = percent;
     }
 
     /// Blocks a process again and again, for so long each time.
-    pub fn slow_down(&mut self, place: Place, slowness: Slowness, anomaly: Duration, until: Time) {
+    pub(crate) fn slow_down(
+        &mut self,
+        place: Place,
+        slowness: Slowness,
+        anomaly: Duration,
+        until: Time,
+    ) {
         let slow = Slow {
             slowness,
             anomaly,
@@ -326,24 +331,24 @@ impl<D: Detector> Swarm<D> {
 
     /// The time of the simulation.
     #[must_use]
-    pub fn now(&self) -> Time {
+    pub(crate) fn now(&self) -> Time {
         self.now
     }
 
     /// Whether each node that runs knows exactly the others that run, in the incarnations they have.
     #[must_use]
-    pub fn all_know_all(&self) -> bool {
+    pub(crate) fn all_know_all(&self) -> bool {
         self.views.wrong == 0
     }
 
     /// How many observers have a wrong view of this node.
     #[must_use]
-    pub fn wrong_about(&self, who: Place) -> usize {
+    pub(crate) fn wrong_about(&self, who: Place) -> usize {
         self.views.wrong_about[who]
     }
 
     /// Takes up or drops a role at this place, and watches who hears of it.
-    pub fn change_role(&mut self, place: Place) {
+    pub(crate) fn change_role(&mut self, place: Place) {
         let now = self.now;
         let detector = self.nodes[place].detector.as_mut().expect("it runs");
         let version = detector.change_role(now);
@@ -358,20 +363,24 @@ impl<D: Detector> Swarm<D> {
 
     /// The most peers that any running node keeps state for.
     #[must_use]
-    pub fn remembered_most(&self) -> usize {
+    pub(crate) fn remembered_most(&self) -> usize {
         let running = self.nodes.iter().filter_map(|node| node.detector.as_ref());
         running.map(Detector::remembered).max().unwrap_or(0)
     }
 
     /// Runs for this long.
-    pub fn run(&mut self, time: Duration) {
+    pub(crate) fn run(&mut self, time: Duration) {
         let end = self.now + time;
         self.advance(end, |_| false);
         self.now = end;
     }
 
     /// Runs until it holds, and says how long that took; `None` if it does not within `time`.
-    pub fn run_until(&mut self, time: Duration, holds: impl Fn(&Self) -> bool) -> Option<Duration> {
+    pub(crate) fn run_until(
+        &mut self,
+        time: Duration,
+        holds: impl Fn(&Self) -> bool,
+    ) -> Option<Duration> {
         let start = self.now;
         let end = start + time;
         self.advance(end, holds).then(|| self.now.since(start))

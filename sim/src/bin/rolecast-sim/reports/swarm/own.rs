@@ -11,7 +11,7 @@ use rolecast_membership::{
 use super::detector::{Act, Detector, Heard, Place};
 
 /// A node of this project's membership, with one of its profiles.
-pub struct Own<P = Lan> {
+pub(crate) struct Own<P = Lan> {
     membership: Membership,
     /// Toggles, so that every role change really changes the record.
     holds: bool,
@@ -19,19 +19,19 @@ pub struct Own<P = Lan> {
 }
 
 /// A profile as a type, since a swarm makes its nodes by theirs.
-pub trait Profiled {
+pub(crate) trait Profiled {
     /// The profile.
     const PROFILE: Profile;
 }
 
 /// The usual profile.
-pub struct Lan;
+pub(crate) struct Lan;
 
 /// The one for fast detection.
-pub struct Fast;
+pub(crate) struct Fast;
 
 /// The one for sites far apart.
-pub struct Wan;
+pub(crate) struct Wan;
 
 impl Profiled for Lan {
     const PROFILE: Profile = Profile::Lan;

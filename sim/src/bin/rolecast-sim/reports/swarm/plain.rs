@@ -26,7 +26,7 @@ use super::detector::{Act, Detector, Heard, Place};
 ///
 /// Its user chooses whether timers that fell due while the process was blocked run before what arrived meanwhile.
 /// Where each timer is a task that sleeps, as in `foca`'s own example, they do: the tasks are woken while the packets are still in the socket.
-pub struct PlainFoca<const TIMERS_FIRST: bool> {
+pub(crate) struct PlainFoca<const TIMERS_FIRST: bool> {
     foca: Foca<Incarnation, PostcardCodec, ChaCha8Rng, Roles>,
     place: Place,
     effects: Effects,

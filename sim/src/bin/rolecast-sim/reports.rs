@@ -1,4 +1,21 @@
 //! `bench` and `report`: figures, each with what it is compared with.
+//!
+//! They measure Rolecast's own design, so they belong to the command and not to the library that tests of programs compile.
+//! This file has the options, the printer, and the figures that come from drawn scenarios.
+//!
+//! | module | what it holds |
+//! | --- | --- |
+//! | `guarantees` | `report guarantees` |
+//! | `long_paths` | `report long-ways` |
+//! | `membership` | `report membership`, and tests of the same bounds on small meshes |
+//! | `swarm` | failure detectors alone in virtual time, which `membership` measures |
+//! | `whole_nodes` | measurements on whole nodes, for `bench` and `long_paths` |
+
+mod guarantees;
+mod long_paths;
+mod membership;
+mod swarm;
+mod whole_nodes;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -6,11 +23,12 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use rolecast_membership::Profile;
-use rolecast_sim::{Family, Level, Scenario, Statistics, Sweep, bench_quic, run};
+use rolecast_sim::{Family, Level, Scenario, Statistics, Sweep, run};
 use serde::Serialize;
 
-use crate::membership::Extent;
-use crate::{code, guarantees, long_paths, membership, refuse};
+use crate::{code, refuse};
+use membership::Extent;
+use whole_nodes::bench_quic;
 
 #[derive(Args)]
 pub(crate) struct BenchArgs {

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use rolecast_membership::Time;
 
 /// Which of the nodes.
-pub type Place = usize;
+pub(crate) type Place = usize;
 
 /// What a node's failure detector is told.
-pub enum Heard {
+pub(crate) enum Heard {
     /// A link to this incarnation of a peer is up.
     Linked {
         /// The peer.
@@ -36,7 +36,7 @@ pub enum Heard {
 }
 
 /// What a node's failure detector wants done, or says.
-pub enum Act {
+pub(crate) enum Act {
     /// Send a packet.
     Datagram {
         /// To whom.
@@ -83,7 +83,7 @@ pub enum Act {
 }
 
 /// A node's failure detector, and how it tells of roles.
-pub trait Detector: Sized {
+pub(crate) trait Detector: Sized {
     /// Whether packets go over links, which have to be opened first.
     const LINKED: bool;
     /// Whether its driver runs due timers before the packets that arrived while it was blocked.

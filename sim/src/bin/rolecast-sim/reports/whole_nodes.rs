@@ -3,29 +3,27 @@
 use std::time::Duration;
 
 use rolecast::{Channel, Dissemination, Inbox, InboxItem, Limits, Node};
+use rolecast_sim::Sim;
 use serde::Serialize;
 use tokio::time::Instant;
 
-use super::runtime;
-use crate::harness::Sim;
-
 /// What [`bench_quic`] measured.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct QuicBench {
+pub(crate) struct QuicBench {
     /// How many nodes there were.
-    pub nodes: usize,
+    pub(crate) nodes: usize,
     /// How many messages were multicast.
-    pub messages: u64,
+    pub(crate) messages: u64,
     /// How many datagrams were sent, once all nodes had met.
-    pub datagrams: u64,
+    pub(crate) datagrams: u64,
     /// Their bytes.
-    pub bytes: u64,
+    pub(crate) bytes: u64,
     /// How long that took in virtual time, in microseconds.
-    pub virtual_us: u64,
+    pub(crate) virtual_us: u64,
     /// How long it took in real time, in microseconds.
-    pub wall_us: u64,
+    pub(crate) wall_us: u64,
     /// Datagrams a second of real time.
-    pub datagrams_per_second: f64,
+    pub(crate) datagrams_per_second: f64,
 }
 
 /// Measures whole nodes under load on one thread, for `lasting` of virtual time: each sends 16 KiB to all others fifty times a second, so that most datagrams are full.
@@ -35,9 +33,8 @@ pub struct QuicBench {
 /// # Panics
 /// If the nodes do not meet.
 #[must_use]
-pub fn bench_quic(nodes: usize, lasting: Duration) -> QuicBench {
-    runtime().block_on(async {
-        let sim = Sim::new(SEED);
+pub(crate) fn bench_quic(nodes: usize, lasting: Duration) -> QuicBench {
+    Sim::run_unchecked(SEED, async |sim| {
         let started = sim.start(nodes).await;
         let channels = hold(&started).await;
         let before = sim.sent();
@@ -99,26 +96,26 @@ const PAYLOAD_BYTES: usize = 16 << 10;
 
 /// A path between two nodes, the same in both directions.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct LongPath {
+pub(crate) struct LongPath {
     /// How long a datagram takes.
-    pub latency: Duration,
+    pub(crate) latency: Duration,
     /// Its bandwidth.
-    pub bytes_per_s: u64,
+    pub(crate) bytes_per_s: u64,
     /// The size of its queue; datagrams beyond that are lost.
-    pub queue_bytes: u64,
+    pub(crate) queue_bytes: u64,
 }
 
 /// What [`bench_long_path`] measured.
 #[derive(Clone, Copy, Debug, Serialize)]
-pub struct LongPathBench {
+pub(crate) struct LongPathBench {
     /// Bytes a second of a payload, from its sending until all of it was read.
-    pub bytes_per_s: f64,
+    pub(crate) bytes_per_s: f64,
     /// The same of another one that follows it at once.
-    pub bytes_per_s_then: f64,
+    pub(crate) bytes_per_s_then: f64,
     /// How long the slowest of a hundred small messages took on the idle path.
-    pub alone: Duration,
+    pub(crate) alone: Duration,
     /// The 99th percentile of their latency beside the large payloads.
-    pub beside: Duration,
+    pub(crate) beside: Duration,
 }
 
 /// Sends two large payloads of this length from one node to another over a long path, in virtual time, and a small message every fifty milliseconds before and meanwhile.
@@ -126,10 +123,9 @@ pub struct LongPathBench {
 /// # Panics
 /// If the nodes do not meet.
 #[must_use]
-pub fn bench_long_path(path: LongPath, bytes: usize) -> LongPathBench {
-    runtime().block_on(async {
-        let sim = Sim::new(PATH_SEED);
-        sim.lengthen(path.latency, (path.bytes_per_s, path.queue_bytes));
+pub(crate) fn bench_long_path(path: LongPath, bytes: usize) -> LongPathBench {
+    Sim::run_unchecked(PATH_SEED, async |sim| {
+        sim.lengthen(path.latency, path.bytes_per_s, path.queue_bytes);
         let nodes = [start(&sim).await, start(&sim).await];
         let mut ticks = Ticks::begin(&nodes).await;
         sim.sleep(EVERY * 100).await;

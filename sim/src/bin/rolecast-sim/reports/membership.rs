@@ -3,15 +3,17 @@
 //! Every figure is measured for this project and for plain `foca`, in the same network and with the same faults; where others published one, it stands beside them.
 //! Some take minutes and some hours, so that each row is printed as soon as it is there, and can be measured alone.
 
+#[cfg(test)]
+mod tests;
+
 use std::io;
 use std::time::{Duration, Instant};
 
-use rolecast_sim::swarm::{
+use crate::reports::swarm::{
     self, Alarms, Detector, Grid, Own as Node, PlainFoca as Foca, RoleChanges, Slowness, Spread,
     crash_times, false_alarms, healing, idle_bytes, restarts,
 };
-
-use crate::figures::{Figure, Goal, Printer};
+use crate::reports::{Figure, Goal, Printer};
 
 /// Plain `foca`, driven as its own example does.
 type PlainFoca = Foca<true>;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rolecast_sim::swarm::{
+use crate::reports::swarm::{
     Alarms, Fast, Grid, Own, PlainFoca, RoleChanges, Slowness, crash_times, false_alarms, healing,
     idle_bytes, restarts,
 };

@@ -11,7 +11,7 @@ use rolecast_sim::plan::{FaultPlan, Slot};
 use rolecast_sim::workload::{Ask, Operation};
 
 use super::{FROM_US, HOP_US, PAYLOAD_BYTES, measure, scenario};
-use crate::figures::{Figure, Goal, Printer};
+use crate::reports::{Figure, Goal, Printer};
 
 pub(super) fn print(printer: &mut Printer) -> io::Result<()> {
     for holders in [5, 20] {

@@ -12,7 +12,7 @@ use super::{Slowness, Swarm};
 ///
 /// In each of `meshes` meshes, `crashes` nodes crash one after the other.
 #[must_use]
-pub fn crash_times<D: Detector>(size: usize, meshes: u64, crashes: usize) -> Vec<Duration> {
+pub(crate) fn crash_times<D: Detector>(size: usize, meshes: u64, crashes: usize) -> Vec<Duration> {
     let mut times = Vec::new();
     for seed in 0..meshes {
         let mut swarm = Swarm::<D>::at_rest(size, seed);
@@ -31,30 +31,30 @@ pub fn crash_times<D: Detector>(size: usize, meshes: u64, crashes: usize) -> Vec
 
 /// One cell of Lifeguard's grid.
 #[derive(Clone, Copy, Debug)]
-pub struct Grid {
+pub(crate) struct Grid {
     /// How many nodes there are.
-    pub size: usize,
+    pub(crate) size: usize,
     /// How many of them are slow, all at once.
-    pub slow: usize,
+    pub(crate) slow: usize,
     /// In which way.
-    pub slowness: Slowness,
+    pub(crate) slowness: Slowness,
     /// How long they are blocked each time.
-    pub anomaly: Duration,
+    pub(crate) anomaly: Duration,
     /// For how long it goes on.
-    pub time: Duration,
+    pub(crate) time: Duration,
     /// What else the run follows from.
-    pub seed: u64,
+    pub(crate) seed: u64,
 }
 
 /// Counts of false alarms, by the kind of node that was declared down.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Alarms {
+pub(crate) struct Alarms {
     /// A node that is not slow, anywhere.
-    pub healthy: u64,
+    pub(crate) healthy: u64,
     /// A node that is not slow, at one that is not either.
-    pub among_healthy: u64,
+    pub(crate) among_healthy: u64,
     /// A slow node, anywhere: it was blocked, and is back.
-    pub slow: u64,
+    pub(crate) slow: u64,
 }
 
 impl std::ops::AddAssign for Alarms {
@@ -67,7 +67,7 @@ impl std::ops::AddAssign for Alarms {
 
 /// The false alarms while some nodes are slow, and for a while after.
 #[must_use]
-pub fn false_alarms<D: Detector>(grid: Grid) -> Alarms {
+pub(crate) fn false_alarms<D: Detector>(grid: Grid) -> Alarms {
     let mut swarm = Swarm::<D>::at_rest(grid.size, grid.seed);
     swarm.alarms.clear();
     let until = swarm.now() + grid.time;
@@ -91,11 +91,11 @@ pub fn false_alarms<D: Detector>(grid: Grid) -> Alarms {
 
 /// How role changes spread.
 #[derive(Clone, Debug, Default)]
-pub struct Spread {
+pub(crate) struct Spread {
     /// How long each took until all knew of it, in order; those that were missed are left out.
-    pub times: Vec<Duration>,
+    pub(crate) times: Vec<Duration>,
     /// How many changes some node had not heard of after a minute.
-    pub missed: u64,
+    pub(crate) missed: u64,
 }
 
 impl std::ops::AddAssign for Spread {
@@ -107,7 +107,7 @@ impl std::ops::AddAssign for Spread {
 }
 
 /// A mesh in which random nodes change their roles.
-pub struct RoleChanges<D> {
+pub(crate) struct RoleChanges<D> {
     swarm: Swarm<D>,
     at_once: usize,
 }
@@ -115,7 +115,7 @@ pub struct RoleChanges<D> {
 impl<D: Detector> RoleChanges<D> {
     /// A mesh that loses `loss_percent` percent of its packets. At most `at_once` changes spread at a time, and on average as many are made in a second.
     #[must_use]
-    pub fn new(size: usize, loss_percent: u32, at_once: usize) -> Self {
+    pub(crate) fn new(size: usize, loss_percent: u32, at_once: usize) -> Self {
         let mut swarm = Swarm::<D>::at_rest(size, 1);
         swarm.set_loss(loss_percent);
         swarm.run(AFTERMATH);
@@ -123,7 +123,7 @@ impl<D: Detector> RoleChanges<D> {
     }
 
     /// How long it takes until all know of a role change, of the next `trials` changes.
-    pub fn measure(&mut self, trials: u64) -> Spread {
+    pub(crate) fn measure(&mut self, trials: u64) -> Spread {
         let mut missed = 0;
         for _ in 0..trials {
             missed += self.wait(self.at_once - 1);
@@ -156,7 +156,7 @@ impl<D: Detector> RoleChanges<D> {
 
 /// How many bytes each node gives to the network in a second while nothing happens.
 #[must_use]
-pub fn idle_bytes<D: Detector>(size: usize) -> f64 {
+pub(crate) fn idle_bytes<D: Detector>(size: usize) -> f64 {
     let mut swarm = Swarm::<D>::at_rest(size, 1);
     // The news of the start are told by then.
     swarm.run(PATIENCE);
@@ -168,16 +168,21 @@ pub fn idle_bytes<D: Detector>(size: usize) -> f64 {
 
 /// How a split healed.
 #[derive(Clone, Copy, Debug)]
-pub struct Healing {
+pub(crate) struct Healing {
     /// How long it took until all knew all; `None` if they did not within ten minutes.
-    pub time: Option<Duration>,
+    pub(crate) time: Option<Duration>,
     /// How many nodes had to go on in another incarnation.
-    pub renewed: u64,
+    pub(crate) renewed: u64,
 }
 
 /// How a split heals that lasted long enough for both sides to give up the other one: the first `smaller` nodes are apart.
 #[must_use]
-pub fn healing<D: Detector>(size: usize, smaller: usize, lasted: Duration, seed: u64) -> Healing {
+pub(crate) fn healing<D: Detector>(
+    size: usize,
+    smaller: usize,
+    lasted: Duration,
+    seed: u64,
+) -> Healing {
     let mut swarm = Swarm::<D>::at_rest(size, seed);
     swarm.split(|place| u32::from(place < smaller));
     swarm.run(lasted);
@@ -193,20 +198,25 @@ pub fn healing<D: Detector>(size: usize, smaller: usize, lasted: Duration, seed:
 
 /// How a mesh fared in which many restarted.
 #[derive(Clone, Copy, Debug)]
-pub struct Restarts {
+pub(crate) struct Restarts {
     /// How long it took after the last one until all knew all; `None` if they did not within two minutes.
-    pub time: Option<Duration>,
+    pub(crate) time: Option<Duration>,
     /// How often a node that ran was declared down by another one.
-    pub alarms: u64,
+    pub(crate) alarms: u64,
     /// How many had to go on in another incarnation than the one that they started in.
-    pub renewed: u64,
+    pub(crate) renewed: u64,
     /// Of how many others a node remembers something half a minute later, at most.
-    pub remembered: usize,
+    pub(crate) remembered: usize,
 }
 
 /// How a mesh fares in which so many nodes, drawn at random, restart one after the other within this time; each is back at once, with the same key.
 #[must_use]
-pub fn restarts<D: Detector>(size: usize, count: usize, within: Duration, seed: u64) -> Restarts {
+pub(crate) fn restarts<D: Detector>(
+    size: usize,
+    count: usize,
+    within: Duration,
+    seed: u64,
+) -> Restarts {
     let mut swarm = Swarm::<D>::at_rest(size, seed);
     swarm.alarms.clear();
     swarm.renewals = 0;
