@@ -21,8 +21,8 @@
 //! | `world` | runs a scenario on engines, over a simulated network of links |
 //! | `quic` | runs a scenario on whole nodes, over UDP in memory |
 //! | `check` | the reference model, which checks the promises at both levels |
-//! | `search` | many runs: sweeps, exhaustive searches, shrinking, planted bugs |
-//! | `report` | what a run records: trace, statistics, reach probes, diagrams |
+//! | `search` | many runs: exhaustive searches, planted bugs |
+//! | `report` | what a run records: trace, statistics, reach probes, frames |
 //! | `harness` | [`check()`] and [`Sim`], with which users test their own programs |
 //! | `clock`, `random` | the clocks of nodes and the seeded random streams, which all of these share |
 
@@ -40,9 +40,9 @@ mod world;
 pub use clock::Clock;
 pub use harness::{Check, Outage, Sim, Verdict, check, millis, secs};
 pub use report::film::Passage;
+pub use report::probe;
 pub use report::statistics::{Quantiles, Statistics};
 pub use report::trace::TraceHash;
-pub use report::{probe, show};
 #[cfg(feature = "qlog")]
 pub use run::run_qlog;
 pub use run::{Outcome, run, run_filmed, run_recorded, run_traced};
@@ -50,8 +50,7 @@ pub use scenario::{FAMILIES, Family, Impossible, Level, NODES_MAX, NetworkShape,
 pub use scenario::{plan, replay, words, workload};
 #[cfg(feature = "canaries")]
 pub use search::canary;
-pub use search::sweep::{Effect, Failure, Summary, Sweep};
-pub use search::{exhaust, pool, shrink};
+pub use search::{exhaust, pool};
 pub use world::schedule::Schedule;
 
 /// The examples of the guide are run as they stand there.

@@ -6,10 +6,8 @@
 //! - [`statistics`] counts messages, frames and bytes, and measures latencies.
 //! - [`probe`] notes which rare situations the run reached.
 //! - [`film`] records the frames and datagrams between engines.
-//! - [`show`] draws a filmed run as a space-time diagram.
 
 pub(crate) mod film;
 pub mod probe;
-pub mod show;
 pub(crate) mod statistics;
 pub(crate) mod trace;

@@ -1,9 +1,8 @@
 //! Searches over many scenarios for one that breaks a promise.
 //!
-//! Begin with [`sweep`], which runs a range of seeds.
+//! Sweeps over seeds and shrinking are part of the `rolecast-sim` command.
 //!
 //! - [`exhaust`] enumerates every partition and every set of dead links of a small mesh.
-//! - [`shrink`] reduces a failing scenario to the smallest one that breaks the same promise.
 //! - `canary` plants bugs in the engines, to show that a search finds them.
 //! - [`pool`] runs the jobs of a search on several threads.
 
@@ -11,5 +10,3 @@
 pub mod canary;
 pub mod exhaust;
 pub mod pool;
-pub mod shrink;
-pub(crate) mod sweep;

@@ -12,7 +12,6 @@ mod queues;
 mod quic;
 mod seeds;
 mod stop;
-mod tools;
 mod usage;
 
 use rolecast_sim::{Check, Sim, Verdict};

@@ -3,6 +3,7 @@
 mod args;
 #[cfg(feature = "canaries")]
 mod canaries;
+mod diagram;
 mod exhaust;
 mod memory;
 mod output;
@@ -11,6 +12,8 @@ mod reports;
 mod run;
 mod shrink;
 mod sweep;
+#[cfg(test)]
+mod tests;
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -150,15 +153,4 @@ fn code(held: bool) -> ExitCode {
 fn refuse(why: impl std::fmt::Display) -> ExitCode {
     anstream::eprintln!("rolecast-sim: {why}");
     ExitCode::from(2)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_command_line_is_well_formed() {
-        use clap::CommandFactory as _;
-        Cli::command().debug_assert();
-    }
 }

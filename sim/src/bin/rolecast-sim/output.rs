@@ -5,7 +5,9 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use anstyle::{AnsiColor, Style};
-use rolecast_sim::{Outcome, Scenario, Summary, replay, words};
+use rolecast_sim::{Outcome, Scenario, replay, words};
+
+use crate::sweep::runner::Summary;
 
 const GOOD: Style = AnsiColor::Green.on_default().bold();
 const BAD: Style = AnsiColor::Red.on_default().bold();

@@ -23,9 +23,10 @@ use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
 use rolecast_membership::Profile;
-use rolecast_sim::{Family, Level, Scenario, Statistics, Sweep, run};
+use rolecast_sim::{Family, Level, Scenario, Statistics, run};
 use serde::Serialize;
 
+use crate::sweep::runner::Sweep;
 use crate::{code, refuse};
 use membership::Extent;
 use whole_nodes::bench_quic;

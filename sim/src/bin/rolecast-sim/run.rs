@@ -8,10 +8,9 @@ use std::process::ExitCode;
 use clap::Args;
 use rolecast_sim::{
     Family, Level, NODES_MAX, Outcome, Scenario, replay as line, run, run_filmed, run_traced,
-    show as showing,
 };
 
-use crate::{args, code, memory, output, refuse};
+use crate::{args, code, diagram, memory, output, refuse};
 
 #[derive(Args)]
 pub(crate) struct RunArgs {
@@ -182,7 +181,7 @@ pub(crate) fn show(args: &ShowArgs) -> io::Result<ExitCode> {
         Err(code) => return Ok(code),
     };
     let outcome = run_filmed(&scenario);
-    if let Err(why) = fs::write(&args.html, showing::html(&scenario, &outcome)) {
+    if let Err(why) = fs::write(&args.html, diagram::html(&scenario, &outcome)) {
         let path = args.html.display();
         return Ok(refuse(format_args!("{path} cannot be written: {why}")));
     }

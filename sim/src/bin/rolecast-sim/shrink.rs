@@ -1,15 +1,17 @@
 //! `shrink`: the smallest scenario that still fails.
 
+pub(crate) mod shrinker;
+
 use std::io::{self, IsTerminal as _, Write};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_sim::shrink::{self as shrinking, Progress, Shrunk, Size};
 use rolecast_sim::{replay, run, words};
 
 use crate::args;
 use crate::run::read;
+use shrinker::{Progress, Shrunk, Size};
 
 #[derive(Args)]
 pub(crate) struct ShrinkArgs {
@@ -37,7 +39,7 @@ pub(crate) fn shrink(args: &ShrinkArgs) -> io::Result<ExitCode> {
             show_progress(&progress);
         }
     };
-    let shrunk = shrinking::shrink(
+    let shrunk = shrinker::shrink(
         scenario,
         Some(args.budget),
         |scenario| run(scenario).violation,

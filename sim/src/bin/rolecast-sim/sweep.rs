@@ -1,15 +1,18 @@
 //! `sweep`: many seeds.
 
+pub(crate) mod runner;
+
 use std::io::{self, IsTerminal as _, Write};
 use std::ops::Range;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use clap::Args;
-use rolecast_sim::{Family, Level, NODES_MAX, Summary, Sweep, TraceHash, regressions, run};
+use rolecast_sim::{Family, Level, NODES_MAX, TraceHash, regressions, run};
 
 use crate::output::Progress;
 use crate::{args, code, memory, output};
+use runner::{Summary, Sweep};
 
 #[derive(Args)]
 pub(crate) struct SweepArgs {

@@ -9,48 +9,48 @@ mod plainer;
 use std::mem::discriminant;
 use std::time::{Duration, Instant};
 
-use crate::check::{Broken, Violation};
-use crate::scenario::Scenario;
-use crate::scenario::plan::{Breakage, FaultPlan, Slot};
-use crate::scenario::workload::{Ask, Workload};
+use rolecast_sim::Scenario;
+use rolecast_sim::check::{Broken, Violation};
+use rolecast_sim::plan::{Breakage, FaultPlan, Slot};
+use rolecast_sim::workload::{Ask, Workload};
 
 /// What came of shrinking.
 #[derive(Clone, Debug)]
-pub struct Shrunk {
+pub(crate) struct Shrunk {
     /// The smallest scenario that was found.
-    pub scenario: Scenario,
+    pub(crate) scenario: Scenario,
     /// How it breaks the promise.
-    pub violation: Violation,
+    pub(crate) violation: Violation,
     /// How many scenarios were run.
-    pub runs: u64,
+    pub(crate) runs: u64,
     /// Whether nothing more could be taken away; if not, there was no time left.
-    pub complete: bool,
+    pub(crate) complete: bool,
 }
 
 /// How far shrinking has come.
 #[derive(Clone, Copy, Debug)]
-pub struct Progress {
+pub(crate) struct Progress {
     /// How many scenarios were run.
-    pub runs: u64,
+    pub(crate) runs: u64,
     /// What is left of it.
-    pub size: Size,
+    pub(crate) size: Size,
 }
 
 /// How large a scenario is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize)]
-pub struct Size {
+pub(crate) struct Size {
     /// Places that are used.
-    pub nodes: usize,
+    pub(crate) nodes: usize,
     /// Faults.
-    pub faults: usize,
+    pub(crate) faults: usize,
     /// Operations.
-    pub operations: usize,
+    pub(crate) operations: usize,
 }
 
 impl Size {
     /// The size of this scenario.
     #[must_use]
-    pub fn of(scenario: &Scenario) -> Self {
+    pub(crate) fn of(scenario: &Scenario) -> Self {
         Size {
             nodes: scenario.starts_us.iter().flatten().count(),
             faults: scenario.plan.faults.len(),
@@ -62,7 +62,7 @@ impl Size {
 /// Shrinks a scenario; `None` if it breaks no promise.
 ///
 /// `fails` runs a scenario and gives the promise that it broke, and `on_progress` is told of every step.
-pub fn shrink(
+pub(crate) fn shrink(
     scenario: Scenario,
     budget: Option<Duration>,
     fails: impl FnMut(&Scenario) -> Option<Violation>,
@@ -236,7 +236,7 @@ where
 
 /// Whether two failures break the same promise, whatever the message and the node.
 #[must_use]
-pub fn same_promise(one: &Broken, other: &Broken) -> bool {
+pub(crate) fn same_promise(one: &Broken, other: &Broken) -> bool {
     match (one, other) {
         // Of these there is one for each thing that does not come to rest, and for each queue.
         (Broken::Livelock { what: one }, Broken::Livelock { what: other })

@@ -1,13 +1,22 @@
-//! What a failure is good for: it is replayed from its line, and gets small.
+//! Tests of the command's tools: replaying, shrinking and drawing a failure, and sweeping seeds.
 
 use std::time::Duration;
 
+use clap::CommandFactory as _;
 use rolecast_protocol::Canary;
 use rolecast_sim::check::Broken;
 use rolecast_sim::exhaust::Exhaust;
 use rolecast_sim::plan::{Breakage, Fault};
-use rolecast_sim::shrink::{Size, shrink};
-use rolecast_sim::{Level, Scenario, Sweep, canary, replay, run, run_filmed, show};
+use rolecast_sim::{Level, Scenario, canary, replay, run, run_filmed};
+
+use crate::shrink::shrinker::{Size, shrink};
+use crate::sweep::runner::Sweep;
+use crate::{Cli, diagram};
+
+#[test]
+fn the_command_line_is_well_formed() {
+    Cli::command().debug_assert();
+}
 
 /// The first scenario in which a forgotten relay breaks agreement on a message of a crashed sender.
 ///
@@ -57,7 +66,7 @@ fn a_failure_shrinks_to_a_few_nodes_and_faults() {
 fn a_diagram_is_one_file_that_needs_nothing_else() {
     let scenario = failing();
     let outcome = run_filmed(&scenario);
-    let html = show::html(&scenario, &outcome);
+    let html = diagram::html(&scenario, &outcome);
     assert!(html.contains("agreement: message"));
     // The name of SVG's elements is no address that is asked for anything.
     let addresses = html.matches("://").count();

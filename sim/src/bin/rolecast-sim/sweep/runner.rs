@@ -6,102 +6,102 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use crate::report::probe::Probe;
-use crate::run::{Outcome, run};
-use crate::scenario::plan::{FaultKind, Slot};
-use crate::scenario::replay;
-use crate::scenario::{Family, Level, Scenario};
-use crate::search::pool;
+use rolecast_sim::plan::{FaultKind, Slot};
+use rolecast_sim::pool;
+use rolecast_sim::probe::Probe;
+use rolecast_sim::replay;
+use rolecast_sim::{Family, Level, Scenario};
+use rolecast_sim::{Outcome, run};
 
 /// Which seeds to run, and how.
 #[derive(Clone, Debug)]
-pub struct Sweep {
+pub(crate) struct Sweep {
     /// The seeds; the end is not among them.
-    pub seeds: Range<u64>,
+    pub(crate) seeds: Range<u64>,
     /// Scenarios to run before all seeds, whatever the budget.
-    pub first: Vec<Scenario>,
+    pub(crate) first: Vec<Scenario>,
     /// The family of every run; drawn from the seed if not given.
-    pub family: Option<&'static Family>,
+    pub(crate) family: Option<&'static Family>,
     /// How many nodes each run has; drawn from the seed if not given.
-    pub nodes: Option<Slot>,
+    pub(crate) nodes: Option<Slot>,
     /// What is run of each: engines, or whole nodes.
-    pub level: Level,
+    pub(crate) level: Level,
     /// How many threads run seeds.
-    pub jobs: usize,
+    pub(crate) jobs: usize,
     /// No seed is begun after so much real time.
-    pub budget: Option<Duration>,
+    pub(crate) budget: Option<Duration>,
 }
 
 /// What came of a sweep.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Summary {
+pub(crate) struct Summary {
     /// How many seeds ran.
-    pub runs: u64,
+    pub(crate) runs: u64,
     /// How many seeds were asked for.
-    pub asked: u64,
+    pub(crate) asked: u64,
     /// The seeds at which a promise was broken.
-    pub failures: Vec<Failure>,
+    pub(crate) failures: Vec<Failure>,
     /// For each kind of fault how often it was drawn, and how often something came of it.
-    pub faults: BTreeMap<&'static str, Effect>,
+    pub(crate) faults: BTreeMap<&'static str, Effect>,
     /// Kinds of faults that were drawn and never had an effect: they test nothing.
-    pub faults_without_effect: Vec<&'static str>,
+    pub(crate) faults_without_effect: Vec<&'static str>,
     /// How many runs came to each probe.
-    pub probes: BTreeMap<&'static str, u64>,
+    pub(crate) probes: BTreeMap<&'static str, u64>,
     /// The probes that no run came to.
-    pub probes_never_hit: Vec<&'static str>,
+    pub(crate) probes_never_hit: Vec<&'static str>,
     /// How many seeds ran a second time, in a fresh process.
-    pub ran_again: u64,
+    pub(crate) ran_again: u64,
     /// The seeds that gave another run there.
-    pub not_repeated: Vec<u64>,
+    pub(crate) not_repeated: Vec<u64>,
     /// What engines were told and what they said, in all runs together.
-    pub events: u64,
+    pub(crate) events: u64,
     /// Multicast messages accepted.
-    pub messages: u64,
+    pub(crate) messages: u64,
     /// Multicast messages put into inboxes.
-    pub deliveries: u64,
+    pub(crate) deliveries: u64,
     /// Calls accepted.
-    pub calls: u64,
+    pub(crate) calls: u64,
     /// Gaps put into inboxes.
-    pub gaps: u64,
+    pub(crate) gaps: u64,
     /// Nodes declared down while they lived.
-    pub renewals: u64,
+    pub(crate) renewals: u64,
     /// Virtual time of all runs together, in seconds.
-    pub virtual_s: u64,
+    pub(crate) virtual_s: u64,
     /// Real time, in seconds.
-    pub wall_s: f64,
+    pub(crate) wall_s: f64,
     /// Seeds in a minute of real time.
-    pub seeds_per_minute: f64,
+    pub(crate) seeds_per_minute: f64,
     /// Events in a second of real time.
-    pub events_per_second: f64,
+    pub(crate) events_per_second: f64,
 }
 
 /// A seed at which a promise was broken.
 #[derive(Clone, Debug, Serialize)]
-pub struct Failure {
+pub(crate) struct Failure {
     /// The seed.
-    pub seed: u64,
+    pub(crate) seed: u64,
     /// How many nodes there were.
-    pub nodes: Slot,
+    pub(crate) nodes: Slot,
     /// The family that its scenario is of.
-    pub family: String,
+    pub(crate) family: String,
     /// The broken promise.
-    pub violation: String,
+    pub(crate) violation: String,
     /// The command that repeats it, with the line that holds the whole scenario.
-    pub replay: String,
+    pub(crate) replay: String,
 }
 
 /// How often a kind of fault was drawn, and mattered.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub struct Effect {
+pub(crate) struct Effect {
     /// How often it was drawn.
-    pub drawn: u64,
+    pub(crate) drawn: u64,
     /// How often something came of it.
-    pub effective: u64,
+    pub(crate) effective: u64,
 }
 
 impl Sweep {
     /// Runs the seeds; `on_outcome` sees every outcome in the order of the seeds.
-    pub fn run(&self, mut on_outcome: impl FnMut(&Outcome)) -> Summary {
+    pub(crate) fn run(&self, mut on_outcome: impl FnMut(&Outcome)) -> Summary {
         let start = Instant::now();
         let first = self.first.len();
         let rest = self.seeds.end.saturating_sub(self.seeds.start);
@@ -133,7 +133,7 @@ impl Sweep {
 
     /// The scenario that a seed stands for in this sweep.
     #[must_use]
-    pub fn scenario(&self, seed: u64) -> Scenario {
+    pub(crate) fn scenario(&self, seed: u64) -> Scenario {
         self.at_level(match self.family {
             Some(family) => Scenario::draw_from(family, seed, self.nodes),
             None => Scenario::draw(seed, self.nodes),
@@ -151,7 +151,7 @@ impl Sweep {
 impl Summary {
     /// Whether every promise held, every run can be repeated, and no kind of fault was for nothing.
     #[must_use]
-    pub fn held(&self) -> bool {
+    pub(crate) fn held(&self) -> bool {
         self.failures.is_empty()
             && self.not_repeated.is_empty()
             && self.faults_without_effect.is_empty()

@@ -11,16 +11,16 @@ use rolecast_membership::Event as MembershipEvent;
 use rolecast_protocol::{Answer, Event, Gap, StreamKind};
 use serde::Serialize;
 
-use crate::check::{Name, Observation, ProcessId, Recorded};
-use crate::run::Outcome;
-use crate::scenario::Scenario;
-use crate::scenario::plan::{Breakage, Fault, Slot};
-use crate::scenario::replay;
-use crate::scenario::words;
+use rolecast_sim::Outcome;
+use rolecast_sim::Scenario;
+use rolecast_sim::check::{Name, Observation, ProcessId, Recorded};
+use rolecast_sim::plan::{Breakage, Fault, Slot};
+use rolecast_sim::replay;
+use rolecast_sim::words;
 
-/// The diagram of a run that was filmed ([`crate::run_filmed`]).
+/// The diagram of a run that was filmed ([`rolecast_sim::run_filmed`]).
 #[must_use]
-pub fn html(scenario: &Scenario, outcome: &Outcome) -> String {
+pub(crate) fn html(scenario: &Scenario, outcome: &Outcome) -> String {
     let diagram = Diagram::of(scenario, outcome);
     let json = serde_json::to_string(&diagram).expect("diagrams are plain data");
     // Only this sequence could end the script element.
@@ -28,7 +28,7 @@ pub fn html(scenario: &Scenario, outcome: &Outcome) -> String {
     PAGE.replace("/*DIAGRAM*/", &json)
 }
 
-const PAGE: &str = include_str!("show/page.html");
+const PAGE: &str = include_str!("diagram/page.html");
 
 /// The most marks and arrows in a diagram; beyond that, those nearest to the end are kept.
 const MARKS_MAX: usize = 6_000;
