@@ -128,6 +128,7 @@ fn crates_depend_on_each_other_one_way() {
             ],
         ),
         ("rolecast-gateway", &["rolecast"]),
+        ("rolecast-usage", &[]),
         (SUPPORT, &[]),
         (
             "rolecast-instructions",
@@ -139,7 +140,12 @@ fn crates_depend_on_each_other_one_way() {
         ),
         (
             "rolecast-cli",
-            &["rolecast", "rolecast-gateway", "rolecast-host"],
+            &[
+                "rolecast",
+                "rolecast-gateway",
+                "rolecast-host",
+                "rolecast-usage",
+            ],
         ),
         (
             "rolecast-sim",
@@ -148,6 +154,7 @@ fn crates_depend_on_each_other_one_way() {
                 "rolecast-membership",
                 "rolecast-protocol",
                 "rolecast-queue",
+                "rolecast-usage",
             ],
         ),
     ]);

@@ -7,7 +7,6 @@ mod diagram;
 mod exhaust;
 mod memory;
 mod output;
-mod parse;
 mod reports;
 mod run;
 mod shrink;
@@ -91,9 +90,9 @@ struct ScenariosArgs {
 
 fn main() -> ExitCode {
     memory::use_large_pages();
-    let command = match parse::command_line::<Cli>() {
+    let command = match rolecast_usage::parse(std::env::args_os()) {
         Ok(Cli { command }) => command,
-        Err(code) => return code,
+        Err(complaint) => return refuse(complaint),
     };
     match carry_out(command) {
         Ok(code) => code,

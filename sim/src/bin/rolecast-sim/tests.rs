@@ -1,4 +1,4 @@
-//! Tests of the command's tools: replaying, shrinking and drawing a failure, and sweeping seeds.
+//! Tests of the command: its arguments, replaying, shrinking and drawing a failure, and sweeping seeds.
 
 use std::time::Duration;
 
@@ -16,6 +16,31 @@ use crate::{Cli, diagram};
 #[test]
 fn the_command_line_is_well_formed() {
     Cli::command().debug_assert();
+}
+
+#[test]
+fn a_complaint_becomes_one_sentence() {
+    for (line, sentence) in [
+        (
+            "rolecast-sim run --sed 1",
+            "unexpected argument '--sed' found; a similar argument exists: '--seed'; `rolecast-sim run --help` tells more",
+        ),
+        (
+            "rolecast-sim replay",
+            "the following required arguments were not provided: <LINE>; `rolecast-sim replay --help` tells more",
+        ),
+        (
+            "rolecast-sim run --seed x",
+            "invalid value 'x' for '--seed <SEED>': invalid digit found in string; `rolecast-sim run --help` tells more",
+        ),
+        (
+            "rolecast-sim hashe",
+            "unrecognized subcommand 'hashe'; `rolecast-sim --help` tells more",
+        ),
+    ] {
+        let parsed = rolecast_usage::parse::<Cli>(line.split(' '));
+        assert_eq!(parsed.err().as_deref(), Some(sentence));
+    }
 }
 
 /// The first scenario in which a forgotten relay breaks agreement on a message of a crashed sender.

@@ -1,27 +1,30 @@
-//! From the words of the command line to a command, or to one sentence that says what is wrong with them.
+//! Parses a command line with clap, and condenses a usage error into one sentence.
+//!
+//! The commands `rolecast` and `rolecast-sim` share this crate; it changes without notice.
 
-use std::process::ExitCode;
+use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Command, Parser};
 
-use crate::refuse;
-
-/// The command line; help and version are printed here, and end the process.
+/// Parses `args`, the first of which is the program's name.
+///
+/// If they ask for the help or the version, it prints that and ends the process.
 ///
 /// # Errors
-/// What is wrong was said, and the process is to end with this code.
-pub(crate) fn command_line<C: Parser>() -> Result<C, ExitCode> {
-    C::try_parse().map_err(|error| {
-        let teaches = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
-        if !error.use_stderr() || teaches {
+/// One sentence that says what is wrong with the arguments.
+pub fn parse<C: Parser>(args: impl IntoIterator<Item: Into<OsString>>) -> Result<C, String> {
+    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+    C::try_parse_from(&args).map_err(|error| {
+        let shows_help = error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand;
+        if !error.use_stderr() || shows_help {
             error.exit();
         }
-        let words = std::env::args_os().skip(1);
+        let words = args.iter().skip(1);
         let words: Vec<String> = words
             .map(|word| word.to_string_lossy().into_owned())
             .collect();
-        refuse(complaint(error, &C::command(), &words))
+        complaint(error, &C::command(), &words)
     })
 }
 
@@ -50,7 +53,7 @@ fn asked<'a>(cli: &'a Command, words: &[String]) -> Vec<&'a Command> {
     path
 }
 
-/// Removes hidden subcommands from those that an error lists.
+/// Removes the hidden subcommands from the list in an error.
 fn hide(error: &mut clap::Error, command: &Command) {
     let is_shown = |name: &String| {
         let subcommand = command.find_subcommand(name);
@@ -85,40 +88,4 @@ fn sentence(text: &str, command: &str) -> String {
     }
     parts.push(format!("`{command} --help` tells more"));
     parts.join("; ")
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::CommandFactory as _;
-
-    use super::*;
-    use crate::Cli;
-
-    #[test]
-    fn a_complaint_becomes_one_sentence() {
-        for (line, sentence) in [
-            (
-                "rolecast-sim run --sed 1",
-                "unexpected argument '--sed' found; a similar argument exists: '--seed'; `rolecast-sim run --help` tells more",
-            ),
-            (
-                "rolecast-sim replay",
-                "the following required arguments were not provided: <LINE>; `rolecast-sim replay --help` tells more",
-            ),
-            (
-                "rolecast-sim run --seed x",
-                "invalid value 'x' for '--seed <SEED>': invalid digit found in string; `rolecast-sim run --help` tells more",
-            ),
-            (
-                "rolecast-sim hashe",
-                "unrecognized subcommand 'hashe'; `rolecast-sim --help` tells more",
-            ),
-        ] {
-            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            let error = Cli::try_parse_from(&words)
-                .err()
-                .expect("something is wrong");
-            assert_eq!(complaint(error, &Cli::command(), &words[1..]), sentence);
-        }
-    }
 }
