@@ -38,8 +38,8 @@ from page import (
 )
 
 RECOMMENDED = Path(__file__).parents[2] / "contrib" / "nginx.conf"
-# Less than the 5 s after which a keep-alive comment could push an event out.
-AT_ONCE_S = 4.0
+# Less than the 4 s after which a keep-alive comment could push an event out.
+AT_ONCE_S = 3.5
 TOKEN = "sixteen-letters-or-more"
 
 

@@ -137,6 +137,11 @@ impl Api {
         self.jobs.begin_drain()
     }
 
+    /// Whether the node is about to leave, and accepts no more jobs.
+    pub(crate) fn is_draining(&self) -> bool {
+        self.jobs.is_draining() || self.tickets.is_closed()
+    }
+
     pub(crate) fn is_stopping(&self) -> bool {
         self.tenant
             .as_ref()
@@ -218,6 +223,14 @@ impl Api {
             ["v1", "roles", role, "messages"] if is_post => {
                 let role = sending::role_name_or_pattern(role)?;
                 self.send(role, &query(&sending::PARAMETERS)?, body).await?
+            }
+            ["v1", "roles", role, "messages"] if method == Method::DELETE => {
+                let query = query(&["after"])?;
+                let missing =
+                    || Problem::malformed("name the last event that was handled: after=ID");
+                self.readers
+                    .hand_back(&role_name(role)?, query.text("after").ok_or_else(missing)?)?;
+                no_content()
             }
             ["v1", "roles", role, "messages"] => {
                 let options = ClaimOptions::parse(&query(&["unique", "lease", "renew"])?)?;
@@ -400,7 +413,7 @@ impl Api {
         if members.is_empty() {
             return Err(not_ready("the node is closed".to_owned()));
         }
-        if self.jobs.is_draining() {
+        if self.is_draining() {
             return Err(not_ready("the node is stopping".to_owned()));
         }
         let is_alone = members
@@ -450,7 +463,7 @@ fn methods(path: &[&str]) -> Option<&'static str> {
         ]
         | ["v1", "roles" | "queues" | "programs", _] => "GET, HEAD",
         ["v1", "payloads", _] => "GET",
-        ["v1", "roles", _, "messages"] => "GET, HEAD, POST",
+        ["v1", "roles", _, "messages"] => "GET, HEAD, POST, DELETE",
         ["v1", "tickets", _] => "GET, HEAD, DELETE",
         ["v1", "claims", _] => "DELETE",
         ["v1", "roles", _, "requests"]

@@ -10,10 +10,10 @@ use bytes::{Bytes, BytesMut};
 use serde_json::json;
 use tokio::time::Instant;
 
-/// How often an idle stream sends a keep-alive.
-pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// An SSE comment, which readers ignore.
-pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n\n");
+/// The interval of keep-alive comments: below the 5 s after which httpx gives up by default.
+pub(crate) const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(4);
+/// A comment. It has no blank line behind it, which some clients take for an empty event.
+pub(crate) const KEEP_ALIVE: Bytes = Bytes::from_static(b":\n");
 /// How long a disconnected reader may resume.
 pub(crate) const RECONNECT_GRACE: Duration = Duration::from_secs(30);
 /// How many events a reader may fall behind.
@@ -67,7 +67,7 @@ pub(crate) struct Backlog {
     last_reader: u64,
     /// The reader that round-robin chose last.
     last_chosen: u64,
-    /// The number of the first event that no reader has been given.
+    /// The number of the first event that none of the expired readers was given.
     first_unsent: u64,
     is_closed: bool,
 }
@@ -152,7 +152,10 @@ impl Backlog {
     /// If no other reader is connected, the new one takes over the unread events.
     fn add_reader(&mut self) -> Cursor {
         let next = match self.connected_readers() {
-            0 => self.first_unsent,
+            0 => {
+                let sent = self.readers.values().map(|reader| reader.next);
+                sent.fold(self.first_unsent, u64::max)
+            }
             _ => self.end(),
         };
         self.last_reader += 1;
@@ -192,6 +195,19 @@ impl Backlog {
         }
     }
 
+    /// Ends a reader that has handled nothing after the event with `last_id`, so that the next reader gets the rest. Returns false if the id is unknown.
+    pub(crate) fn hand_back(&mut self, now: Instant, last_id: &str) -> bool {
+        let known = self.find(last_id);
+        let Some((reader, next)) = known.filter(|(reader, _)| self.readers.contains_key(reader))
+        else {
+            return false;
+        };
+        // No connection has this cursor, so the reader's own ends.
+        let cursor = self.reconnect(reader, next);
+        self.leave(now, cursor);
+        true
+    }
+
     /// Reassigns a disconnected reader's events to another reader, or to the next one that connects.
     fn reassign(&mut self, from: u64) {
         for (event, request) in self.take_unread(from) {
@@ -223,7 +239,11 @@ impl Backlog {
     pub(crate) fn expire_disconnected(&mut self, now: Instant) {
         self.readers.retain(|_, reader| {
             let disconnected_at = reader.disconnected_at;
-            disconnected_at.is_none_or(|disconnected_at| now < disconnected_at + RECONNECT_GRACE)
+            let stays = disconnected_at.is_none_or(|since| now < since + RECONNECT_GRACE);
+            if !stays {
+                self.first_unsent = self.first_unsent.max(reader.next);
+            }
+            stays
         });
     }
 
@@ -342,7 +362,6 @@ impl Backlog {
             }
             reader.next += 1;
         }
-        self.first_unsent = self.first_unsent.max(reader.next);
         match chunk.is_empty() {
             false => Ok(Some(chunk.freeze())),
             true if self.is_closed => Err(Closed),
@@ -363,7 +382,13 @@ pub(crate) struct Closed;
 /// Formats an event, without its id.
 pub(crate) fn event(name: &str, data: &impl serde::Serialize) -> Bytes {
     let data = serde_json::to_string(data).expect("it has string keys and no maps of its own");
-    // JSON has no line ends outside of its strings, where they are escaped.
+    // JSON escapes line ends, except for these, at which some clients also split a stream.
+    let data = match data.is_ascii() {
+        true => data,
+        false => (data.replace('\u{85}', "\\u0085"))
+            .replace('\u{2028}', "\\u2028")
+            .replace('\u{2029}', "\\u2029"),
+    };
     format!("event: {name}\ndata: {data}\n\n").into()
 }
 
@@ -460,6 +485,26 @@ mod tests {
         backlog.leave(Instant::now(), old);
         let (new, _) = join(&mut backlog, None);
         assert_eq!(read(&mut backlog, new).0, [2, 3]);
+    }
+
+    #[test]
+    fn a_reader_hands_back_what_it_has_not_handled() {
+        let mut backlog = Backlog::new(7);
+        let (old, _) = join(&mut backlog, None);
+        push(&mut backlog, 0..3, Recipient::All);
+        push(&mut backlog, 3..4, Recipient::One(None));
+        assert_eq!(read(&mut backlog, old).0, [0, 1, 2, 3]);
+        assert!(!backlog.hand_back(Instant::now(), "7-2-1"));
+        assert!(backlog.hand_back(Instant::now(), "7-1-1"));
+        assert!(backlog.read(old).is_err());
+        let (new, _) = join(&mut backlog, None);
+        assert_eq!(read(&mut backlog, new).0, [1, 2, 3]);
+    }
+
+    #[test]
+    fn an_event_has_no_line_separator_of_unicode() {
+        let sent = event("n", &"é\u{2028}\u{85}");
+        assert_eq!(sent, "event: n\ndata: \"é\\u2028\\u0085\"\n\n");
     }
 
     #[test]

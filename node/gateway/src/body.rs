@@ -64,6 +64,7 @@ pub(crate) async fn read(
     budget: &MemoryBudget,
 ) -> Result<(Bytes, Permit), Problem> {
     if body.size_hint().lower() > bytes_max as u64 {
+        discard(body).await;
         return Err(Problem::too_large(bytes_max));
     }
     let mut permit = budget.reserve(0)?;
@@ -73,6 +74,7 @@ pub(crate) async fn read(
         let piece = piece.map_err(|error| read_failed(&error))?;
         let bytes = first.len() + all.len() + piece.len();
         if bytes > bytes_max {
+            discard(body).await;
             return Err(Problem::too_large(bytes_max));
         }
         budget.grow(&mut permit, bytes)?;
@@ -91,6 +93,12 @@ pub(crate) async fn read(
         false => all.freeze(),
     };
     Ok((whole, permit))
+}
+
+/// Reads the rest of a body that is refused, for a moment: a proxy that cannot finish sending reports 502 instead of the refusal.
+async fn discard(mut body: Incoming) {
+    let reading = async { while let Some(Ok(_)) = body.frame().await {} };
+    let _ = timeout(Duration::from_secs(2), reading).await;
 }
 
 /// Streams a body, starting with the bytes that were already read.

@@ -69,6 +69,18 @@ impl Hub {
         stream::iter([first]).chain(rest).boxed()
     }
 
+    /// See [`Backlog::hand_back`].
+    pub(crate) fn hand_back(&self, last_id: &str) -> bool {
+        let mut backlog = self.backlog();
+        let is_known = backlog.hand_back(Instant::now(), last_id);
+        if is_known {
+            self.readers.send_replace(backlog.connected_readers());
+        }
+        drop(backlog);
+        self.wake_readers();
+        is_known
+    }
+
     pub(crate) fn readers(&self) -> usize {
         *self.readers.borrow()
     }

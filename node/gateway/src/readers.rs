@@ -9,6 +9,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use hyper::StatusCode;
 use rolecast::{Inbox, Node, RegisterError, RoleName};
 use serde_json::json;
 use tokio::sync::watch;
@@ -74,6 +75,16 @@ impl Readers {
         self.hubs().insert(role.clone(), Arc::clone(&hub));
         tokio::spawn(Arc::clone(self).feed(role, hub, inbox));
         Ok(events)
+    }
+
+    /// Ends a reader, and leaves the events after `last_id` to the next one.
+    pub(crate) fn hand_back(&self, role: &RoleName, last_id: &str) -> Result<(), Problem> {
+        let hub = self.hubs().get(role).cloned();
+        let detail = "this node knows no reader with that event id";
+        match hub.is_some_and(|hub| hub.hand_back(last_id)) {
+            true => Ok(()),
+            false => Err(Problem::new(StatusCode::NOT_FOUND, "gone", detail)),
+        }
     }
 
     pub(crate) fn all(&self) -> Vec<Arc<Hub>> {

@@ -3,10 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hyper::Response;
 use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
-use rolecast::{Answer, Channel, NoAnswer, NodeId, Receipt, Refusal, RoleName, SendError, Unknown};
+use hyper::{Response, StatusCode};
+use rolecast::{
+    Answer, Channel, NoAnswer, NodeId, NotSent, Receipt, Refusal, RoleName, SendError, Unknown,
+};
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
@@ -57,7 +59,8 @@ impl Api {
                 let (payload, _permit) =
                     body::read(body, BODY_BYTES_MAX, &self.new_work_budget).await?;
                 let ordered = channel.total_order();
-                let receipt = ordered.multicast(payload).timeout(limit).await?;
+                let sent = ordered.multicast(payload).timeout(limit).await;
+                let receipt = sent.map_err(not_ordered)?;
                 return Ok(object(&json!({ "position": receipt.position() })));
             }
             (Some("total"), Some(_)) => {
@@ -205,6 +208,17 @@ fn describe_answer(answer: Answer) -> Value {
         }
     }
     object
+}
+
+/// A timeout of a message in total order is the electors' doing, not a slow holder's.
+fn not_ordered(error: SendError) -> Problem {
+    let detail = "no majority of the electors has answered in time: `rolecast electors` shows them, and `rolecast node --elector 1/1` starts one";
+    match error {
+        SendError::NotSent(NotSent::TimedOut) => {
+            Problem::new(StatusCode::SERVICE_UNAVAILABLE, "no-quorum", detail)
+        }
+        error => error.into(),
+    }
 }
 
 /// The destination of a message: a role, or a pattern such as `orders:*`.

@@ -307,17 +307,27 @@ pub struct Drain {
 }
 
 impl Drain {
-    /// Stops accepting and handing out jobs; returns how many are held by workers or have a ticket.
+    /// Stops accepting jobs; returns how many have a ticket or, without any, are held by workers.
+    ///
+    /// Workers get further jobs only while there are tickets, whose jobs would end with the node.
     #[must_use]
     pub fn begin(&self) -> usize {
-        let taken: usize = self.apis().map(|api| api.begin_drain()).sum();
-        taken + self.api.tickets.unfinished()
+        match self.api.tickets.close() {
+            0 => self.stop_workers(),
+            tickets => tickets,
+        }
     }
 
-    /// Resolves when the workers have no job, the jobs of tickets have ended or stalled, and the nodes of instances have left. Cancel safe.
+    /// Hands out no more jobs; returns how many the workers have.
+    fn stop_workers(&self) -> usize {
+        self.apis().map(|api| api.begin_drain()).sum()
+    }
+
+    /// Resolves when the jobs of tickets have ended or stalled, the workers have no job, and the nodes of instances have left. Cancel safe.
     pub async fn finished(&self) {
         let mut had_jobs = self.api.tickets.unfinished() > 0;
         self.api.tickets.drain().await;
+        self.stop_workers();
         for api in self.apis() {
             had_jobs |= api.jobs.drained().await;
         }

@@ -110,7 +110,7 @@ impl Api {
     /// Refuses a job at a limit; the result counts its request as a caller.
     fn admit_job(&self, options: &JobOptions) -> Result<impl Drop, Problem> {
         let caller = self.admit_caller()?;
-        if self.jobs.is_draining() {
+        if self.is_draining() {
             return Err(Problem::draining());
         }
         if options.wait.is_some() {

@@ -53,6 +53,7 @@ struct Table {
     /// The tickets of `outcomes`, and some that were deleted, in the order of their ends.
     ended: VecDeque<(Instant, u64)>,
     result_bytes: usize,
+    is_closed: bool,
 }
 
 /// Dropping it cancels the job.
@@ -81,6 +82,17 @@ impl Tickets {
                 "{TICKETS_MAX} jobs with tickets wait at this node: try again later"
             ))),
         }
+    }
+
+    /// Marks the start of the node's shutdown; returns how many jobs are unfinished.
+    pub(crate) fn close(&self) -> usize {
+        let mut table = self.table();
+        table.is_closed = true;
+        table.unfinished.len()
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.table().is_closed
     }
 
     /// Keeps a job until it has ended, and then its outcome; returns the ticket's number.

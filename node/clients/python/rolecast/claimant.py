@@ -38,6 +38,7 @@ _RENEW_EVERY_MIN_S = 0.02
 # Timers stand still while the machine is suspended, so the lease's clock is read this often.
 _LOOK_EVERY_S = 0.25
 _RELEASE_WITHIN_S = 0.5
+_VERDICT_WITHIN_S = 5.0
 # A node that ends every claim at once is not asked more often.
 _CLAIM_AGAIN_AFTER_S = 0.2
 # What is kept for an owner that does not read, and how long it may take to begin. These are guesses.
@@ -86,6 +87,8 @@ class Claimant:
         self._readers = 1
         self._warn_at: float | None = None
         self._has_warned = False
+        # The last event that said why the program does not own the role.
+        self._verdict: str | None = None
         _claimants.add(self)
         for name, target in (("rolecast-claim", self._read), ("rolecast-renew", self._renew)):
             threading.Thread(target=target, name=name, daemon=True).start()
@@ -135,6 +138,11 @@ class Claimant:
                 self._count_reader(-1)
             return self._announced
 
+    def poll_verdict(self) -> Lease | bool | None:
+        """Give the lease, False once the node has said that the program has to wait, or None."""
+        with self._changed:
+            return self.poll_lease() or (None if self._verdict is None else False)
+
     def poll_owned(self, lease: Lease) -> Arrival | bool | None:
         """Give the next event under this lease, None if there is none yet, or False after it."""
         with self._changed:
@@ -151,9 +159,11 @@ class Claimant:
 
     def too_late(self, timeout: float | None) -> RolecastError:
         """Make the error for a program that did not become the owner in time."""
-        why = "another program owns it, or the electors do not answer"
-        if self._claim is None:
-            why = f"no node answers at {self._caller.endpoint.address}"
+        why = "no majority of the electors answers; `rolecast node --elector 1/1` starts one"
+        if self._verdict == "taken":
+            why = "another program owns it"
+        elif self._claim is None and not self._source.is_connected:
+            why = f"no node with electors answers at {self._caller.endpoint.address}"
         detail = f"this program did not get the role {self.role} within {timeout} s: {why}"
         return NotSent(detail, type="timeout")
 
@@ -311,6 +321,10 @@ class Claimant:
     def _on_event(self, arrival: Arrival) -> None:
         name, data = arrival
         with self._changed:
+            if name == "no-quorum" and self._verdict != name:
+                logger.warning("role %s waits for a majority of the electors", self.role)
+            if name in ("taken", "no-quorum"):
+                self._verdict = name
             if name in ("lost", "closed"):
                 self._end_claim(data.get("reason", "lease") if name == "lost" else "closed")
             if name == "owner" and self._claim is not None:
@@ -431,6 +445,11 @@ class BaseOwnership:
 
     def _poll(self) -> Arrival | bool | None:
         return self._claimant.poll_owned(self._lease)
+
+
+def verdict_within(timeout: float | None) -> float:
+    """Say how much longer `own` waits for the electors' first answer, so that `timeout=0` tries once."""
+    return max(0.0, _VERDICT_WITHIN_S - (timeout or 0.0))
 
 
 def _quick(method: str, path: str, within: float) -> Call:

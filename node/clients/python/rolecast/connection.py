@@ -147,7 +147,7 @@ class Connections:
         except OSError as error:
             connection.close()
             raise address.unreachable(error) from error
-        keep_alive(connection.sock)
+        prepare(connection.sock)
         return connection
 
     def close(self) -> None:
@@ -162,8 +162,29 @@ def shut_down(sock: socket.socket, how: int) -> None:
         socket.socket.shutdown(sock, how)
 
 
-def keep_alive(sock: socket.socket) -> None:
-    """Have the system probe a silent connection."""
+def _leave_to_parent() -> None:
+    """Let go of all connections in a forked child, so that they end with the parent.
+
+    The descriptors stay taken, because their socket objects will close them.
+    """
+    for descriptor, inode in _inodes.items():
+        with contextlib.suppress(OSError):
+            if os.path.samestat(os.fstat(descriptor), inode):
+                with socket.socket() as unconnected:
+                    os.dup2(unconnected.fileno(), descriptor, inheritable=False)
+    _inodes.clear()
+
+
+# What each descriptor was when it last belonged to a connection.
+_inodes: dict[int, os.stat_result] = {}
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_leave_to_parent)
+
+
+def prepare(sock: socket.socket) -> None:
+    """Have the system probe a silent connection, and keep it from forked children."""
+    if hasattr(os, "register_at_fork"):
+        _inodes[sock.fileno()] = os.fstat(sock.fileno())
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _KEEPALIVE.items():
         # Not every system has them.

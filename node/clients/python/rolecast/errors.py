@@ -80,6 +80,9 @@ def error_of(status: int, content_type: str, body: bytes) -> RolecastError:
     if "json" in content_type:
         with contextlib.suppress(ValueError):
             problem = json.loads(body)
+    if not isinstance(problem, dict) and status == 413:
+        detail = "a proxy refuses a body of this length; in nginx, raise `client_max_body_size`"
+        return NotSent(detail, type="too-large", status=status)
     if not isinstance(problem, dict):
         text = body[:200].decode("utf-8", "replace").strip()
         detail = f"the answer has status {status}, and is not a node's: {text}"

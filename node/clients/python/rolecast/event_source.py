@@ -7,11 +7,13 @@ and the node goes on behind it.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import re
 import socket
 import threading
+import weakref
 from collections import deque
 from collections.abc import Iterator
 from http.client import HTTPConnection, HTTPException, HTTPResponse
@@ -28,9 +30,10 @@ Arrival: TypeAlias = tuple[str, dict[str, Any]]
 """The name and the data of an event."""
 
 SILENT_MAX_S = 20.0
-"""A stream is broken after so much silence: the node sends a comment every 5 s."""
+"""A stream is broken after so much silence: the node sends a comment every 4 s."""
 
 _READ_BYTES = 256 * 1024
+_HAND_BACK_WITHIN_S = 1.0
 # An event as the node writes it, which is read in one step.
 _USUAL = re.compile(rb"id: ([-0-9]+)\nevent: ([-a-z]+)\ndata: (.*)\n\n")
 _decode = json.JSONDecoder().raw_decode
@@ -103,7 +106,7 @@ class EventParser:
 
 
 class Cursor:
-    """Which stream is read, and how far. It outlives the connections, and does no I/O."""
+    """Which stream is read, and how far. It outlives the connections."""
 
     def __init__(self, endpoint: Endpoint, call: Call, patience: float | None) -> None:
         self.call = call
@@ -111,6 +114,11 @@ class Cursor:
         self._endpoint = endpoint
         self._last_id = ""
         self._parser = EventParser()
+        # The ids of the events that the program has not taken, if it can hand them back.
+        self._untaken: deque[str] | None = None
+        self._taken_id = ""
+        self._process = os.getpid()
+        self._handing_back = threading.RLock()
 
     @classmethod
     def of_role(
@@ -123,11 +131,13 @@ class Cursor:
     ) -> Cursor:
         """Read a role; with `waits`, also wait for ever for a node that was never reached."""
         query: Query = {"unique": unique or None, "renew": unique or None, "lease": lease}
-        return cls(
+        cursor = cls(
             endpoint,
             Call("GET", f"/v1/roles/{segment(role)}/messages", query),
             None if waits else endpoint.stream_patience,
         )
+        cursor._untaken = None if unique else deque()
+        return cursor
 
     @classmethod
     def of_mesh(cls, endpoint: Endpoint) -> Cursor:
@@ -158,7 +168,33 @@ class Cursor:
         arrivals = [(name, _object(data)) for name, data, _ in events]
         if events:
             self._last_id = events[-1].id
+            if self._untaken is not None:
+                self._untaken.extend(event.id for event in events)
         return arrivals
+
+    def note_taken(self) -> None:
+        """Record that the program has got the next event."""
+        if self._untaken:
+            self._taken_id = self._untaken.popleft()
+
+    def hand_back(self) -> None:
+        """Leave the events that the program has not taken to the role's next reader. It blocks."""
+        if self._process == os.getpid():
+            # A program that exits waits here for another thread's call.
+            with self._handing_back:
+                if taken_id := self._taken_id:
+                    self._taken_id = ""
+                    self._end_reader(taken_id)
+
+    def _end_reader(self, taken_id: str) -> None:
+        within = _HAND_BACK_WITHIN_S
+        query: Query = {"after": taken_id}
+        call = Call(
+            "DELETE", self.call.path, query, timeout=within, patience=0, connect_within=within
+        )
+        # A node that is away has lost them anyway.
+        with contextlib.suppress(RolecastError):
+            Caller(self._endpoint).call(call)
 
 
 class EventSource(Iterator[Arrival]):
@@ -177,6 +213,7 @@ class EventSource(Iterator[Arrival]):
         self._connection: HTTPConnection | None = None
         self._sock: socket.socket | None = None
         self._response: HTTPResponse | None = None
+        weakref.finalize(self, cursor.hand_back)
 
     @property
     def is_closed(self) -> bool:
@@ -196,8 +233,9 @@ class EventSource(Iterator[Arrival]):
             # It stays in line during a fetch, so that Ctrl-C there ends in `Unread`, not in a gap.
             arrival = self.complete(self._ready[0])
             self._ready.popleft()
+            self._cursor.note_taken()
             return arrival
-        self.disconnect()
+        self.finish()
         raise StopIteration
 
     def __del__(self) -> None:
@@ -238,6 +276,11 @@ class EventSource(Iterator[Arrival]):
             self._fetching.shut_down(socket.SHUT_RDWR)
             if (sock := self._sock) is not None:
                 shut_down(sock, socket.SHUT_RDWR)
+
+    def finish(self) -> None:
+        """Disconnect for good, and hand back the events that were not read."""
+        self.disconnect()
+        self._cursor.hand_back()
 
     def disconnect(self) -> None:
         """Free what `close` leaves to the reader, when there is no reader any more."""

@@ -5,15 +5,19 @@ from __future__ import annotations
 import logging
 import traceback
 from dataclasses import dataclass
+from typing import Any, TypeAlias
 
 from . import operations
 from .caller import Caller
 from .calls import Answer, Call, Query, Steps, segment
 from .errors import RolecastError
-from .payload import Body, Payload, Readable
+from .payload import NO_JSON, Body, Payload, Readable, body_of
 from .retry import Retry
 
 logger = logging.getLogger("rolecast")
+
+Returned: TypeAlias = Payload | dict[str, Any] | list[Any] | None
+"""What the function of a worker may return."""
 
 LEAVE_WITHIN_S = 1.0
 """A worker that stops does not wait longer for its node."""
@@ -96,12 +100,16 @@ class BaseJob(Readable):
         encoded = reason.encode(errors="backslashreplace") if isinstance(reason, str) else reason
         return self._end(how, Body(encoded))
 
-    def _finish(self, result: Payload | None) -> Steps[None]:
+    def _finish(self, result: Returned) -> Steps[None]:
         """End it with what its function returned. Doing it again would not make that smaller."""
         if self.has_ended:
             return
         try:
-            yield from self._end("done", Body(b"" if result is None else result))
+            if isinstance(result, (dict, list)):
+                body = body_of(None, result)
+            else:
+                body = body_of(result, NO_JSON, b"")
+            yield from self._end("done", body)
         except RolecastError as error:
             if error.type != "too-large" or self.has_ended:
                 raise

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from .caller import Caller
-from .claimant import BaseOwnership, Claimant
+from .claimant import BaseOwnership, Claimant, verdict_within
 from .event_source import Arrival, Cursor, EventSource
 from .events import Event, Message, RoleParser, log_event, mesh_event
 from .lease import Lease
@@ -34,10 +34,10 @@ class Events(Iterator[Event]):
 
     def __exit__(self, *_: object) -> None:
         self.close()
-        self._source.disconnect()
+        self._source.finish()
 
     def close(self) -> None:
-        """Read no more. A unique role is released at once, and any other after 30 s."""
+        """Read no more. A unique role is released; any other waits 30 s for its next reader."""
         self._source.close()
 
 
@@ -65,7 +65,7 @@ class Messages(Iterator[Message]):
         self._events.__exit__()
 
     def close(self) -> None:
-        """Read no more. A unique role is released at once, and any other after 30 s."""
+        """Read no more. A unique role is released; any other waits 30 s for its next reader."""
         self._events.close()
 
 
@@ -127,7 +127,7 @@ class _ClaimSource(Iterator[Arrival]):
     def close(self) -> None:
         self._claimant.close()
 
-    def disconnect(self) -> None:
+    def finish(self) -> None:
         """Do nothing: the claimant's thread frees the connection."""
 
 
@@ -148,7 +148,9 @@ def own(caller: Caller, role: str, lease_s: float | None, timeout: float | None)
     """Wait until this program owns a role."""
     claimant = Claimant(caller, role, lease_s, waits=True)
     try:
-        if (lease := claimant.until(claimant.poll_lease, timeout)) is None:
+        lease: Lease | bool | None = claimant.until(claimant.poll_lease, timeout)
+        lease = lease or claimant.until(claimant.poll_verdict, verdict_within(timeout))
+        if not isinstance(lease, Lease):
             raise claimant.too_late(timeout)
         return Ownership(caller, claimant, lease)
     except BaseException:

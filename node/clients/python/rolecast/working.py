@@ -15,7 +15,7 @@ from .calls import Answer
 from .connection import Interrupt
 from .draining import drained_on_sigterm
 from .errors import RolecastError
-from .jobs import LEAVE_WITHIN_S, BaseJob, BaseWorker, WorkerConfig, Workers
+from .jobs import LEAVE_WITHIN_S, BaseJob, BaseWorker, Returned, WorkerConfig, Workers
 from .payload import NO_JSON, Payload, body_of
 
 
@@ -43,7 +43,7 @@ class Job(BaseJob):
         return self._caller.run(self._end_without_result("reject", reason))
 
 
-Handler: TypeAlias = Callable[[Job], Payload | Awaitable[Payload | None] | None]
+Handler: TypeAlias = Callable[[Job], Returned | Awaitable[Returned]]
 
 
 class Worker(BaseWorker):
@@ -128,10 +128,10 @@ class _Coroutines:
         if inspect.iscoroutinefunction(function):
             self._start()
 
-    def run(self, awaitable: Awaitable[Payload | None]) -> Payload | None:
+    def run(self, awaitable: Awaitable[Returned]) -> Returned:
         if self._loop is None:
             self._start()
-        result: Payload | None = self._loop.run_until_complete(awaitable)
+        result: Returned = self._loop.run_until_complete(awaitable)
         return result
 
     def close(self) -> None:

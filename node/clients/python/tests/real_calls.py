@@ -37,6 +37,19 @@ class Calls(RealCase):
         self.addCleanup(in_thread(mesh.work, self.name, function, **options))
         self.addCleanup(mesh.drain)
 
+    def test_a_listener_that_is_closed_leaves_the_rest_to_the_next_one(self):
+        with self.mesh.listen(self.name) as messages:
+            for text in "abc":
+                self.mesh.send(self.name, text, ack=True)
+            self.assertEqual(next(messages).text, "a")
+        with self.mesh.listen(self.name) as messages:
+            self.mesh.send(self.name, "d")
+            self.assertEqual(next(messages).text, "b")
+
+    def test_a_result_that_is_a_dict_is_json(self):
+        self.work(lambda _: {"ok": 1})
+        self.assertEqual(self.mesh.submit(self.name, "x", attempts=1).json(), {"ok": 1})
+
     def test_long_and_streamed_payloads_are_fetched(self):
         pipe = subprocess.Popen(["head", "-c", "100000", "/dev/zero"], stdout=subprocess.PIPE)
         with pipe, self.mesh.listen(self.name) as messages:

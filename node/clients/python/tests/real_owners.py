@@ -27,9 +27,9 @@ class Owners(RealCase):
         return self.lab.python(source, self.node.url, self.name)
 
     def test_one_program_owns_answers_and_hands_over(self):
-        with self.mesh.own(self.name, lease=30) as first:
-            with self.assertRaises(NotSent):
-                self.mesh.own(self.name, timeout=0.1)
+        with self.mesh.own(self.name, lease=30, timeout=0) as first:
+            with self.assertRaisesRegex(NotSent, "another program owns it"):
+                self.mesh.own(self.name, timeout=0)
             events = self.mesh.events(self.name, unique=True)
             self.assertIsInstance(next(events), Holding)
             next_of(Taken, events)

@@ -1,6 +1,8 @@
 """Workers in processes of their own, under signals and restarts of their node."""
 
+import os
 import signal
+from urllib.request import urlopen
 
 from rolecast import Mesh
 
@@ -76,6 +78,19 @@ class Workers(RealCase):
         eventually(lambda: ticket.state() == "waiting", 5)
         next(jobs).done()
         self.assertEqual(ticket.result(10).attempts, 1)
+
+    def test_a_forked_child_does_not_keep_its_parent_connected(self):
+        listen = "messages = rolecast.Mesh(url).listen(queue)\n"
+        parent = self.worker(listen + "os.fork() and print('forked'); os.read(0, 1)")
+        parent.expect("forked")
+
+        def is_connected():
+            with urlopen(f"{self.node.url}/v1/clients") as clients:
+                return f"/v1/roles/{self.name}/".encode() in clients.read()
+
+        self.assertTrue(is_connected())
+        os.kill(parent.process.pid, signal.SIGKILL)
+        eventually(lambda: not is_connected(), 5)
 
     def test_a_worker_and_a_listener_wait_for_their_node_from_the_start(self):
         node = self.lab.node()

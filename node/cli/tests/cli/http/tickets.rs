@@ -79,17 +79,18 @@ fn a_ticket_follows_its_job() {
 #[test]
 fn a_node_that_stops_finishes_the_jobs_of_its_tickets() {
     let place = Place::new();
-    let worker = Served::start(&place, &[]);
-    let mut served = Served::start(&place, &["--seed", &worker.addr()]);
+    let mut served = Served::start(&place, &[]);
     ticket(&served, "resize/jobs?wait=0", "one");
     ticket(&served, "resize/jobs?wait=0", "two");
-    let first = take(&worker);
+    let first = take(&served);
     served.node.signal(Signal::SIGTERM);
     eventually("it drains", || served.get("readyz", &[]).status == 503);
+    let third = served.get("v1/queues/resize/jobs?wait=0", &["-d", "three"]);
+    third.is_problem(503, "closed", false);
     // The first job takes a second.
-    worker.post("v1/queues/other/take?wait=1", "");
-    worker.post(&format!("{first}/done"), "");
-    worker.post(&format!("{}/done", take(&worker)), "");
+    served.post("v1/queues/other/take?wait=1", "");
+    served.post(&format!("{first}/done"), "");
+    served.post(&format!("{}/done", take(&served)), "");
     assert_eq!(served.node.wait(), Some(0));
 }
 

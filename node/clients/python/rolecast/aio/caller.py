@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from .. import operations
 from ..calls import Answer, Call, Endpoint, Steps, may_repeat
-from ..connection import IDLE_MAX_S, is_closed, keep_alive
+from ..connection import IDLE_MAX_S, is_closed, prepare
 from ..errors import RolecastError
 from ..payload import STREAMED_ABOVE_BYTES, Body
 from .connection import Connection, NotHttp
@@ -184,7 +184,7 @@ class Caller:
             raise
         # The peer may have closed it already.
         with contextlib.suppress(OSError):
-            keep_alive(connection.sock)
+            prepare(connection.sock)
         self._connections.add(connection)
         if not self._is_ticking:
             self._tick()

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from .. import events, operations
-from ..claimant import BaseOwnership, Claimant
+from ..claimant import BaseOwnership, Claimant, verdict_within
 from ..connection import CONNECT_WITHIN_S
 from ..errors import RolecastError
 from ..event_source import SILENT_MAX_S, Arrival, Cursor, stream_broke
@@ -67,6 +67,7 @@ class EventSource:
             if self._task is not None or (self._ready and "payload_at" in self._ready[0][1]):
                 await self._finish(self._fetch)
             elif self._ready:
+                self._cursor.note_taken()
                 return self._ready.popleft()
             elif self._connection is None:
                 await self.open()
@@ -85,20 +86,24 @@ class EventSource:
 
     def close(self) -> Awaitable[None]:
         """End it; a task that waits for the next event goes on at once."""
+        self._disconnect()
+        return Background(self._cursor.hand_back)
+
+    def _disconnect(self) -> None:
         self._is_closed = True
         self._ready.clear()
         if self._connection is not None:
             self._connection.close()
         if self._task is not None:
             self._task.cancel()
-        return Finished()
 
     def abandon(self) -> None:
         """Close it from a finalizer, which may run in any thread."""
         if self._task is not None:
-            call_soon(self._task.get_loop(), self.close)
+            call_soon(self._task.get_loop(), self._disconnect)
         elif self._connection is not None:
-            call_soon(self._connection.loop, self.close)
+            call_soon(self._connection.loop, self._disconnect)
+        self._cursor.hand_back()
 
     async def _finish(self, start: Callable[[], Awaitable[None]]) -> None:
         """Wait for the task, which is started unless there is one."""
@@ -210,7 +215,7 @@ class _Stream:
             await self.close()
 
     def close(self) -> Awaitable[None]:
-        """Read no more. Await the result to know that a unique role is released."""
+        """Read no more. Await the result to know that the role is free for its next reader."""
         return self._source.close()
 
 
@@ -300,7 +305,11 @@ class Owning:
     async def _acquire(self) -> Ownership:
         claimant = self._claim()
         try:
-            if (lease := await _until(claimant, claimant.poll_lease, self._timeout)) is None:
+            lease: Lease | bool | None = await _until(claimant, claimant.poll_lease, self._timeout)
+            lease = lease or await _until(
+                claimant, claimant.poll_verdict, verdict_within(self._timeout)
+            )
+            if not isinstance(lease, Lease):
                 raise claimant.too_late(self._timeout)
         except BaseException:
             await _release(claimant)

@@ -14,7 +14,7 @@ from .. import working as blocking_working
 from ..calls import Answer
 from ..draining import drained_on_sigterm
 from ..errors import RolecastError
-from ..jobs import LEAVE_WITHIN_S, BaseJob, BaseWorker, WorkerConfig, Workers
+from ..jobs import LEAVE_WITHIN_S, BaseJob, BaseWorker, Returned, WorkerConfig, Workers
 from ..payload import NO_JSON, Payload, body_of
 from .caller import Caller, Withdrawal
 from .threads import Background, call_soon
@@ -43,7 +43,7 @@ class Job(BaseJob):
 
 
 Handler: TypeAlias = (
-    Callable[[Job], Awaitable[Payload | None]] | Callable[[blocking_working.Job], Payload | None]
+    Callable[[Job], Awaitable[Returned]] | Callable[[blocking_working.Job], Returned]
 )
 
 
