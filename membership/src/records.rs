@@ -42,8 +42,7 @@ impl Membership {
         }
         if !self.is_wanted(entry) {
             // Anti-entropy sends only records of live nodes, so the sender is a witness that this one is alive.
-            let incarnation = (entry.id, identity.epoch);
-            self.tombs.doubt(self.now, from, incarnation);
+            self.tombs.doubt(self.now, from, entry.id, identity.epoch);
             return;
         }
         let Some(record) = Record::decode(encoded) else {
@@ -149,8 +148,8 @@ impl Membership {
         let (mut pull, mut gone) = (Vec::new(), Vec::new());
         for entry in difference.theirs {
             // If the peer lists a node that is declared down here, both should contact that node.
-            let incarnation = (entry.id, entry.stamp.epoch);
-            gone.extend(self.tombs.doubt(self.now, from, incarnation));
+            let (id, epoch) = (entry.id, entry.stamp.epoch);
+            gone.extend(self.tombs.doubt(self.now, from, id, epoch));
             if self.is_wanted(entry) {
                 pull.push(entry.id);
             }

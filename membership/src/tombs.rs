@@ -169,7 +169,8 @@ impl Tombs {
         &mut self,
         now: Time,
         witness: NodeId,
-        (id, epoch): (NodeId, Epoch),
+        id: NodeId,
+        epoch: Epoch,
     ) -> Option<Gone> {
         let tomb = self
             .tombs

@@ -16,6 +16,7 @@ use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use siphasher::sip::SipHasher13;
 
 use crate::api::{CallId, CallKind, Origin, Pick, ReplyTo, Target};
+use crate::link::session::Recipient;
 
 /// The calls of this node that are outstanding.
 #[derive(Debug, Default)]
@@ -59,7 +60,7 @@ pub(crate) struct SingleCall {
     pub(crate) kind: CallKind,
     pub(crate) payload: Bytes,
     /// The holder to which the call was sent, and its incarnation.
-    pub(crate) at: (NodeId, Epoch),
+    pub(crate) at: Recipient,
     /// The number of the call's frame in the session with that holder; `None` if the holder is this node itself.
     pub(crate) frame: Option<u64>,
     /// Holders that refused the call or could not be reached.
@@ -70,7 +71,7 @@ impl Call {
     /// The incarnation of `node` from which the call awaits an answer, if any.
     fn awaited_from(&self, node: NodeId) -> Option<Epoch> {
         match &self.kind {
-            Kind::SingleCall(one) => (one.at.0 == node).then_some(one.at.1),
+            Kind::SingleCall(one) => (one.at.node == node).then_some(one.at.epoch),
             Kind::All { waiting } => waiting.get(&node).copied(),
         }
     }
@@ -88,7 +89,7 @@ impl Calls {
     }
 
     fn insert_one(&mut self, id: CallId, one: SingleCall, deadline: Time) {
-        self.add_outstanding(one.at.0, 1);
+        self.add_outstanding(one.at.node, 1);
         self.by_deadline.insert((deadline, id));
         let kind = Kind::SingleCall(one);
         self.by_id.insert(id, Box::new(Call { deadline, kind }));
@@ -113,7 +114,7 @@ impl Calls {
         let call = self.by_id.remove(&id)?;
         self.by_deadline.remove(&(call.deadline, id));
         match &call.kind {
-            Kind::SingleCall(one) => self.add_outstanding(one.at.0, -1),
+            Kind::SingleCall(one) => self.add_outstanding(one.at.node, -1),
             Kind::All { waiting } => {
                 for &node in waiting.keys() {
                     self.add_outstanding(node, -1);
@@ -126,7 +127,7 @@ impl Calls {
     /// Removes a call to one holder if that holder is `at`. Returns the call and its deadline.
     fn remove_one_at(&mut self, id: CallId, at: NodeId) -> Option<(SingleCall, Time)> {
         match &self.by_id.get(&id)?.kind {
-            Kind::SingleCall(one) if one.at.0 == at => {}
+            Kind::SingleCall(one) if one.at.node == at => {}
             _ => return None,
         }
         let Call { deadline, kind } = *self.remove(id)?;
@@ -161,7 +162,7 @@ impl Calls {
     /// The nodes from which a call awaits an answer.
     pub(crate) fn awaited(&self, id: CallId) -> Vec<NodeId> {
         match self.by_id.get(&id).map(|call| &call.kind) {
-            Some(Kind::SingleCall(one)) => vec![one.at.0],
+            Some(Kind::SingleCall(one)) => vec![one.at.node],
             Some(Kind::All { waiting }) => waiting.keys().copied().collect(),
             None => Vec::new(),
         }
@@ -205,7 +206,7 @@ impl Calls {
         match pick {
             Pick::RoundRobin => self.next_round_robin(role, holders),
             Pick::LeastOutstanding => {
-                let load = |holder: &_| self.load(now, *holder);
+                let load = |&(node, epoch): &(NodeId, Epoch)| self.load(now, node, epoch);
                 let least = holders.clone().map(|holder| load(&holder)).min()?;
                 let idlest: Vec<_> = holders.filter(|holder| load(holder) == least).collect();
                 self.next_round_robin(role, idlest.into_iter())
@@ -238,7 +239,7 @@ impl Calls {
     }
 
     /// Counts a call to this incarnation of a node that timed out.
-    fn on_timed_out(&mut self, now: Time, (node, epoch): (NodeId, Epoch)) {
+    fn on_timed_out(&mut self, now: Time, node: NodeId, epoch: Epoch) {
         if self.timeouts.len() > NODE_COUNTERS_MAX {
             self.timeouts.clear();
         }
@@ -251,7 +252,7 @@ impl Calls {
 
     /// A holder's load: its outstanding calls plus its recent timeouts, since a holder that hangs has not done that work.
     /// Timeouts stop counting after `TIMEOUT_PENALTY`, so that the holder is tried again.
-    fn load(&self, now: Time, (node, epoch): (NodeId, Epoch)) -> u32 {
+    fn load(&self, now: Time, node: NodeId, epoch: Epoch) -> u32 {
         let unanswered = self.timeouts.get(&node);
         let hangs = |(incarnation, _, at): &&(Epoch, u32, Time)| {
             *incarnation == epoch && now < *at + TIMEOUT_PENALTY
@@ -502,16 +503,16 @@ mod calls_tests {
         calls.add_outstanding(c, 1);
         assert_eq!([(); 2].map(|()| choose(&mut calls)), [a, a]);
         // The first holder hangs: its timed-out calls count as load.
-        (0..2).for_each(|_| calls.on_timed_out(Time::ZERO, three[0]));
+        (0..2).for_each(|_| calls.on_timed_out(Time::ZERO, a, Epoch(1)));
         assert_eq!([(); 2].map(|()| choose(&mut calls)), [c, c]);
         let later = Time::ZERO + TIMEOUT_PENALTY;
         assert_eq!(choose_at(&mut calls, later), a, "it may have come round");
-        calls.on_timed_out(later, three[0]);
-        calls.on_timed_out(later, three[0]);
+        calls.on_timed_out(later, a, Epoch(1));
+        calls.on_timed_out(later, a, Epoch(1));
         assert_eq!(choose_at(&mut calls, later), c);
         calls.clear_timeouts(a);
         assert_eq!(choose_at(&mut calls, later), a);
-        calls.on_timed_out(later, (a, Epoch(0)));
+        calls.on_timed_out(later, a, Epoch(0));
         assert_eq!(choose_at(&mut calls, later), a, "that incarnation is over");
     }
 

@@ -12,6 +12,7 @@ use crate::api::{
 };
 use crate::canary::planted;
 use crate::group::{Group, is_over};
+use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame};
 use crate::link::{LinkLayer, Links};
 use crate::wire::FlowKey;
@@ -39,7 +40,7 @@ pub(crate) enum Notice {
     /// A frame was queued for this peer, so acknowledgements that are almost due can share its packet.
     Queued(NodeId),
     /// A peer's hello has acknowledged frames with this cargo.
-    Acked((NodeId, Epoch), Vec<Cargo>),
+    Acked(Recipient, Vec<Cargo>),
     /// One peer's acknowledgement of the forwarded batch that ends at `upto` is not awaited any longer.
     Released { key: FlowKey, upto: u64 },
     /// A session had no room to keep this forwarded frame.
@@ -141,7 +142,8 @@ impl Context {
     /// Whether an incarnation of another node is known to have ended.
     pub(crate) fn is_over(&self, node: NodeId, epoch: Epoch) -> bool {
         is_over(
-            (self.links.dead_epoch(node), &self.group.membership),
+            self.links.dead_epoch(node),
+            &self.group.membership,
             node,
             epoch,
         )
@@ -166,12 +168,7 @@ impl Context {
 
     /// Tells an inbox at which message a flow starts for it, unless that is message 1 and nothing is replayed.
     /// `replayed` is the number of messages from `start` on that were sent before the inbox existed.
-    pub(crate) fn report_start(
-        &mut self,
-        inbox: InboxId,
-        key: FlowKey,
-        (start, replayed): (u64, u64),
-    ) {
+    pub(crate) fn report_start(&mut self, inbox: InboxId, key: FlowKey, start: u64, replayed: u64) {
         if (start > 1 || replayed > 0) && !planted!(StartUnreported) {
             let replayed = match planted!(ReplayUntold) {
                 true => 0,
@@ -188,7 +185,7 @@ impl Context {
     }
 
     /// Tells an inbox which messages it missed while it was evicted, and where the flow continues.
-    pub(crate) fn report_lag(&mut self, inbox: InboxId, key: FlowKey, (first, last): (u64, u64)) {
+    pub(crate) fn report_lag(&mut self, inbox: InboxId, key: FlowKey, first: u64, last: u64) {
         if first > last || planted!(LaggedUnreported) {
             return;
         }
@@ -200,7 +197,7 @@ impl Context {
             reason: LagReason::Evicted,
         };
         self.deliver(inbox, Delivery::Lagged(lagged));
-        self.report_start(inbox, key, (last + 1, 0));
+        self.report_start(inbox, key, last + 1, 0);
     }
 
     /// Tells an inbox which messages were superseded by later ones with the same keys.
@@ -208,7 +205,8 @@ impl Context {
         &mut self,
         inbox: InboxId,
         key: FlowKey,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
     ) {
         if planted!(SupersededUnreported) {
             return;

@@ -28,7 +28,7 @@ impl<T: Ord + Copy> Due<T> {
     }
 
     /// Moves an item from the time `before` to the time `at`. `None` means not scheduled.
-    pub(crate) fn change(&mut self, what: T, (before, at): (Option<Time>, Option<Time>)) {
+    pub(crate) fn change(&mut self, what: T, before: Option<Time>, at: Option<Time>) {
         if let Some(before) = before {
             self.0.remove(&(before, what));
         }

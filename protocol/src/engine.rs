@@ -104,7 +104,7 @@ impl Engine {
         self.cx.links.now = now;
         match input {
             Input::LinkUp { link, peer, addr } => {
-                self.cx.link_layer().on_link_up(now, (link, addr), peer);
+                self.cx.link_layer().on_link_up(now, link, addr, peer);
             }
             Input::LinkDown { link } => self.cx.link_layer().on_link_down(now, link),
             Input::DialFailed { addr } => {

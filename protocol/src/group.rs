@@ -100,10 +100,12 @@ impl Group {
         &mut self,
         role: &RoleName,
         node: NodeId,
-        registration: (Epoch, Registration),
+        epoch: Epoch,
+        registration: Registration,
     ) -> bool {
         let holders = self.holders.entry(role.clone()).or_default();
-        holders.insert(node, registration) != Some(registration)
+        let entry = (epoch, registration);
+        holders.insert(node, entry) != Some(entry)
     }
 
     /// Records that a node does not hold a role; returns whether it did.
@@ -166,7 +168,8 @@ impl Group {
 
 /// Whether an incarnation of another node is known to have ended, according to the links and the membership.
 pub(crate) fn is_over(
-    (ended, membership): (Option<Epoch>, &Membership),
+    ended: Option<Epoch>,
+    membership: &Membership,
     node: NodeId,
     epoch: Epoch,
 ) -> bool {

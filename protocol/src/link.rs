@@ -32,7 +32,7 @@ use crate::link::dialling::Dial;
 use crate::link::idle::Activity;
 use crate::link::route::{Carrier, InboundRoute};
 use crate::link::routing::Avoided;
-use crate::link::session::Session;
+use crate::link::session::{Recipient, Session};
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::{DataHead, FlowKey, Heads, encode_head};
 
@@ -286,7 +286,7 @@ impl Links {
     }
 
     /// Records a link that has come up, and returns how it is used.
-    fn link_up(&mut self, now: Time, (id, addr): (LinkId, SocketAddr), node: NodeId) -> NewLink {
+    fn link_up(&mut self, now: Time, id: LinkId, addr: SocketAddr, node: NodeId) -> NewLink {
         let peer = self.get_or_create(node);
         peer.linked_addr = Some(addr);
         let lost_at = peer.linked_at.replace(now).and(peer.unlinked_since);
@@ -384,13 +384,14 @@ impl Links {
     pub(crate) fn push(
         &mut self,
         own_epoch: Epoch,
-        (node, epoch, stream): (NodeId, Epoch, StreamName),
+        to: Recipient,
+        stream: StreamName,
         frame: OutFrame,
         out: &mut VecDeque<Output>,
     ) -> Option<u64> {
-        let session = self.session(node, epoch)?;
+        let session = self.session(to.node, to.epoch)?;
         let number = session.stream_mut(stream).push(frame);
-        self.pump(own_epoch, node, out);
+        self.pump(own_epoch, to.node, out);
         Some(number)
     }
 
@@ -430,7 +431,7 @@ impl Links {
                     first: first_frame,
                     generation,
                 });
-                bytes += link.hand_over((own_epoch, first), name, (head, Bytes::new()), out);
+                bytes += link.hand_over(own_epoch, first, name, head, Bytes::new(), out);
             }
             let mut room = link.room(name, stream);
             let waiting = waiting[name as usize];
@@ -443,8 +444,8 @@ impl Links {
                 if name == StreamName::Bulk {
                     link.send_state().bulk.on_sent(now, number);
                 }
-                let parts = (frame.head.clone(), frame.body.clone());
-                bytes += link.hand_over((own_epoch, first), name, parts, out);
+                let (head, body) = (frame.head.clone(), frame.body.clone());
+                bytes += link.hand_over(own_epoch, first, name, head, body, out);
             }
             relayed[name as usize] = bytes;
         }
@@ -549,7 +550,7 @@ impl Links {
     }
 
     /// Forgets which destination sets of a flow were announced to a peer, because the peer turned out not to know them.
-    pub(crate) fn forget_sets_at(&mut self, (node, epoch): (NodeId, Epoch), key: FlowKey) {
+    pub(crate) fn forget_sets_at(&mut self, node: NodeId, epoch: Epoch, key: FlowKey) {
         if let Some(session) = self.session(node, epoch) {
             session.forget_flow(key);
         }

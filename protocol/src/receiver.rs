@@ -284,7 +284,7 @@ impl FlowIn {
                 && (member.epoch, member.registration) > (self.own_epoch, self.registration)
             {
                 let start = member.start.max(given_up + 1);
-                self.restart(member.epoch, member.registration, (start, member.replayed));
+                self.restart(member.epoch, member.registration, start, member.replayed);
                 restarted = true;
             }
         }
@@ -317,11 +317,11 @@ impl FlowIn {
     /// The messages from `first` on are undelivered to that registration, which may have begun after the flow's last destination set.
     fn restart_for(&mut self, member: &DestMember, first: u64) {
         if (member.epoch, member.registration) > (self.own_epoch, self.registration) {
-            self.restart(member.epoch, member.registration, (first, 0));
+            self.restart(member.epoch, member.registration, first, 0);
         }
     }
 
-    fn restart(&mut self, epoch: Epoch, registration: Registration, (start, replayed): (u64, u64)) {
+    fn restart(&mut self, epoch: Epoch, registration: Registration, start: u64, replayed: u64) {
         self.own_epoch = epoch;
         self.registration = registration;
         self.marks.restart(start, replayed);
@@ -636,9 +636,9 @@ mod tests {
     pub(super) fn arrive(flow: &mut FlowIn, first: u64, last: u64) -> Arrival {
         flow.arrive(
             NOW,
-            first,
-            last,
-            (1, Vec::new()),
+            Span { first, last },
+            1,
+            Vec::new(),
             batch((last - first + 1) as u32),
             100_000,
         )

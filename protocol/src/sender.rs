@@ -122,12 +122,7 @@ pub(crate) struct OwnBatch {
 }
 
 impl FlowOut {
-    pub(crate) fn new(
-        id: FlowId,
-        role: RoleName,
-        mode: Mode,
-        (me, epoch): (NodeId, Epoch),
-    ) -> Self {
+    pub(crate) fn new(id: FlowId, role: RoleName, mode: Mode, me: NodeId, epoch: Epoch) -> Self {
         let own = |()| OwnSafety {
             safety: Safety::new(mode.k_safe, me, me, 1),
             waiting: VecDeque::new(),
@@ -266,10 +261,10 @@ impl FlowOut {
 
     /// Restarts the flow in another incarnation of this node, and gives up the messages in flight.
     /// Returns the members that had not acknowledged them.
-    fn renew(&mut self, own: (NodeId, Epoch)) -> Vec<LostMember> {
+    fn renew(&mut self, me: NodeId, own_epoch: Epoch) -> Vec<LostMember> {
         let upto = self.next - 1;
         self.first = self.next;
-        let former = std::mem::replace(&mut self.epoch, own.1);
+        let former = std::mem::replace(&mut self.epoch, own_epoch);
         self.on_set_changed();
         self.in_flight.clear();
         self.in_flight_bytes = 0;
@@ -281,8 +276,8 @@ impl FlowOut {
         self.eviction.reset();
         for (mut holder, mut member) in self.members.remove_if(|_, _| true) {
             let (node, after) = (holder.node, member.acked_live());
-            if node == own.0 {
-                holder.epoch = own.1;
+            if node == me {
+                holder.epoch = own_epoch;
             }
             // The loss at an evicted member was reported when it was evicted.
             let is_reported = matches!(member.state, State::Evicted { .. });
@@ -449,7 +444,7 @@ impl FlowOut {
     }
 
     /// Whether any message up to `upto` is addressed to this incarnation of a node.
-    pub(crate) fn is_addressed_to(&self, (node, epoch): (NodeId, Epoch), upto: u64) -> bool {
+    pub(crate) fn is_addressed_to(&self, node: NodeId, epoch: Epoch, upto: u64) -> bool {
         let member = self.members.of(node);
         member.is_some_and(|(holder, member)| holder.epoch == epoch && member.start <= upto)
     }
@@ -535,7 +530,7 @@ mod tests {
     fn flow(holders: &[Holder]) -> FlowOut {
         let role = "r".parse().expect("a role");
         let mode = Dissemination::Eager.into();
-        let mut flow = FlowOut::new(FlowId(1), role, mode, (node(9), Epoch(1)));
+        let mut flow = FlowOut::new(FlowId(1), role, mode, node(9), Epoch(1));
         flow.set_holders(holders);
         flow
     }
@@ -626,7 +621,7 @@ mod tests {
         flow.push(10, 100);
         flow.acknowledge(node(2), Epoch(1), Registration(1), 4);
         flow.set_holders(&[]);
-        flow.renew((node(9), Epoch(2)));
+        flow.renew(node(9), Epoch(2));
         flow.push(1, 10);
         let later = Holder {
             registration: Registration(2),
@@ -650,9 +645,9 @@ mod tests {
         assert_eq!(undelivered(&flow, 2), (vec![first_incarnation], 12));
 
         // An incarnation that sent nothing to the member adds no undelivered range.
-        flow.renew((node(9), Epoch(3)));
+        flow.renew(node(9), Epoch(3));
         flow.push(2, 20);
-        flow.renew((node(9), Epoch(4)));
+        flow.renew(node(9), Epoch(4));
         let third_incarnation = Undelivered {
             epoch: Epoch(3),
             first: 12,
@@ -689,7 +684,7 @@ mod tests {
             upto: 4,
         };
         assert_eq!(flow.set_holders(&[holder(1)]), [lost]);
-        flow.renew((node(9), Epoch(2)));
+        flow.renew(node(9), Epoch(2));
         flow.set_holders(&[holder(1), holder(2), holder(3)]);
         let undelivered = |number| {
             let undelivered = progress(&flow, node(number)).undelivered.iter();

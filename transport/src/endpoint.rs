@@ -141,7 +141,11 @@ impl Transport {
         let connecting = endpoint
             .connect_with(config, addr, tls::SERVER_NAME)
             .map_err(|error| Problem::Unreachable(error.to_string()));
-        let to = (addr, expected, Some(begun.no_route));
+        let to = Remote {
+            addr,
+            expected,
+            no_route: Some(begun.no_route),
+        };
         let dial = dial(self.shared.clone(), connecting, to);
         self.shared.tasks.spawn(dial.in_current_span());
     }
@@ -306,7 +310,12 @@ async fn answer(
     let known = lock(&shared.packet_sizes).of(addr);
     let config = settings.answering(addr, known);
     let connecting = incoming.accept_with(config).map_err(Problem::from);
-    match shake_hands(shared, connecting, (addr, None, None), patience).await {
+    let from = Remote {
+        addr,
+        expected: None,
+        no_route: None,
+    };
+    match shake_hands(shared, connecting, from, patience).await {
         Ok(announced) => announced,
         Err(problem) => {
             match problem.as_refusal() {
@@ -331,8 +340,8 @@ async fn answer(
 }
 
 /// Runs one dial to its outcome.
-async fn dial(shared: Arc<Shared>, connecting: Result<Connecting, Problem>, to: To) {
-    let addr = to.0;
+async fn dial(shared: Arc<Shared>, connecting: Result<Connecting, Problem>, to: Remote) {
+    let addr = to.addr;
     let outcome = shake_hands(&shared, connecting, to, SETUP).await;
     let answered = !matches!(outcome, Err(Problem::TimedOut));
     shared.dials.end(addr, answered);
@@ -366,17 +375,23 @@ fn log_failed_dial(shared: &Shared, addr: SocketAddr, why: &DialError) {
     }
 }
 
-/// The peer's address, its expected id and, if this end dials, the channel that reports a missing route.
-type To = (
-    SocketAddr,
-    Option<NodeId>,
-    Option<oneshot::Receiver<String>>,
-);
+/// The other end of a handshake.
+struct Remote {
+    addr: SocketAddr,
+    /// The id that the peer must have, if it is known.
+    expected: Option<NodeId>,
+    /// The channel that reports a missing route, if this end dials.
+    no_route: Option<oneshot::Receiver<String>>,
+}
 
 async fn shake_hands(
     shared: &Arc<Shared>,
     connecting: Result<Connecting, Problem>,
-    (addr, expected, no_route): To,
+    Remote {
+        addr,
+        expected,
+        no_route,
+    }: Remote,
     patience: Duration,
 ) -> Result<Option<AnnouncedLink>, Problem> {
     let started = Instant::now();

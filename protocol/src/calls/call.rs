@@ -15,6 +15,7 @@ use crate::api::{
 use crate::calls::{Calls, Kind, RequestLocation, SingleCall};
 use crate::canary::planted;
 use crate::context::Context;
+use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, StreamName};
 use crate::wire::{DataHead, WireAnswer};
 
@@ -39,10 +40,11 @@ impl Calls {
         if self.len() >= max && !planted!(CallsUnbounded) {
             return Err(CallError::TooManyCalls { max });
         }
-        let at = self
+        let (node, epoch) = self
             .choose_holder(cx, &target, &BTreeSet::new())
             .ok_or(CallError::NoHolder)?;
-        let session = cx.links.get(at.0).and_then(|peer| peer.session.as_ref());
+        let at = Recipient { node, epoch };
+        let session = cx.links.get(at.node).and_then(|peer| peer.session.as_ref());
         let waiting = session.map_or(0, |session| session.stream(StreamName::Data).bytes());
         if waiting > 0 && waiting + bytes > cx.limits.session_bytes_max {
             return Err(CallError::Full);
@@ -132,10 +134,10 @@ impl Calls {
                 role.clone()
             }
         };
-        let role = role_at(cx, one.at.0, &role);
+        let role = role_at(cx, one.at.node, &role);
         let wants_reply = one.kind == CallKind::Request;
         let (at, payload) = (one.at, one.payload.clone());
-        if at.0 == cx.me.id {
+        if at.node == cx.me.id {
             self.insert_one(call, one, deadline);
             let origin = Origin {
                 node: cx.me.id,
@@ -153,7 +155,7 @@ impl Calls {
         let placed = one.frame.is_some();
         self.insert_one(call, one, deadline);
         if !placed {
-            self.retry(cx, call, at.0, Answer::NotSent);
+            self.retry(cx, call, at.node, Answer::NotSent);
         }
     }
 
@@ -166,8 +168,8 @@ impl Calls {
         match &one.target {
             Target::Any(..) | Target::Near { .. } => {
                 match self.choose_holder(cx, &one.target.clone(), &one.tried) {
-                    Some(at) => {
-                        one.at = at;
+                    Some((node, epoch)) => {
+                        one.at = Recipient { node, epoch };
                         one.frame = None;
                         self.place(cx, call, one, deadline);
                     }
@@ -192,8 +194,8 @@ impl Calls {
                 }
             }
             Some(Kind::All { waiting }) => {
-                for at in waiting {
-                    self.send_cancel(cx, call, at);
+                for (node, epoch) in waiting {
+                    self.send_cancel(cx, call, Recipient { node, epoch });
                 }
             }
             None => {}
@@ -201,13 +203,14 @@ impl Calls {
     }
 
     /// Tells a holder that a call is cancelled.
-    fn send_cancel(&mut self, cx: &mut Context, call: CallId, (node, epoch): (NodeId, Epoch)) {
+    fn send_cancel(&mut self, cx: &mut Context, call: CallId, to: Recipient) {
+        let Recipient { node, epoch } = to;
         if node == cx.me.id {
             let origin = Origin { node, epoch };
             self.on_cancel(cx, ReplyTo { origin, call });
         } else {
             let head = DataHead::Cancel { call: call.0 };
-            cx.push((node, epoch), &head, Bytes::new(), Cargo::Plain);
+            cx.push(to, &head, Bytes::new(), Cargo::Plain);
         }
     }
 
@@ -223,10 +226,10 @@ impl Calls {
                         .frame
                         .is_some_and(|frame| cx.links.withdraw(one.at, frame))
                     {
-                        report_answer(cx, call, one.at.0, Answer::NotSent, true);
+                        report_answer(cx, call, one.at.node, Answer::NotSent, true);
                     } else {
-                        self.on_timed_out(now, one.at);
-                        report_answer(cx, call, one.at.0, Answer::TimedOut, true);
+                        self.on_timed_out(now, one.at.node, one.at.epoch);
+                        report_answer(cx, call, one.at.node, Answer::TimedOut, true);
                         self.send_cancel(cx, call, one.at);
                     }
                 }
@@ -236,8 +239,8 @@ impl Calls {
                         report_answer(cx, call, node, Answer::TimedOut, index + 1 == count);
                     }
                     // This node may be one of the holders, so the cancellations come after the events that end the call.
-                    for at in waiting {
-                        self.send_cancel(cx, call, at);
+                    for (node, epoch) in waiting {
+                        self.send_cancel(cx, call, Recipient { node, epoch });
                     }
                 }
             }
@@ -481,8 +484,16 @@ impl Calls {
             call: call.0,
             answer,
         };
-        cx.push((to.node, to.epoch), &head, payload, Cargo::Plain)
-            .is_some()
+        cx.push(
+            Recipient {
+                node: to.node,
+                epoch: to.epoch,
+            },
+            &head,
+            payload,
+            Cargo::Plain,
+        )
+        .is_some()
     }
 }
 

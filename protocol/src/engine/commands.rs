@@ -44,7 +44,7 @@ impl Engine {
             inbox,
             registration,
         } = self.cx.group.register(now, &role, replay)?;
-        self.add_holder(self.cx.me.id, (self.cx.me.epoch, registration), &role);
+        self.add_holder(self.cx.me.id, self.cx.me.epoch, registration, &role);
         self.finish_step(now);
         Ok(inbox)
     }

@@ -12,10 +12,13 @@ use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::route::Carrier;
 use crate::link::routing::Routed;
+use crate::link::session::{Recipient, StreamSource};
 use crate::link::stream::{Cargo, StreamName};
-use crate::receiver::receive::{Acceptance, BatchNumbers, WINDOW_EXCEEDED};
+use crate::receiver::receive::{Acceptance, BatchNumbers, CheckedNumbers, WINDOW_EXCEEDED};
 use crate::repair;
 use crate::repair::digest::DEDUP_THRESHOLD;
+use crate::repair::forward::ReceivedBatch;
+use crate::repair::missing::GivenUpRange;
 use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
 use crate::wire::{Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_control, decode_data};
 
@@ -30,18 +33,17 @@ impl Engine {
         let Some(node) = self.cx.links.node_of(link) else {
             return;
         };
-        let from = (node, Carrier::Link(link));
-        if let Err(what) = self.dispatch(now, from, stream_kind, frame) {
+        if let Err(what) = self.dispatch(now, node, Carrier::Link(link), stream_kind, frame) {
             self.cx
                 .link_layer()
-                .close_for_violation(now, (node, link), what);
+                .close_for_violation(now, node, link, what);
         }
     }
 
     /// Handles a frame that has come over a route.
     fn on_routed(&mut self, now: Time, routed: &Routed, frame: &Bytes) {
-        let from = (routed.source, routed.carrier);
-        if let Err(what) = self.dispatch(now, from, routed.stream_kind, frame) {
+        let (node, carrier) = (routed.source, routed.carrier);
+        if let Err(what) = self.dispatch(now, node, carrier, routed.stream_kind, frame) {
             self.cx
                 .link_layer()
                 .close_route_for_violation(now, routed.source, what);
@@ -66,20 +68,24 @@ impl Engine {
     fn dispatch(
         &mut self,
         now: Time,
-        from: (NodeId, Carrier),
+        node: NodeId,
+        carrier: Carrier,
         stream_kind: StreamKind,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         match stream_kind {
-            StreamKind::Control => self.on_control(now, from, frame),
-            StreamKind::Data | StreamKind::Bulk => self.on_data(now, from, stream_kind, frame),
+            StreamKind::Control => self.on_control(now, node, carrier, frame),
+            StreamKind::Data | StreamKind::Bulk => {
+                self.on_data(now, node, carrier, stream_kind, frame)
+            }
         }
     }
 
     fn on_control(
         &mut self,
         now: Time,
-        (node, carrier): (NodeId, Carrier),
+        node: NodeId,
+        carrier: Carrier,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         let control = decode_control(frame).ok_or("a malformed control frame")?;
@@ -101,7 +107,7 @@ impl Engine {
         if let Control::Idle { from, to } = control {
             let has_pending_acks = receiver.acks.is_pending(node);
             cx.link_layer()
-                .on_close_request(now, (node, carrier), (from, to), has_pending_acks);
+                .on_close_request(now, node, carrier, from, to, has_pending_acks);
             return Ok(());
         }
         cx.links.on_heard(node);
@@ -111,7 +117,7 @@ impl Engine {
         }
         match control {
             Control::Hello(hello) => {
-                if cx.link_layer().on_hello(now, (node, carrier), &hello)? {
+                if cx.link_layer().on_hello(now, node, carrier, &hello)? {
                     self.route_notices(now);
                     self.calls.wake_refused_answers(&mut self.cx, node);
                     self.sender.wake_refused_flows(&mut self.cx);
@@ -141,24 +147,28 @@ impl Engine {
     fn on_data(
         &mut self,
         now: Time,
-        (node, carrier): (NodeId, Carrier),
+        node: NodeId,
+        carrier: Carrier,
         stream_kind: StreamKind,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         let stream = StreamName::of(stream_kind).expect("control is handled elsewhere");
         let (head, body) = decode_data(frame).ok_or("a malformed data frame")?;
+        let source = StreamSource {
+            node,
+            stream,
+            carrier,
+        };
         match head {
             DataHead::Resume {
                 from,
                 to,
                 first,
                 generation,
-            } => {
-                let resumed = (from, to, first, generation);
-                self.cx
-                    .link_layer()
-                    .on_resume((node, stream, carrier), resumed)
-            }
+            } => self
+                .cx
+                .link_layer()
+                .on_resume(source, from, to, first, generation),
             DataHead::Relay(head) => {
                 // The variant tag has several encodings, so nesting has to be checked after decoding too.
                 if matches!(carrier, Carrier::Route(..)) {
@@ -167,14 +177,14 @@ impl Engine {
                 if let Some(routed) =
                     self.cx
                         .link_layer()
-                        .on_relay(now, (node, stream_kind), head, &body)?
+                        .on_relay(now, node, stream_kind, head, &body)?
                 {
                     self.route_notices(now);
                     self.on_routed(now, &routed, &body);
                 }
                 Ok(())
             }
-            head => self.on_numbered(now, (node, stream, carrier), (head, body), frame),
+            head => self.on_numbered(now, source, head, body, frame),
         }
     }
 
@@ -182,16 +192,17 @@ impl Engine {
     fn on_numbered(
         &mut self,
         now: Time,
-        (node, stream, carrier): (NodeId, StreamName, Carrier),
-        (head, body): (DataHead, Bytes),
+        source: StreamSource,
+        head: DataHead,
+        body: Bytes,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
-        let from = (node, stream, carrier);
-        let Some(admitted) = self.cx.links.admit(now, from, &head, frame.len())? else {
+        let StreamSource { node, stream, .. } = source;
+        let Some(admitted) = self.cx.links.admit(now, source, &head, frame.len())? else {
             return Ok(());
         };
         self.receiver.acks.schedule(now, node);
-        let handled = self.on_head(now, (admitted.from, stream), head, body, frame);
+        let handled = self.on_head(now, admitted.from, stream, head, body, frame);
         if handled == Err(WINDOW_EXCEEDED)
             && let Some(session) = self.cx.links.session(node, admitted.from.epoch)
         {
@@ -209,7 +220,8 @@ impl Engine {
     fn on_head(
         &mut self,
         now: Time,
-        (from, stream): (Origin, StreamName),
+        from: Origin,
+        stream: StreamName,
         head: DataHead,
         body: Bytes,
         frame: &Bytes,
@@ -237,14 +249,16 @@ impl Engine {
                 key, first, count, ..
             } if self.receiver.quarantines(
                 &self.cx,
-                (from, stream),
-                (key, last_of(first, count)),
+                from,
+                stream,
+                key,
+                last_of(first, count),
                 frame,
             ) => {}
             DataHead::GivenUp { key, upto, .. }
                 if self
                     .receiver
-                    .quarantines(&self.cx, (from, stream), (key, upto), frame) => {}
+                    .quarantines(&self.cx, from, stream, key, upto, frame) => {}
             DataHead::Batch {
                 key,
                 version,
@@ -261,7 +275,7 @@ impl Engine {
                     stability,
                 };
                 let head = frame.slice(..frame.len() - body.len());
-                self.on_batch(now, from.node, (numbers, &deps), &head, &body)?;
+                self.on_batch(now, from.node, numbers, &deps, &head, &body)?;
             }
             DataHead::Skipped { flows, .. } => {
                 self.receiver.quarantines_skipped(from, &flows);
@@ -338,14 +352,14 @@ impl Engine {
                 registration,
                 upto,
             } => {
-                sender.on_rejoin(cx, from, (flow, registration), upto);
+                sender.on_rejoin(cx, from, flow, registration, upto);
             }
             DataHead::LeftOut {
                 flow,
                 registration,
                 upto,
             } => {
-                receiver.on_left_out(cx, now, from, (flow, registration), upto)?;
+                receiver.on_left_out(cx, now, from, flow, registration, upto)?;
             }
             DataHead::GivenUp { key, first, upto } => {
                 let last = upto.min(SEQ_MAX);
@@ -357,7 +371,10 @@ impl Engine {
                     ordering,
                     now,
                     from.node,
-                    (key, Span { first, last }),
+                    GivenUpRange {
+                        key,
+                        span: Span { first, last },
+                    },
                 );
             }
             // `on_head` handles all other frames.
@@ -371,7 +388,8 @@ impl Engine {
         &mut self,
         now: Time,
         from: NodeId,
-        (numbers, deps): (BatchNumbers, &[Dep]),
+        numbers: BatchNumbers,
+        deps: &[Dep],
         head: &Bytes,
         body: &Bytes,
     ) -> Result<(), &'static str> {
@@ -384,13 +402,23 @@ impl Engine {
         } = self;
         let (key, last) = (numbers.key, numbers.check()?);
         repair.on_stability(cx, receiver, key, numbers.version, numbers.stability);
-        match receiver.accept_batch(cx, now, from, (&numbers, last), deps, body)? {
+        let checked = CheckedNumbers {
+            numbers: &numbers,
+            last,
+        };
+        match receiver.accept_batch(cx, now, from, checked, deps, body)? {
             Acceptance::Ignored => {}
             Acceptance::LacksSet => {
                 repair.ask_for_set(cx, receiver, now, from, key, last);
             }
             Acceptance::First => {
-                repair.disseminate(cx, sender, receiver, now, (from, &numbers), (head, body));
+                let batch = ReceivedBatch {
+                    from,
+                    numbers: &numbers,
+                    head,
+                    body,
+                };
+                repair.disseminate(cx, sender, receiver, now, batch);
                 self.route_notices(now);
                 let Engine {
                     cx,
@@ -412,7 +440,14 @@ impl Engine {
 
     fn on_acks(&mut self, now: Time, node: NodeId, acks: &Acks) -> Result<(), &'static str> {
         if let Some(cargo) = self.cx.link_layer().on_session_acks(node, acks)? {
-            self.on_frames_acked(now, (node, acks.from), cargo);
+            self.on_frames_acked(
+                now,
+                Recipient {
+                    node,
+                    epoch: acks.from,
+                },
+                cargo,
+            );
             self.on_flow_acks(now, node, acks.from, &acks.flows);
         }
         self.sender.wake_refused_flows(&mut self.cx);
@@ -435,7 +470,7 @@ impl Engine {
             if acks.len() > DEDUP_THRESHOLD && !seen.insert((ack.flow, ack.registration)) {
                 continue;
             }
-            let Some(acked) = sender.on_flow_ack(cx, (node, epoch), ack) else {
+            let Some(acked) = sender.on_flow_ack(cx, node, epoch, ack) else {
                 continue;
             };
             if acked.has_advanced {
@@ -446,7 +481,7 @@ impl Engine {
     }
 
     /// Handles the cargo of frames that a peer has acknowledged.
-    pub(super) fn on_frames_acked(&mut self, now: Time, to: (NodeId, Epoch), arrived: Vec<Cargo>) {
+    pub(super) fn on_frames_acked(&mut self, now: Time, to: Recipient, arrived: Vec<Cargo>) {
         let Engine {
             cx,
             sender,
@@ -497,7 +532,7 @@ impl Engine {
             if digests.len() > DEDUP_THRESHOLD && !seen.insert(digest.key) {
                 continue;
             }
-            let answer = self.on_flow_digest(now, (node, epoch), digest)?;
+            let answer = self.on_flow_digest(now, Origin { node, epoch }, digest)?;
             weight += answer.as_ref().map_or(0, FlowDigest::weight);
             // The peer repeats a digest that gets no answer here.
             answers.extend(answer.filter(|_| weight <= WEIGHT_MAX));
@@ -512,7 +547,7 @@ impl Engine {
     fn on_flow_digest(
         &mut self,
         now: Time,
-        from: (NodeId, Epoch),
+        from: Origin,
         digest: &FlowDigest,
     ) -> Result<Option<FlowDigest>, &'static str> {
         let Engine {
@@ -532,7 +567,11 @@ impl Engine {
             return Err("a digest of more than was sent");
         }
         ordering.on_own_claim(cx, sender, receiver, now, from, digest);
-        repair::origin::send_current_set(cx, sender, from, digest);
+        let to = Recipient {
+            node: from.node,
+            epoch: from.epoch,
+        };
+        repair::origin::send_current_set(cx, sender, to, digest);
         Ok(repair::origin::answer_as_origin(cx, sender, digest))
     }
 
@@ -545,7 +584,7 @@ impl Engine {
             let (frames, missed) = quarantined.into_parts();
             for (stream, frame) in frames {
                 let (head, body) = decode_data(&frame).expect("it was read before");
-                if let Err(what) = self.on_head(now, (from, stream), head, body, &frame) {
+                if let Err(what) = self.on_head(now, from, stream, head, body, &frame) {
                     self.cx
                         .link_layer()
                         .disconnect_for_violation(now, from.node, what);

@@ -246,7 +246,7 @@ impl Engine {
     fn add_holder_of_all(&mut self, record: &Record) {
         let Identity { id, epoch, .. } = record.identity;
         for (role, &registration) in &record.roles {
-            self.add_holder(id, (epoch, registration), role);
+            self.add_holder(id, epoch, registration, role);
         }
     }
 
@@ -277,10 +277,11 @@ impl Engine {
     pub(super) fn add_holder(
         &mut self,
         node: NodeId,
-        registration: (Epoch, Registration),
+        epoch: Epoch,
+        registration: Registration,
         role: &RoleName,
     ) {
-        if self.cx.group.insert_holder(role, node, registration) {
+        if self.cx.group.insert_holder(role, node, epoch, registration) {
             self.on_holders_changed(role);
         }
     }

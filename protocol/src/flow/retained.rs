@@ -192,14 +192,15 @@ impl Retained {
     pub(crate) fn answer_pull(
         &mut self,
         now: Time,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         pull: &Pull,
         held: u64,
     ) -> Option<PullAnswer> {
         // Messages that were sent before are in flight in a reliable session.
         let first = match pull.lacks_set {
             true => pull.first,
-            false => self.first_to_send(now, (node, epoch), pull.first),
+            false => self.first_to_send(now, node, epoch, pull.first),
         };
         if first > pull.last {
             return None;
@@ -223,7 +224,7 @@ impl Retained {
             .collect();
         // Batches beyond a hole are not marked as sent, so that the member can still pull the hole.
         let sent = batches.last().map(|batch| batch.last.min(held));
-        self.on_sent(now, (node, epoch), sent);
+        self.on_sent(now, node, epoch, sent);
         self.on_news(now);
         Some(PullAnswer {
             first,
@@ -234,7 +235,7 @@ impl Retained {
 
     /// The first message from `first` on that is not in flight to the member.
     /// Messages sent long ago may have been dropped for lack of room, and are sent again.
-    fn first_to_send(&self, now: Time, (node, epoch): (NodeId, Epoch), first: u64) -> u64 {
+    fn first_to_send(&self, now: Time, node: NodeId, epoch: Epoch, first: u64) -> u64 {
         match self.sent.get(&node) {
             Some(&(incarnation, upto, at)) if incarnation == epoch => {
                 let in_flight = now < at + RESEND_AFTER || planted!(PullAnsweredOnce);
@@ -249,7 +250,7 @@ impl Retained {
     }
 
     /// Records that a member's pull was answered up to message `upto`.
-    fn on_sent(&mut self, now: Time, (node, epoch): (NodeId, Epoch), upto: Option<u64>) {
+    fn on_sent(&mut self, now: Time, node: NodeId, epoch: Epoch, upto: Option<u64>) {
         if let Some(upto) = upto {
             self.sent.insert(node, (epoch, upto, now));
         }
@@ -475,7 +476,7 @@ mod tests {
             lacks_set: false,
         };
         let sent = |retained: &mut Retained, held| {
-            let wanted = retained.answer_pull(Time::ZERO, (node, Epoch(1)), &pull, held);
+            let wanted = retained.answer_pull(Time::ZERO, node, Epoch(1), &pull, held);
             let wanted = wanted.map_or(Vec::new(), |wanted| wanted.batches);
             wanted.iter().map(|batch| batch.first).collect::<Vec<_>>()
         };
@@ -499,7 +500,7 @@ mod tests {
             last,
             lacks_set: false,
         };
-        let wanted = retained.answer_pull(Time::ZERO, (node(2), Epoch(1)), &pull, last);
+        let wanted = retained.answer_pull(Time::ZERO, node(2), Epoch(1), &pull, last);
         let wanted = wanted.expect("nothing was sent before");
         assert_eq!((wanted.last, wanted.batches.len()), (last / 2, 0));
     }
@@ -507,17 +508,14 @@ mod tests {
     #[test]
     fn messages_in_flight_are_not_resent_at_once() {
         let mut retained = Retained::default();
-        let incarnation = (node(2), Epoch(1));
-        assert_eq!(retained.first_to_send(Time::ZERO, incarnation, 3), 3);
-        retained.on_sent(Time::ZERO, incarnation, Some(9));
-        retained.on_sent(Time::ZERO, incarnation, None);
-        assert_eq!(retained.first_to_send(Time::ZERO, incarnation, 3), 10);
-        assert_eq!(retained.first_to_send(Time::ZERO, incarnation, 12), 12);
+        let (peer, epoch) = (node(2), Epoch(1));
+        assert_eq!(retained.first_to_send(Time::ZERO, peer, epoch, 3), 3);
+        retained.on_sent(Time::ZERO, peer, epoch, Some(9));
+        retained.on_sent(Time::ZERO, peer, epoch, None);
+        assert_eq!(retained.first_to_send(Time::ZERO, peer, epoch, 3), 10);
+        assert_eq!(retained.first_to_send(Time::ZERO, peer, epoch, 12), 12);
         let later = Time::ZERO + RESEND_AFTER;
-        assert_eq!(retained.first_to_send(later, incarnation, 3), 3);
-        assert_eq!(
-            retained.first_to_send(Time::ZERO, (node(2), Epoch(2)), 3),
-            3
-        );
+        assert_eq!(retained.first_to_send(later, peer, epoch, 3), 3);
+        assert_eq!(retained.first_to_send(Time::ZERO, node(2), Epoch(2), 3), 3);
     }
 }

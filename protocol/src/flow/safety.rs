@@ -147,7 +147,8 @@ impl Safety {
     /// The digest that reports this node's claim, and that it holds the flow up to `upto`.
     pub(crate) fn digest(
         &self,
-        (key, version): (FlowKey, u32),
+        key: FlowKey,
+        version: u32,
         upto: u64,
         stability: u64,
     ) -> FlowDigest {
@@ -241,7 +242,8 @@ impl Safety {
     pub(crate) fn on_report(
         &mut self,
         now: Time,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         held: u64,
         claim: Claim,
     ) {
@@ -276,7 +278,7 @@ impl Safety {
                     .reports
                     .get(&node)
                     .map_or(Time::ZERO, |report| report.at);
-                self.on_report(at, (node, epoch), held, claim);
+                self.on_report(at, node, epoch, held, claim);
             }
         }
     }
@@ -466,7 +468,8 @@ impl Safety {
     pub(crate) fn hopeless(
         &mut self,
         now: Time,
-        (gap_after, forget_after): (Duration, Duration),
+        gap_after: Duration,
+        forget_after: Duration,
         others: &impl PeerView,
     ) -> Option<u64> {
         // A repeated call at the same time follows a batch that was given up; the later batches were checked a moment ago.
@@ -567,8 +570,8 @@ mod tests {
     use crate::api::FlowId;
     use crate::api::mode::Mode;
 
-    /// `gap_after` and `forget_after`.
-    const PATIENCE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(60));
+    const GAP_AFTER: Duration = Duration::from_secs(10);
+    const FORGET_AFTER: Duration = Duration::from_secs(60);
 
     fn node(number: u8) -> NodeId {
         NodeId::from_bytes([number; 32])
@@ -612,7 +615,7 @@ mod tests {
         }
 
         fn is_awaited(&self, _: NodeId, _: Epoch, since: Time) -> bool {
-            self.0 < since + PATIENCE.1
+            self.0 < since + FORGET_AFTER
         }
 
         fn now(&self) -> Time {
@@ -657,7 +660,7 @@ mod tests {
                 from,
                 ..Claim::default()
             };
-            safety.on_report(Time::ZERO, (node(number), Epoch(1)), 1, claim);
+            safety.on_report(Time::ZERO, node(number), Epoch(1), 1, claim);
         }
         safety.advance(&Dropped(&[]));
         safety
@@ -685,7 +688,7 @@ mod tests {
         back.skip_to(3);
         assert_eq!((back.claim().from, back.claim().safe), (1, 2));
         let mut other = safety(4, 4, &[]);
-        other.on_report(Time::ZERO, (node(3), Epoch(1)), 2, back.claim());
+        other.on_report(Time::ZERO, node(3), Epoch(1), 2, back.claim());
         other.advance(&Dropped(&[]));
         assert_eq!(other.safe, 1, "it is taken at its word");
         let mut addressed = DestSet::clone(other.first_set().expect("one is pending"));
@@ -758,9 +761,9 @@ mod tests {
     fn an_unknown_incarnation_is_awaited_until_forget_after() {
         let mut two = safety(2, 2, &[]);
         assert_eq!((two.safe, two.deliverable()), (1, 0));
-        let almost = Time::ZERO + (PATIENCE.1 - Duration::from_micros(1));
+        let almost = Time::ZERO + (FORGET_AFTER - Duration::from_micros(1));
         assert!(!two.advance(&Unheard(almost)), "it may live, and give up");
-        assert!(two.advance(&Unheard(Time::ZERO + PATIENCE.1)));
+        assert!(two.advance(&Unheard(Time::ZERO + FORGET_AFTER)));
         assert_eq!(two.deliverable(), 1);
     }
 
@@ -768,10 +771,22 @@ mod tests {
     fn a_member_that_dropped_the_role_is_not_waited_for() {
         let later = Time::ZERO + Duration::from_secs(100);
         let mut waits = safety(3, 3, &[]);
-        assert_eq!(waits.hopeless(Time::ZERO, PATIENCE, &Dropped(&[])), None);
-        assert_eq!(waits.hopeless(later, PATIENCE, &Dropped(&[])), None);
-        assert_eq!(waits.hopeless(Time::ZERO, PATIENCE, &Dropped(&[3])), None);
-        assert_eq!(waits.hopeless(later, PATIENCE, &Dropped(&[3])), Some(1));
+        assert_eq!(
+            waits.hopeless(Time::ZERO, GAP_AFTER, FORGET_AFTER, &Dropped(&[])),
+            None
+        );
+        assert_eq!(
+            waits.hopeless(later, GAP_AFTER, FORGET_AFTER, &Dropped(&[])),
+            None
+        );
+        assert_eq!(
+            waits.hopeless(Time::ZERO, GAP_AFTER, FORGET_AFTER, &Dropped(&[3])),
+            None
+        );
+        assert_eq!(
+            waits.hopeless(later, GAP_AFTER, FORGET_AFTER, &Dropped(&[3])),
+            Some(1)
+        );
     }
 
     #[test]
@@ -786,20 +801,29 @@ mod tests {
         // Node 4 has registered the role again since the message was sent.
         let of_four = || {
             let mut safety = safety(3, 4, &[]);
-            safety.on_report(Time::ZERO, (node(1), Epoch(1)), 1, known(1, 1));
-            safety.on_report(Time::ZERO, (node(4), Epoch(1)), 1, known(2, 1));
+            safety.on_report(Time::ZERO, node(1), Epoch(1), 1, known(1, 1));
+            safety.on_report(Time::ZERO, node(4), Epoch(1), 1, known(2, 1));
             safety
         };
         let mut given_up = of_four();
         given_up.advance(&Dropped(&[]));
         assert_eq!((given_up.safe, given_up.deliverable()), (1, 0));
-        assert_eq!(given_up.hopeless(Time::ZERO, PATIENCE, &Dropped(&[])), None);
-        assert_eq!(given_up.hopeless(later, PATIENCE, &Dropped(&[])), Some(1));
+        assert_eq!(
+            given_up.hopeless(Time::ZERO, GAP_AFTER, FORGET_AFTER, &Dropped(&[])),
+            None
+        );
+        assert_eq!(
+            given_up.hopeless(later, GAP_AFTER, FORGET_AFTER, &Dropped(&[])),
+            Some(1)
+        );
         let mut dropped = of_four();
         dropped.advance(&Dropped(&[4]));
         assert_eq!(dropped.deliverable(), 0, "node 3 may not know it yet");
-        dropped.hopeless(Time::ZERO, PATIENCE, &Dropped(&[4]));
-        assert_eq!(dropped.hopeless(later, PATIENCE, &Dropped(&[4])), None);
+        dropped.hopeless(Time::ZERO, GAP_AFTER, FORGET_AFTER, &Dropped(&[4]));
+        assert_eq!(
+            dropped.hopeless(later, GAP_AFTER, FORGET_AFTER, &Dropped(&[4])),
+            None
+        );
         dropped.advance(&Dropped(&[3, 4]));
         assert_eq!(dropped.deliverable(), 1);
     }

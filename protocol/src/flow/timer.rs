@@ -101,7 +101,7 @@ impl AntiEntropyTimer {
     /// Starts a round and schedules the next one.
     /// This node has every message up to `upto`, and none after `reach`.
     /// Returns the same two values as of the previous round, capped at the current ones.
-    pub(crate) fn begin(&mut self, now: Time, (upto, reach): (u64, u64)) -> (u64, u64) {
+    pub(crate) fn begin(&mut self, now: Time, upto: u64, reach: u64) -> (u64, u64) {
         let (reported, reached) = std::mem::replace(&mut self.last_reported, (upto, reach));
         let aged = (reported.min(upto), reached.min(reach));
         let doublings = self
@@ -221,7 +221,7 @@ mod tests {
         let mut aged = Vec::new();
         for _ in 0..11 {
             let at = due(&rounds);
-            aged.push(rounds.begin(at, (1, 1)).0);
+            aged.push(rounds.begin(at, 1, 1).0);
             waits.push(due(&rounds).since(at).as_millis());
         }
         assert_eq!(waits, [5, 5, 10, 20, 40, 80, 160, 320, 500, 500, 500]);
@@ -229,7 +229,7 @@ mod tests {
         let at = due(&rounds);
         rounds.on_change(at);
         assert_eq!(due(&rounds), at);
-        rounds.begin(at, (1, 1));
+        rounds.begin(at, 1, 1);
         assert_eq!(due(&rounds), at + ROUND_DELAY);
     }
 
@@ -239,7 +239,7 @@ mod tests {
         let mut reported = Vec::new();
         for at in 0..=220 {
             if rounds.due_at.is_some_and(|due| due <= ms(at)) {
-                rounds.begin(ms(at), (at, at));
+                rounds.begin(ms(at), at, at);
                 reported.push(at);
             }
             rounds.on_batch(ms(at));
@@ -277,7 +277,7 @@ mod tests {
         let mut waits = Vec::new();
         for _ in 0..4 {
             let at = due(&rounds);
-            rounds.begin(at, (1, 1));
+            rounds.begin(at, 1, 1);
             waits.push(at.as_micros() / 1_000);
         }
         assert_eq!(waits, [250, 500, 750, 1_250]);
@@ -291,7 +291,7 @@ mod tests {
         for _ in 0..ROUNDS_BEFORE_BACKOFF {
             rounds.lose_interest(now);
             assert_eq!(due(&rounds), now, "it has not told twice");
-            rounds.begin(now, (1, 1));
+            rounds.begin(now, 1, 1);
             now = due(&rounds);
         }
         rounds.lose_interest(now);
@@ -299,7 +299,7 @@ mod tests {
         assert_eq!(due(&rounds), slow);
         rounds.lose_interest(now + ROUND_DELAY);
         assert_eq!(due(&rounds), slow, "it is put off once");
-        rounds.begin(slow, (1, 1));
+        rounds.begin(slow, 1, 1);
         assert_eq!(due(&rounds), slow + PERIOD_MAX);
         rounds.on_change(slow);
         assert_eq!(due(&rounds), slow + ROUND_DELAY);

@@ -28,14 +28,19 @@ impl Far {
     pub(crate) const FIRST_FLOW: u32 = 20;
 
     pub(crate) fn new() -> Self {
-        let forwarded_version = (2, FlowId(10), Dissemination::Eager.into());
         Far {
             route: 0,
             incarnation: Epoch(1),
             sent: [0; 3],
             open: false,
             received: [0; 2],
-            peer: Peer::new((4, Self::FIRST_FLOW), forwarded_version),
+            peer: Peer::new(
+                4,
+                Self::FIRST_FLOW,
+                2,
+                FlowId(10),
+                Dissemination::Eager.into(),
+            ),
         }
     }
 

@@ -54,7 +54,7 @@ impl Mesh {
             link: None,
             last_link: 0,
             received: [0; 2],
-            peer: Peer::new((2, 10), (4, FlowId(10), Dissemination::Digest.into())),
+            peer: Peer::new(2, 10, 4, FlowId(10), Dissemination::Digest.into()),
             far: Far::new(),
             sent: BTreeSet::new(),
             calls: BTreeSet::new(),

@@ -28,8 +28,8 @@ struct Talk {
 }
 
 impl Peer {
-    /// A peer with flows of its own, which are numbered from here on, and with one that it forwards.
-    pub(crate) fn new((own, first): (u8, u32), (other, flow, mode): (u8, FlowId, Mode)) -> Self {
+    /// The peer `own`, whose flows are numbered from `first` on, and which forwards `flow` of the node `other`.
+    pub(crate) fn new(own: u8, first: u32, other: u8, flow: FlowId, mode: Mode) -> Self {
         let unordered = Mode {
             order: Order::Unordered,
             ..Dissemination::BestEffort.into()

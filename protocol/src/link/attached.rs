@@ -291,8 +291,8 @@ impl LinkLayer<'_> {
             self.links.indirect.unanswered_since = now;
         }
         let next = hops[1];
-        let parts = (Bytes::new(), bytes.clone());
-        let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, parts);
+        let (inner, body) = (Bytes::new(), bytes.clone());
+        let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, inner, body);
         // SWIM copes with a lost packet.
         let _ = self.links.forward(next, envelope, self.out);
         true

@@ -107,9 +107,11 @@ impl Link {
     /// The driver continues in `Driver::on_output`, which calls `Driver::send_frame`.
     pub(super) fn hand_over(
         &mut self,
-        (incarnation, first): (Epoch, LinkId),
+        incarnation: Epoch,
+        first: LinkId,
         name: StreamName,
-        (head, body): (Bytes, Bytes),
+        head: Bytes,
+        body: Bytes,
         out: &mut VecDeque<Output>,
     ) -> usize {
         match &mut self.path {
@@ -127,7 +129,7 @@ impl Link {
                 0
             }
             Path::Over(route) => {
-                route.hand_over((incarnation, first), name.stream_kind(), (head, body), out)
+                route.hand_over(incarnation, first, name.stream_kind(), head, body, out)
             }
             // An idle-closed link has no `first` link, so this is not reached.
             Path::IdleClosed(_) => 0,

@@ -12,22 +12,18 @@ use crate::canary::planted;
 use crate::context::Notice;
 use crate::link::connection::Path;
 use crate::link::route::{Carrier, InboundRoute};
+use crate::link::session::Recipient;
 use crate::link::{LinkLayer, LostLink, NewLink, Peer};
 use crate::wire::{Control, Hello, encode_control};
 
 impl LinkLayer<'_> {
-    pub(crate) fn on_link_up(
-        &mut self,
-        now: Time,
-        (link, addr): (LinkId, SocketAddr),
-        node: NodeId,
-    ) {
+    pub(crate) fn on_link_up(&mut self, now: Time, link: LinkId, addr: SocketAddr, node: NodeId) {
         if node == self.me.id {
             let reason = CloseReason::Violation("this node itself, or another with its key");
             self.out.push_back(Output::Close { link, reason });
             return;
         }
-        if self.links.link_up(now, (link, addr), node) == NewLink::Replacement {
+        if self.links.link_up(now, link, addr, node) == NewLink::Replacement {
             self.on_link_lost(now, node);
         }
         self.send_hello_over(link, node);
@@ -108,10 +104,10 @@ impl LinkLayer<'_> {
         match self.links.use_path(node) {
             Some(&Path::Direct(link)) => self.send_encoded_over(link, frame()),
             Some(Path::Over(_)) => {
-                let frame = (StreamKind::Control, frame());
+                let frame = frame();
                 let incarnation = self.me.epoch;
                 self.links
-                    .send_over_route(incarnation, node, frame, self.out);
+                    .send_over_route(incarnation, node, StreamKind::Control, frame, self.out);
             }
             // The frame is dropped: the hello on the reopened link, and the frames that follow it, carry the same information.
             Some(Path::IdleClosed(_)) => self.links.reopen(node, false),
@@ -153,7 +149,8 @@ impl LinkLayer<'_> {
     pub(crate) fn on_hello(
         &mut self,
         now: Time,
-        (node, carrier): (NodeId, Carrier),
+        node: NodeId,
+        carrier: Carrier,
         hello: &Hello,
     ) -> Result<bool, &'static str> {
         if hello.window_bytes == 0 {
@@ -184,11 +181,7 @@ impl LinkLayer<'_> {
             return Ok(false);
         }
         peer.on_hello(carrier, hello.epoch);
-        InboundRoute::end(
-            &mut peer.inbound_route,
-            now,
-            (hello.epoch, hello.routes_over),
-        );
+        InboundRoute::end(&mut peer.inbound_route, now, hello.epoch, hello.routes_over);
         peer.window_bytes = usize::try_from(hello.window_bytes).ok();
         if hello.payload_bytes < self.limits.payload_bytes_max as u64 {
             self.event(Event::SmallPayloads {
@@ -208,7 +201,11 @@ impl LinkLayer<'_> {
                 Some((epoch, received)) if epoch == self.me.epoch => session.acknowledge(received),
                 _ => Vec::new(),
             };
-            self.notify(Notice::Acked((node, hello.epoch), acked));
+            let peer = Recipient {
+                node,
+                epoch: hello.epoch,
+            };
+            self.notify(Notice::Acked(peer, acked));
         }
         let identity = Identity {
             id: node,
@@ -250,7 +247,8 @@ impl LinkLayer<'_> {
     pub(crate) fn close_for_violation(
         &mut self,
         now: Time,
-        (node, link): (NodeId, LinkId),
+        node: NodeId,
+        link: LinkId,
         what: &'static str,
     ) {
         self.event(Event::Violation { peer: node, what });
@@ -274,7 +272,7 @@ impl LinkLayer<'_> {
     /// Closes the link or the route to a peer because of a protocol violation.
     pub(crate) fn disconnect_for_violation(&mut self, now: Time, node: NodeId, what: &'static str) {
         match self.links.direct(node) {
-            Some(link) => self.close_for_violation(now, (node, link), what),
+            Some(link) => self.close_for_violation(now, node, link, what),
             None => self.close_route_for_violation(now, node, what),
         }
     }

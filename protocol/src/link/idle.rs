@@ -388,8 +388,10 @@ impl LinkLayer<'_> {
     pub(crate) fn on_close_request(
         &mut self,
         now: Time,
-        (node, carrier): (NodeId, Carrier),
-        (from, to): (Epoch, Epoch),
+        node: NodeId,
+        carrier: Carrier,
+        from: Epoch,
+        to: Epoch,
         has_pending_acks: bool,
     ) {
         let link = match carrier {
@@ -482,7 +484,7 @@ mod tests {
             let mut peers = Links::new(1 << 20);
             let addr = ([10, 0, 0, 7], 7400).into();
             peers.want(node, addr, Time::ZERO);
-            peers.link_up(Time::ZERO, (LinkId(1), addr), node);
+            peers.link_up(Time::ZERO, LinkId(1), addr, node);
             peers.note_close_request(Time::ZERO, node);
             if misused {
                 peers.cancel_idle_close(node);

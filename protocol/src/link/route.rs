@@ -39,7 +39,7 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    pub(crate) fn new(hops: Vec<NodeId>, (number, answers): (u64, u64), now: Time) -> Self {
+    pub(crate) fn new(hops: Vec<NodeId>, number: u64, answers: u64, now: Time) -> Self {
         Route {
             hops,
             number,
@@ -66,20 +66,22 @@ impl Route {
     /// Returns the number of bytes sent.
     pub(super) fn hand_over(
         &mut self,
-        (incarnation, first): (Epoch, LinkId),
+        incarnation: Epoch,
+        first: LinkId,
         stream_kind: StreamKind,
-        frame: (Bytes, Bytes),
+        head: Bytes,
+        body: Bytes,
         out: &mut VecDeque<Output>,
     ) -> usize {
-        let bytes = frame.0.len() + frame.1.len();
+        let bytes = head.len() + body.len();
         self.unsampled_bytes = self.unsampled_bytes.saturating_add(bytes);
         let ahead = u32::try_from(bytes).unwrap_or(u32::MAX);
         let sign = (bytes > LONG_BYTES)
-            .then(|| self.put(incarnation, stream_kind, ahead, Default::default()));
+            .then(|| self.put(incarnation, stream_kind, ahead, Bytes::new(), Bytes::new()));
         let mut relayed = 0;
         for envelope in sign
             .into_iter()
-            .chain([self.wrap(incarnation, stream_kind, frame)])
+            .chain([self.wrap(incarnation, stream_kind, head, body)])
         {
             relayed += envelope.len_bytes();
             out.push_back(envelope.over(first));
@@ -92,9 +94,10 @@ impl Route {
         &mut self,
         incarnation: Epoch,
         stream_kind: StreamKind,
-        frame: (Bytes, Bytes),
+        head: Bytes,
+        body: Bytes,
     ) -> Envelope {
-        self.put(incarnation, stream_kind, 0, frame)
+        self.put(incarnation, stream_kind, 0, head, body)
     }
 
     fn put(
@@ -102,7 +105,8 @@ impl Route {
         incarnation: Epoch,
         stream_kind: StreamKind,
         ahead: u32,
-        (head, body): (Bytes, Bytes),
+        head: Bytes,
+        body: Bytes,
     ) -> Envelope {
         let sent = &mut self.sent[stream_kind as usize];
         let what = Relayed::Frame(RouteFrame {
@@ -113,7 +117,7 @@ impl Route {
             ahead,
         });
         *sent += 1;
-        Envelope::new(self.hops.clone(), incarnation, what, (head, body))
+        Envelope::new(self.hops.clone(), incarnation, what, head, body)
     }
 }
 
@@ -131,7 +135,8 @@ impl Envelope {
         hops: Vec<NodeId>,
         incarnation: Epoch,
         what: Relayed,
-        (inner, body): (Bytes, Bytes),
+        inner: Bytes,
+        body: Bytes,
     ) -> Self {
         let head = RelayHead {
             hops,
@@ -244,7 +249,8 @@ impl InboundRoute {
     pub(crate) fn end(
         heard: &mut Option<Box<InboundRoute>>,
         now: Time,
-        (incarnation, number): (Epoch, u64),
+        incarnation: Epoch,
+        number: u64,
     ) {
         match heard {
             Some(route) if route.which() > (incarnation, number) => {}
@@ -547,7 +553,8 @@ impl Links {
         &mut self,
         incarnation: Epoch,
         node: NodeId,
-        (stream_kind, frame): (StreamKind, Bytes),
+        stream_kind: StreamKind,
+        frame: Bytes,
         out: &mut VecDeque<Output>,
     ) {
         let first = self.first_link(node);
@@ -555,7 +562,7 @@ impl Links {
         let Some(route) = self.get_mut(node).and_then(Peer::route_mut) else {
             return;
         };
-        let envelope = route.wrap(incarnation, stream_kind, (frame, Bytes::new()));
+        let envelope = route.wrap(incarnation, stream_kind, frame, Bytes::new());
         let stream = StreamName::of(envelope.stream()).expect("what is relayed is no control");
         // Without a link or room the frame is dropped. The destination notices the gap and reports it.
         if let Some((first, waiting)) = first
@@ -574,7 +581,7 @@ impl Links {
         let number = self.last_route;
         let peer = self.get_or_create(node);
         let answers = peer.live_inbound_route(now).map_or(0, |(number, _)| number);
-        let route = Route::new(hops, (number, answers), now);
+        let route = Route::new(hops, number, answers, now);
         let mut link = Link::new(Path::Over(route.into()));
         // The peer does not repeat its hello on an inbound route that is still alive.
         link.hello = peer.inbound_route_incarnation(now);
@@ -843,7 +850,7 @@ mod tests {
             InboundRoute::on_frame(heard, Time::ZERO, &head, &frame)
         };
         let end = |heard: &mut Option<Box<InboundRoute>>, incarnation, number| {
-            InboundRoute::end(heard, Time::ZERO, (Epoch(incarnation), number));
+            InboundRoute::end(heard, Time::ZERO, Epoch(incarnation), number);
         };
         let mut heard = None;
         end(&mut heard, 1, 0);

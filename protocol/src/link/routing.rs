@@ -31,11 +31,11 @@ use crate::wire::relay::{Failed, HOPS_MAX, RelayHead, Relayed, RouteFrame};
 pub(crate) struct Avoided(BTreeMap<(NodeId, NodeId), Time>);
 
 impl Avoided {
-    /// Avoids a failed link until `until`.
-    pub(crate) fn add(&mut self, now: Time, link: (NodeId, NodeId), until: Time) {
+    /// Avoids the failed link between `from` and `to` until `until`.
+    pub(crate) fn add(&mut self, now: Time, from: NodeId, to: NodeId, until: Time) {
         self.0.retain(|_, until| *until > now);
         if self.0.len() < AVOIDED_MAX {
-            self.0.insert(link, until);
+            self.0.insert((from, to), until);
         }
     }
 
@@ -189,7 +189,7 @@ impl Links {
         };
         let hops = route.hops.clone();
         for link in hops.windows(2) {
-            self.avoided.add(now, (link[0], link[1]), now + AVOID_FOR);
+            self.avoided.add(now, link[0], link[1], now + AVOID_FOR);
         }
     }
 }
@@ -201,7 +201,8 @@ impl LinkLayer<'_> {
     pub(crate) fn on_relay(
         &mut self,
         now: Time,
-        (peer, stream): (NodeId, StreamKind),
+        peer: NodeId,
+        stream: StreamKind,
         head: RelayHead,
         body: &Bytes,
     ) -> Result<Option<Routed>, &'static str> {
@@ -246,8 +247,8 @@ impl LinkLayer<'_> {
 
     fn report_failure(&mut self, back: Vec<NodeId>, failed: Failed) {
         let next = back[1];
-        let nothing = (Bytes::new(), Bytes::new());
-        let envelope = Envelope::new(back, self.me.epoch, Relayed::Failed(failed), nothing);
+        let (inner, body) = (Bytes::new(), Bytes::new());
+        let envelope = Envelope::new(back, self.me.epoch, Relayed::Failed(failed), inner, body);
         // If the report is lost, the source notices the silence.
         let _ = self.links.forward(next, envelope, self.out);
     }
@@ -390,7 +391,7 @@ impl LinkLayer<'_> {
         if let Some(beyond) = failed.unreachable.or(onward).filter(|_| believed) {
             self.links
                 .avoided
-                .add(now, (reporter, beyond), now + AVOID_FOR);
+                .add(now, reporter, beyond, now + AVOID_FOR);
         }
         if mine {
             self.lose_route(now, failed.to, true);
@@ -573,8 +574,8 @@ impl LinkLayer<'_> {
     fn resume_traffic(&mut self, now: Time, node: NodeId) {
         let link = self.links.get(node).and_then(|peer| peer.link.as_ref());
         let incarnation = link.and_then(|link| link.hello);
-        let view = (self.links.dead_epoch(node), &*self.membership);
-        if let Some(epoch) = incarnation.filter(|&epoch| !is_over(view, node, epoch)) {
+        let (ended, membership) = (self.links.dead_epoch(node), &*self.membership);
+        if let Some(epoch) = incarnation.filter(|&epoch| !is_over(ended, membership, node, epoch)) {
             let addr = self.membership.member(node).map(|m| m.record.identity.addr);
             if let Some(addr) = addr {
                 let id = node;
@@ -608,9 +609,13 @@ impl LinkLayer<'_> {
         self.route_around_dead_links(now);
         for (node, stream_kinds) in self.links.due_keep_alives(now) {
             for stream_kind in stream_kinds {
-                let sign = (stream_kind, Bytes::new());
-                self.links
-                    .send_over_route(self.me.epoch, node, sign, self.out);
+                self.links.send_over_route(
+                    self.me.epoch,
+                    node,
+                    stream_kind,
+                    Bytes::new(),
+                    self.out,
+                );
             }
         }
         self.publish_unreachable(now, &alive);
@@ -675,8 +680,8 @@ impl LinkLayer<'_> {
             return false;
         };
         let next = hops[1];
-        let parts = (Bytes::new(), bytes.clone());
-        let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, parts);
+        let (inner, body) = (Bytes::new(), bytes.clone());
+        let envelope = Envelope::new(hops, self.me.epoch, Relayed::Datagram, inner, body);
         let sent = self.links.forward(next, envelope, self.out);
         sent.is_ok()
     }
@@ -714,7 +719,7 @@ mod tests {
             .collect();
         let mut tried = Avoided::default();
         for &(from, to) in avoided {
-            tried.add(Time::ZERO, (id(from), id(to)), Time::from_millis(1));
+            tried.add(Time::ZERO, id(from), id(to), Time::from_millis(1));
         }
         let map = Topology {
             me: id(0),

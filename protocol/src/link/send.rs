@@ -6,10 +6,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId};
+use rolecast_membership::NodeId;
 
 use crate::context::{Context, Notice};
 use crate::flow::retained::RetainedBatch;
+use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::wire::digest::{FlowDigest, in_frames};
 use crate::wire::{Acks, Control, DataHead, FlowAck, FlowKey, encode_control};
@@ -18,7 +19,7 @@ impl Context {
     /// Appends a frame to a session's data stream and sends as much as possible. Returns the frame's number.
     pub(crate) fn push(
         &mut self,
-        to: (NodeId, Epoch),
+        to: Recipient,
         head: &DataHead,
         body: Bytes,
         cargo: Cargo,
@@ -32,11 +33,13 @@ impl Context {
             body,
             cargo,
         };
-        let to = (to.0, to.1, StreamName::Data);
-        let number = self.links.push(self.me.epoch, to, frame, &mut self.out);
-        self.notify(Notice::Queued(to.0));
+        let stream = StreamName::Data;
+        let number = self
+            .links
+            .push(self.me.epoch, to, stream, frame, &mut self.out);
+        self.notify(Notice::Queued(to.node));
         if is_call && number.is_some() {
-            self.await_link(to.0);
+            self.await_link(to.node);
         }
         number
     }
@@ -44,22 +47,24 @@ impl Context {
     /// Sends a destination set to a peer that does not know it, ahead of the frames that refer to it.
     pub(crate) fn announce(
         &mut self,
-        to: (NodeId, Epoch),
+        to: Recipient,
         key: FlowKey,
         version: u32,
         announcement: &Bytes,
     ) {
-        self.announce_as(Cargo::Plain, to, (key, version, version), announcement);
+        self.announce_as(Cargo::Plain, to, key, version, version, announcement);
     }
 
     pub(crate) fn announce_as(
         &mut self,
         cargo: Cargo,
-        (node, epoch): (NodeId, Epoch),
-        (key, version, oldest): (FlowKey, u32, u32),
+        to: Recipient,
+        key: FlowKey,
+        version: u32,
+        oldest: u32,
         announcement: &Bytes,
     ) {
-        let Some(session) = self.links.session(node, epoch) else {
+        let Some(session) = self.links.session(to.node, to.epoch) else {
             return;
         };
         if session.knows_set(key, version) {
@@ -68,30 +73,21 @@ impl Context {
         session.announce(key, version, oldest);
         let (head, body) = (announcement.clone(), Bytes::new());
         let frame = OutFrame { head, body, cargo };
-        let to = (node, epoch, StreamName::of_flow(key.flow));
-        self.links.push(self.me.epoch, to, frame, &mut self.out);
+        let stream = StreamName::of_flow(key.flow);
+        self.links
+            .push(self.me.epoch, to, stream, frame, &mut self.out);
     }
 
     /// Queues a retained batch of this node's own flow in a session, with its destination set.
-    pub(crate) fn send_retained(
-        &mut self,
-        to: (NodeId, Epoch),
-        key: FlowKey,
-        batch: RetainedBatch,
-    ) {
+    pub(crate) fn send_retained(&mut self, to: Recipient, key: FlowKey, batch: RetainedBatch) {
         let version = batch.known.set.version;
         let cargo = Cargo::Set { key, version };
-        self.announce_as(cargo, to, (key, version, version), &batch.known.encoded);
+        self.announce_as(cargo, to, key, version, version, &batch.known.encoded);
         self.push_retained(to, key, batch);
     }
 
     /// Queues a retained batch in a session that has its destination set.
-    pub(crate) fn push_retained(
-        &mut self,
-        to: (NodeId, Epoch),
-        key: FlowKey,
-        batch: RetainedBatch,
-    ) {
+    pub(crate) fn push_retained(&mut self, to: Recipient, key: FlowKey, batch: RetainedBatch) {
         let cargo = Cargo::Forwarded {
             key,
             upto: batch.last,
@@ -99,8 +95,10 @@ impl Context {
         };
         let (head, body) = (batch.head, batch.body);
         let frame = OutFrame { head, body, cargo };
-        let to = (to.0, to.1, StreamName::of_flow(key.flow));
-        let pushed = self.links.push(self.me.epoch, to, frame, &mut self.out);
+        let stream = StreamName::of_flow(key.flow);
+        let pushed = self
+            .links
+            .push(self.me.epoch, to, stream, frame, &mut self.out);
         if pushed.is_some() {
             self.links.forwarded += batch.last + 1 - batch.first;
         }

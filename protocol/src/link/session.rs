@@ -209,6 +209,21 @@ impl Session {
     }
 }
 
+/// The incarnation of a node to which a frame or a call is addressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Recipient {
+    pub(crate) node: NodeId,
+    pub(crate) epoch: Epoch,
+}
+
+/// Where a data frame arrived from: the peer, the stream of its session, and the link or route.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct StreamSource {
+    pub(crate) node: NodeId,
+    pub(crate) stream: StreamName,
+    pub(crate) carrier: Carrier,
+}
+
 /// A numbered frame that is no duplicate.
 pub(crate) struct Admitted {
     pub(crate) from: Origin,
@@ -223,10 +238,15 @@ impl Links {
     pub(crate) fn admit(
         &mut self,
         now: Time,
-        (node, stream, carrier): (NodeId, StreamName, Carrier),
+        source: StreamSource,
         head: &DataHead,
         bytes: usize,
     ) -> Result<Option<Admitted>, &'static str> {
+        let StreamSource {
+            node,
+            stream,
+            carrier,
+        } = source;
         let peer = self.get_mut(node).expect("a frame came from it");
         if peer.session.is_none() {
             return Ok(None);
@@ -273,7 +293,8 @@ impl Links {
     }
 
     /// Withdraws a data frame from the session with this incarnation of a peer, if it was never handed to a link. Returns whether it did.
-    pub(crate) fn withdraw(&mut self, (node, epoch): (NodeId, Epoch), frame: u64) -> bool {
+    pub(crate) fn withdraw(&mut self, to: Recipient, frame: u64) -> bool {
+        let Recipient { node, epoch } = to;
         let session = self.get_mut(node).and_then(|peer| peer.session.as_mut());
         let session = session.filter(|session| session.peer_epoch == epoch);
         session.is_some_and(|session| session.stream_mut(StreamName::Data).withdraw(frame))
@@ -283,9 +304,17 @@ impl Links {
 impl LinkLayer<'_> {
     pub(crate) fn on_resume(
         &mut self,
-        (node, stream, carrier): (NodeId, StreamName, Carrier),
-        (from, to, first, generation): (Epoch, Epoch, u64, u64),
+        source: StreamSource,
+        from: Epoch,
+        to: Epoch,
+        first: u64,
+        generation: u64,
     ) -> Result<(), &'static str> {
+        let StreamSource {
+            node,
+            stream,
+            carrier,
+        } = source;
         if first == 0 || first > FRAME_NUMBER_MAX {
             return Err("a session that resumes at an impossible frame");
         }

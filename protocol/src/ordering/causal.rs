@@ -41,6 +41,13 @@ pub(crate) struct Causality {
     blocked: BTreeMap<FlowKey, u64>,
 }
 
+/// The linked members of a waiting flow, from which its dependencies are pulled.
+struct Helpers {
+    waiting: FlowKey,
+    /// `None` until the first pull needs them.
+    members: Option<Vec<NodeId>>,
+}
+
 /// The pulls for one dependency: when the last one was sent, how many were sent, since when it is awaited, and up to which message.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
@@ -115,16 +122,19 @@ impl Ordering {
         }
         let missing = deps
             .iter()
-            .filter(|&&dep| !self.is_satisfied(cx, sender, receiver, dep));
+            .filter(|&&(dep, upto)| !self.is_satisfied(cx, sender, receiver, dep, upto));
         let missing: Vec<(FlowKey, u64)> = missing.take(MISSING_MAX).copied().collect();
         if !missing.is_empty() && !planted!(DependenciesIgnored) {
             self.causality.blocked.insert(key, last);
             // Pull many dependencies at once, since each may be unknown to all members and take a timeout to give up.
-            let mut helpers = None;
+            let mut helpers = Helpers {
+                waiting: key,
+                members: None,
+            };
             for (dep, upto) in missing {
                 self.causality.waiting.entry(dep).or_default().insert(key);
-                receiver.miss_dependency(now, (dep, upto));
-                self.pull_dependency(cx, receiver, now, (key, &mut helpers), (dep, upto));
+                receiver.miss_dependency(now, dep, upto);
+                self.pull_dependency(cx, receiver, now, &mut helpers, dep, upto);
             }
             return false;
         }
@@ -139,7 +149,8 @@ impl Ordering {
         cx: &Context,
         sender: &Sender,
         receiver: &Receiver,
-        (key, upto): (FlowKey, u64),
+        key: FlowKey,
+        upto: u64,
     ) -> bool {
         if key.origin == cx.me.id {
             let present = key.epoch == cx.me.epoch;
@@ -161,8 +172,9 @@ impl Ordering {
         cx: &mut Context,
         receiver: &Receiver,
         now: Time,
-        (waiting, helpers): (FlowKey, &mut Option<Vec<NodeId>>),
-        (key, upto): (FlowKey, u64),
+        helpers: &mut Helpers,
+        key: FlowKey,
+        upto: u64,
     ) {
         let asked = self.causality.asked.entry(key);
         let asked = asked.or_insert(Asked {
@@ -195,7 +207,8 @@ impl Ordering {
             last,
             lacks_set: false,
         });
-        let helpers = helpers.get_or_insert_with(|| linked_members_of(cx, receiver, waiting));
+        let Helpers { waiting, members } = helpers;
+        let helpers = members.get_or_insert_with(|| linked_members_of(cx, receiver, *waiting));
         let turn = times.checked_rem(helpers.len());
         let helper = turn.map(|turn| helpers[turn]);
         // The dependency's origin knows best whether it is addressed to this node.
@@ -362,7 +375,7 @@ pub(crate) fn next_dependencies(
 
 /// Whether the flow `key` may address any other member of `flow`.
 fn concerns_members(cx: &Context, receiver: &Receiver, flow: &FlowOut, key: FlowKey) -> bool {
-    let is_member = |node, epoch| node != cx.me.id && flow.is_addressed_to((node, epoch), SEQ_MAX);
+    let is_member = |node, epoch| node != cx.me.id && flow.is_addressed_to(node, epoch, SEQ_MAX);
     let other = receiver.flows.get(&key);
     other.is_none_or(|other| other.concerns(is_member))
 }

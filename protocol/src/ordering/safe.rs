@@ -15,6 +15,7 @@ use crate::context::Context;
 use crate::flow::safety::{PeerView, Safety};
 use crate::group::is_over;
 use crate::link::Links;
+use crate::link::session::Recipient;
 use crate::ordering::Ordering;
 use crate::receiver::{FlowIn, Receiver};
 use crate::sender::Sender;
@@ -40,7 +41,7 @@ impl PeerView for LiveView<'_> {
     }
 
     fn may_be_alive(&self, node: NodeId, epoch: Epoch) -> bool {
-        !is_over((self.1.dead_epoch(node), self.0), node, epoch)
+        !is_over(self.1.dead_epoch(node), self.0, node, epoch)
     }
 
     fn is_awaited(&self, node: NodeId, epoch: Epoch, since: Time) -> bool {
@@ -144,7 +145,7 @@ impl Ordering {
         sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
-        from: (NodeId, Epoch),
+        from: Origin,
         digest: &FlowDigest,
     ) {
         let id = digest.key.flow;
@@ -152,7 +153,7 @@ impl Ordering {
             && let Some(claim) = digest.claim
             && let Some(flow) = sender.flows.get_mut(&id)
         {
-            flow.on_claim(now, from, digest.upto, claim);
+            flow.on_claim(now, from.node, from.epoch, digest.upto, claim);
             flow.on_forwarded_claims(&digest.forwarded_claims);
             self.follow_own_safety(cx, sender, receiver, now, id);
         }
@@ -165,12 +166,12 @@ impl Ordering {
         sender: &mut Sender,
         receiver: &mut Receiver,
         now: Time,
-        to: (NodeId, Epoch),
+        to: Recipient,
         arrived: &[(FlowId, u64)],
     ) {
         for &(id, upto) in arrived {
             if let Some(flow) = sender.flows.get_mut(&id) {
-                flow.on_arrived(now, to, upto);
+                flow.on_arrived(now, to.node, to.epoch, upto);
                 self.follow_own_safety(cx, sender, receiver, now, id);
             }
         }
@@ -319,7 +320,7 @@ fn build_report(
         let settled = flow.settled();
         let safety = &mut flow.safety.as_mut()?.safety;
         safety.on_reported(now);
-        let digest = safety.digest((key, present.version), 0, settled);
+        let digest = safety.digest(key, present.version, 0, settled);
         let first = safety.first_set().map(|set| &**set);
         return Some((digest, linked([Some(&present), first])));
     }
@@ -330,7 +331,7 @@ fn build_report(
     let first = safety.first_set().map(|set| &**set);
     let reachable = linked([newest.as_deref(), first]);
     let version = newest.as_ref().map_or(0, |set| set.version);
-    let digest = safety.digest((key, version), safety.held(), flow.retained.agreed());
+    let digest = safety.digest(key, version, safety.held(), flow.retained.agreed());
     let own = reachable.partition_point(|&(node, _)| node < me);
     let count = safety.report_fanout();
     let mut targets = flow.digest_targets.take(own, &reachable, count);
@@ -349,10 +350,10 @@ pub(super) fn hopeless(
         true => &mut sender.flows.get_mut(&key.flow)?.safety.as_mut()?.safety,
         false => receiver.flows.get_mut(&key)?.safety.as_mut()?,
     };
-    let patience = (cx.limits.gap_after, cx.limits.forget_after);
     safety.hopeless(
         now,
-        patience,
+        cx.limits.gap_after,
+        cx.limits.forget_after,
         &LiveView(&cx.group.membership, &cx.links, &cx.limits),
     )
 }

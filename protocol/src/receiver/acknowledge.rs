@@ -231,7 +231,7 @@ impl DueAcks {
     /// Clears the pending acknowledgement to a peer, because it is being sent.
     pub(crate) fn on_sent(&mut self, node: NodeId) {
         if let Some(waiting) = self.peers.remove(&node) {
-            self.order.change(node, (Some(waiting.due), None));
+            self.order.change(node, Some(waiting.due), None);
         }
     }
 }

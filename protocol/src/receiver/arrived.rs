@@ -50,12 +50,13 @@ impl FlowIn {
     pub(super) fn arrive(
         &mut self,
         now: Time,
-        first: u64,
-        last: u64,
-        (version, deps): (u32, Vec<(FlowKey, u64)>),
+        span: Span,
+        version: u32,
+        deps: Vec<(FlowKey, u64)>,
         batch: Batch,
         room_bytes: usize,
     ) -> Arrival {
+        let Span { first, last } = span;
         if self.is_duplicate(first, last) {
             return Arrival::Duplicate;
         }
@@ -518,15 +519,15 @@ mod tests {
     fn early_bytes_are_bounded() {
         let mut flow = flow();
         assert_eq!(
-            flow.arrive(NOW, 2, 2, (1, Vec::new()), batch(1), 1),
+            flow.arrive(NOW, Span { first: 2, last: 2 }, 1, Vec::new(), batch(1), 1),
             Arrival::First
         );
         assert_eq!(
-            flow.arrive(NOW, 3, 3, (1, Vec::new()), batch(1), 1),
+            flow.arrive(NOW, Span { first: 3, last: 3 }, 1, Vec::new(), batch(1), 1),
             Arrival::NoRoom
         );
         assert_eq!(
-            flow.arrive(NOW, 1, 1, (1, Vec::new()), batch(1), 0),
+            flow.arrive(NOW, Span { first: 1, last: 1 }, 1, Vec::new(), batch(1), 0),
             Arrival::First
         );
         assert_eq!(ready(&mut flow), [(1, 1, 0), (2, 2, 0)]);
@@ -538,7 +539,7 @@ mod tests {
     fn dependencies_count_as_buffered_bytes() {
         let mut flow = flow();
         let deps = vec![(flow.key, 1); 1_000];
-        flow.arrive(NOW, 2, 2, (1, deps), batch(1), 100_000);
+        flow.arrive(NOW, Span { first: 2, last: 2 }, 1, deps, batch(1), 100_000);
         assert!(flow.early_bytes() > 1_000 * size_of::<FlowKey>());
         arrive(&mut flow, 1, 1);
         assert_eq!(ready(&mut flow).len(), 2);

@@ -8,6 +8,7 @@ use rolecast_membership::{NodeId, Time};
 use crate::api::{Delivery, InboxId, Origin, Refusal, Seq, Ticket, TicketKind};
 use crate::canary::planted;
 use crate::context::Context;
+use crate::link::session::Recipient;
 use crate::link::stream::Cargo;
 use crate::receiver::large::Stage;
 use crate::receiver::{Ready, Receiver};
@@ -174,7 +175,10 @@ fn refuse_requests(cx: &mut Context, origin: Origin, batch: Batch) {
             answer,
         };
         cx.push(
-            (origin.node, origin.epoch),
+            Recipient {
+                node: origin.node,
+                epoch: origin.epoch,
+            },
             &head,
             Bytes::new(),
             Cargo::Plain,

@@ -10,6 +10,7 @@ use crate::api::mode::Order;
 use crate::api::{FlowId, LargeEnd, Origin};
 use crate::canary::planted;
 use crate::context::{Context, Notice};
+use crate::link::session::Recipient;
 use crate::link::stream::Cargo;
 use crate::receiver::{FlowIn, Receiver};
 use crate::wire::dest_set::DestEvicted;
@@ -139,7 +140,8 @@ impl Receiver {
         cx: &mut Context,
         now: Time,
         key: FlowKey,
-        (upto, lags): (u64, Option<u64>),
+        upto: u64,
+        lags: Option<u64>,
     ) {
         if let Some(flow) = self.flows.get_mut(&key) {
             flow.on_evicted(now, upto, lags);
@@ -163,9 +165,12 @@ impl Receiver {
             registration: flow.registration(),
             upto,
         };
-        let to = (key.origin, key.epoch);
+        let to = Recipient {
+            node: key.origin,
+            epoch: key.epoch,
+        };
         // Another member may have reported the eviction before this node learned of this incarnation of the origin.
-        cx.link_layer().enter_incarnation(to.0, to.1);
+        cx.link_layer().enter_incarnation(to.node, to.epoch);
         cx.push(to, &head, bytes::Bytes::new(), Cargo::Plain);
     }
 
@@ -174,11 +179,11 @@ impl Receiver {
         let Some(flow) = self.flows.get_mut(&key) else {
             return;
         };
-        let Some(lag) = flow.on_readmitted(start) else {
+        let Some((first, last)) = flow.on_readmitted(start) else {
             return;
         };
         if let Some(inbox) = flow.inbox() {
-            cx.report_lag(inbox, key, lag);
+            cx.report_lag(inbox, key, first, last);
         }
         cx.notify(Notice::Readmitted(key));
     }
@@ -189,7 +194,8 @@ impl Receiver {
         cx: &mut Context,
         now: Time,
         from: Origin,
-        (id, registration): (FlowId, Registration),
+        id: FlowId,
+        registration: Registration,
         upto: u64,
     ) -> Result<(), &'static str> {
         let key = FlowKey {
@@ -210,10 +216,10 @@ impl Receiver {
             return Ok(());
         }
         while let Some(flow) = self.flows.get_mut(&key)
-            && let Some(missed) = flow.leave_out(now, upto)
+            && let Some((first, last)) = flow.leave_out(now, upto)
         {
             if let Some(inbox) = flow.inbox() {
-                cx.report_superseded(inbox, key, missed);
+                cx.report_superseded(inbox, key, first, last);
             }
             self.deliver_ready(cx, now, key);
         }

@@ -10,6 +10,7 @@ use crate::api::{Delivery, FlowId, LargeEnd, Origin, Ticket, TicketKind};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::dissemination;
+use crate::link::session::Recipient;
 use crate::link::stream::Cargo;
 use crate::receiver::{FLOWS_IN_MAX, FlowIn, Ready, Receiver};
 use crate::wire::batch::{Batch, Note};
@@ -500,7 +501,10 @@ impl Receiver {
             registration: flow.registration(),
             refused,
         };
-        let to = (key.origin, key.epoch);
+        let to = Recipient {
+            node: key.origin,
+            epoch: key.epoch,
+        };
         let present = flow.own_epoch() == cx.me.epoch;
         if present && cx.push(to, &head, Bytes::new(), Cargo::Plain).is_none() {
             return;

@@ -158,7 +158,7 @@ impl Receiver {
         let missed =
             missed.filter(|(addressed, _)| cx.group.inboxes.contains_key(&addressed.inbox));
         if let Some((addressed, first)) = missed {
-            let loss = self.loss(key, (first, upto));
+            let loss = self.loss(key, first, upto);
             cx.deliver(addressed.inbox, loss);
         }
     }
@@ -167,7 +167,7 @@ impl Receiver {
     pub(crate) fn report_missed(&self, cx: &mut Context, key: FlowKey, missed: Option<(u64, u64)>) {
         let inbox = self.flows.get(&key).and_then(FlowIn::inbox);
         if let (Some((first, last)), Some(inbox)) = (missed, inbox) {
-            let loss = self.loss(key, (first, last + u64::from(planted!(GapTooLong))));
+            let loss = self.loss(key, first, last + u64::from(planted!(GapTooLong)));
             if !planted!(GapUnreported) {
                 cx.deliver(inbox, loss);
             }
@@ -176,7 +176,7 @@ impl Receiver {
 
     /// Records that a dependency exists, if its origin is dead.
     /// Its messages may have reached no other live member, so they count as missing like any others of that flow.
-    pub(crate) fn miss_dependency(&mut self, now: Time, (key, upto): (FlowKey, u64)) {
+    pub(crate) fn miss_dependency(&mut self, now: Time, key: FlowKey, upto: u64) {
         let flow = self.flows.get_mut(&key);
         let flow = flow.filter(|flow| flow.dead_since.is_some() && flow.inbox().is_some());
         if let Some(flow) = flow {
@@ -185,7 +185,7 @@ impl Receiver {
     }
 
     /// The delivery that reports messages that will never arrive: `Lagged` if this node is evicted, and a gap otherwise.
-    fn loss(&self, key: FlowKey, (first, last): (u64, u64)) -> Delivery {
+    fn loss(&self, key: FlowKey, first: u64, last: u64) -> Delivery {
         let (origin, flow) = (key.origin(), key.flow);
         let (first, last) = (Seq(first), Seq(last));
         let evicted = self.flows.get(&key).is_some_and(FlowIn::is_evicted);

@@ -138,7 +138,8 @@ impl Quarantine {
     pub(crate) fn follow(
         &mut self,
         from: Origin,
-        (key, upto): (FlowKey, u64),
+        key: FlowKey,
+        upto: u64,
         frame: Option<Frame>,
         bytes_max: usize,
     ) {
@@ -266,8 +267,8 @@ impl Receiver {
     /// Records that a peer has skipped messages of flows whose announcements are quarantined.
     pub(crate) fn quarantines_skipped(&mut self, from: Origin, flows: &[(FlowKey, u64)]) {
         for &(key, upto) in flows {
-            let upto = (key, upto.min(SEQ_MAX));
-            self.admission.quarantined.follow(from, upto, None, 0);
+            let upto = upto.min(SEQ_MAX);
+            self.admission.quarantined.follow(from, key, upto, None, 0);
         }
     }
 
@@ -345,18 +346,20 @@ impl Receiver {
     pub(crate) fn quarantines(
         &mut self,
         cx: &Context,
-        (from, stream): (Origin, StreamName),
-        (key, upto): (FlowKey, u64),
+        from: Origin,
+        stream: StreamName,
+        key: FlowKey,
+        upto: u64,
         frame: &Bytes,
     ) -> bool {
         let quarantines = self.admission.quarantined.holds(from, key);
         if quarantines {
             let frame = (stream, frame.clone());
             let bytes_max = quarantined_bytes_max(cx);
-            let upto = (key, upto.min(SEQ_MAX));
+            let upto = upto.min(SEQ_MAX);
             self.admission
                 .quarantined
-                .follow(from, upto, Some(frame), bytes_max);
+                .follow(from, key, upto, Some(frame), bytes_max);
         }
         quarantines
     }
@@ -527,11 +530,11 @@ mod tests {
         let from = incarnation(2, 1);
         quarantined.announce(Time::ZERO, from, key(9, 1), frame(), ROOM);
         for upto in 1..=20 {
-            quarantined.follow(from, (key(9, 1), upto), Some(frame()), ROOM);
+            quarantined.follow(from, key(9, 1), upto, Some(frame()), ROOM);
         }
-        quarantined.follow(from, (key(9, 1), 12), None, ROOM);
+        quarantined.follow(from, key(9, 1), 12, None, ROOM);
         // This flow was never announced.
-        quarantined.follow(from, (key(9, 2), 5), Some(frame()), ROOM);
+        quarantined.follow(from, key(9, 2), 5, Some(frame()), ROOM);
         assert!(quarantined.holds(from, key(9, 1)) && !quarantined.holds(from, key(9, 2)));
         assert!(
             !quarantined.holds(incarnation(2, 2), key(9, 1)),

@@ -10,12 +10,14 @@ use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::KnownDestSet;
 use crate::flow::dissemination::{self, Audience};
+use crate::link::session::Recipient;
 use crate::link::stream::Cargo;
 use crate::receiver::forgotten::Addressed;
 use crate::receiver::large::{Incoming, Stage};
 use crate::receiver::{Arrival, FlowIn, Receiver};
 use crate::wire::batch::Batch;
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
+use crate::wire::digest::Span;
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
 
 /// The head of a batch.
@@ -27,6 +29,13 @@ pub(crate) struct BatchNumbers {
     pub(crate) first: u64,
     pub(crate) count: u32,
     pub(crate) stability: u64,
+}
+
+/// The head of a batch, with the number of its last message that [`BatchNumbers::check`] returned.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct CheckedNumbers<'a> {
+    pub(crate) numbers: &'a BatchNumbers,
+    pub(crate) last: u64,
 }
 
 /// What has become of a received batch.
@@ -126,6 +135,24 @@ impl BatchNumbers {
     }
 }
 
+/// The flow that a destination set describes.
+#[derive(Clone, Copy)]
+struct AnnouncedFlow<'a> {
+    announcer: NodeId,
+    /// The origin's incarnation in which the flow began.
+    born: Epoch,
+    key: FlowKey,
+    mode: Mode,
+    role: &'a RoleName,
+}
+
+/// This node's entry in a destination set, and the inbox that receives the flow.
+#[derive(Clone, Copy)]
+struct OwnEntry<'a> {
+    member: &'a DestMember,
+    inbox: Option<InboxId>,
+}
+
 /// What this node knew of a flow before a destination set arrived.
 struct PriorState {
     /// Whether this node had state for the flow.
@@ -157,7 +184,8 @@ impl Receiver {
         &self,
         set: &DestSet,
         own: Option<&DestMember>,
-        (known, inbox): (bool, Option<InboxId>),
+        known: bool,
+        inbox: Option<InboxId>,
     ) -> PriorState {
         PriorState {
             known,
@@ -191,7 +219,7 @@ impl Receiver {
         if !known && own.is_some() && self.quarantines_set(cx, now, from, key, frame) {
             return Ok(());
         }
-        let before = self.before(&set, own.as_ref(), (known, inbox));
+        let before = self.before(&set, own.as_ref(), known, inbox);
         if let Some(member) = &own {
             let start = member.start.max(given_up(key) + 1);
             self.ensure_flow(from.node, key, set.mode, member, start)?;
@@ -230,16 +258,26 @@ impl Receiver {
             }
             return Ok(());
         }
-        self.report_beginning(cx, now, key, (&member, inbox), (&before, restarted));
+        let own = OwnEntry {
+            member: &member,
+            inbox,
+        };
+        self.report_beginning(cx, now, key, own, &before, restarted);
         match evicted {
             Some(DestEvicted { upto, lags, .. }) if news && mine => {
-                self.on_evicted(cx, now, key, (upto, lags));
+                self.on_evicted(cx, now, key, upto, lags);
             }
             None if news && mine => self.on_readmitted(cx, key, member.start),
             _ => {}
         }
-        let flow = (announcer, born, key, mode);
-        self.on_undelivered_ranges(cx, now, flow, &member, (&role, inbox), given_up)
+        let flow = AnnouncedFlow {
+            announcer,
+            born,
+            key,
+            mode,
+            role: &role,
+        };
+        self.on_undelivered_ranges(cx, now, flow, own, given_up)
     }
 
     /// Handles the undelivered ranges that a destination set lists for this node, if it has an inbox for them.
@@ -247,19 +285,17 @@ impl Receiver {
         &mut self,
         cx: &mut Context,
         now: Time,
-        flow: (NodeId, Epoch, FlowKey, Mode),
-        member: &DestMember,
-        (role, inbox): (&RoleName, Option<InboxId>),
+        flow: AnnouncedFlow<'_>,
+        own: OwnEntry<'_>,
         given_up: &impl Fn(FlowKey) -> u64,
     ) -> Result<(), &'static str> {
-        if inbox.is_none() {
+        if own.inbox.is_none() {
             return Ok(());
         }
-        let (_, _, key, _) = flow;
-        for range in &member.undelivered {
+        for range in &own.member.undelivered {
             let epoch = range.epoch;
-            let given_up = given_up(FlowKey { epoch, ..key });
-            self.on_undelivered_range(cx, now, flow, member, (range, given_up), (role, inbox))?;
+            let given_up = given_up(FlowKey { epoch, ..flow.key });
+            self.on_undelivered_range(cx, now, flow, own, range, given_up)?;
         }
         Ok(())
     }
@@ -288,17 +324,22 @@ impl Receiver {
         cx: &mut Context,
         now: Time,
         key: FlowKey,
-        (member, inbox): (&DestMember, Option<InboxId>),
-        (before, restarted): (&PriorState, bool),
+        own: OwnEntry<'_>,
+        before: &PriorState,
+        restarted: bool,
     ) {
-        let (key_of_first, first, begins) = match member.undelivered.first() {
-            None => {
-                let first = (member.start, member.replayed);
-                (key, first, restarted || !before.goes_on)
-            }
+        let OwnEntry { member, inbox } = own;
+        let (key_of_first, first, replayed, begins) = match member.undelivered.first() {
+            None => (
+                key,
+                member.start,
+                member.replayed,
+                restarted || !before.goes_on,
+            ),
             Some(&Undelivered { epoch, first, .. }) => (
                 FlowKey { epoch, ..key },
-                (first, 0),
+                first,
+                0,
                 before.is_first_contact(),
             ),
         };
@@ -313,15 +354,15 @@ impl Receiver {
             self.ack_later(now, key);
         }
         if let Some(inbox) = inbox.filter(|_| begins) {
-            cx.report_start(inbox, key_of_first, first);
+            cx.report_start(inbox, key_of_first, first, replayed);
         }
         let begins_here = begins && member.undelivered.is_empty();
         if let Some(inbox) = inbox.filter(|_| before.passed_over && !begins_here) {
-            let first = match before.goes_on {
+            let (first, replayed) = match before.goes_on {
                 true => (replayed_upto + 1, 0),
                 false => (member.start, member.replayed),
             };
-            cx.report_start(inbox, key, first);
+            cx.report_start(inbox, key, first, replayed);
         }
     }
 
@@ -331,11 +372,19 @@ impl Receiver {
         &mut self,
         cx: &mut Context,
         now: Time,
-        (announcer, born, key, mode): (NodeId, Epoch, FlowKey, Mode),
-        member: &DestMember,
-        (undelivered, given_up): (&Undelivered, u64),
-        (role, inbox): (&RoleName, Option<InboxId>),
+        flow: AnnouncedFlow<'_>,
+        own: OwnEntry<'_>,
+        undelivered: &Undelivered,
+        given_up: u64,
     ) -> Result<(), &'static str> {
+        let AnnouncedFlow {
+            announcer,
+            born,
+            key,
+            mode,
+            role,
+        } = flow;
+        let OwnEntry { member, inbox } = own;
         let epoch = undelivered.epoch;
         let earlier = FlowKey { epoch, ..key };
         let had = self.watermark_across_incarnations(born, earlier);
@@ -393,10 +442,11 @@ impl Receiver {
         cx: &mut Context,
         now: Time,
         from: NodeId,
-        (numbers, last): (&BatchNumbers, u64),
+        checked: CheckedNumbers<'_>,
         deps: &[Dep],
         body: &Bytes,
     ) -> Result<Acceptance, &'static str> {
+        let CheckedNumbers { numbers, last } = checked;
         let &BatchNumbers {
             key,
             version,
@@ -438,7 +488,7 @@ impl Receiver {
             cx.links.on_small_traffic(now);
         }
         Ok(
-            match self.receive_first(cx, now, (numbers, last), deps, batch)? {
+            match self.receive_first(cx, now, numbers, last, deps, batch)? {
                 true => Acceptance::First,
                 false => Acceptance::Ignored,
             },
@@ -450,7 +500,8 @@ impl Receiver {
         &mut self,
         cx: &Context,
         now: Time,
-        (numbers, last): (&BatchNumbers, u64),
+        numbers: &BatchNumbers,
+        last: u64,
         deps: &[Dep],
         batch: Batch,
     ) -> Result<bool, &'static str> {
@@ -472,7 +523,7 @@ impl Receiver {
             flow.forget_dest_sets_before(version);
         }
         let room = cx.limits.flow_window_bytes;
-        let arrival = flow.arrive(now, first, last, (version, deps), batch, room);
+        let arrival = flow.arrive(now, Span { first, last }, version, deps, batch, room);
         Ok(arrival == Arrival::First)
     }
 
@@ -524,7 +575,7 @@ impl Receiver {
     pub(crate) fn announce_known(
         &self,
         cx: &mut Context,
-        to: (NodeId, Epoch),
+        to: Recipient,
         known: &KnownDestSet,
         with_batch: bool,
     ) {
@@ -534,12 +585,7 @@ impl Receiver {
             true => Cargo::Set { key, version },
             false => Cargo::Plain,
         };
-        cx.announce_as(
-            cargo,
-            to,
-            (key, version, oldest.min(version)),
-            &known.encoded,
-        );
+        cx.announce_as(cargo, to, key, version, oldest.min(version), &known.encoded);
     }
 }
 

@@ -23,6 +23,7 @@ use crate::flow::dissemination;
 use crate::flow::retained::RetainedBatch;
 use crate::flow::timer::AntiEntropyTimer;
 use crate::group::is_over;
+use crate::link::session::Recipient;
 use crate::receiver::{FlowIn, Receiver};
 use crate::repair::Repair;
 use crate::repair::fetch::is_arriving_from_origin;
@@ -77,8 +78,8 @@ impl DueDigests {
 
     /// Updates the queue with the time of a flow's next round.
     pub(super) fn reschedule(&mut self, key: FlowKey, timer: &mut AntiEntropyTimer) {
-        if let Some(change) = timer.reschedule() {
-            self.due.change(key, change);
+        if let Some((before, at)) = timer.reschedule() {
+            self.due.change(key, before, at);
         }
     }
 }
@@ -226,7 +227,7 @@ fn put_digests_of(
     // A member that waits to learn which members hold a message sends its digest anyway.
     let waits = flow.safety.as_ref().is_some_and(|s| s.needs_claims());
     if !waits && flow.retained.has_no_offer() {
-        flow.retained.timer.begin(now, (upto, reach));
+        flow.retained.timer.begin(now, upto, reach);
         return;
     }
     let count = few.unwrap_or(dissemination::of(flow.mode).digest_fanout());
@@ -245,7 +246,7 @@ fn put_digests_of(
         let other = node != me && node != key.origin;
         let peer = peers.get(node).filter(|peer| other && peer.is_linked());
         let peer = peer.filter(|peer| opens_routes || !peer.lacks_daemon_route())?;
-        (!is_over((peer.dead_epoch, membership), node, epoch)).then_some((node, epoch, start))
+        (!is_over(peer.dead_epoch, membership, node, epoch)).then_some((node, epoch, start))
     };
     let own = || members.partition_point(|member| member.node < me);
     let turns = &mut flow.digest_targets;
@@ -257,7 +258,7 @@ fn put_digests_of(
     // While batches arrive they carry the stability watermark; afterwards the origin has to be asked for it.
     let asks = flow.retained.timer.is_stuck() || !flow.is_wanted();
     targets.extend(origin.filter(|_| asks).map(|o| (o, 1)));
-    let (aged, aged_reach) = flow.retained.timer.begin(now, (upto, reach));
+    let (aged, aged_reach) = flow.retained.timer.begin(now, upto, reach);
     beyond.retain(|span| span.last <= aged_reach);
     let digest = FlowDigest {
         key,
@@ -315,7 +316,9 @@ fn send_set_to_stragglers(
     };
     let behind = targets.iter().filter(is_behind);
     let behind = behind.filter(|_| flow.retained.timer.is_stuck_for_long());
-    let behind: Vec<(NodeId, Epoch)> = behind.map(|&(node, epoch, _)| (node, epoch)).collect();
+    let behind: Vec<Recipient> = behind
+        .map(|&(node, epoch, _)| Recipient { node, epoch })
+        .collect();
     let known = known.clone();
     for to in behind {
         receiver.announce_known(cx, to, &known, false);

@@ -8,12 +8,14 @@ use std::time::Duration;
 use rand::RngExt;
 use rolecast_membership::{Epoch, NodeId, Time};
 
+use crate::api::Origin;
 use crate::api::mode::Order;
 use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::dissemination::{self, Interest};
 use crate::flow::retained::PullAnswer;
 use crate::flow::timer::{CALM_DELAY, ROUND_DELAY};
+use crate::link::session::Recipient;
 use crate::link::stream::StreamName;
 use crate::ordering::Ordering;
 use crate::receiver::Receiver;
@@ -31,14 +33,15 @@ impl Repair {
         receiver: &mut Receiver,
         ordering: &mut Ordering,
         now: Time,
-        (node, epoch): (NodeId, Epoch),
+        from: Origin,
         digest: &FlowDigest,
     ) -> Option<FlowDigest> {
+        let Origin { node, epoch } = from;
         if !receiver.flows.contains_key(&digest.key) {
             self.pull_unknown(cx, receiver, ordering, now, node, digest);
             return None;
         }
-        self.learn_digest(cx, receiver, now, (node, epoch), digest)?;
+        self.learn_digest(cx, receiver, now, node, epoch, digest)?;
         let from_origin = node == digest.key.origin;
         let flow = receiver.flows.get_mut(&digest.key)?;
         if from_origin && digest.aged == 0 {
@@ -58,7 +61,7 @@ impl Repair {
             self.maybe_lose_interest(cx, receiver, now, digest);
         }
         if newer {
-            send_set_to_lagging(cx, receiver, (node, epoch), digest);
+            send_set_to_lagging(cx, receiver, Recipient { node, epoch }, digest);
         }
         answer_digest(receiver, node, digest)
     }
@@ -69,7 +72,8 @@ impl Repair {
         cx: &Context,
         receiver: &mut Receiver,
         now: Time,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         digest: &FlowDigest,
     ) -> Option<()> {
         let flow = receiver.flows.get_mut(&digest.key)?;
@@ -82,7 +86,7 @@ impl Repair {
         // The sender may be a member of a later destination set than this node knows.
         flow.others.on_digest(node, epoch, digest);
         if let (Some(safety), Some(claim)) = (&mut flow.safety, digest.claim) {
-            safety.on_report(now, (node, epoch), digest.upto, claim);
+            safety.on_report(now, node, epoch, digest.upto, claim);
             safety.on_forwarded_claims(&digest.forwarded_claims);
         }
         if !flow.retained.has_agreed(digest.stability) {
@@ -113,7 +117,7 @@ impl Repair {
             return;
         }
         if self.digests.may_ask(now, key) {
-            send_pull(cx, node, key, (1, digest.aged), true);
+            send_pull(cx, node, key, 1, digest.aged, true);
         }
     }
 
@@ -156,7 +160,7 @@ impl Repair {
         self.digests.expire(now);
         let first = receiver.flows.get(&key).map_or(1, |flow| flow.held() + 1);
         if self.digests.may_ask(now, key) {
-            send_pull(cx, node, key, (first, last), true);
+            send_pull(cx, node, key, first, last, true);
         }
     }
 
@@ -178,13 +182,13 @@ impl Repair {
         };
         if pull.lacks_set {
             // The set may have been announced before, but the peer had no room for it.
-            cx.links.forget_sets_at((node, epoch), pull.key);
+            cx.links.forget_sets_at(node, epoch, pull.key);
         }
         if pull.key.origin == cx.me.id {
-            self.answer_own_pull(cx, sender, now, (node, epoch), pull);
+            self.answer_own_pull(cx, sender, now, Recipient { node, epoch }, pull);
             return Ok(());
         }
-        self.answer_pull(cx, receiver, now, (node, epoch), pull);
+        self.answer_pull(cx, receiver, now, node, epoch, pull);
         Ok(())
     }
 
@@ -194,7 +198,8 @@ impl Repair {
         cx: &mut Context,
         receiver: &mut Receiver,
         now: Time,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         pull: &Pull,
     ) {
         let may_answer = cx.may_answer_pull(node, pull.key);
@@ -220,7 +225,7 @@ impl Repair {
         if !may_answer || planted!(PullUnanswered) {
             return;
         }
-        let wanted = flow.retained.answer_pull(now, (node, epoch), pull, held);
+        let wanted = flow.retained.answer_pull(now, node, epoch, pull, held);
         let Some(PullAnswer {
             first,
             last,
@@ -238,13 +243,13 @@ impl Repair {
         let pull = Pull { last, ..*pull };
         if first == pull.first && first <= last {
             let why = known.map_or(GoneReason::NotKept, |set| {
-                set.gone_reason((node, epoch), (first, last))
+                set.gone_reason(node, epoch, first, last)
             });
             send_gone(cx, node, pull, why);
         }
         for batch in wanted {
-            receiver.announce_known(cx, (node, epoch), &batch.known, true);
-            cx.push_retained((node, epoch), pull.key, batch);
+            receiver.announce_known(cx, Recipient { node, epoch }, &batch.known, true);
+            cx.push_retained(Recipient { node, epoch }, pull.key, batch);
         }
     }
 }
@@ -315,19 +320,14 @@ fn answer_digest(receiver: &Receiver, node: NodeId, digest: &FlowDigest) -> Opti
 
 /// Sends a lagging member the newest destination set, which it may not have got from the origin.
 /// The set says which messages exist that no other member keeps for it.
-fn send_set_to_lagging(
-    cx: &mut Context,
-    receiver: &Receiver,
-    to: (NodeId, Epoch),
-    digest: &FlowDigest,
-) {
+fn send_set_to_lagging(cx: &mut Context, receiver: &Receiver, to: Recipient, digest: &FlowDigest) {
     let flow = receiver.flows.get(&digest.key);
     let known = flow.and_then(|flow| flow.newest_dest_set());
     let Some(known) = known.filter(|known| digest.version < known.set.version) else {
         return;
     };
-    let evicted = known.set.evicted(to.0);
-    if evicted.is_some_and(|e| e.epoch == to.1 && e.lags.is_some()) {
+    let evicted = known.set.evicted(to.node);
+    if evicted.is_some_and(|e| e.epoch == to.epoch && e.lags.is_some()) {
         let known = known.clone();
         receiver.announce_known(cx, to, &known, false);
     }
@@ -363,16 +363,10 @@ pub(super) fn is_arriving_from_origin(
 }
 
 pub(crate) fn pull(cx: &mut Context, node: NodeId, key: FlowKey, first: u64, last: u64) {
-    send_pull(cx, node, key, (first, last), false);
+    send_pull(cx, node, key, first, last, false);
 }
 
-fn send_pull(
-    cx: &mut Context,
-    node: NodeId,
-    key: FlowKey,
-    (first, last): (u64, u64),
-    lacks_set: bool,
-) {
+fn send_pull(cx: &mut Context, node: NodeId, key: FlowKey, first: u64, last: u64, lacks_set: bool) {
     let first = first + u64::from(planted!(PullOneLate));
     if planted!(PullForgotten) || first > last {
         return;

@@ -10,14 +10,25 @@ use crate::context::Context;
 use crate::flow::KnownDestSet;
 use crate::flow::dissemination::{self, Audience};
 use crate::flow::retained::RetainedBatch;
+use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::receiver::receive::BatchNumbers;
 use crate::receiver::{FlowIn, Receiver};
 use crate::repair::Repair;
 use crate::sender::Sender;
+use crate::wire::batch::EncodedBatch;
 #[cfg(feature = "canaries")]
 use crate::wire::encode_head;
 use crate::wire::{DataHead, FlowKey, decode_data};
+
+/// A batch as it arrived from a peer.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReceivedBatch<'a> {
+    pub(crate) from: NodeId,
+    pub(crate) numbers: &'a BatchNumbers,
+    pub(crate) head: &'a Bytes,
+    pub(crate) body: &'a Bytes,
+}
 
 impl Repair {
     /// Retains a batch that was received for the first time, forwards it, or both, as the flow's dissemination requires.
@@ -27,9 +38,14 @@ impl Repair {
         sender: &Sender,
         receiver: &mut Receiver,
         now: Time,
-        (from, numbers): (NodeId, &BatchNumbers),
-        (head, body): (&Bytes, &Bytes),
+        batch: ReceivedBatch<'_>,
     ) {
+        let ReceivedBatch {
+            from,
+            numbers,
+            head,
+            body,
+        } = batch;
         if planted!(RelayForgotten) {
             return;
         }
@@ -65,15 +81,13 @@ impl Repair {
             self.retain(cx, receiver, now, key, batch);
         }
         if let Some(known) = to_forward {
-            forward(
-                cx,
-                sender,
-                receiver,
-                &known,
-                (from, audience),
-                (first, last),
-                (head, body),
-            );
+            let batch = EncodedBatch {
+                first,
+                last,
+                head,
+                body,
+            };
+            forward(cx, sender, receiver, &known, from, audience, batch);
         }
     }
 
@@ -87,7 +101,7 @@ impl Repair {
         let Cargo::Forwarded { key, upto, awaited } = cargo else {
             return;
         };
-        self.keep_dropped(cx, receiver, key, upto, (head, body));
+        self.keep_dropped(cx, receiver, key, upto, head, body);
         if let Some(flow) = receiver.flows.get_mut(&key).filter(|_| awaited) {
             flow.on_forward_acked(upto);
             receiver.ack_at_next_tick(cx, key);
@@ -102,7 +116,8 @@ impl Repair {
         receiver: &mut Receiver,
         key: FlowKey,
         last: u64,
-        (head, body): (Bytes, Bytes),
+        head: Bytes,
+        body: Bytes,
     ) {
         let flow = receiver.flows.get_mut(&key);
         let Some(flow) = flow.filter(|flow| !dissemination::keeps(flow.mode)) else {
@@ -131,10 +146,16 @@ pub(crate) fn forward(
     sender: &Sender,
     receiver: &mut Receiver,
     known: &KnownDestSet,
-    (from, audience): (NodeId, Audience),
-    (first, last): (u64, u64),
-    (head, body): (&Bytes, &Bytes),
+    from: NodeId,
+    audience: Audience,
+    batch: EncodedBatch<'_>,
 ) {
+    let EncodedBatch {
+        first,
+        last,
+        head,
+        body,
+    } = batch;
     let (key, version) = (known.set.key, known.set.version);
     let awaits = dissemination::of(known.set.mode).awaits_forward_acks();
     let with_set = receiver.forwards_set(key, version, audience);
@@ -161,7 +182,10 @@ pub(crate) fn forward(
     let mut awaited_peers = 0;
     let forgotten = usize::from(planted!(RelayOneShort));
     for member in targets.iter().skip(forgotten) {
-        let to = (member.node, member.epoch);
+        let to = Recipient {
+            node: member.node,
+            epoch: member.epoch,
+        };
         if with_set {
             receiver.announce_known(cx, to, known, true);
         }
@@ -176,8 +200,8 @@ pub(crate) fn forward(
             body: body.clone(),
             cargo,
         };
-        let to = (to.0, to.1, StreamName::of_flow(key.flow));
-        let pushed = cx.links.push(cx.me.epoch, to, frame, &mut cx.out);
+        let stream = StreamName::of_flow(key.flow);
+        let pushed = cx.links.push(cx.me.epoch, to, stream, frame, &mut cx.out);
         if pushed.is_some() {
             awaited_peers += u32::from(awaited);
             cx.links.forwarded += last + 1 - first;
@@ -217,7 +241,10 @@ fn forward_forged(cx: &mut Context, known: &KnownDestSet, numbers: &BatchNumbers
         deps,
     };
     for member in &known.set.members {
-        let to = (member.node, member.epoch);
+        let to = Recipient {
+            node: member.node,
+            epoch: member.epoch,
+        };
         if cx.links.is_linked(member.node) {
             cx.announce(to, key, version, &encoded);
             cx.push(to, &head, body.clone(), Cargo::Plain);

@@ -8,6 +8,7 @@ use crate::context::{Context, TICK};
 use crate::flow::KnownDestSet;
 use crate::flow::dissemination::{self, ROUND_MAX};
 use crate::link::Peer;
+use crate::link::session::Recipient;
 use crate::link::stream::Cargo;
 use crate::ordering::Ordering;
 use crate::ordering::causal::deliver_ignoring_dependencies;
@@ -27,6 +28,13 @@ enum GiveUpReason {
     NoLiveHolder,
     /// Some node may have them, but there is no time left to wait.
     OutOfTime,
+}
+
+/// Messages of a flow that another member has given up.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct GivenUpRange {
+    pub(crate) key: FlowKey,
+    pub(crate) span: Span,
 }
 
 /// A destination set and its affected members, each with the last message addressed to it.
@@ -242,8 +250,8 @@ fn give_up_first(
     };
     let missed = flow.give_up(now, upto_max);
     receiver.report_missed(cx, key, missed);
-    if let Some(missed) = missed {
-        announce_gap(cx, receiver, key, missed, why);
+    if let Some((first, upto)) = missed {
+        announce_gap(cx, receiver, key, first, upto, why);
     }
     receiver.deliver_ready(cx, now, key);
     ordering.follow_safety(cx, sender, receiver, now, key);
@@ -259,7 +267,8 @@ fn announce_gap(
     cx: &mut Context,
     receiver: &mut Receiver,
     key: FlowKey,
-    (first, upto): (u64, u64),
+    first: u64,
+    upto: u64,
     why: GiveUpReason,
 ) {
     let Some(flow) = receiver.flows.get(&key) else {
@@ -279,7 +288,8 @@ fn announce_gap(
     let known = known.clone();
     let own = unaware.partition_point(|&((node, _), _)| node < cx.me.id);
     let flow = receiver.flows.get_mut(&key).expect("it was just found");
-    for (to, upto) in flow.digest_targets.take(own, &unaware, ROUND_MAX) {
+    for ((node, epoch), upto) in flow.digest_targets.take(own, &unaware, ROUND_MAX) {
+        let to = Recipient { node, epoch };
         let word = match why {
             GiveUpReason::NoLiveHolder => DataHead::GivenUp {
                 key,
@@ -319,10 +329,13 @@ pub(crate) fn notify_lagging(cx: &mut Context, receiver: &mut Receiver) {
             // Only `ROUND_MAX` members notify each lagging member.
             let first = place * ROUND_MAX % set.members.len().max(1);
             let tells = (own + set.members.len() - first) % set.members.len().max(1);
-            let incarnation = (lagging.node, lagging.epoch);
-            if tells < ROUND_MAX && cx.group.live_epoch(incarnation.0) == Some(incarnation.1) {
-                receiver.announce_known(cx, incarnation, &known, false);
-                cx.push(incarnation, &skipped(key, held), Bytes::new(), Cargo::Plain);
+            let to = Recipient {
+                node: lagging.node,
+                epoch: lagging.epoch,
+            };
+            if tells < ROUND_MAX && cx.group.live_epoch(to.node) == Some(to.epoch) {
+                receiver.announce_known(cx, to, &known, false);
+                cx.push(to, &skipped(key, held), Bytes::new(), Cargo::Plain);
             }
         }
     }
@@ -340,13 +353,14 @@ pub(crate) fn notify_unaware(cx: &mut Context, receiver: &mut Receiver, now: Tim
     let unaware = &mut receiver.forgotten.unaware;
     for (key, addressee) in unaware.take_due(now, cx.me.id, live) {
         let Addressee {
-            incarnation,
+            incarnation: (node, epoch),
             upto,
             known,
             ..
         } = addressee;
-        receiver.announce_known(cx, incarnation, &known, false);
-        cx.push(incarnation, &skipped(key, upto), Bytes::new(), Cargo::Plain);
+        let to = Recipient { node, epoch };
+        receiver.announce_known(cx, to, &known, false);
+        cx.push(to, &skipped(key, upto), Bytes::new(), Cargo::Plain);
     }
 }
 
@@ -389,12 +403,13 @@ pub(crate) fn on_given_up(
     ordering: &mut Ordering,
     now: Time,
     node: NodeId,
-    (key, gone): (FlowKey, Span),
+    range: GivenUpRange,
 ) {
+    let GivenUpRange { key, span } = range;
     let Some(flow) = receiver.flows.get_mut(&key) else {
         return;
     };
-    flow.on_given_up(now, node, gone);
+    flow.on_given_up(now, node, span);
     while give_up_if_due(cx, sender, receiver, ordering, now, key) {}
 }
 

@@ -3,12 +3,13 @@
 //! Usually the origin sends every batch to every member over reliable sessions, and only has to announce the stability watermark.
 //! If it sends to some members only, it retains its batches until all have acknowledged them, sends digests to those that have not, and answers their pulls.
 
-use rolecast_membership::{Epoch, NodeId, Time};
+use rolecast_membership::{NodeId, Time};
 
 use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::dissemination;
+use crate::link::session::Recipient;
 use crate::repair::Repair;
 use crate::repair::fetch::send_gone;
 use crate::sender::Sender;
@@ -43,22 +44,22 @@ impl Repair {
         cx: &mut Context,
         sender: &mut Sender,
         now: Time,
-        to: (NodeId, Epoch),
+        to: Recipient,
         pull: &Pull,
     ) {
         if pull.key.epoch < cx.me.epoch {
-            send_gone(cx, to.0, *pull, GoneReason::NotKept);
+            send_gone(cx, to.node, *pull, GoneReason::NotKept);
             return;
         }
         let present = pull.key.epoch == cx.me.epoch;
-        let may_answer = cx.may_answer_pull(to.0, pull.key);
+        let may_answer = cx.may_answer_pull(to.node, pull.key);
         let flow = sender.flows.get_mut(&pull.key.flow);
         let Some(flow) = flow.filter(|_| present) else {
             return;
         };
-        let is_addressed_to = flow.is_addressed_to(to, pull.last);
+        let is_addressed_to = flow.is_addressed_to(to.node, to.epoch, pull.last);
         // The requester may be in a later incarnation than its link shows.
-        let later = |(node, epoch)| node == to.0 && epoch > to.1;
+        let later = |(node, epoch)| node == to.node && epoch > to.epoch;
         let in_later_incarnation = flow.members().any(later);
         let keeps = dissemination::origin_keeps(flow.mode);
         let mut gone = !is_addressed_to;
@@ -69,7 +70,9 @@ impl Repair {
             }
             // A member that has dropped the role since may still be needed as one of the k holders.
             let held = flow.next() - 1;
-            let kept = flow.retained.answer_pull(now, to, pull, held);
+            let kept = flow
+                .retained
+                .answer_pull(now, to.node, to.epoch, pull, held);
             let Some(kept) = kept else { return };
             gone = !is_addressed_to && kept.batches.is_empty() && kept.first == pull.first;
             wanted = kept.batches;
@@ -80,7 +83,7 @@ impl Repair {
                 true => GoneReason::NotKept,
                 false => GoneReason::NotAddressed,
             };
-            send_gone(cx, to.0, *pull, why);
+            send_gone(cx, to.node, *pull, why);
             if keeps {
                 send_set_after_gone(cx, sender, to, pull.key);
             }
@@ -122,7 +125,7 @@ pub(super) fn put_own_digests_of(
         key,
         version,
         upto,
-        aged: flow.retained.timer.begin(now, (upto, upto)).0,
+        aged: flow.retained.timer.begin(now, upto, upto).0,
         sack_ranges: Vec::new(),
         stability,
         claim: flow.safety.as_ref().map(|own| own.safety.claim()),
@@ -141,11 +144,11 @@ pub(super) fn put_own_digests_of(
 pub(crate) fn send_current_set(
     cx: &mut Context,
     sender: &mut Sender,
-    to: (NodeId, Epoch),
+    to: Recipient,
     digest: &FlowDigest,
 ) {
     let key = digest.key;
-    let room = cx.may_answer_pull(to.0, key);
+    let room = cx.may_answer_pull(to.node, key);
     let flow = sender.flows.get_mut(&key.flow).filter(|_| room);
     let Some(flow) = flow.filter(|flow| {
         let keeps = digest.wants_answer() && digest.stability < flow.stability();
@@ -161,9 +164,9 @@ pub(crate) fn send_current_set(
 ///
 /// The member dropped the role and registered it again, and the messages in between went to others.
 /// Without the set it would repeat the pull forever.
-fn send_set_after_gone(cx: &mut Context, sender: &mut Sender, to: (NodeId, Epoch), key: FlowKey) {
+fn send_set_after_gone(cx: &mut Context, sender: &mut Sender, to: Recipient, key: FlowKey) {
     let flow = sender.flows.get_mut(&key.flow);
-    if let Some(flow) = flow.filter(|flow| flow.registration_of(to.0).is_some()) {
+    if let Some(flow) = flow.filter(|flow| flow.registration_of(to.node).is_some()) {
         let (version, announcement) = flow.announcement(key);
         cx.announce(to, key, version, &announcement);
     }

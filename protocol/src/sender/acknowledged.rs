@@ -25,12 +25,13 @@ impl Sender {
     pub(crate) fn on_flow_ack(
         &mut self,
         cx: &mut Context,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         ack: &FlowAck,
     ) -> Option<Acked> {
         let flow = self.flows.get_mut(&ack.flow)?;
         let registration = ack.registration;
-        let has_all = flow.hold((node, epoch, registration), ack.held());
+        let has_all = flow.hold(node, epoch, registration, ack.held());
         let has_advanced = flow.acknowledge(node, epoch, registration, ack.upto);
         if has_advanced {
             flow.on_held_by_other(node, ack.upto);

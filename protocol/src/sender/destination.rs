@@ -27,8 +27,10 @@ impl FlowOut {
         &mut self,
         now: Time,
         key: FlowKey,
-        (first, last): (u64, u64),
-        (head, body): (Bytes, Bytes),
+        first: u64,
+        last: u64,
+        head: Bytes,
+        body: Bytes,
     ) {
         let (_, encoded) = self.announcement(key);
         let set = self.dest_set(key);

@@ -22,6 +22,7 @@ use crate::api::{Event, FlowId, LargeEnd, Origin, Seq};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::group::Holder;
+use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::sender::Sender;
 use crate::sender::kept::Run;
@@ -162,10 +163,10 @@ impl Sender {
         }
         // This node may have the only copy of these batches, and releases it once it waits for no member.
         for batch in kept {
-            cx.send_retained((node, epoch), key, batch);
+            cx.send_retained(Recipient { node, epoch }, key, batch);
         }
         if !planted!(EvictedUntold) {
-            cx.announce((node, epoch), key, version, &announcement);
+            cx.announce(Recipient { node, epoch }, key, version, &announcement);
         }
     }
 
@@ -174,23 +175,24 @@ impl Sender {
         &mut self,
         cx: &mut Context,
         from: Origin,
-        (id, registration): (FlowId, Registration),
+        id: FlowId,
+        registration: Registration,
         upto: u64,
     ) {
-        let member = (from.node, from.epoch);
+        let Origin { node, epoch } = from;
         let key = cx.own_key(id);
         let Some(flow) = self.flows.get_mut(&id) else {
             return;
         };
         if flow.keeps_last() {
-            self.catch_up(cx, id, member, registration, upto);
+            self.catch_up(cx, id, node, epoch, registration, upto);
             return;
         }
         if id.is_large() {
             // A large payload cannot continue after a hole.
             return;
         }
-        if flow.readmit(member, registration).is_none() {
+        if flow.readmit(node, epoch, registration).is_none() {
             return;
         }
         self.refresh_flow(cx, id);
@@ -202,7 +204,7 @@ impl Sender {
             node: from.node,
             start,
         });
-        cx.announce(member, key, version, &announcement);
+        cx.announce(Recipient { node, epoch }, key, version, &announcement);
     }
 
     /// Readmits this node to its own flow, after its program has taken the messages from before the eviction.
@@ -214,11 +216,11 @@ impl Sender {
         let registration = flow.any_registration_of(node);
         if let Some(registration) = registration.filter(|_| flow.keeps_last()) {
             let upto = flow.evicted_upto(node).unwrap_or(0);
-            self.catch_up(cx, id, (node, epoch), registration, upto);
+            self.catch_up(cx, id, node, epoch, registration, upto);
             return;
         }
         let Some(upto) =
-            registration.and_then(|registration| flow.readmit((node, epoch), registration))
+            registration.and_then(|registration| flow.readmit(node, epoch, registration))
         else {
             return;
         };
@@ -234,7 +236,7 @@ impl Sender {
         });
         let inbox = cx.group.own_role(&self.flows[&id].role);
         if let Some(inbox) = inbox.map(|registration| registration.inbox) {
-            cx.report_lag(inbox, cx.own_key(id), (upto + 1, start - 1));
+            cx.report_lag(inbox, cx.own_key(id), upto + 1, start - 1);
         }
     }
 
@@ -259,7 +261,8 @@ impl Sender {
         &mut self,
         cx: &mut Context,
         id: FlowId,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         registration: Registration,
         upto: u64,
     ) {
@@ -279,14 +282,14 @@ impl Sender {
         };
         // Announce first which messages exist, so that the member can report a gap if this node dies.
         let (version, announcement) = flow.announcement(key);
-        let to = (node, epoch);
+        let to = Recipient { node, epoch };
         if node != cx.me.id {
             cx.announce(to, key, version, &announcement);
         }
         let mut after = next.after;
         for run in next.runs {
             if run.first > after + 1 {
-                self.leave_out(cx, id, to, registration, (after + 1, run.first - 1));
+                self.leave_out(cx, id, to, registration, after + 1, run.first - 1);
             }
             after = run.last;
             self.send_kept(cx, id, to, version, run);
@@ -312,19 +315,20 @@ impl Sender {
         &self,
         cx: &mut Context,
         id: FlowId,
-        to: (NodeId, Epoch),
+        to: Recipient,
         registration: Registration,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
     ) {
         if !planted!(SupersededUntold) {
             cx.event(Event::Superseded {
                 flow: id,
-                node: to.0,
+                node: to.node,
                 first: Seq(first),
                 last: Seq(last),
             });
         }
-        if to.0 != cx.me.id {
+        if to.node != cx.me.id {
             let head = DataHead::LeftOut {
                 flow: id,
                 registration,
@@ -335,7 +339,7 @@ impl Sender {
         }
         let inbox = cx.group.own_role(&self.flows[&id].role);
         if let Some(inbox) = inbox.map(|registration| registration.inbox) {
-            cx.report_superseded(inbox, cx.own_key(id), (first, last));
+            cx.report_superseded(inbox, cx.own_key(id), first, last);
         }
     }
 
@@ -344,12 +348,12 @@ impl Sender {
         &mut self,
         cx: &mut Context,
         id: FlowId,
-        to: (NodeId, Epoch),
+        to: Recipient,
         version: u32,
         run: Run,
     ) {
         let Run { first, last, batch } = run;
-        if to.0 == cx.me.id {
+        if to.node == cx.me.id {
             self.deliver_own(cx, id, first, last, batch);
             return;
         }
@@ -372,8 +376,8 @@ impl Sender {
                 announces: false,
             },
         };
-        let to = (to.0, to.1, StreamName::of_flow(id));
-        cx.links.push(cx.me.epoch, to, frame, &mut cx.out);
+        let stream = StreamName::of_flow(id);
+        cx.links.push(cx.me.epoch, to, stream, frame, &mut cx.out);
     }
 }
 

@@ -12,6 +12,7 @@ use rolecast_membership::{Epoch, NodeId, Record, RoleName};
 use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
+use crate::link::session::Recipient;
 use crate::sender::kept::Run;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::Batch;
@@ -140,11 +141,11 @@ impl Sender {
         };
         let (version, announcement) = flow.announcement(key);
         if node != cx.me.id {
-            cx.announce((node, epoch), key, version, &announcement);
+            cx.announce(Recipient { node, epoch }, key, version, &announcement);
         }
         for run in runs {
             if !planted!(ReplayUnsent) {
-                self.send_kept(cx, id, (node, epoch), version, run);
+                self.send_kept(cx, id, Recipient { node, epoch }, version, run);
             }
         }
     }

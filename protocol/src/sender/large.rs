@@ -148,7 +148,7 @@ impl Sender {
         let mut holders = cx.group.holders_of(&role);
         // Members evicted from the parent flow do not get the announcement.
         holders.retain(|holder| !self.flows[&parent].is_evicted(holder));
-        let mut flow = FlowOut::new(id, role, mode, (cx.me.id, cx.me.epoch));
+        let mut flow = FlowOut::new(id, role, mode, cx.me.id, cx.me.epoch);
         if !planted!(LargeNeverEvicts) {
             flow.set_slow_policy(slow);
         }
@@ -273,11 +273,11 @@ impl Sender {
 
     /// Refuses a payload of this node that exceeds its own limit, if this node is a member.
     fn refuse_own(&mut self, cx: &mut Context, id: FlowId) {
-        let own = (cx.me.id, cx.me.epoch);
-        let registration = self.flows.get(&id).and_then(|f| f.registration_of(own.0));
+        let (me, epoch) = (cx.me.id, cx.me.epoch);
+        let registration = self.flows.get(&id).and_then(|f| f.registration_of(me));
         if let Some(registration) = registration {
-            self.end_own(cx, id, own.1, LargeEnd::TooLarge);
-            self.on_refused(cx, own, id, registration);
+            self.end_own(cx, id, epoch, LargeEnd::TooLarge);
+            self.on_refused(cx, me, epoch, id, registration);
         }
     }
 
@@ -285,7 +285,8 @@ impl Sender {
     pub(crate) fn on_refused(
         &mut self,
         cx: &mut Context,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         id: FlowId,
         registration: Registration,
     ) {
@@ -309,7 +310,7 @@ impl Sender {
     ) {
         let Origin { node, epoch } = from;
         if refused {
-            self.on_refused(cx, (node, epoch), id, registration);
+            self.on_refused(cx, node, epoch, id, registration);
             return;
         }
         if let Some(flow) = self.flows.get_mut(&id)

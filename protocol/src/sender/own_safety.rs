@@ -26,7 +26,8 @@ impl FlowOut {
         &mut self,
         key: FlowKey,
         me: NodeId,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
         batch: &Batch,
     ) {
         let (set, registration) = (self.dest_set(key), self.registration_of(me));
@@ -138,7 +139,14 @@ impl FlowOut {
     }
 
     /// Records how far a member holds the flow, and its claim.
-    pub(crate) fn on_claim(&mut self, now: Time, from: (NodeId, Epoch), held: u64, claim: Claim) {
+    pub(crate) fn on_claim(
+        &mut self,
+        now: Time,
+        node: NodeId,
+        epoch: Epoch,
+        held: u64,
+        claim: Claim,
+    ) {
         // A member cannot hold messages that were not sent.
         let held = held.min(self.next - 1);
         let safe = claim.safe.min(self.next - 1);
@@ -149,7 +157,7 @@ impl FlowOut {
             ..claim
         };
         if let Some(own) = &mut self.safety {
-            own.safety.on_report(now, from, held, claim);
+            own.safety.on_report(now, node, epoch, held, claim);
         }
     }
 
@@ -198,7 +206,7 @@ impl FlowOut {
     }
 
     /// Records that a member received all messages up to `upto` through its session with this node.
-    pub(crate) fn on_arrived(&mut self, now: Time, (node, epoch): (NodeId, Epoch), upto: u64) {
+    pub(crate) fn on_arrived(&mut self, now: Time, node: NodeId, epoch: Epoch, upto: u64) {
         let member = self
             .members
             .active_of(node)
@@ -212,7 +220,7 @@ impl FlowOut {
         };
         self.on_held_by_other(node, upto);
         if let Some(own) = &mut self.safety {
-            own.safety.on_report(now, (node, epoch), upto, claim);
+            own.safety.on_report(now, node, epoch, upto, claim);
         }
     }
 
@@ -293,7 +301,7 @@ mod tests {
             ..Mode::default()
         };
         let role = "r".parse().expect("a role");
-        FlowOut::new(FlowId(1), role, mode, (node(9), EPOCH))
+        FlowOut::new(FlowId(1), role, mode, node(9), EPOCH)
     }
 
     fn send(flow: &mut FlowOut, seq: u64) {
@@ -304,7 +312,7 @@ mod tests {
         };
         flow.push(1, 1);
         let batch = Batch::single(Bytes::from_static(b"x"), None);
-        flow.await_safety(key, node(9), (seq, seq), &batch);
+        flow.await_safety(key, node(9), seq, seq, &batch);
     }
 
     #[test]
@@ -315,7 +323,7 @@ mod tests {
         for seq in 1..=3 {
             send(&mut flow, seq);
         }
-        flow.on_claim(Time::ZERO, (node(1), EPOCH), 1, FIRST);
+        flow.on_claim(Time::ZERO, node(1), EPOCH, 1, FIRST);
         let own = flow.safety.as_mut().expect("two are to hold it");
         own.safety.advance(&AllLive);
         assert!(flow.take_deliverable(me).is_some_and(|b| b.1 == 1));
@@ -331,12 +339,12 @@ mod tests {
         let mut flow = flow();
         flow.set_holders(&[holder(1), holder(2)]);
         send(&mut flow, 1);
-        flow.on_claim(Time::ZERO, (node(1), EPOCH), 1, FIRST);
+        flow.on_claim(Time::ZERO, node(1), EPOCH, 1, FIRST);
         // The member briefly leaves the destination set, and no message is sent meanwhile.
         flow.set_holders(&[holder(2)]);
         flow.set_holders(&[holder(1), holder(2)]);
         flow.push(1, 1);
-        flow.on_arrived(Time::ZERO, (node(1), EPOCH), 2);
+        flow.on_arrived(Time::ZERO, node(1), EPOCH, 2);
         let own = flow.safety.as_ref().expect("two are to hold it");
         let claims = own.safety.forwarded_claims(true);
         let claims = claims.iter().find(|claims| claims.node == node(1));

@@ -10,9 +10,10 @@ use crate::canary::planted;
 use crate::context::{Context, Notice};
 use crate::flow::dissemination::{self, Audience};
 use crate::group::Holder;
+use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::sender::{FLOWS_OUT_MAX, FlowOut, LostMember, Sender};
-use crate::wire::batch::{Batch, Note};
+use crate::wire::batch::{Batch, EncodedBatch, Note};
 use crate::wire::{DataHead, Dep};
 
 /// The members to which a batch is sent directly.
@@ -78,20 +79,27 @@ impl Sender {
             false => [&head[..], &prefix[..]].concat().into(),
         };
         let announces = matches!(batch.as_note(), Some(Note::Large { .. }));
-        let targets = self.originate(cx, now, id, (first, last), (&head, body), announces);
-        for member in targets.members {
+        let encoded = EncodedBatch {
+            first,
+            last,
+            head: &head,
+            body,
+        };
+        let targets = self.originate(cx, now, id, encoded, announces);
+        for (node, epoch) in targets.members {
+            let to = Recipient { node, epoch };
             if targets.with_set || is_new_set {
-                cx.announce(member, key, version, &announcement);
+                cx.announce(to, key, version, &announcement);
             }
             let frame = OutFrame {
                 head: head.clone(),
                 body: body.clone(),
                 cargo: targets.cargo,
             };
-            let to = (member.0, member.1, StreamName::of_flow(id));
-            cx.links.push(cx.me.epoch, to, frame, &mut cx.out);
+            let stream = StreamName::of_flow(id);
+            cx.links.push(cx.me.epoch, to, stream, frame, &mut cx.out);
         }
-        let (accepted, awaits_safety) = self.after_queueing(cx, id, (first, last), batch);
+        let (accepted, awaits_safety) = self.after_queueing(cx, id, first, last, batch);
         Sent {
             accepted,
             is_retained: !targets.with_set,
@@ -105,14 +113,15 @@ impl Sender {
         &mut self,
         cx: &mut Context,
         id: FlowId,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
         batch: Batch,
     ) -> (Accepted, bool) {
         let (key, me) = (cx.own_key(id), cx.me.id);
         let flow = self.flows.get_mut(&id).expect("it was just found");
         let own = flow.registration_of(me);
         if let Some(registration) = own {
-            flow.hold((me, cx.me.epoch, registration), last);
+            flow.hold(me, cx.me.epoch, registration, last);
         }
         flow.keep_last(first, &batch, cx.limits.session_bytes_max);
         flow.remember(first, &batch, cx.limits.replay_bytes);
@@ -127,7 +136,7 @@ impl Sender {
             .as_ref()
             .is_some_and(|large| large.refused_locally);
         if awaits_safety {
-            flow.await_safety(key, me, (first, last), &batch);
+            flow.await_safety(key, me, first, last, &batch);
         } else if flow.members().next().is_none() {
             self.settle_flow(cx, id);
         } else if own.is_some() && !refused {
@@ -142,10 +151,15 @@ impl Sender {
         cx: &mut Context,
         now: Time,
         id: FlowId,
-        (first, last): (u64, u64),
-        (head, body): (&Bytes, &Bytes),
+        batch: EncodedBatch<'_>,
         announces: bool,
     ) -> Targets {
+        let EncodedBatch {
+            first,
+            last,
+            head,
+            body,
+        } = batch;
         let (key, me) = (cx.own_key(id), cx.me.id);
         let flow = self.flows.get_mut(&id).expect("it was just found");
         let audience = dissemination::of(flow.mode).origin_audience();
@@ -162,7 +176,7 @@ impl Sender {
             };
         }
         if dissemination::origin_keeps(flow.mode) && !planted!(OriginKeepsNothing) {
-            flow.keep(now, key, (first, last), (head.clone(), body.clone()));
+            flow.keep(now, key, first, last, head.clone(), body.clone());
         }
         // Every member gets the chunks of a large payload, so it needs the announcement even if it has given that up.
         let members = if announces {
@@ -311,8 +325,8 @@ impl Sender {
         if let (Some(&Note::End { .. }), Some(large)) = (batch.as_note(), &mut flow.large) {
             large.ended_locally = true;
         }
-        if let Some(start) = flow.mark_first_delivery(me).filter(|_| !id.is_large()) {
-            cx.report_start(inbox, cx.own_key(id), start);
+        if let Some((start, replayed)) = flow.mark_first_delivery(me).filter(|_| !id.is_large()) {
+            cx.report_start(inbox, cx.own_key(id), start, replayed);
         }
         let ticket = Ticket {
             kind: TicketKind::Own {
@@ -411,10 +425,10 @@ impl Sender {
             return;
         }
         for id in self.flows.keys().copied().collect::<Vec<_>>() {
-            let own = (cx.me.id, cx.me.epoch);
+            let (me, epoch) = (cx.me.id, cx.me.epoch);
             let flow = self.flows.get_mut(&id).expect("it is there");
             let former = flow.epoch();
-            let (lost, unstable) = (flow.renew(own), flow.abandon());
+            let (lost, unstable) = (flow.renew(me, epoch), flow.abandon());
             if let Some((first, upto)) = unstable {
                 let (first, upto) = (Seq(first), Seq(upto));
                 cx.event(Event::Unstable {
@@ -444,11 +458,11 @@ impl Sender {
         let (version, announcement) = flow.announcement(key);
         // This node has no session with itself; its `Gap::DeclaredDown` covers the messages that it had not taken.
         let own = cx.me.id;
-        for member in members_with_undelivered
+        for (node, epoch) in members_with_undelivered
             .into_iter()
             .filter(|(node, _)| *node != own)
         {
-            cx.announce(member, key, version, &announcement);
+            cx.announce(Recipient { node, epoch }, key, version, &announcement);
         }
     }
 
@@ -569,7 +583,7 @@ impl Sender {
         }
         let number = u32::try_from(self.by_role.len()).expect("flows are few") + 1;
         let id = FlowId(number);
-        let mut flow = FlowOut::new(id, key.0.clone(), mode, (cx.me.id, cx.me.epoch));
+        let mut flow = FlowOut::new(id, key.0.clone(), mode, cx.me.id, cx.me.epoch);
         flow.set_slow_policy(slow);
         self.flows.insert(id, flow);
         self.refresh_flow(cx, id);

@@ -146,7 +146,8 @@ impl FlowOut {
     /// Returns the last message sent to it before the eviction.
     pub(super) fn readmit(
         &mut self,
-        (node, epoch): (NodeId, Epoch),
+        node: NodeId,
+        epoch: Epoch,
         registration: Registration,
     ) -> Option<u64> {
         let holder = Holder {

@@ -34,7 +34,9 @@ impl FlowOut {
     /// Records that a member has received all messages up to `upto`; returns whether that is everything sent.
     pub(crate) fn hold(
         &mut self,
-        (node, epoch, registration): (NodeId, Epoch, Registration),
+        node: NodeId,
+        epoch: Epoch,
+        registration: Registration,
         upto: u64,
     ) -> bool {
         let last = self.next - 1;
@@ -118,7 +120,7 @@ impl Sender {
         }
         let (version, stability) = (flow.version(), flow.close());
         let members = others(flow, me);
-        send_watermark(cx, cx.own_key(id), (version, stability), &members);
+        send_watermark(cx, cx.own_key(id), version, stability, &members);
     }
 
     /// Checks the flows whose bursts may have ended by `now`.
@@ -136,7 +138,7 @@ impl Sender {
         let flow = &self.flows[&id];
         if dissemination::keeps(flow.mode) {
             let members = others(flow, cx.me.id);
-            send_watermark(cx, cx.own_key(id), (0, SEQ_MAX), &members);
+            send_watermark(cx, cx.own_key(id), 0, SEQ_MAX, &members);
         }
     }
 }
@@ -144,7 +146,8 @@ impl Sender {
 fn send_watermark(
     cx: &mut Context,
     key: FlowKey,
-    (version, stability): (u32, u64),
+    version: u32,
+    stability: u64,
     members: &[NodeId],
 ) {
     // A single member retains nothing for others.
@@ -178,7 +181,7 @@ mod tests {
     fn flow() -> FlowOut {
         let role = "r".parse().expect("a role");
         let mode = Dissemination::Digest.into();
-        let mut flow = FlowOut::new(FlowId(1), role, mode, (node(9), EPOCH));
+        let mut flow = FlowOut::new(FlowId(1), role, mode, node(9), EPOCH);
         flow.set_holders(&[1, 2].map(|number| Holder {
             node: node(number),
             epoch: EPOCH,
@@ -197,14 +200,14 @@ mod tests {
         let [first, second] = [1_000, 1_010].map(Time::from_millis);
         let mut flow = flow();
         assert_eq!(send(&mut flow, first), 0);
-        flow.hold((node(1), EPOCH, REGISTRATION), 1);
+        flow.hold(node(1), EPOCH, REGISTRATION, 1);
         assert_eq!(flow.final_watermark_at(), None, "the other one may miss it");
-        flow.hold((node(2), EPOCH, REGISTRATION), 9);
+        flow.hold(node(2), EPOCH, REGISTRATION, 9);
         let closes = Some(first + CLOSE_AFTER);
         assert_eq!(flow.final_watermark_at(), closes, "another one may follow");
         assert_eq!(send(&mut flow, second), 1, "another batch says it");
         for number in [1, 2] {
-            flow.hold((node(number), EPOCH, REGISTRATION), 2);
+            flow.hold(node(number), EPOCH, REGISTRATION, 2);
         }
         assert_eq!(flow.final_watermark_at(), Some(second + CLOSE_AFTER));
         flow.close();
@@ -215,9 +218,9 @@ mod tests {
     fn other_incarnations_and_registrations_do_not_raise_the_watermark() {
         let mut flow = flow();
         send(&mut flow, Time::ZERO);
-        flow.hold((node(1), EPOCH, REGISTRATION), 1);
-        flow.hold((node(2), Epoch(2), REGISTRATION), 1);
-        flow.hold((node(2), EPOCH, Registration(2)), 1);
+        flow.hold(node(1), EPOCH, REGISTRATION, 1);
+        flow.hold(node(2), Epoch(2), REGISTRATION, 1);
+        flow.hold(node(2), EPOCH, Registration(2), 1);
         assert_eq!(flow.stability(), 0);
         flow.acknowledge(node(2), EPOCH, REGISTRATION, 1);
         assert_eq!(flow.stability(), 1, "what is taken is there");

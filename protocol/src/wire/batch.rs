@@ -12,6 +12,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::{CallId, FlowId};
 
+/// The frame that carries the messages `first..=last` of a flow.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EncodedBatch<'a> {
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    pub(crate) head: &'a Bytes,
+    pub(crate) body: &'a Bytes,
+}
+
 /// One or more messages of one flow, in order.
 ///
 /// However it was made, a `Batch` holds exactly `count` well-formed messages.

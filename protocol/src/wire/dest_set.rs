@@ -98,8 +98,10 @@ impl DestSet {
     /// Why a node that had all of `first..=last` does not send them to this incarnation of a peer, according to this set.
     pub(crate) fn gone_reason(
         &self,
-        (node, epoch): (NodeId, Epoch),
-        (first, last): (u64, u64),
+        node: NodeId,
+        epoch: Epoch,
+        first: u64,
+        last: u64,
     ) -> GoneReason {
         let member = self.member(node);
         if member.is_some_and(|member| member.epoch > epoch) {

@@ -33,10 +33,11 @@ impl Node {
     }
 
     pub(crate) fn with_config(config: TransportConfig) -> Self {
-        Node::of(Transport::bind(config).expect("a free port can be bound"))
+        let (transport, events) = Transport::bind(config).expect("a free port can be bound");
+        Node::of(transport, events)
     }
 
-    pub(crate) fn of((transport, events): (Transport, Events)) -> Self {
+    pub(crate) fn of(transport: Transport, events: Events) -> Self {
         Node {
             transport,
             events,

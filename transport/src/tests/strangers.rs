@@ -50,8 +50,8 @@ async fn another_secret_is_refused_at_both_ends() {
 #[tokio::test]
 async fn another_protocol_version_is_refused_at_both_ends() {
     let trust = mesh(&NodeKey::generate());
-    let future = Transport::bind_speaking(config(trust, 1), b"rolecast/9").unwrap();
-    let (mut future, mut present) = (Node::of(future), Node::start());
+    let (transport, events) = Transport::bind_speaking(config(trust, 1), b"rolecast/9").unwrap();
+    let (mut future, mut present) = (Node::of(transport, events), Node::start());
     future.dial(&present);
     assert!(matches!(future.until(failed).await, DialError::Version(_)));
     assert!(matches!(
