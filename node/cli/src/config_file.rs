@@ -116,7 +116,7 @@ impl ConfigFile {
             let name: &str = key.get_ref();
             let here = |problem| (key.span().start, problem);
             let set = match name {
-                "labels" => texts_by_key(text, value, LABELS)
+                "labels" => texts_by_key(text, value, LABELS_NO_TABLE, "label")
                     .map(|labels| file.labels = labels)
                     .map_err(here),
                 "program" => programs(text, value).map(|programs| file.programs = programs),
@@ -202,7 +202,8 @@ pub(crate) fn number<T: DeserializeOwned + FromStr>(
 pub(crate) fn texts_by_key(
     text: &str,
     table: Value<'_>,
-    (no_table, entry): (&str, &str),
+    no_table: &str,
+    entry: &str,
 ) -> Result<BTreeMap<String, String>, String> {
     let DeValue::Table(table) = table.into_inner() else {
         return Err(no_table.to_owned());
@@ -232,10 +233,7 @@ pub(crate) fn unknown_key<const N: usize>(key: &str, keys: [&'static str; N]) ->
     }
 }
 
-const LABELS: (&str, &str) = (
-    "`labels` should be a table, such as { rack = \"7\" }",
-    "label",
-);
+const LABELS_NO_TABLE: &str = "`labels` should be a table, such as { rack = \"7\" }";
 const ELECTOR: &str = "a text such as \"2/3\", which is the second of three";
 pub(crate) const TEXT: &str = "a text in quotation marks";
 const PROFILES: &str = "\"lan\", \"wan\", \"local\" or \"fast\"";

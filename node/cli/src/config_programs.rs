@@ -135,10 +135,8 @@ fn set(program: &mut Program, text: &str, key: &str, value: Value<'_>) -> Result
             program.env = texts_by_key(
                 text,
                 value,
-                (
-                    "`env` should be a table, such as { RUST_LOG = \"info\" }",
-                    "variable",
-                ),
+                "`env` should be a table, such as { RUST_LOG = \"info\" }",
+                "variable",
             )?;
         }
         "user" => {

@@ -24,8 +24,10 @@ use crate::style::{BAD, DIM, GOOD, NAME};
 /// Starts the programs, and has the gateway serve them; `from_afar` is `http-control`.
 pub(crate) async fn start(
     config: DaemonConfig,
-    (node, mesh): (&Node, Mesh),
-    (gateway, from_afar): (&mut Gateway, bool),
+    node: &Node,
+    mesh: Mesh,
+    gateway: &mut Gateway,
+    from_afar: bool,
     mut end: Interrupt,
 ) -> Result<Started, Failure> {
     let settings = config.read()?;

@@ -108,24 +108,32 @@ pub(crate) fn run(args: NodeArgs, output: &Output) -> Result<(), Failure> {
         }
         let (socket, programs, task) = match daemon {
             Some((config, mesh)) => {
-                let gateway = (&mut gateway, http_control);
-                let daemon = daemon::start(config, (node, mesh), gateway, end.clone()).await?;
+                let daemon =
+                    daemon::start(config, node, mesh, &mut gateway, http_control, end.clone())
+                        .await?;
                 (Some(daemon.socket), Some(daemon.events), Some(daemon.task))
             }
             None => (None, None, None),
         };
         let page = gateway.url();
         if page.is_some() || runs_programs {
-            let ending = (end.clone(), end.postpone());
-            tokio::spawn(serve(gateway, node.clone(), task, ending, output.clone()));
+            let (end, unfinished) = (end.clone(), end.postpone());
+            tokio::spawn(serve(
+                gateway,
+                node.clone(),
+                task,
+                end,
+                unfinished,
+                output.clone(),
+            ));
         }
-        banner.show(node, (page, socket), output)?;
+        banner.show(node, page, socket, output)?;
         if let Some(number) = banner.elector {
             watch_seat(node, number, end, output);
         }
         // Some may have been found while the node took up its roles, or before it was watched.
         log.begin(node.members().await)?;
-        follow(&roles, inboxes, (events, log), programs, output).await
+        follow(&roles, inboxes, events, log, programs, output).await
     })?;
     if runs_programs && !Daemon::ends_container() {
         output.note("the programs go on running, and the next daemon finds them; `rolecast stop NAME` or `stop --all` ends them while a daemon runs");
@@ -138,7 +146,8 @@ async fn serve(
     gateway: Gateway,
     node: Node,
     daemon: Option<JoinHandle<()>>,
-    (mut end, unfinished): (Interrupt, Postponement),
+    mut end: Interrupt,
+    unfinished: Postponement,
     output: Output,
 ) {
     let (serving, drain) = gateway.serve(node);
@@ -164,7 +173,8 @@ async fn serve(
 async fn follow(
     roles: &[RoleName],
     inboxes: Vec<Inbox>,
-    (mut events, mut log): (MeshEvents, MeshLog<'_>),
+    mut events: MeshEvents,
+    mut log: MeshLog<'_>,
     mut programs: Option<mpsc::Receiver<Event>>,
     output: &Output,
 ) -> Result<(), Failure> {
@@ -193,7 +203,8 @@ impl Banner {
     fn show(
         &self,
         node: &Node,
-        (page, socket): (Option<String>, Option<PathBuf>),
+        page: Option<String>,
+        socket: Option<PathBuf>,
         output: &Output,
     ) -> Result<(), Failure> {
         let (id, addr) = (node.id(), node.addr());

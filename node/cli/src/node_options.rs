@@ -118,7 +118,8 @@ impl NodeOptions {
     /// The options of a command that only has to get into the mesh.
     pub(crate) fn to_visit(
         seeds: Vec<String>,
-        (secret_file, certificates): (Option<PathBuf>, CertificateFiles),
+        secret_file: Option<PathBuf>,
+        certificates: CertificateFiles,
         config: Option<PathBuf>,
         profile: Option<MeshProfile>,
     ) -> Self {
@@ -146,7 +147,7 @@ impl NodeOptions {
             true => self.choose_trust(&file, part, |_| None)?,
             false => Trust::Daemon(socket.clone()),
         };
-        let mut settings = self.assemble(file, part, (Vec::new(), trust), output)?;
+        let mut settings = self.assemble(file, part, Vec::new(), trust, output)?;
         settings.builder = settings.builder.attach_to(socket);
         if matches!(part, Part::Companion(_)) && std::env::var_os("ROLECAST_PROGRAM").is_some() {
             // The daemon names the service after its program, unless a flag does.
@@ -193,14 +194,15 @@ impl NodeOptions {
     ) -> Result<Settings, Failure> {
         let seeds = self.choose_seeds(&file, part, &variable)?;
         let trust = self.choose_trust(&file, part, &variable)?;
-        self.assemble(file, part, (seeds, trust), output)
+        self.assemble(file, part, seeds, trust, output)
     }
 
     fn assemble(
         &self,
         file: ConfigFile,
         part: Part,
-        (seeds, trust): (Vec<String>, Trust),
+        seeds: Vec<String>,
+        trust: Trust,
         output: &Output,
     ) -> Result<Settings, Failure> {
         let (builder, warning) = trust.apply(Node::builder())?;

@@ -75,12 +75,18 @@ impl OtherHosts {
     /// Joins the mesh, finds the daemons that are named, and does the work with them.
     pub(crate) fn visit(
         &self,
-        (config, on_interrupt): (Option<PathBuf>, OnInterrupt),
+        config: Option<PathBuf>,
+        on_interrupt: OnInterrupt,
         output: &Output,
         work: impl AsyncFnOnce(Vec<Host>) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let trust = (self.secret_file.clone(), self.certificates.clone());
-        let options = NodeOptions::to_visit(self.seeds.clone(), trust, config, self.profile);
+        let options = NodeOptions::to_visit(
+            self.seeds.clone(),
+            self.secret_file.clone(),
+            self.certificates.clone(),
+            config,
+            self.profile,
+        );
         let settings = options.settings(Part::Visitor("operator"), output)?;
         let seeds = settings.seeds.clone();
         with_node(

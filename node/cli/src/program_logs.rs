@@ -63,7 +63,7 @@ pub(crate) fn run(args: &LogsArgs, output: &Output) -> Result<(), Failure> {
                         log.path.display()
                     ))
                 })?;
-                show(&lines, (&args.name, instance), has_several, output)?;
+                show(&lines, &args.name, instance, has_several, output)?;
             }
             output.check_read()?;
             if !args.follow {
@@ -136,7 +136,8 @@ fn read_from(path: &Path, offset: u64) -> io::Result<(Vec<u8>, u64)> {
 
 fn show(
     lines: &[String],
-    (program, instance): (&str, u32),
+    program: &str,
+    instance: u32,
     has_several: bool,
     output: &Output,
 ) -> Result<(), Failure> {

@@ -117,7 +117,8 @@ pub(crate) fn run(args: &ProgramsArgs, output: &Output) -> Result<(), Failure> {
         return until_interrupted(watch(args.watch, list, output), Ok(()));
     }
     others.visit(
-        (local.config.clone(), OnInterrupt::Finishes),
+        local.config.clone(),
+        OnInterrupt::Finishes,
         output,
         async |hosts| {
             let list = async || {
@@ -249,7 +250,8 @@ fn ask_for_change(daemon: &HostOptions, request: &Request, output: &Output) -> R
     }
     let key = others.key()?;
     others.visit(
-        (local.config.clone(), OnInterrupt::Incomplete),
+        local.config.clone(),
+        OnInterrupt::Incomplete,
         output,
         async |mut hosts| {
             if let Request::Change(name, _) = request

@@ -212,19 +212,33 @@ impl Sending {
                 let acknowledgements = Acknowledgements::collect(node.id(), &role);
                 let channel = channel.order(self.order).k_safe(self.k_safe);
                 if let Some(path) = &self.file {
-                    let acknowledged = (acknowledgements, interrupt);
-                    return send_file(&channel, path, acknowledged, timeout, output).await;
+                    return send_file(&channel, path, acknowledgements, interrupt, timeout, output)
+                        .await;
                 }
                 let messages = Messages::new(self.message, role, interrupt);
                 match self.mode {
                     Mode::Multicast if self.keep_last => {
                         let channel = channel.slow_receivers(SlowReceivers::KeepLast);
-                        let patience = (patience, timeout);
-                        keep_last(&channel, messages, acknowledgements, patience, output).await
+                        keep_last(
+                            &channel,
+                            messages,
+                            acknowledgements,
+                            patience,
+                            timeout,
+                            output,
+                        )
+                        .await
                     }
                     Mode::Multicast | Mode::InOneOrder => {
-                        let patience = (patience, timeout);
-                        multicast(&channel, messages, acknowledgements, patience, output).await
+                        multicast(
+                            &channel,
+                            messages,
+                            acknowledgements,
+                            patience,
+                            timeout,
+                            output,
+                        )
+                        .await
                     }
                     Mode::Anycast => {
                         let send = |payload| channel.anycast(payload).timeout(timeout);
@@ -264,7 +278,8 @@ fn unreadable(path: &Path, problem: impl Display) -> Failure {
 async fn send_file(
     channel: &Channel,
     path: &Path,
-    (acknowledgements, mut interrupt): (Acknowledgements, Interrupt),
+    acknowledgements: Acknowledgements,
+    mut interrupt: Interrupt,
     patience: Duration,
     output: &Output,
 ) -> Result<(), Failure> {
@@ -303,12 +318,12 @@ async fn multicast(
     channel: &Channel,
     mut messages: Messages,
     acknowledgements: Acknowledgements,
-    (wait, patience): (Duration, Duration),
+    wait: Duration,
+    patience: Duration,
     output: &Output,
 ) -> Result<(), Failure> {
     let start = Instant::now();
-    let patiences = (wait, patience);
-    let sent = multicast_all(channel, &mut messages, patiences, &acknowledgements).await;
+    let sent = multicast_all(channel, &mut messages, wait, patience, &acknowledgements).await;
     let interrupt = messages.interrupt();
     let tally = acknowledgements.finish(patience, interrupt).await;
     tally.report(start.elapsed(), output)?;
@@ -328,7 +343,8 @@ fn end_of(messages: &Messages) -> Result<(), Failure> {
 async fn multicast_all(
     channel: &Channel,
     messages: &mut Messages,
-    (wait, patience): (Duration, Duration),
+    wait: Duration,
+    patience: Duration,
     acknowledgements: &Acknowledgements,
 ) -> Result<(), Failure> {
     let mut interrupt = messages.interrupt();
@@ -378,7 +394,8 @@ async fn keep_last(
     channel: &Channel,
     mut messages: Messages,
     acknowledgements: Acknowledgements,
-    (wait, patience): (Duration, Duration),
+    wait: Duration,
+    patience: Duration,
     output: &Output,
 ) -> Result<(), Failure> {
     let start = Instant::now();

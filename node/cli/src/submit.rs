@@ -110,7 +110,7 @@ pub(crate) fn run(args: SubmitArgs, output: &Output) -> Result<(), Failure> {
                 return show(&args, result, output);
             }
             let submit = args.apply_to(queue.submit(job));
-            let result = await_result(submit, (node, &args.queue), interrupt, output).await;
+            let result = await_result(submit, node, &args.queue, interrupt, output).await;
             show(&args, result, output)
         },
     )
@@ -244,7 +244,8 @@ async fn await_keyed(
 /// Waits for the end of a job, and says if it waits for lack of workers.
 async fn await_result(
     submit: Submit,
-    (node, queue): (&Node, &str),
+    node: &Node,
+    queue: &str,
     mut interrupt: Interrupt,
     output: &Output,
 ) -> Result<JobResult, JobError> {

@@ -158,12 +158,13 @@ pub(crate) async fn start(
     access: &Access,
     peers: Vec<SocketAddr>,
 ) -> Result<Process, Failure> {
-    start_numbered(plan, (part, 0), access, peers).await
+    start_numbered(plan, part, 0, access, peers).await
 }
 
 async fn start_numbered(
     plan: Plan,
-    (part, number): (Part, usize),
+    part: Part,
+    number: usize,
     access: &Access,
     peers: Vec<SocketAddr>,
 ) -> Result<Process, Failure> {
@@ -185,19 +186,20 @@ pub(crate) async fn start_found(
     count: usize,
     access: &Access,
 ) -> Result<(Vec<Process>, Vec<SocketAddr>), Failure> {
-    let (first, addr) = start_one(plan, (part, 0), access, Vec::new()).await?;
-    let others = (1..count).map(|number| start_one(plan, (part, number), access, vec![addr]));
+    let (first, addr) = start_one(plan, part, 0, access, Vec::new()).await?;
+    let others = (1..count).map(|number| start_one(plan, part, number, access, vec![addr]));
     let others = try_join_all(others).await?;
     Ok(std::iter::once((first, addr)).chain(others).unzip())
 }
 
 async fn start_one(
     plan: Plan,
-    part: (Part, usize),
+    part: Part,
+    number: usize,
     access: &Access,
     peers: Vec<SocketAddr>,
 ) -> Result<(Process, SocketAddr), Failure> {
-    let mut process = start_numbered(plan, part, access, peers).await?;
+    let mut process = start_numbered(plan, part, number, access, peers).await?;
     let listening = |word| match word {
         Word::Listening(addr) => Some(addr),
         _ => None,

@@ -1,6 +1,6 @@
 //! What a delivery costs for few and many subscribers.
 
-use super::svg::{Anchor, Canvas};
+use super::svg::{Anchor, Canvas, Point};
 use super::{Row, size_text};
 
 /// A line for each size of a message, over the number of subscribers; both axes are logarithmic. `None` without fan-outs to different numbers.
@@ -9,7 +9,8 @@ pub(super) fn draw(rows: &[Row]) -> Option<String> {
     let rows: Vec<&Row> = rows.iter().filter(shown).collect();
     let axes = Axes::new(&rows)?;
     let mut canvas = Canvas::new(
-        (WIDTH, HEIGHT),
+        WIDTH,
+        HEIGHT,
         "Processor time of a delivery",
         "microseconds, over all processes together, by the number of subscribers",
     );
@@ -24,16 +25,16 @@ pub(super) fn draw(rows: &[Row]) -> Option<String> {
             .filter(|row| row.size == size)
             .collect();
         of_size.sort_by_key(|row| row.subs);
-        let points: Vec<(f64, f64)> = of_size.iter().map(|row| axes.place(row)).collect();
+        let points: Vec<Point> = of_size.iter().map(|row| axes.place(row)).collect();
         canvas.polyline(&points, class);
         for (row, &point) in of_size.iter().zip(&points) {
             let cost = cost_text(row.cpu_us_per_delivery);
             canvas.point(point, 4.0, class, &format!("to {}: {cost} µs", row.subs));
         }
-        if let (Some(row), Some(&(x, y))) = (of_size.last(), points.last()) {
+        if let (Some(row), Some(&Point { x, y })) = (of_size.last(), points.last()) {
             let cost = cost_text(row.cpu_us_per_delivery);
             let said = format!("{}, {cost} µs", size_text(size));
-            canvas.text((x + 12.0, y + 4.0), Anchor::Start, class, said);
+            canvas.text(Point::new(x + 12.0, y + 4.0), Anchor::Start, class, said);
         }
     }
     Some(canvas.finish())
@@ -68,22 +69,22 @@ impl Axes {
     fn draw(&self, canvas: &mut Canvas) {
         for power in self.cost_min..=self.cost_max {
             let y = self.y_of(10f64.powi(power));
-            canvas.line((LEFT, y), (RIGHT, y), "grid");
+            canvas.line(Point::new(LEFT, y), Point::new(RIGHT, y), "grid");
             let cost = match power {
                 0.. => format!("{:.0}", 10f64.powi(power)),
                 _ => format!("{:.*}", power.unsigned_abs() as usize, 10f64.powi(power)),
             };
-            canvas.text((LEFT - 10.0, y + 4.0), Anchor::End, "muted", cost);
+            canvas.text(Point::new(LEFT - 10.0, y + 4.0), Anchor::End, "muted", cost);
         }
         for &subs in &self.subs {
-            let place = (self.x_of(subs), BOTTOM + 20.0);
+            let place = Point::new(self.x_of(subs), BOTTOM + 20.0);
             canvas.text(place, Anchor::Middle, "muted", subs);
         }
-        canvas.line((LEFT, BOTTOM), (RIGHT, BOTTOM), "axis");
+        canvas.line(Point::new(LEFT, BOTTOM), Point::new(RIGHT, BOTTOM), "axis");
     }
 
-    fn place(&self, row: &Row) -> (f64, f64) {
-        (self.x_of(row.subs), self.y_of(row.cpu_us_per_delivery))
+    fn place(&self, row: &Row) -> Point {
+        Point::new(self.x_of(row.subs), self.y_of(row.cpu_us_per_delivery))
     }
 
     fn x_of(&self, subs: u64) -> f64 {

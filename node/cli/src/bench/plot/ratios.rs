@@ -1,6 +1,6 @@
 //! How fast each scenario is beside bare QUIC.
 
-use super::svg::{Anchor, Canvas};
+use super::svg::{Anchor, Canvas, Point};
 use super::{Compared, Row, size_text};
 use crate::bench::result::median;
 
@@ -17,7 +17,8 @@ pub(super) fn draw(rows: &[Row]) -> Option<String> {
     }
     let height = TOP + compared.len() as f64 * ROW + BOTTOM;
     let mut canvas = Canvas::new(
-        (WIDTH, height as u32),
+        WIDTH,
+        height as u32,
         "Speed beside bare QUIC",
         "1 is as fast as bare QUIC; bars are medians, rings single pairs of runs",
     );
@@ -25,8 +26,12 @@ pub(super) fn draw(rows: &[Row]) -> Option<String> {
     for tenth in (0..=12).step_by(2) {
         let speed = f64::from(tenth) / 10.0;
         let class = if tenth == 10 { "axis" } else { "grid" };
-        canvas.line((x_of(speed), TOP - 6.0), (x_of(speed), bottom), class);
-        let place = (x_of(speed), bottom + 18.0);
+        canvas.line(
+            Point::new(x_of(speed), TOP - 6.0),
+            Point::new(x_of(speed), bottom),
+            class,
+        );
+        let place = Point::new(x_of(speed), bottom + 18.0);
         canvas.text(place, Anchor::Middle, "muted", format_args!("{speed:.1}"));
     }
     let tops = (0..).map(|index| TOP + f64::from(index) * ROW);
@@ -39,21 +44,31 @@ pub(super) fn draw(rows: &[Row]) -> Option<String> {
 fn draw_row(canvas: &mut Canvas, row: &Row, compared: &Compared, top: f64) {
     let middle = top + ROW / 2.0;
     let speed = speed_of(compared, compared.ratio);
-    canvas.text((LEFT - 12.0, middle + 4.0), Anchor::End, "", title(row));
-    canvas.bar((LEFT, middle - BAR / 2.0), (x_of(speed) - LEFT, BAR), "bar");
+    canvas.text(
+        Point::new(LEFT - 12.0, middle + 4.0),
+        Anchor::End,
+        "",
+        title(row),
+    );
+    canvas.bar(
+        Point::new(LEFT, middle - BAR / 2.0),
+        x_of(speed) - LEFT,
+        BAR,
+        "bar",
+    );
     for &ratio in &compared.ratios {
         let speed = speed_of(compared, ratio);
         let said = format!("{speed:.2}");
-        canvas.point((x_of(speed), middle), 3.5, "run", &said);
+        canvas.point(Point::new(x_of(speed), middle), 3.5, "run", &said);
     }
     canvas.text(
-        (FIGURES, middle + 4.0),
+        Point::new(FIGURES, middle + 4.0),
         Anchor::Start,
         "strong",
         format_args!("{speed:.2}"),
     );
     canvas.text(
-        (FIGURES + 38.0, middle + 4.0),
+        Point::new(FIGURES + 38.0, middle + 4.0),
         Anchor::Start,
         "muted",
         figures(compared),

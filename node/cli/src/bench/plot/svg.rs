@@ -9,6 +9,19 @@ pub(super) struct Canvas {
     body: String,
 }
 
+/// A position on the canvas, in pixels from the top left corner.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Point {
+    pub(super) x: f64,
+    pub(super) y: f64,
+}
+
+impl Point {
+    pub(super) fn new(x: f64, y: f64) -> Self {
+        Point { x, y }
+    }
+}
+
 /// Where a text's position is in it.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Anchor {
@@ -19,25 +32,20 @@ pub(super) enum Anchor {
 
 impl Canvas {
     /// An empty one of so many pixels, with a heading and a line below it that says how to read it.
-    pub(super) fn new((width, height): (u32, u32), heading: &str, reading: &str) -> Self {
+    pub(super) fn new(width: u32, height: u32, heading: &str, reading: &str) -> Self {
         let mut canvas = Canvas {
             width,
             height,
             body: String::new(),
         };
-        canvas.text((16.0, 28.0), Anchor::Start, "heading", heading);
-        canvas.text((16.0, 48.0), Anchor::Start, "muted", reading);
+        canvas.text(Point::new(16.0, 28.0), Anchor::Start, "heading", heading);
+        canvas.text(Point::new(16.0, 48.0), Anchor::Start, "muted", reading);
         canvas
     }
 
     /// A word or a number; the class says how it looks.
-    pub(super) fn text(
-        &mut self,
-        (x, y): (f64, f64),
-        anchor: Anchor,
-        class: &str,
-        text: impl Display,
-    ) {
+    pub(super) fn text(&mut self, at: Point, anchor: Anchor, class: &str, text: impl Display) {
+        let Point { x, y } = at;
         let anchor = match anchor {
             Anchor::Start => "start",
             Anchor::Middle => "middle",
@@ -49,14 +57,16 @@ impl Canvas {
         ));
     }
 
-    pub(super) fn line(&mut self, (x1, y1): (f64, f64), (x2, y2): (f64, f64), class: &str) {
+    pub(super) fn line(&mut self, from: Point, to: Point, class: &str) {
         self.element(format_args!(
-            r#"<line x1="{x1:.1}" y1="{y1:.1}" x2="{x2:.1}" y2="{y2:.1}" class="{class}"/>"#
+            r#"<line x1="{:.1}" y1="{:.1}" x2="{:.1}" y2="{:.1}" class="{class}"/>"#,
+            from.x, from.y, to.x, to.y
         ));
     }
 
     /// A bar that begins at the left; its right end is round.
-    pub(super) fn bar(&mut self, (x, y): (f64, f64), (width, height): (f64, f64), class: &str) {
+    pub(super) fn bar(&mut self, at: Point, width: f64, height: f64, class: &str) {
+        let Point { x, y } = at;
         let radius = 4.0_f64.min(width);
         let straight = (width - radius).max(0.0);
         let side = height - 2.0 * radius;
@@ -66,16 +76,17 @@ impl Canvas {
     }
 
     /// A point with a tooltip.
-    pub(super) fn point(&mut self, (x, y): (f64, f64), radius: f64, class: &str, said: &str) {
+    pub(super) fn point(&mut self, at: Point, radius: f64, class: &str, said: &str) {
+        let Point { x, y } = at;
         self.element(format_args!(
             r#"<circle cx="{x:.1}" cy="{y:.1}" r="{radius}" class="{class}"><title>{said}</title></circle>"#
         ));
     }
 
-    pub(super) fn polyline(&mut self, points: &[(f64, f64)], class: &str) {
+    pub(super) fn polyline(&mut self, points: &[Point], class: &str) {
         let points: Vec<String> = points
             .iter()
-            .map(|(x, y)| format!("{x:.1},{y:.1}"))
+            .map(|Point { x, y }| format!("{x:.1},{y:.1}"))
             .collect();
         self.element(format_args!(
             r#"<polyline points="{}" class="{class}"/>"#,
