@@ -77,7 +77,11 @@ impl Replica {
             // This replica holds the role too, so it has to answer its own request meanwhile.
             tokio::select! {
                 answer = answers.next() => match answer {
-                    Some(answer) => answer.result.into_iter().flatten().for_each(|part| self.merge(part)),
+                    Some(answer) => {
+                        for (node, part) in answer.result.into_iter().flatten() {
+                            self.merge(node, part);
+                        }
+                    }
                     None => return Ok(()),
                 },
                 item = self.inbox.next() => self.on_item(item).await?,
@@ -85,7 +89,7 @@ impl Replica {
         }
     }
 
-    fn merge(&mut self, (node, part): (NodeId, u64)) {
+    fn merge(&mut self, node: NodeId, part: u64) {
         let known = self.parts.entry(node).or_default();
         *known = part.max(*known);
     }
@@ -101,7 +105,7 @@ impl Replica {
 
     async fn on_word(&mut self, message: TypedMessage<Word>) -> Result<(), Box<dyn Error>> {
         match message.value {
-            Word::Counted(part) => self.merge((message.origin(), part)),
+            Word::Counted(part) => self.merge(message.origin(), part),
             Word::Tell => {
                 let parts: Vec<(NodeId, u64)> = self.parts.clone().into_iter().collect();
                 match message.reply(&parts).await {
