@@ -35,7 +35,7 @@ pub use violation::{Broken, CallName, Instead, MessageName, Name, Violation};
 use crate::clock::Clock;
 use crate::scenario::Scenario;
 use calls::{Answered, Calls};
-use flows::{Arrivals, Flows, OwnTime};
+use flows::{Arrivals, Consumed, Flows, OwnTime, SlowMember};
 use incarnations::{IncarnationState, Incarnations};
 use steady::Steady;
 
@@ -119,9 +119,9 @@ impl ReferenceModel {
 
     /// These messages of a flow came to the engine of a process, from the first to the last.
     pub fn arrived(&mut self, process: ProcessId, flow: (Origin, FlowId), messages: (Seq, Seq)) {
-        let messages = (messages.0.0, messages.1.0);
+        let ((origin, flow), (first, last)) = (flow, messages);
         self.flows
-            .arrived(&self.incarnations, process, flow, messages);
+            .arrived(&self.incarnations, process, origin, flow, first.0, last.0);
     }
 
     /// Restricts the final checks to the scenario's core, because the other places stay broken forever.
@@ -275,21 +275,21 @@ impl ReferenceModel {
         match observation {
             Observation::AsksForPast { inbox, messages } => {
                 self.flows
-                    .asks_for_past(incarnations, (process, inbox), messages);
+                    .asks_for_past(incarnations, process, inbox, messages);
             }
             Observation::Sent(sending) => {
                 let own = self.own_time(process);
-                self.flows.reopened((now, own), process, sending.flow)?;
+                self.flows.reopened(now, own, process, sending.flow)?;
                 self.flows
                     .accept(&self.incarnations, now, process, sending)?;
             }
             Observation::Refused { flow } => {
                 let own = self.own_time(process);
-                self.flows.refused((now, own), process, flow);
+                self.flows.refused(now, own, process, flow);
             }
             Observation::Announced { flow, length } => {
                 self.flows
-                    .announce(incarnations, now, process, (flow, length));
+                    .announce(incarnations, now, process, flow, length);
             }
             Observation::Ended { flow, complete } => {
                 self.flows.end(incarnations, process, flow, complete);
@@ -301,7 +301,7 @@ impl ReferenceModel {
                 end,
             } => {
                 self.flows
-                    .large_ended(incarnations, process, inbox, (origin, flow), end)?;
+                    .large_ended(incarnations, process, inbox, origin, flow, end)?;
             }
             Observation::Gapped {
                 inbox,
@@ -326,8 +326,13 @@ impl ReferenceModel {
                 flow,
                 upto,
             } => {
-                self.flows
-                    .consume(incarnations, process, inbox, (origin, flow), upto, now);
+                let consumed = Consumed {
+                    inbox,
+                    origin,
+                    flow,
+                    upto,
+                };
+                self.flows.consume(incarnations, process, consumed, now);
             }
             _ => unreachable!("not an observation about a flow"),
         }
@@ -351,9 +356,9 @@ impl ReferenceModel {
             Observation::Called(called) => {
                 self.calls.deliver(incarnations, process, &called)?;
                 if let Some(steady) = &mut self.steady
-                    && let Some(call) = incarnations.call_of(called.from)
+                    && let Some((caller, call)) = incarnations.call_of(called.from)
                 {
-                    steady.arrive(now, incarnations, call, process)?;
+                    steady.arrive(now, incarnations, caller, call, process)?;
                 }
             }
             Observation::Replies { to, answer } => {
@@ -420,7 +425,7 @@ impl ReferenceModel {
                     .answer(incarnations, shown, resumed, process, answered)?;
                 match (&mut self.steady, self.calls.one(process, call)) {
                     (Some(steady), Some(one)) => {
-                        steady.end(now, incarnations, (process, call), one, &answer)
+                        steady.end(now, incarnations, process, call, one, &answer)
                     }
                     _ => Ok(()),
                 }
@@ -429,14 +434,14 @@ impl ReferenceModel {
             Event::Stable { flow, upto } => self.flows.stable(incarnations, process, flow, upto),
             Event::Unstable { flow, first, upto } => {
                 self.flows
-                    .unstable(incarnations, process, flow, (first, upto))
+                    .unstable(incarnations, process, flow, first, upto)
             }
             Event::Lost {
                 flow,
                 node,
                 after,
                 upto,
-            } => self.flows.lost(process, flow, node, (after, upto)),
+            } => self.flows.lost(process, flow, node, after, upto),
             Event::LargeRefused { flow, node } => {
                 self.flows.large_refused(incarnations, process, flow, node)
             }
@@ -485,36 +490,45 @@ impl ReferenceModel {
                 upto,
             } => {
                 let own = self.own_time(process);
-                let flow = (process, flow);
-                let range = (after, upto);
-                self.flows
-                    .evicted(&self.incarnations, (now, own), flow, node, range)
+                let member = SlowMember {
+                    sender: process,
+                    flow,
+                    node,
+                    after,
+                    upto,
+                };
+                self.flows.evicted(&self.incarnations, now, own, member)
             }
             Event::Writable(flow) => {
                 let own = self.own_time(process);
-                self.flows.reopened((now, own), process, flow)
+                self.flows.reopened(now, own, process, flow)
             }
             Event::Lags {
                 flow,
                 node,
                 after,
                 upto,
-            } => self
-                .flows
-                .lags(incarnations, (process, flow), node, (after, upto)),
+            } => {
+                let member = SlowMember {
+                    sender: process,
+                    flow,
+                    node,
+                    after,
+                    upto,
+                };
+                self.flows.lags(incarnations, member)
+            }
             Event::Superseded {
                 flow,
                 node,
                 first,
                 last,
-            } => {
-                let range = (first, last);
-                self.flows
-                    .superseded(incarnations, (process, flow), node, range)
-            }
+            } => self
+                .flows
+                .superseded(incarnations, process, flow, node, first, last),
             Event::Readmitted { flow, node, start } => {
                 self.flows
-                    .readmitted(incarnations, (process, flow), node, start)
+                    .readmitted(incarnations, process, flow, node, start)
             }
             _ => Ok(()),
         }
@@ -558,7 +572,7 @@ impl ReferenceModel {
         let mut up = up.filter(|process| self.incarnations.is_up(*process) && core(process));
         up.find_map(|process| {
             let own = self.own_time(process);
-            let broken = self.flows.held_up((now, own), process)?;
+            let broken = self.flows.held_up(now, own, process)?;
             Some(Violation {
                 at: now,
                 node: self.incarnations.name(process),

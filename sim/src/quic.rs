@@ -47,7 +47,7 @@ pub(crate) fn run(
     filmed: bool,
 ) -> Outcome {
     let scenario = &*electorate::spread(scenario);
-    run_world(|| World::new(scenario, sink, (record, filmed)))
+    run_world(|| World::new(scenario, sink, record, filmed))
 }
 
 /// As [`run`], while QUIC writes a file into this directory for each connection.
@@ -58,7 +58,7 @@ pub(crate) fn run_qlog(
     dir: &std::path::Path,
 ) -> Outcome {
     let scenario = &*electorate::spread(scenario);
-    run_world(|| World::new(scenario, sink, (false, false)).with_qlog(dir))
+    run_world(|| World::new(scenario, sink, false, false).with_qlog(dir))
 }
 
 fn run_world<'a>(world: impl FnOnce() -> World<'a>) -> Outcome {

@@ -100,6 +100,14 @@ pub(crate) struct Calls {
 /// How late a call may end: timers of a driver are no finer than this.
 const SLACK_US: u64 = 50_000;
 
+/// A call to one holder.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SingleCall<'a> {
+    pub(crate) target: &'a Target,
+    /// Whether any program has received the call.
+    pub(crate) seen: bool,
+}
+
 impl Calls {
     pub(crate) fn make(&mut self, process: ProcessId, calling: Calling) -> Result<(), Broken> {
         let Calling { call, to, deadline } = calling;
@@ -361,10 +369,13 @@ impl Calls {
     }
 
     /// The target of a call to one holder, and whether any program has received the call.
-    pub(crate) fn one(&self, process: ProcessId, call: CallId) -> Option<(&Target, bool)> {
+    pub(crate) fn one(&self, process: ProcessId, call: CallId) -> Option<SingleCall<'_>> {
         let call = self.calls.get(&(process, call))?;
         match &call.to {
-            Callee::One { target, .. } => Some((target, !call.seen.is_empty())),
+            Callee::One { target, .. } => Some(SingleCall {
+                target,
+                seen: !call.seen.is_empty(),
+            }),
             Callee::All(_) => None,
         }
     }

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use rolecast_membership::{RoleName, Time};
+use rolecast_membership::{NodeId, RoleName, Time};
 use rolecast_protocol::{Batch, CallId, FlowId, Gap, InboxId, Mode, Order, Origin, Seq};
 
 use super::incarnations::{Holder, IncarnationId, Incarnations, ProcessId, SeatId};
@@ -70,6 +70,27 @@ pub struct Receiving {
     pub first: Seq,
     /// What was delivered.
     pub batch: Batch,
+}
+
+/// How far an application has taken a flow from one of its inboxes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Consumed {
+    pub(crate) inbox: InboxId,
+    pub(crate) origin: Origin,
+    pub(crate) flow: FlowId,
+    pub(crate) upto: u64,
+}
+
+/// A member for which the sender of a flow stops waiting.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SlowMember {
+    pub(crate) sender: ProcessId,
+    pub(crate) flow: FlowId,
+    pub(crate) node: NodeId,
+    /// It had acknowledged everything up to here.
+    pub(crate) after: Seq,
+    /// The last message that was sent to it.
+    pub(crate) upto: Seq,
 }
 
 #[derive(Debug)]
@@ -322,7 +343,7 @@ impl Flows {
         }
         let untimely = self.untimely(incarnations, seat, name, first.0);
         let last = first.0 + u64::from(batch.count()) - 1;
-        self.check_held(incarnations, name, (first.0, last))?;
+        self.check_held(incarnations, name, first.0, last)?;
         let flow = self.flows.get_mut(&name).expect("it was just found");
         let mut summary = Delivered::default();
         for (seq, message) in (first.0..).zip(batch.into_messages()) {
@@ -404,7 +425,7 @@ impl Flows {
                 }
             }
         }
-        flow.give_up(incarnations, seat, (first.0, last.0))
+        flow.give_up(incarnations, seat, first.0, last.0)
     }
 
     /// The application has taken everything of this flow up to `upto`.
@@ -412,11 +433,15 @@ impl Flows {
         &mut self,
         incarnations: &mut Incarnations,
         process: ProcessId,
-        inbox: InboxId,
-        (origin, flow): (Origin, FlowId),
-        upto: u64,
+        consumed: Consumed,
         now: Time,
     ) {
+        let Consumed {
+            inbox,
+            origin,
+            flow,
+            upto,
+        } = consumed;
         // Taking from a closed inbox, or taking what arrived before a renewal, settles nothing.
         let Ok((seat, _)) = incarnations.inbox(process, inbox, String::new) else {
             return;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use rolecast_membership::{Profile, RoleName, Time};
 use rolecast_protocol::{Answer, CallId, Pick, Refusal, Target};
 
-use super::calls::{Callee, Calling};
+use super::calls::{Callee, Calling, SingleCall};
 use super::incarnations::{Incarnations, ProcessId};
 use super::observation::Observation;
 use super::violation::Broken;
@@ -214,7 +214,8 @@ impl Steady {
         &mut self,
         now: Time,
         incarnations: &Incarnations,
-        (caller, call): (ProcessId, CallId),
+        caller: ProcessId,
+        call: CallId,
         holder: ProcessId,
     ) -> Result<(), Broken> {
         let mut own = self.turns.iter_mut().filter(|((by, _), _)| *by == caller);
@@ -248,15 +249,17 @@ impl Steady {
         Err(Broken::Command { what })
     }
 
-    /// A call to this target has ended; `seen` says whether a program had it.
+    /// A call to one holder has ended.
     pub(crate) fn end(
         &mut self,
         now: Time,
         incarnations: &Incarnations,
-        (caller, call): (ProcessId, CallId),
-        (target, seen): (&Target, bool),
+        caller: ProcessId,
+        call: CallId,
+        single: SingleCall<'_>,
         answer: &Answer,
     ) -> Result<(), Broken> {
+        let SingleCall { target, seen } = single;
         if self.refused.remove(&(caller, call)) || !seen {
             self.begin_anew(caller);
         }

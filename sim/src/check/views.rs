@@ -64,15 +64,16 @@ impl Truth {
     /// This is a fast check, which a large mesh runs a million times; if it fails, [`Truth::differs`] decides.
     pub(crate) fn is_seen(
         &self,
-        own: (NodeId, Epoch),
+        own: NodeId,
+        own_epoch: Epoch,
         mut others: impl Iterator<Item = (NodeId, Epoch)>,
         mut holders: impl Iterator<Item = (RoleName, Vec<NodeId>)>,
     ) -> bool {
-        let seen = |(&node, &epoch): (&NodeId, &Epoch)| match node == own.0 {
-            true => epoch == own.1,
+        let seen = |(&node, &epoch): (&NodeId, &Epoch)| match node == own {
+            true => epoch == own_epoch,
             false => others.next() == Some((node, epoch)),
         };
-        let itself = self.excused.is_empty() && self.incarnations.contains_key(&own.0);
+        let itself = self.excused.is_empty() && self.incarnations.contains_key(&own);
         let all = itself && self.incarnations.iter().all(seen) && others.next().is_none();
         let no_holders = BTreeSet::new();
         all && holders.all(|(role, seen)| {

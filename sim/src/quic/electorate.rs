@@ -144,7 +144,7 @@ impl Electorate {
     }
 
     /// Starts the programs on a node.
-    pub(crate) fn start(&self, (id, slot): (ProcessId, Slot), node: &Node, process: &Process) {
+    pub(crate) fn start(&self, id: ProcessId, slot: Slot, node: &Node, process: &Process) {
         let mut state = self.state();
         state.seats.insert(slot, id);
         state.processes.insert(id, process.clone());

@@ -164,7 +164,8 @@ impl Journal {
         role: &RoleName,
         origin: Origin,
         seq: Seq,
-        (bytes, complete): (&[u8], bool),
+        bytes: &[u8],
+        complete: bool,
     ) -> Result<(), String> {
         let state = self.state();
         let place = (role.clone(), origin, seq);

@@ -26,6 +26,14 @@ use crate::world::application::payload;
 #[derive(Clone)]
 pub(crate) struct Program(Arc<Inner>);
 
+/// The process and the node on which a program runs.
+pub(crate) struct Host {
+    pub(crate) id: ProcessId,
+    pub(crate) slot: Slot,
+    pub(crate) node: Node,
+    pub(crate) process: Process,
+}
+
 struct Inner {
     id: ProcessId,
     node: Node,
@@ -73,12 +81,18 @@ impl Drop for Busy {
 impl Program {
     /// The program on this node; it takes what is broadcast from the start.
     pub(crate) fn start(
-        (id, node, process): (ProcessId, Node, Process),
+        host: Host,
         watch: &Watch,
         journal: &Journal,
-        (workload, slot): (&Arc<Workload>, Slot),
+        workload: &Arc<Workload>,
         mut stream: Stream,
     ) -> Self {
+        let Host {
+            id,
+            slot,
+            node,
+            process,
+        } = host;
         let (low_us, high_us) = *stream.pick(&[(1, 50), (1, 5_000), (200, 50_000)]);
         let pauses = *stream.pick(&[0, 0, 5, 30]);
         let program = Program(Arc::new(Inner {
@@ -190,9 +204,8 @@ impl Program {
             }
             self.delay().await;
         };
-        let read = (&bytes[..], complete);
         if let Some(seq) = seq
-            && let Err(why) = self.0.journal.read(&role, origin, seq, read)
+            && let Err(why) = self.0.journal.read(&role, origin, seq, &bytes, complete)
         {
             self.complain(format!("a large payload to {role:?}: {why}"));
         }

@@ -18,7 +18,7 @@ use super::journal::Journal;
 use super::network::{Luck, Network, Shape};
 use super::place::{Mesh, Running, Seat, Start, bytes};
 use super::process::Process;
-use super::program::Program;
+use super::program::{Host, Program};
 use super::rule::{Imposed, RuleId, rules_of};
 use super::watch::Watch;
 use super::witness::ProcessWitness;
@@ -93,7 +93,8 @@ impl<'a> World<'a> {
     pub(crate) fn new(
         scenario: &'a Scenario,
         sink: Option<Box<dyn Write + Send>>,
-        kept: (bool, bool),
+        record: bool,
+        filmed: bool,
     ) -> Self {
         let shape = Shape {
             latency_us: scenario.network.latency_us,
@@ -103,7 +104,7 @@ impl<'a> World<'a> {
         let workload = Arc::new(scenario.workload.clone());
         let roles: Arc<[RoleName]> = workload.role_names().into();
         let seats = (0..scenario.nodes).map(|_| Seat::default()).collect();
-        let watch = Watch::new(&network, scenario, sink, kept);
+        let watch = Watch::new(&network, scenario, sink, record, filmed);
         let has_electors = scenario.level == Level::Electors;
         let mut world = World {
             scenario,
@@ -332,14 +333,18 @@ impl<'a> World<'a> {
         let stream_place = u64::from(slot) << 16 | u64::from(start.name.incarnation);
         let stream = Stream::new(seed, Purpose::Application, stream_place);
         if let Some(electorate) = &self.electorate {
-            electorate.start((id, slot), &node, &start.process);
+            electorate.start(id, slot, &node, &start.process);
         }
         if let Some(workforce) = &self.workforce {
             workforce.start(id, slot, &node, &start.process);
         }
-        let parts = (id, node, start.process.clone());
-        let habits = (&self.workload, slot);
-        let program = Program::start(parts, &self.watch, &journal, habits, stream);
+        let host = Host {
+            id,
+            slot,
+            node,
+            process: start.process.clone(),
+        };
+        let program = Program::start(host, &self.watch, &journal, &self.workload, stream);
         let held = self.scenario.workload.held[usize::from(slot)].iter();
         for &role in held.filter(|_| self.scenario.level == Level::Quic) {
             program.take_up(self.mesh.roles[usize::from(role)].clone());

@@ -63,7 +63,7 @@ impl Traffic {
     }
 
     /// A frame or a datagram leaves.
-    pub(crate) fn leaves(&mut self, now: Time, road: Road, (head, body): (&Bytes, &Bytes)) {
+    pub(crate) fn leaves(&mut self, now: Time, road: Road, head: &Bytes, body: &Bytes) {
         let (from, to, stream_kind) = road;
         if stream_kind.is_some_and(|stream_kind| carries_messages(stream_kind, head, body)) {
             self.busy_at = now;
@@ -75,9 +75,7 @@ impl Traffic {
         let mut bytes = BytesMut::from(&head[..]);
         bytes.extend_from_slice(body);
         let bytes = bytes.freeze();
-        let stamp = self
-            .film
-            .leaves(now, (sender, receiver), stream_kind, &bytes);
+        let stamp = self.film.leaves(now, sender, receiver, stream_kind, &bytes);
         self.in_flight
             .entry(road)
             .or_default()

@@ -111,7 +111,8 @@ impl Watch {
         network: &Network,
         scenario: &Scenario,
         sink: Option<Box<dyn Write + Send>>,
-        (record, filmed): (bool, bool),
+        record: bool,
+        filmed: bool,
     ) -> Self {
         let usual = Limits::default();
         let is_layer = matches!(scenario.level, Level::Electors | Level::Queues);
@@ -215,9 +216,11 @@ impl Watch {
     /// What an engine sends over its link to a peer: a frame of a stream, or a datagram.
     pub(crate) fn leaves(
         &self,
-        (from, to): (NodeId, NodeId),
+        from: NodeId,
+        to: NodeId,
         stream_kind: Option<StreamKind>,
-        (head, body): (&Bytes, &Bytes),
+        head: &Bytes,
+        body: &Bytes,
     ) {
         let now = self.now();
         let mut seen = self.seen();
@@ -230,20 +233,20 @@ impl Watch {
             seen.statistics.payload_bytes_sent += body.len() as u64;
         }
         seen.traffic
-            .leaves(now, (from, to, stream_kind), (head, body));
+            .leaves(now, (from, to, stream_kind), head, body);
     }
 
     /// What an engine hears over its link to a peer.
     pub(crate) fn arrives(
         &self,
-        ends: (NodeId, NodeId),
+        from: NodeId,
+        to: NodeId,
         stream_kind: Option<StreamKind>,
         bytes: &Bytes,
     ) {
         let now = self.now();
         let mut seen = self.seen();
-        seen.traffic
-            .arrives(now, (ends.0, ends.1, stream_kind), bytes);
+        seen.traffic.arrives(now, (from, to, stream_kind), bytes);
     }
 
     /// A link came up or went down at one end.
@@ -315,7 +318,8 @@ impl Watch {
         &self,
         process: ProcessId,
         me: NodeId,
-        (stream_kind, frame): (StreamKind, &Bytes),
+        stream_kind: StreamKind,
+        frame: &Bytes,
     ) {
         let model = &mut self.seen().model;
         if model.wants_arrivals()

@@ -161,7 +161,9 @@ impl ProcessWitness {
     fn accepted(
         &mut self,
         engine: &Engine,
-        (flow, role, mode): (FlowId, &RoleName, Mode),
+        flow: FlowId,
+        role: &RoleName,
+        mode: Mode,
         accepted: &Accepted,
         batch: &Batch,
     ) {
@@ -316,7 +318,7 @@ impl ProcessWitness {
                 length,
             } => {
                 let batch = announcement(large);
-                self.accepted(engine, (flow, role, mode), accepted, &batch);
+                self.accepted(engine, flow, role, mode, accepted, &batch);
                 let sending = Sending {
                     flow: large,
                     role: role.clone(),
@@ -435,7 +437,7 @@ impl ProcessWitness {
                 bytes,
             } => {
                 self.watch
-                    .note_arrival(self.process, me, (*stream_kind, bytes));
+                    .note_arrival(self.process, me, *stream_kind, bytes);
                 self.arrives(me, *link, Some(*stream_kind), bytes);
             }
             Input::Datagram { link, bytes } => self.arrives(me, *link, None, bytes),
@@ -445,20 +447,20 @@ impl ProcessWitness {
 
     fn arrives(&self, me: NodeId, link: LinkId, stream_kind: Option<StreamKind>, bytes: &Bytes) {
         if let Some(&peer) = self.links.get(&link) {
-            self.watch.arrives((peer, me), stream_kind, bytes);
+            self.watch.arrives(peer, me, stream_kind, bytes);
         }
     }
 
     /// The engine has the transport do something.
     fn says(&self, me: NodeId, output: &Output) {
-        let (link, stream_kind, parts) = match output {
+        let (link, stream_kind, head, body) = match output {
             Output::Frame {
                 link,
                 stream_kind,
                 head,
                 body,
-            } => (link, Some(*stream_kind), (head, body)),
-            Output::Datagram { link, bytes } => (link, None, (bytes, &Bytes::new())),
+            } => (link, Some(*stream_kind), head, body),
+            Output::Datagram { link, bytes } => (link, None, bytes, &Bytes::new()),
             Output::Close {
                 reason: CloseReason::Idle,
                 ..
@@ -466,7 +468,7 @@ impl ProcessWitness {
             _ => return,
         };
         if let Some(&peer) = self.links.get(link) {
-            self.watch.leaves((me, peer), stream_kind, parts);
+            self.watch.leaves(me, peer, stream_kind, head, body);
         }
     }
 
@@ -538,7 +540,7 @@ impl Witness for ProcessWitness {
                 mode,
                 accepted,
                 batch,
-            } => self.accepted(engine, (flow, role, mode), accepted, batch),
+            } => self.accepted(engine, flow, role, mode, accepted, batch),
             Sight::Announced { .. } | Sight::SentChunk { .. } | Sight::SentEnd { .. } => {
                 self.saw_large(engine, sight);
             }

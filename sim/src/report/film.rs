@@ -48,7 +48,8 @@ impl Film {
     pub(crate) fn leaves(
         &mut self,
         now: Time,
-        (from, to): (ProcessId, ProcessId),
+        from: ProcessId,
+        to: ProcessId,
         stream_kind: Option<StreamKind>,
         bytes: &Bytes,
     ) -> Stamp {

@@ -34,7 +34,7 @@ impl Scenario {
         let starts_us = draw_starts(&mut stream, nodes);
         // Most runs begin when all know all; some while the mesh still forms.
         let settled = Time::from_millis(if stream.percent(80) { 4_000 } else { 200 });
-        let workload = draw_workload(family, seed, nodes, (settled, window), &limits);
+        let workload = draw_workload(family, seed, nodes, settled, window, &limits);
         let busy: Vec<_> = workload
             .operations
             .iter()
@@ -113,7 +113,8 @@ fn draw_workload(
     family: &Family,
     seed: u64,
     nodes: Slot,
-    (settled, window): (Time, Duration),
+    settled: Time,
+    window: Duration,
     limits: &Limits,
 ) -> Workload {
     let bytes_max = u32::try_from(limits.payload_bytes_max.min(limits.flow_window_bytes / 4))

@@ -205,11 +205,12 @@ impl Application {
         &mut self,
         now: Time,
         inbox: InboxId,
-        large: (Origin, FlowId),
+        origin: Origin,
+        flow: FlowId,
         item: Item,
     ) -> Option<Time> {
         let downloads = &mut self.inboxes.get_mut(&inbox)?.downloads;
-        let unread = downloads.entry(large);
+        let unread = downloads.entry((origin, flow));
         match unread.or_insert_with(|| Download::Unread(Vec::new())) {
             Download::Unread(chunks) => {
                 chunks.push(item);
@@ -224,10 +225,11 @@ impl Application {
         &mut self,
         now: Time,
         inbox: InboxId,
-        large: (Origin, FlowId),
+        origin: Origin,
+        flow: FlowId,
     ) -> Option<Time> {
         let entry = self.inboxes.get_mut(&inbox)?;
-        let before = entry.downloads.insert(large, Download::Read);
+        let before = entry.downloads.insert((origin, flow), Download::Read);
         let Some(Download::Unread(chunks)) = before else {
             return None;
         };

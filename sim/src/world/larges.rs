@@ -14,6 +14,14 @@ use crate::report::probe::sometimes;
 use crate::scenario::workload::Ask;
 use crate::world::application::{Item, LargeSender, announcement, end, payload};
 
+/// A large payload that arrives in an inbox.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct IncomingLarge {
+    pub(super) inbox: InboxId,
+    pub(super) origin: Origin,
+    pub(super) flow: FlowId,
+}
+
 impl World<'_> {
     pub(super) fn begin_large(
         &mut self,
@@ -39,7 +47,7 @@ impl World<'_> {
             SlowMembers::KeepLast => SlowMembers::Wait,
             slow => slow,
         };
-        let flow = self.flow(now, process, role, (mode, slow))?;
+        let flow = self.flow(now, process, role, mode, slow)?;
         let role = self.role(role);
         let chunks = (0..chunks).map(|number| payload(mark << 8 | u64::from(number), bytes));
         let chunks: std::collections::VecDeque<Bytes> = chunks.collect();
@@ -152,12 +160,17 @@ impl World<'_> {
         &mut self,
         now: Time,
         process: ProcessId,
-        (inbox, origin, flow): (InboxId, Origin, FlowId),
+        large: IncomingLarge,
         chunk: Bytes,
         ticket: Ticket,
     ) -> Result<(), Violation> {
+        let IncomingLarge {
+            inbox,
+            origin,
+            flow,
+        } = large;
         self.note_delivery_path(process, origin);
-        let seen = self.seen_in(process, inbox, (origin, flow));
+        let seen = self.seen_in(process, inbox, origin, flow);
         let app = &mut self.processes[process.0 as usize].app;
         let count = app.chunks.entry((inbox, origin, flow)).or_default();
         *count += 1;
@@ -175,22 +188,21 @@ impl World<'_> {
         };
         self.observe(now, process, Observation::Delivered(receiving))?;
         let app = &mut self.processes[process.0 as usize].app;
-        if let Some(at) = app.put_chunk(now, inbox, (origin, flow), item) {
+        if let Some(at) = app.put_chunk(now, inbox, origin, flow, item) {
             self.schedule.put(at, Happening::Take { process, inbox });
         }
         Ok(())
     }
 
     /// The chunks of a large payload need not wait any more.
-    pub(super) fn read(
-        &mut self,
-        now: Time,
-        process: ProcessId,
-        inbox: InboxId,
-        large: (Origin, FlowId),
-    ) {
+    pub(super) fn read(&mut self, now: Time, process: ProcessId, large: IncomingLarge) {
+        let IncomingLarge {
+            inbox,
+            origin,
+            flow,
+        } = large;
         let app = &mut self.processes[process.0 as usize].app;
-        if let Some(at) = app.read(now, inbox, large) {
+        if let Some(at) = app.read(now, inbox, origin, flow) {
             self.schedule.put(at, Happening::Take { process, inbox });
         }
     }
@@ -200,12 +212,17 @@ impl World<'_> {
         &mut self,
         now: Time,
         process: ProcessId,
-        (inbox, origin, flow): (InboxId, Origin, FlowId),
+        large: IncomingLarge,
         end: LargeEnd,
     ) -> Result<(), Violation> {
+        let IncomingLarge {
+            inbox,
+            origin,
+            flow,
+        } = large;
         self.reached.note_end(end);
-        let seen = self.seen_in(process, inbox, (origin, flow));
-        if self.is_scoped((origin, flow)) && seen == inbox {
+        let seen = self.seen_in(process, inbox, origin, flow);
+        if self.is_scoped(origin, flow) && seen == inbox {
             // The node left the site to which the payload was addressed, and its reader gets no more.
             return Ok(());
         }

@@ -173,7 +173,7 @@ impl Network {
     }
 
     /// Replaces the link in use between two processes.
-    fn set_current(&mut self, (a, b): (ProcessId, ProcessId), link: Option<u32>) {
+    fn set_current(&mut self, a: ProcessId, b: ProcessId, link: Option<u32>) {
         let (first, second) = pair(a, b);
         let first = first.0 as usize;
         if self.current.len() <= first {
@@ -195,9 +195,10 @@ impl Network {
 
     fn path_and_effects(&mut self, from: Slot, to: Slot) -> (&mut Path, &mut [bool]) {
         let index = usize::from(from) * self.slots + usize::from(to);
-        let (seed, latency_us) = (self.seed, self.shape.latency_us);
-        let path = self.paths[index]
-            .get_or_insert_with(|| Box::new(Path::new(seed, edge_number(from, to), latency_us)));
+        let (seed, (low_us, high_us)) = (self.seed, self.shape.latency_us);
+        let path = self.paths[index].get_or_insert_with(|| {
+            Box::new(Path::new(seed, edge_number(from, to), low_us, high_us))
+        });
         (path, &mut self.effects)
     }
 

@@ -9,6 +9,7 @@ use rolecast_protocol::{
     SlowMembers, TakeUpError, Target,
 };
 
+use super::larges::IncomingLarge;
 use super::{Happening, World};
 use crate::check::{Broken, Callee, Calling, Observation, ProcessId, Sending, Violation};
 use crate::report::probe::sometimes;
@@ -42,7 +43,7 @@ impl World<'_> {
                 bytes,
             } => {
                 let (slow, keys) = scenario.workload.slow_holders(operation.node, mode);
-                let flow = self.flow(now, process, role, (mode, slow))?;
+                let flow = self.flow(now, process, role, mode, slow)?;
                 let batch = batch(mark, count, bytes, keys);
                 self.queue_or_send(now, process, flow, batch)
             }
@@ -54,7 +55,7 @@ impl World<'_> {
                     if engine.holders(&self.role(role)).is_empty() {
                         continue;
                     }
-                    let flow = self.flow(now, process, role, (mode, slow))?;
+                    let flow = self.flow(now, process, role, mode, slow)?;
                     let batch = batch(mark, count, bytes, keys);
                     self.queue_or_send(now, process, flow, batch)?;
                 }
@@ -67,7 +68,7 @@ impl World<'_> {
                 bytes,
                 within_us,
             } => {
-                let flow = self.flow(now, process, role, (mode, SlowMembers::Wait))?;
+                let flow = self.flow(now, process, role, mode, SlowMembers::Wait)?;
                 let deadline = self.clock(process).at(now) + Duration::from_micros(within_us);
                 self.gather(now, process, flow, payload(mark << 8, bytes), deadline)
             }
@@ -243,8 +244,16 @@ impl World<'_> {
             self.schedule.put(again, Happening::Take { process, inbox });
         }
         for item in taken {
-            if let Some(large) = item.announces {
-                self.read(now, process, inbox, large);
+            if let Some((origin, flow)) = item.announces {
+                self.read(
+                    now,
+                    process,
+                    IncomingLarge {
+                        inbox,
+                        origin,
+                        flow,
+                    },
+                );
             }
             if let Some((origin, flow, upto)) = item.upto {
                 let observation = Observation::Consumed {
@@ -326,7 +335,8 @@ impl World<'_> {
         now: Time,
         process: ProcessId,
         role: RoleIndex,
-        (mode, slow): (Mode, SlowMembers),
+        mode: Mode,
+        slow: SlowMembers,
     ) -> Result<FlowId, Violation> {
         let role = self.role(role);
         let entry = &mut self.processes[process.0 as usize];

@@ -7,6 +7,7 @@ use rolecast_protocol::{
     Started, StreamKind, carries_messages, explain, payload_bytes,
 };
 
+use super::larges::IncomingLarge;
 use super::{Happening, World};
 use crate::check::{Called, Observation, ProcessId, Receiving, Violation, check_link};
 use crate::report::probe::sometimes;
@@ -33,10 +34,10 @@ impl World<'_> {
                 self.statistics.datagram_bytes += bytes.len() as u64;
                 if let Some(end) = self.processes[process.0 as usize].links.get(link) {
                     let to = self.network.end(end.other()).party.process;
-                    let stamp = self.film.leaves(now, (process, to), None, &bytes);
+                    let stamp = self.film.leaves(now, process, to, None, &bytes);
                     let times = self
                         .network
-                        .send_datagram(&mut self.schedule, end, (bytes, stamp));
+                        .send_datagram(&mut self.schedule, end, bytes, stamp);
                     sometimes!(self.reached, DatagramLost, if times == 0);
                     sometimes!(self.reached, DatagramDoubled, if times > 1);
                 }
@@ -56,9 +57,9 @@ impl World<'_> {
                     let bytes = self.joiner.join(head, body);
                     let stamp = self
                         .film
-                        .leaves(now, (process, to), Some(stream_kind), &bytes);
+                        .leaves(now, process, to, Some(stream_kind), &bytes);
                     self.network
-                        .send(&mut self.schedule, end, stream_kind, (bytes, stamp));
+                        .send(&mut self.schedule, end, stream_kind, bytes, stamp);
                     for unwritten in self.network.end(end).unwritten {
                         check_link(unwritten, &self.bounds)
                             .map_err(|broken| self.violation(now, process, broken))?;
@@ -101,7 +102,7 @@ impl World<'_> {
                 ..
             } => {
                 self.note_delivery_path(process, origin);
-                let seen = self.seen_in(process, inbox, (origin, flow));
+                let seen = self.seen_in(process, inbox, origin, flow);
                 let item = Item {
                     ticket: Some(ticket),
                     upto: Some((origin, flow, seq.0)),
@@ -122,12 +123,35 @@ impl World<'_> {
                 flow,
                 chunk,
                 ticket,
-            } => return self.chunk(now, process, (inbox, origin, flow), chunk, ticket),
-            Delivery::LargeEnd { origin, flow, end } => {
-                return self.large_end(now, process, (inbox, origin, flow), end);
+            } => {
+                let large = IncomingLarge {
+                    inbox,
+                    origin,
+                    flow,
+                };
+                return self.chunk(now, process, large, chunk, ticket);
             }
-            Delivery::Unannounced { origin, large } => {
-                self.read(now, process, inbox, (origin, large));
+            Delivery::LargeEnd { origin, flow, end } => {
+                let large = IncomingLarge {
+                    inbox,
+                    origin,
+                    flow,
+                };
+                return self.large_end(now, process, large, end);
+            }
+            Delivery::Unannounced {
+                origin,
+                large: flow,
+            } => {
+                self.read(
+                    now,
+                    process,
+                    IncomingLarge {
+                        inbox,
+                        origin,
+                        flow,
+                    },
+                );
                 return Ok(());
             }
             Delivery::Gap(_) | Delivery::Lagged(_) | Delivery::Started(_) => {
@@ -160,7 +184,7 @@ impl World<'_> {
                 self.note_delivery_path(process, origin);
                 self.note_hop(process, origin, flow);
                 let upto = (origin, flow, first.0 + u64::from(batch.count()) - 1);
-                let seen = self.seen_in(process, inbox, (origin, flow));
+                let seen = self.seen_in(process, inbox, origin, flow);
                 let calls = batch
                     .clone()
                     .into_messages()
@@ -222,7 +246,7 @@ impl World<'_> {
                 self.reached.note_gap(&gap);
                 let item = Item::word(inbox);
                 let inbox = match gap {
-                    Gap::Range { origin, flow, .. } => self.seen_in(process, inbox, (origin, flow)),
+                    Gap::Range { origin, flow, .. } => self.seen_in(process, inbox, origin, flow),
                     Gap::DeclaredDown { .. } => {
                         self.gap_of_scoped(now, process, inbox, gap)?;
                         inbox
@@ -233,13 +257,13 @@ impl World<'_> {
             Delivery::Lagged(lagged) => {
                 self.reached.note_lag(&lagged);
                 let item = Item::word(inbox);
-                let inbox = self.seen_in(process, inbox, (lagged.origin, lagged.flow));
+                let inbox = self.seen_in(process, inbox, lagged.origin, lagged.flow);
                 (item, Observation::Lagged { inbox, lagged })
             }
             Delivery::Started(started) => {
                 self.reached.note_start(&started);
                 let item = Item::word(inbox);
-                let inbox = self.seen_in(process, inbox, (started.origin, started.flow));
+                let inbox = self.seen_in(process, inbox, started.origin, started.flow);
                 (item, Observation::Begun { inbox, started })
             }
             _ => unreachable!("not a notice"),

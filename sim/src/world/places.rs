@@ -112,7 +112,7 @@ impl World<'_> {
         let stream = Stream::new(self.scenario.seed, Purpose::Application, stream_place);
         let app = Application::new(stream);
         self.processes
-            .push(Process::new(id, name, (node, addr), (engine, clock), app));
+            .push(Process::new(id, name, node, addr, engine, clock, app));
         self.trace
             .note(now, name, 1, identity.epoch.0, identity.id.as_bytes());
         self.trace.line(

@@ -88,8 +88,10 @@ impl Process {
     pub(crate) fn new(
         id: ProcessId,
         name: Name,
-        (node, addr): (NodeId, SocketAddr),
-        (engine, clock): (Engine, Clock),
+        node: NodeId,
+        addr: SocketAddr,
+        engine: Engine,
+        clock: Clock,
         app: Application,
     ) -> Self {
         Process {
@@ -210,7 +212,8 @@ impl Process {
         let others = self.engine.others().map(|member| member.record.identity);
         let holders = roles.iter().cloned();
         truth.is_seen(
-            (own.id, own.epoch),
+            own.id,
+            own.epoch,
             others.map(|other| (other.id, other.epoch)),
             holders.map(|role| {
                 let held = self.engine.holders(&role);

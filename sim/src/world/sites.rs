@@ -107,9 +107,10 @@ impl World<'_> {
         &self,
         process: ProcessId,
         inbox: InboxId,
-        (origin, flow): (Origin, FlowId),
+        origin: Origin,
+        flow: FlowId,
     ) -> InboxId {
-        let role = self.role_of((origin, flow));
+        let role = self.role_of(origin, flow);
         let own = role.and_then(|role| {
             let key = (inbox, role.clone());
             self.processes[process.0 as usize].app.scoped.get(&key)
@@ -118,12 +119,13 @@ impl World<'_> {
     }
 
     /// Whether a flow goes to a scoped role.
-    pub(super) fn is_scoped(&self, flow: (Origin, FlowId)) -> bool {
-        self.role_of(flow).is_some_and(RoleName::is_narrowed)
+    pub(super) fn is_scoped(&self, origin: Origin, flow: FlowId) -> bool {
+        self.role_of(origin, flow)
+            .is_some_and(RoleName::is_narrowed)
     }
 
     /// To which role a flow goes.
-    fn role_of(&self, (origin, flow): (Origin, FlowId)) -> Option<&RoleName> {
+    fn role_of(&self, origin: Origin, flow: FlowId) -> Option<&RoleName> {
         let incarnations = self.by_node.get(&origin.node).into_iter().flatten();
         let incarnations = incarnations.map(|incarnation| &self.processes[incarnation.0 as usize]);
         let sender = incarnations

@@ -33,8 +33,14 @@ impl Flows {
         }) {
             return Err(wrong);
         }
-        let place = (seat, (process, inbox));
-        self.begin_with_past((incarnation, started.flow), place, started, wrong)?;
+        self.begin_with_past(
+            (incarnation, started.flow),
+            seat,
+            process,
+            inbox,
+            started,
+            wrong,
+        )?;
         self.begun
             .insert((incarnation, started.flow, process, inbox));
         let sender = incarnations.incarnation(incarnation).process;
@@ -48,8 +54,9 @@ impl Flows {
         &mut self,
         incarnations: &Incarnations,
         seat: SeatId,
-        (incarnation, id): FlowName,
+        name: FlowName,
     ) -> Result<(), Broken> {
+        let (incarnation, id) = name;
         let (process, inbox) = incarnations.place_of(seat);
         if id.is_large() || !self.begun.insert((incarnation, id, process, inbox)) {
             return Ok(());
@@ -64,7 +71,7 @@ impl Flows {
             first,
         );
         let is_told = first == 1 || self.told_first.contains(&told);
-        if !is_told && !self.was_due(incarnations, (process, inbox), (incarnation, id), first - 1) {
+        if !is_told && !self.was_due(incarnations, process, inbox, name, first - 1) {
             let message = flow.name(incarnations, first);
             return Err(Broken::StartUntold { message });
         }
@@ -75,10 +82,12 @@ impl Flows {
     fn was_due(
         &self,
         incarnations: &Incarnations,
-        place: (ProcessId, InboxId),
-        (incarnation, id): FlowName,
+        process: ProcessId,
+        inbox: InboxId,
+        name: FlowName,
         seq: u64,
     ) -> bool {
+        let (incarnation, id) = name;
         let receipt = self
             .receipts
             .get(&(incarnations.incarnation(incarnation).process, id));
@@ -92,7 +101,7 @@ impl Flows {
             let asked = |(_, past): &(&SeatId, &(u64, u64))| (past.0..=past.1).contains(&seq);
             let past = flow.past.iter().filter(asked).map(|(&seat, _)| seat);
             let mut seats = members.chain(past).chain(flow.evicted_seats());
-            seats.any(|seat| incarnations.place_of(seat) == place)
+            seats.any(|seat| incarnations.place_of(seat) == (process, inbox))
         })
     }
 }
@@ -102,7 +111,8 @@ impl Flows {
     pub(crate) fn asks_for_past(
         &mut self,
         incarnations: &Incarnations,
-        (process, inbox): (ProcessId, InboxId),
+        process: ProcessId,
+        inbox: InboxId,
         messages: u32,
     ) {
         self.note_past(incarnations, process, inbox);
@@ -113,10 +123,13 @@ impl Flows {
     pub(super) fn begin_with_past(
         &mut self,
         name: FlowName,
-        (seat, place): (SeatId, (ProcessId, InboxId)),
+        seat: SeatId,
+        process: ProcessId,
+        inbox: InboxId,
         started: Started,
         wrong: Broken,
     ) -> Result<(), Broken> {
+        let place = (process, inbox);
         let asked = self.asked.get(&place).copied().unwrap_or(0);
         let (first, replayed) = (started.first.0, started.replayed);
         let kept = self.replay_bytes.zip(self.window_bytes);

@@ -8,7 +8,7 @@ use rolecast_protocol::{FlowId, InboxId, Lagged, Seq};
 use super::super::incarnations::{Incarnations, ProcessId, SeatId};
 use super::super::violation::{Broken, Violation};
 use super::keep_last::is_superseded;
-use super::{Flow, Flows};
+use super::{Flow, Flows, SlowMember};
 use crate::clock::Clock;
 
 /// A member that was evicted.
@@ -39,12 +39,7 @@ impl Flows {
     }
 
     /// A flow has no room for what its application wants to send.
-    pub(crate) fn refused(
-        &mut self,
-        (now, own): (Time, OwnTime),
-        process: ProcessId,
-        flow: FlowId,
-    ) {
+    pub(crate) fn refused(&mut self, now: Time, own: OwnTime, process: ProcessId, flow: FlowId) {
         let name = (process, flow);
         if self.patience.contains_key(&name) {
             self.shut.entry(name).or_insert(own.clock.at(now));
@@ -54,33 +49,33 @@ impl Flows {
     /// A flow has room again; checks that this came in time.
     pub(crate) fn reopened(
         &mut self,
-        (now, own): (Time, OwnTime),
+        now: Time,
+        own: OwnTime,
         process: ProcessId,
         flow: FlowId,
     ) -> Result<(), Broken> {
-        let late = self.waits_for_too_long((now, own), (process, flow));
+        let late = self.waits_for_too_long(now, own, process, flow);
         self.shut.remove(&(process, flow));
         late.map_or(Ok(()), Err)
     }
 
     /// A flow of this process that has had no room for too long.
-    pub(crate) fn held_up(
-        &self,
-        (now, own): (Time, OwnTime),
-        process: ProcessId,
-    ) -> Option<Broken> {
+    pub(crate) fn held_up(&self, now: Time, own: OwnTime, process: ProcessId) -> Option<Broken> {
         let (first, last) = ((process, FlowId(0)), (process, FlowId(u32::MAX)));
         let mut shut = self.shut.range(first..=last);
-        shut.find_map(|(&name, _)| self.waits_for_too_long((now, own), name))
+        shut.find_map(|(&(_, flow), _)| self.waits_for_too_long(now, own, process, flow))
     }
 
     /// Whether a flow has been blocked for longer than its eviction timeout allows.
     /// After a pause or a clock change, the sender first gets time to hear from its members.
     fn waits_for_too_long(
         &self,
-        (now, own): (Time, OwnTime),
-        name: (ProcessId, FlowId),
+        now: Time,
+        own: OwnTime,
+        process: ProcessId,
+        flow: FlowId,
     ) -> Option<Broken> {
+        let name = (process, flow);
         let (&since, &patience) = (self.shut.get(&name)?, self.patience.get(&name)?);
         let shown = own.clock.at(now);
         let heard = own.resumed + patience.min(HEARD_IN);
@@ -89,7 +84,7 @@ impl Flows {
             false => heard.max(since + patience),
         };
         (shown > due + EVICTED_IN).then(|| Broken::HeldUp {
-            flow: name.1.0,
+            flow: flow.0,
             patience,
             waited: shown.since(since),
         })
@@ -99,11 +94,17 @@ impl Flows {
     pub(crate) fn evicted(
         &mut self,
         incarnations: &Incarnations,
-        (now, own): (Time, OwnTime),
-        (process, id): (ProcessId, FlowId),
-        node: NodeId,
-        (after, upto): (Seq, Seq),
+        now: Time,
+        own: OwnTime,
+        member: SlowMember,
     ) -> Result<(), Broken> {
+        let SlowMember {
+            sender: process,
+            flow: id,
+            node,
+            after,
+            upto,
+        } = member;
         let patience = self.patience.get(&(process, id)).copied();
         let calm = self.calm;
         let name = (incarnations.incarnation_of(process), id);
@@ -121,7 +122,7 @@ impl Flows {
             // The eviction may concern a later registration, to which the sender has sent nothing yet.
             !incarnations.is_held_again(seat) || after < upto || !full
         }) else {
-            let may = self.leave_out_early(incarnations, (process, id), node, (after, upto));
+            let may = self.leave_out_early(incarnations, member);
             return may.then_some(()).ok_or_else(|| wrong("it is no member"));
         };
         let mut before = flow.evicted.iter().filter(|evicted| evicted.seat == seat);
@@ -131,8 +132,7 @@ impl Flows {
         let holds_large = self.holds_large(flow, seat);
         let full = full || holds_large;
         let first = flow.due(seat, after.0 + 1, upto.0).next();
-        if first.is_none() && !full && self.in_flight(incarnations, flow, seat, (after, upto)) == 0
-        {
+        if first.is_none() && !full && self.in_flight(incarnations, flow, seat, after, upto) == 0 {
             return Err(wrong("nothing is due to it"));
         }
         let sent_at = first.map(|first| own.clock.at(flow.sent_at(first)));
@@ -145,7 +145,7 @@ impl Flows {
             return Err(wrong("it has taken everything"));
         }
         if after < upto {
-            self.lost(process, id, node, (after, upto))?;
+            self.lost(process, id, node, after, upto)?;
         }
         let flow = self.flows.get_mut(&name).expect("it was just found");
         if !holds_large {
@@ -195,12 +195,13 @@ impl Flows {
     pub(crate) fn readmitted(
         &mut self,
         incarnations: &Incarnations,
-        (process, id): (ProcessId, FlowId),
+        process: ProcessId,
+        id: FlowId,
         node: NodeId,
         start: Seq,
     ) -> Result<(), Broken> {
         let name = (incarnations.incarnation_of(process), id);
-        if self.caught_up(incarnations, (process, id), node, start)
+        if self.caught_up(incarnations, process, id, node, start)
             || self.take_back_early(name, node)
         {
             return Ok(());
@@ -251,7 +252,7 @@ impl Flows {
         };
         if is_superseded(lagged) {
             Flows::check_superseded(flow, seat, lagged, kept_bytes)?;
-            flow.give_up(incarnations, seat, (first, last))?;
+            flow.give_up(incarnations, seat, first, last)?;
             let cursor = flow.cursors.entry(seat).or_default();
             cursor.superseded.push((first, last));
             return Ok(());
@@ -265,7 +266,7 @@ impl Flows {
         if told || !justified {
             return Err(wrong);
         }
-        flow.give_up(incarnations, seat, (first, last))
+        flow.give_up(incarnations, seat, first, last)
     }
 
     /// An evicted member that is alive and reachable, and was never readmitted.

@@ -127,7 +127,8 @@ impl Flow {
         &mut self,
         incarnations: &Incarnations,
         seat: SeatId,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
     ) -> Result<(), Broken> {
         self.check_before(incarnations, seat, first)?;
         let ordered = self.is_ordered();

@@ -19,7 +19,7 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
-    fn add(&mut self, to: IncarnationId, flow: FlowName, (first, last): (u64, u64)) {
+    fn add(&mut self, to: IncarnationId, flow: FlowName, first: u64, last: u64) {
         let ranges = self.ranges.entry((to, flow)).or_default();
         // Ranges that overlap or adjoin the added one are merged into it.
         let from = ranges.partition_point(|&(_, end)| end.saturating_add(1) < first);
@@ -32,7 +32,7 @@ impl Arrivals {
         ranges.splice(from..upto.max(from), [(first, last)]);
     }
 
-    fn has(&self, incarnation: IncarnationId, flow: FlowName, (first, last): (u64, u64)) -> bool {
+    fn has(&self, incarnation: IncarnationId, flow: FlowName, first: u64, last: u64) -> bool {
         let ranges = self.ranges.get(&(incarnation, flow));
         ranges.is_some_and(|all| {
             all.iter()
@@ -47,8 +47,10 @@ impl Flows {
         &mut self,
         incarnations: &Incarnations,
         process: ProcessId,
-        (origin, flow): (Origin, FlowId),
-        messages: (u64, u64),
+        origin: Origin,
+        flow: FlowId,
+        first: u64,
+        last: u64,
     ) {
         let (Some(arrivals), Some(incarnation)) = (&mut self.arrivals, incarnations.find(origin))
         else {
@@ -56,7 +58,7 @@ impl Flows {
         };
         let flow = (incarnation, flow);
         if self.flows.get(&flow).is_some_and(Flow::is_to_be_held) {
-            arrivals.add(incarnations.incarnation_of(process), flow, messages);
+            arrivals.add(incarnations.incarnation_of(process), flow, first, last);
         }
     }
 
@@ -65,7 +67,8 @@ impl Flows {
         &self,
         incarnations: &Incarnations,
         flow: FlowName,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
     ) -> Result<(), Broken> {
         let (Some(arrivals), Some(of)) = (&self.arrivals, self.flows.get(&flow)) else {
             return Ok(());
@@ -78,9 +81,9 @@ impl Flows {
             ranges.any(|&(first, upto)| (first..=upto).contains(&seq))
         };
         for sent in of.overlapping(first, last).filter(|s| !given_up(s.first)) {
-            let part = (sent.first.max(first), sent.last().min(last));
+            let (from, upto) = (sent.first.max(first), sent.last().min(last));
             let holds = |incarnation: IncarnationId| {
-                incarnation == of.origin || arrivals.has(incarnation, flow, part)
+                incarnation == of.origin || arrivals.has(incarnation, flow, from, upto)
             };
             let members = sent.members.iter();
             let held = members
@@ -88,7 +91,7 @@ impl Flows {
                 .count();
             if held < usize::from(of.mode.k_safe) {
                 return Err(Broken::HeldByTooFew {
-                    message: of.name(incarnations, part.1),
+                    message: of.name(incarnations, upto),
                     held,
                     k: of.mode.k_safe,
                 });
@@ -118,14 +121,14 @@ mod tests {
     fn adjacent_ranges_are_merged() {
         let (to, flow) = (IncarnationId(1), (IncarnationId(0), FlowId(3)));
         let mut arrivals = Arrivals::default();
-        for range in [(5, 6), (1, 2), (9, 9), (3, 3), (6, 7)] {
-            arrivals.add(to, flow, range);
+        for (first, last) in [(5, 6), (1, 2), (9, 9), (3, 3), (6, 7)] {
+            arrivals.add(to, flow, first, last);
         }
         assert_eq!(arrivals.ranges[&(to, flow)], [(1, 3), (5, 7), (9, 9)]);
-        assert!(arrivals.has(to, flow, (2, 3)));
-        assert!(!arrivals.has(to, flow, (3, 5)));
-        arrivals.add(to, flow, (4, 8));
+        assert!(arrivals.has(to, flow, 2, 3));
+        assert!(!arrivals.has(to, flow, 3, 5));
+        arrivals.add(to, flow, 4, 8);
         assert_eq!(arrivals.ranges[&(to, flow)], [(1, 9)]);
-        assert!(!arrivals.has(IncarnationId(2), flow, (1, 1)));
+        assert!(!arrivals.has(IncarnationId(2), flow, 1, 1));
     }
 }

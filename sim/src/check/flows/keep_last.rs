@@ -8,7 +8,7 @@ use rolecast_protocol::{FlowId, LagReason, Lagged, Seq};
 
 use super::super::incarnations::{Incarnations, ProcessId, SeatId};
 use super::super::violation::Broken;
-use super::{Flow, FlowName, Flows};
+use super::{Flow, FlowName, Flows, SlowMember};
 
 /// A member that lags.
 #[derive(Clone, Copy, Debug)]
@@ -32,10 +32,15 @@ impl Flows {
     pub(crate) fn lags(
         &mut self,
         incarnations: &Incarnations,
-        (process, id): (ProcessId, FlowId),
-        node: NodeId,
-        (after, upto): (Seq, Seq),
+        member: SlowMember,
     ) -> Result<(), Broken> {
+        let SlowMember {
+            sender: process,
+            flow: id,
+            node,
+            after,
+            upto,
+        } = member;
         let keeps = self.keeping.contains(&(process, id));
         let window = self.window_bytes.unwrap_or(0);
         let wrong = |what| Broken::EvictedWrongly {
@@ -56,10 +61,10 @@ impl Flows {
                 || after < upto
                 || !self.may_be_full(incarnations, process, node)
         }) else {
-            let may = self.leave_out_early(incarnations, (process, id), node, (after, upto));
+            let may = self.leave_out_early(incarnations, member);
             return may.then_some(()).ok_or_else(|| wrong("it is no member"));
         };
-        let shut = flow.map(|flow| self.in_flight(incarnations, flow, seat, (after, upto)));
+        let shut = flow.map(|flow| self.in_flight(incarnations, flow, seat, after, upto));
         if shut < Some(window) && !self.may_be_full(incarnations, process, node) {
             return Err(wrong("its window is open"));
         }
@@ -94,7 +99,8 @@ impl Flows {
     pub(super) fn caught_up(
         &mut self,
         incarnations: &Incarnations,
-        (process, id): (ProcessId, FlowId),
+        process: ProcessId,
+        id: FlowId,
         node: NodeId,
         start: Seq,
     ) -> bool {
@@ -124,9 +130,11 @@ impl Flows {
     pub(crate) fn superseded(
         &mut self,
         incarnations: &Incarnations,
-        (process, id): (ProcessId, FlowId),
+        process: ProcessId,
+        id: FlowId,
         node: NodeId,
-        (first, last): (Seq, Seq),
+        first: Seq,
+        last: Seq,
     ) -> Result<(), Broken> {
         let wrong = |what| Broken::EvictedWrongly {
             node: node.to_string(),

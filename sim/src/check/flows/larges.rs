@@ -36,7 +36,8 @@ impl Flows {
         incarnations: &Incarnations,
         now: Time,
         process: ProcessId,
-        (flow, length): (FlowId, Option<u64>),
+        flow: FlowId,
+        length: Option<u64>,
     ) {
         let incarnation = incarnations.incarnation_of(process);
         let said: Vec<(Bytes, Option<CallId>)> = announcement(flow)
@@ -92,7 +93,8 @@ impl Flows {
         incarnations: &mut Incarnations,
         process: ProcessId,
         inbox: InboxId,
-        (origin, id): (Origin, FlowId),
+        origin: Origin,
+        id: FlowId,
         end: LargeEnd,
     ) -> Result<(), Broken> {
         let what = || format!("the end of {}'s flow {}", origin.node, id.0);
@@ -105,7 +107,7 @@ impl Flows {
         let max = self.large_bytes_max;
         let early = self.was_left_out_early((incarnation, id), incarnations.node_of(process), 1);
         let Some(flow) = self.flows.get_mut(&(incarnation, id)) else {
-            return self.end_unbegun(incarnations, seat, (incarnation, id), end);
+            return self.end_unbegun(incarnations, seat, incarnation, id, end);
         };
         let member = flow
             .sent
@@ -126,7 +128,8 @@ impl Flows {
         &mut self,
         incarnations: &Incarnations,
         seat: SeatId,
-        (incarnation, id): (IncarnationId, FlowId),
+        incarnation: IncarnationId,
+        id: FlowId,
         end: LargeEnd,
     ) -> Result<(), Broken> {
         let wrong = |truth| Broken::EndWrong {

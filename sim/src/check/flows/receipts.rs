@@ -31,7 +31,8 @@ impl Flows {
         process: ProcessId,
         flow: FlowId,
         node: NodeId,
-        range: (Seq, Seq),
+        after: Seq,
+        upto: Seq,
     ) -> Result<(), Broken> {
         if flow.is_large() {
             // The node gets nothing more of the flow either.
@@ -39,12 +40,12 @@ impl Flows {
             receipt.excuse(node);
             return Ok(());
         }
-        let receipt = self.receipt(process, flow, range.1)?;
+        let receipt = self.receipt(process, flow, upto)?;
         receipt
             .lost
             .entry(node)
             .or_default()
-            .push((range.0.0, range.1.0));
+            .push((after.0, upto.0));
         Ok(())
     }
 
@@ -101,7 +102,7 @@ impl Flows {
         };
         let before = flow.stable;
         flow.stable = before.max(upto.0);
-        self.check_held(incarnations, name, (before + 1, upto.0))
+        self.check_held(incarnations, name, before + 1, upto.0)
     }
 
     /// The sender was told that these messages cannot become safe.
@@ -110,7 +111,8 @@ impl Flows {
         incarnations: &Incarnations,
         process: ProcessId,
         flow: FlowId,
-        (first, upto): (Seq, Seq),
+        first: Seq,
+        upto: Seq,
     ) -> Result<(), Broken> {
         self.receipt(process, flow, upto)?;
         if let Some(flow) = self

@@ -6,10 +6,10 @@
 use std::collections::BTreeMap;
 
 use rolecast_membership::NodeId;
-use rolecast_protocol::{FlowId, InboxId, Seq};
+use rolecast_protocol::{InboxId, Seq};
 
 use super::super::incarnations::{Incarnations, ProcessId, SeatId};
-use super::{Flow, FlowName, Flows};
+use super::{Flow, FlowName, Flows, SlowMember};
 
 /// Upper bounds on the bytes in flight to each node.
 #[derive(Debug, Default)]
@@ -93,7 +93,8 @@ impl Flows {
         incarnations: &Incarnations,
         flow: &Flow,
         seat: SeatId,
-        (after, upto): (Seq, Seq),
+        after: Seq,
+        upto: Seq,
     ) -> usize {
         let asks = self.asked.contains_key(&incarnations.place_of(seat));
         let mut before = flow.overlapping(1, after.0);
@@ -109,10 +110,15 @@ impl Flows {
     pub(super) fn leave_out_early(
         &mut self,
         incarnations: &Incarnations,
-        (process, id): (ProcessId, FlowId),
-        node: NodeId,
-        (after, upto): (Seq, Seq),
+        member: SlowMember,
     ) -> bool {
+        let SlowMember {
+            sender: process,
+            flow: id,
+            node,
+            after,
+            upto,
+        } = member;
         let may = after == upto && self.may_be_full(incarnations, process, node);
         if may {
             let (after, back) = (after.0, false);

@@ -28,8 +28,7 @@ impl Network {
         dialler: Party,
         target: Party,
     ) -> Settled {
-        let parties = (dialler.process, target.process);
-        let old = self.current(parties.0, parties.1);
+        let old = self.current(dialler.process, target.process);
         if let Some(old) = old
             && !self.is_replaced(schedule.now(), old, dialler, target)
         {
@@ -53,7 +52,7 @@ impl Network {
             made_at: now,
             cushioned,
         });
-        self.set_current(parties, Some(link));
+        self.set_current(dialler.process, target.process, Some(link));
         for side in 0..2 {
             let end = EndId { link, side };
             let (up_at, process) = (self.end(end).up_at, self.end(end).party.process);
@@ -116,7 +115,7 @@ impl Network {
         let other = self.end(end.other());
         let (both, other) = (other.state == EndState::Down, other.party.process);
         if both && self.current(one, other) == Some(end.link) {
-            self.set_current((one, other), None);
+            self.set_current(one, other, None);
         }
         match before {
             EndState::Up(link) => Some(link),

@@ -40,7 +40,8 @@ impl Network {
         schedule: &mut Schedule<Happening>,
         from: EndId,
         stream_kind: StreamKind,
-        (bytes, stamp): (Bytes, Stamp),
+        bytes: Bytes,
+        stamp: Stamp,
     ) {
         let now = schedule.now();
         let sender = self.end(from);
@@ -50,12 +51,12 @@ impl Network {
         let (from_slot, to_slot, to) = (sender.party.slot, sender.peer_slot, from.other());
         let up_at = self.end(to).up_at;
         if self.end(to).state == EndState::Down {
-            self.note_unwritten(schedule, from, (stream_kind, bytes.len()), now);
+            self.note_unwritten(schedule, from, stream_kind, bytes.len(), now);
             return;
         }
         let joined = self.end_mut(to).pipe(stream_kind).joined(now);
         let through = self.squeezed(now, (from_slot, to_slot), bytes.len());
-        self.note_unwritten(schedule, from, (stream_kind, bytes.len()), through);
+        self.note_unwritten(schedule, from, stream_kind, bytes.len(), through);
         let due = match joined {
             // What is sent together travels together.
             Some(due) => due.max(through),
@@ -126,7 +127,8 @@ impl Network {
         &mut self,
         schedule: &mut Schedule<Happening>,
         from: EndId,
-        (bytes, stamp): (Bytes, Stamp),
+        bytes: Bytes,
+        stamp: Stamp,
     ) -> usize {
         let (sender, to) = (self.end(from), from.other());
         if sender.closing || !matches!(sender.state, EndState::Up(_)) {
@@ -208,7 +210,7 @@ impl Network {
         }
         let sender = end.other();
         if self.end(sender).unwritten != [0; 3] {
-            self.note_unwritten(schedule, sender, (StreamKind::Data, 0), schedule.now());
+            self.note_unwritten(schedule, sender, StreamKind::Data, 0, schedule.now());
         }
     }
 
@@ -240,7 +242,8 @@ impl Network {
         &mut self,
         schedule: &mut Schedule<Happening>,
         end: EndId,
-        (stream_kind, bytes): (StreamKind, usize),
+        stream_kind: StreamKind,
+        bytes: usize,
         through: Time,
     ) {
         if stream_kind == StreamKind::Control {

@@ -117,10 +117,10 @@ impl Act {
 }
 
 impl Path {
-    pub(super) fn new(seed: u64, place: u64, latency_us: (u64, u64)) -> Self {
+    pub(super) fn new(seed: u64, place: u64, low_us: u64, high_us: u64) -> Self {
         let mut jitter = Stream::new(seed, Purpose::Path, place);
         Path {
-            latency_us: jitter.between(latency_us.0, latency_us.1),
+            latency_us: jitter.between(low_us, high_us),
             jitter,
             chance: Stream::new(seed, Purpose::Connection, place),
             acting: Vec::new(),

@@ -58,7 +58,8 @@ fn bytes(payloads: &[&'static str]) -> usize {
 /// The verdict when n2 lags behind n0, which sent it "a", after some other traffic, with this much room in a flow and in a session.
 fn lagging(
     before: impl IntoIterator<Item = (u32, Observation)>,
-    (flow_window_bytes, session_bytes_max): (usize, usize),
+    flow_window_bytes: usize,
+    session_bytes_max: usize,
 ) -> Option<&'static str> {
     let mut all = history();
     all.truncate(position(&all, |_, o| matches!(o, Observation::Sent(_))));
@@ -87,8 +88,8 @@ const OPEN: Option<&str> = Some("its window is open");
 #[test]
 fn a_member_lags_as_soon_as_the_window_is_full_and_no_sooner() {
     let used = batch(&["a"]).cost_bytes();
-    assert_eq!(lagging([], (used, AMPLE)), None);
-    assert_eq!(lagging([], (used + 1, AMPLE)), OPEN);
+    assert_eq!(lagging([], used, AMPLE), None);
+    assert_eq!(lagging([], used + 1, AMPLE), OPEN);
 }
 
 #[test]
@@ -96,23 +97,23 @@ fn other_traffic_to_a_member_may_fill_the_same_session() {
     let used = bytes(&["a"]) + bytes(&["b", "c"]);
     for from in [0, 1] {
         let other = || [(from, elsewhere(&["b", "c"]))];
-        assert_eq!(lagging(other(), (AMPLE, used - 1)), None, "by n{from}");
-        assert_eq!(lagging(other(), (AMPLE, used)), OPEN, "by n{from}");
+        assert_eq!(lagging(other(), AMPLE, used - 1), None, "by n{from}");
+        assert_eq!(lagging(other(), AMPLE, used), OPEN, "by n{from}");
     }
     let other = [(0, to_another(&["b", "c"]))];
-    assert_eq!(lagging(other, (AMPLE, used - 1)), OPEN, "not to n2");
+    assert_eq!(lagging(other, AMPLE, used - 1), OPEN, "not to n2");
 }
 
 #[test]
 fn calls_and_answers_count_as_in_flight() {
     let asked = || [(0, asks(CALL, CallKind::Request))];
     let used = bytes(&["a"]) + b"question".len() + WORDS_BYTES;
-    assert_eq!(lagging(asked(), (AMPLE, used - 1)), None);
-    assert_eq!(lagging(asked(), (AMPLE, used)), OPEN);
+    assert_eq!(lagging(asked(), AMPLE, used - 1), None);
+    assert_eq!(lagging(asked(), AMPLE, used), OPEN);
     let answered = || asked().into_iter().chain([(1, replies(Ok("answer")))]);
     let used = used + b"answer".len() + WORDS_BYTES;
-    assert_eq!(lagging(answered(), (AMPLE, used - 1)), None);
-    assert_eq!(lagging(answered(), (AMPLE, used)), OPEN);
+    assert_eq!(lagging(answered(), AMPLE, used - 1), None);
+    assert_eq!(lagging(answered(), AMPLE, used), OPEN);
 }
 
 #[test]
@@ -130,8 +131,8 @@ fn earlier_messages_count_as_in_flight_if_the_member_asked_for_a_replay() {
         [(0, sent), (2, Observation::AsksForPast { inbox, messages })]
     };
     let used = bytes(&["a"]) + bytes(&["b", "c"]);
-    assert_eq!(lagging(before(), (AMPLE, used - 1)), None);
-    assert_eq!(lagging(before(), (AMPLE, used)), OPEN);
+    assert_eq!(lagging(before(), AMPLE, used - 1), None);
+    assert_eq!(lagging(before(), AMPLE, used), OPEN);
 }
 
 #[test]

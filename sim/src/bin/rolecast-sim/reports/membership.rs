@@ -147,12 +147,10 @@ fn slow_nodes(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
                     time: GRID_TIME,
                     seed,
                 };
-                let cell = (
-                    sum((0..seeds).map(|seed| false_alarms::<Own>(grid(seed)))),
-                    sum((0..seeds).map(|seed| false_alarms::<PlainFoca>(grid(seed)))),
-                );
-                print_cell(printer, &name, seeds, cell)?;
-                Ok(cell)
+                let own = sum((0..seeds).map(|seed| false_alarms::<Own>(grid(seed))));
+                let plain = sum((0..seeds).map(|seed| false_alarms::<PlainFoca>(grid(seed))));
+                print_cell(printer, &name, seeds, own, plain)?;
+                Ok((own, plain))
             })?;
             if let Some((own_here, plain_here)) = cell {
                 own += own_here;
@@ -162,7 +160,7 @@ fn slow_nodes(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
         }
         if runs > 0 {
             let title = format!("nodes among {size} {title}");
-            alarms(printer, &title, runs, (own, plain))?;
+            alarms(printer, &title, runs, own, plain)?;
         }
     }
     Ok(())
@@ -180,7 +178,8 @@ fn print_cell(
     printer: &mut Printer,
     name: &str,
     seeds: u64,
-    (own, plain): (Alarms, Alarms),
+    own: Alarms,
+    plain: Alarms,
 ) -> io::Result<()> {
     for (whose, alarms) in [("", own), (": plain foca", plain)] {
         for (what, count) in [
@@ -199,7 +198,8 @@ fn alarms(
     printer: &mut Printer,
     title: &str,
     runs: u64,
-    (own, plain): (Alarms, Alarms),
+    own: Alarms,
+    plain: Alarms,
 ) -> io::Result<()> {
     let count = |what: &str, own: u64, plain: u64, goal: f64| Pair {
         what: format!("{title}: {what}"),
@@ -312,8 +312,8 @@ fn heals(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
     };
     for &(size, smaller, seeds, goal) in cases {
         extent.row(&format!("heal: {smaller} of {size} nodes"), || {
-            heal::<Own>(printer, "", (size, smaller, seeds), Some(goal))?;
-            heal::<PlainFoca>(printer, ": plain foca", (size, smaller, seeds), None)
+            heal::<Own>(printer, "", size, smaller, seeds, Some(goal))?;
+            heal::<PlainFoca>(printer, ": plain foca", size, smaller, seeds, None)
         })?;
     }
     Ok(())
@@ -322,7 +322,9 @@ fn heals(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
 fn heal<D: Detector>(
     printer: &mut Printer,
     whose: &str,
-    (size, smaller, seeds): (usize, usize, u64),
+    size: usize,
+    smaller: usize,
+    seeds: u64,
     goal: Option<f64>,
 ) -> io::Result<()> {
     let healed: Vec<_> = (0..seeds)
@@ -365,12 +367,12 @@ fn many_restarts(printer: &mut Printer, extent: Extent<'_>) -> io::Result<()> {
         (200, 60, 3)
     };
     extent.row(&format!("restart: {count} of {size} nodes"), || {
-        restart(printer, (size, count, seeds))
+        restart(printer, size, count, seeds)
     })?;
     Ok(())
 }
 
-fn restart(printer: &mut Printer, (size, count, seeds): (usize, usize, u64)) -> io::Result<()> {
+fn restart(printer: &mut Printer, size: usize, count: usize, seeds: u64) -> io::Result<()> {
     let trials = (0..seeds).map(|seed| restarts::<Own>(size, count, RESTART_TIME, seed));
     let trials: Vec<_> = trials.collect();
     let of = |what: &str| format!("{count} of {size} restart within a minute: {what}");

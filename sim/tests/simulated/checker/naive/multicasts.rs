@@ -127,7 +127,8 @@ impl<'a> History<'a> {
         seat: &Seat,
         origin: Origin,
         flow: FlowId,
-        (first, last): (u64, u64),
+        first: u64,
+        last: u64,
     ) -> bool {
         let ordered = self.is_ordered(origin, flow);
         self.put_into(seat, origin, flow).iter().any(|put| {
@@ -373,14 +374,14 @@ impl<'a> History<'a> {
             {
                 return false;
             }
-            let upto = self.given_before(batch, &role, (from, of));
-            let named = lost.is_none_or(|lost| self.given_before(lost, &role, (from, of)) < upto);
+            let upto = self.given_before(batch, &role, from, of);
+            let named = lost.is_none_or(|lost| self.given_before(lost, &role, from, of) < upto);
             named && !self.pending(seat, from, of, upto + 1).is_empty()
         })
     }
 
     /// How far the sender of a batch, as a holder of its role, had been given a flow before.
-    fn given_before(self, batch: &Sent<'_>, role: &RoleName, (from, of): (Origin, FlowId)) -> u64 {
+    fn given_before(self, batch: &Sent<'_>, role: &RoleName, from: Origin, of: FlowId) -> u64 {
         let then = History(&self.0[..batch.index]);
         let mut seats = then.seats().into_iter();
         let sender = seats.find(|s| s.process == batch.process && s.is_open() && s.role == *role);
@@ -393,8 +394,10 @@ impl<'a> History<'a> {
         self,
         process: ProcessId,
         inbox: InboxId,
-        (origin, flow): (Origin, FlowId),
-        (first, last): (u64, u64),
+        origin: Origin,
+        flow: FlowId,
+        first: u64,
+        last: u64,
     ) -> BTreeSet<Promise> {
         let Some(seat) = self.open_seat(process, inbox) else {
             return BTreeSet::from(["inboxes"]);
@@ -404,7 +407,7 @@ impl<'a> History<'a> {
         let due = self.due(&seat, origin, flow);
         let named = due.iter().find(|seq| range.contains(seq));
         let ordered = self.is_ordered(origin, flow);
-        let told_before = self.has_come_to(&seat, origin, flow, (first, last));
+        let told_before = self.has_come_to(&seat, origin, flow, first, last);
         let sent_upto = sent.last().map_or(0, |sent| sent.sending.last.0);
         let never_sent = first < 1 || first > last || last > sent_upto;
         // If causal messages died with their origin, no live node may know their destination set.

@@ -170,9 +170,11 @@ impl<'a> History<'a> {
     pub(super) fn evicts(
         self,
         now: Time,
-        (process, flow): (ProcessId, FlowId),
+        process: ProcessId,
+        flow: FlowId,
         node: NodeId,
-        (after, upto): (u64, u64),
+        after: u64,
+        upto: u64,
     ) -> BTreeSet<Promise> {
         let origin = self.present(process).origin();
         let seat = self.last_addressed(origin, flow, node);
@@ -279,9 +281,8 @@ impl<'a> History<'a> {
         let Some(sent_upto) = sent.last().map(|sent| sent.sending.last.0) else {
             return BTreeSet::from([SLOW]);
         };
-        let impossible = first > last
-            || last > sent_upto
-            || self.has_come_to(&seat, origin, flow, (first, last));
+        let impossible =
+            first > last || last > sent_upto || self.has_come_to(&seat, origin, flow, first, last);
         let due = self.due(&seat, origin, flow).into_iter();
         let due: Vec<u64> = due.filter(|seq| (first..=last).contains(seq)).collect();
         let out = self.left_out(&seat, origin, flow);
