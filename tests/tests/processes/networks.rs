@@ -31,16 +31,16 @@ fn a_first_request_goes_over_the_one_node_that_both_ends_reach() {
     let mesh = Mesh::new();
     let (left, right) = ("10.77.1.1:7400", "10.77.2.1:7400");
     let station = ["node", "--advertise", left];
-    let station = machines.process("station", &mesh, &station, ("0.0.0.0:7400", left));
+    let station = machines.process("station", &mesh, &station, "0.0.0.0:7400", left);
     let station = Member::from(station);
     let robot = ["listen", "arm", "--reply", "moved"];
-    let robot = Member::from(machines.process("robot", &mesh, &robot, ("0.0.0.0:7400", left)));
+    let robot = Member::from(machines.process("robot", &mesh, &robot, "0.0.0.0:7400", left));
     station.wait_until_joined(&robot.id);
 
     // An unanswered dial takes longer than this.
     let request = ["request", "arm", "up", "--timeout", "3s"];
     let ask = || {
-        let asked = machines.process("pc", &mesh, &request, ("0.0.0.0:0", right));
+        let asked = machines.process("pc", &mesh, &request, "0.0.0.0:0", right);
         assert_eq!(asked.wait_for_event("reply", None)["payload"], "moved");
     };
     // The system has no route from the PC to the robot, and says so.
@@ -60,10 +60,10 @@ fn a_member_whose_interface_comes_back_with_another_address_goes_on() {
     machines.plug("stays", "eth0", "10.77.0.1/24", "hub");
     machines.plug("away", "eth0", "10.77.0.2/24", "hub");
     let (mesh, seed) = (Mesh::new(), "10.77.0.1:7400");
-    let stays = machines.process("stays", &mesh, &["node"], (seed, seed));
+    let stays = machines.process("stays", &mesh, &["node"], seed, seed);
     let stays = Member::from(stays);
     let away = ["listen", "log", "--reply", "heard"];
-    let away = Member::from(machines.process("away", &mesh, &away, ("0.0.0.0:7400", seed)));
+    let away = Member::from(machines.process("away", &mesh, &away, "0.0.0.0:7400", seed));
     stays.wait_until_joined(&away.id);
 
     machines.ip("away", "addr del 10.77.0.2/24 dev eth0");
@@ -82,7 +82,7 @@ fn a_member_whose_interface_comes_back_with_another_address_goes_on() {
             .then_some(())
     });
     let request = ["request", "log", "there?", "--timeout", "30s"];
-    let asked = machines.process("stays", &mesh, &request, ("10.77.0.1:0", seed));
+    let asked = machines.process("stays", &mesh, &request, "10.77.0.1:0", seed);
     assert_eq!(asked.wait_for_event("reply", None)["payload"], "heard");
 }
 
@@ -103,10 +103,10 @@ fn a_stream_goes_on_when_its_path_becomes_narrower() {
     machines.ip("taker", "route add default via 10.77.2.1");
     machines.forward("router");
     let (mesh, seed) = (Mesh::new(), "10.77.2.2:7400");
-    let taker = machines.process("taker", &mesh, &["listen", "log"], (seed, seed));
+    let taker = machines.process("taker", &mesh, &["listen", "log"], seed, seed);
     let taker = Member::from(taker);
     let send = ["send", "log", "--timeout", "60s"];
-    let mut sender = machines.process("sender", &mesh, &send, ("10.77.1.2:0", seed));
+    let mut sender = machines.process("sender", &mesh, &send, "10.77.1.2:0", seed);
     let mut lines = sender.take_stdin();
     let mut send = |numbers: RangeInclusive<usize>| {
         for number in numbers {

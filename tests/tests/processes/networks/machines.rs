@@ -95,7 +95,8 @@ impl Machines {
         name: &str,
         mesh: &Mesh,
         arguments: &[&str],
-        (listen, seed): (&str, &str),
+        listen: &str,
+        seed: &str,
     ) -> Process {
         let secret = mesh.path("secret");
         let secret = secret.to_str().expect("temporary paths are text");
