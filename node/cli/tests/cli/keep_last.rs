@@ -8,7 +8,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
 
-use crate::process::{PATIENCE, Place, Running, wait_within};
+use crate::process::{PATIENCE, Place, Running, eventually, wait_within};
 
 #[test]
 fn lines_that_a_holder_missed_while_it_was_gone_are_not_acknowledged_by_all() {
@@ -71,6 +71,8 @@ fn lines_that_later_ones_replaced_are_counted() {
     let mut command = place.command(&["send", "readings", "--keep-last", "--json"]);
     command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
+    // The slow listener stays blocked until the test has read all that the quick one prints.
+    command.args(["--timeout", "60s"]);
     let (input, mut lines) = pipe().unwrap();
     let mut sender = Running::spawn_with(command, input);
     let long = "x".repeat(1_000);
@@ -81,8 +83,9 @@ fn lines_that_later_ones_replaced_are_counted() {
     let last = format!("sensor {LINES} {long}");
     quick.event_where("message", |message| message["payload"] == last);
     let read = shown.map(Result::unwrap);
-    let got = read.take_while(|line| !line.contains(&last)).count();
-    assert!(got < LINES, "it was slow");
+    let got = thread::spawn(move || read.take_while(|line| !line.contains(&last)).count());
+    eventually("the slow listener gets the last line", || got.is_finished());
+    assert!(got.join().unwrap() < LINES, "it was slow");
 
     let receipt = sender.event("receipt");
     assert_eq!(sender.wait(), Some(0), "{receipt}");
