@@ -71,7 +71,7 @@ def test_revert_works_after_a_build_in_place_and_a_failed_reload_stays_undone(ma
     assert machine.ready("app") == pids
 
 
-def test_a_switched_link_is_followed(machine):
+def test_a_switched_link_reserves_slot(machine):
     for release in "123":
         build(machine, release, f"{release}/app")
         machine.configure(APP, f"{release}/node.toml")

@@ -34,7 +34,7 @@ const IDLE: Duration = Duration::from_secs(3_600);
 /// The most commands that one turn handles.
 const COMMANDS_MAX: usize = 1_024;
 /// The longest wait of a new owner for its first position in the total order: the queried elector may have died with the previous owner.
-const BEGUN_WITHIN: Duration = Duration::from_millis(300);
+const FIRST_POSITION_WITHIN: Duration = Duration::from_millis(300);
 
 /// A command from a handle to the agent.
 pub(crate) enum AgentCommand {
@@ -44,7 +44,7 @@ pub(crate) enum AgentCommand {
         claim: Claim,
         done: oneshot::Sender<bool>,
         /// Receives whether the electors grant the claim's lease, if that is a long one.
-        granted: oneshot::Sender<bool>,
+        long_lease_verdict: oneshot::Sender<bool>,
     },
     /// Release a role, if its claim reports to these events.
     Release {
@@ -194,9 +194,11 @@ impl Agent {
                 role,
                 claim,
                 done,
-                granted,
+                long_lease_verdict,
             } => {
-                let is_new = self.claims.claim(now, role.clone(), claim, granted);
+                let is_new = self
+                    .claims
+                    .claim(now, role.clone(), claim, long_lease_verdict);
                 if done.send(is_new).is_err() && is_new {
                     self.claims.release(now, &role);
                 }
@@ -451,7 +453,7 @@ impl Claims {
         now: Time,
         role: RoleName,
         claim: Claim,
-        granted: oneshot::Sender<bool>,
+        long_lease_verdict: oneshot::Sender<bool>,
     ) -> bool {
         if self.claims.contains_key(&role) {
             return false;
@@ -465,7 +467,7 @@ impl Claims {
             client
                 .lease_waiters
                 .retain(|lease_waiters| !lease_waiters.is_closed());
-            client.lease_waiters.push(granted);
+            client.lease_waiters.push(long_lease_verdict);
         }
         self.claims.insert(role, claim);
         true
@@ -563,24 +565,26 @@ impl Claims {
                 tracing::error!(%role, "the electors have no room for this claim");
                 self.claims.remove(&role);
             }
-            ClientEvent::LongLease(is_granted) => self.on_long_lease(lease, is_granted),
+            ClientEvent::LongLease(is_lease_accepted) => {
+                self.on_long_lease(lease, is_lease_accepted)
+            }
             // Ordered messages are handled in `orders.rs`.
             ClientEvent::Appended(..) => {}
         }
     }
 
-    fn on_long_lease(&mut self, lease: LeaseLength, is_granted: bool) {
+    fn on_long_lease(&mut self, lease: LeaseLength, is_lease_accepted: bool) {
         let Some(client) = self.clients.get_mut(&lease) else {
             return;
         };
         let lease_waiters = client.lease_waiters.drain(..);
         let told = lease_waiters
-            .filter_map(|lease_waiters| lease_waiters.send(is_granted).ok())
+            .filter_map(|waiter| waiter.send(is_lease_accepted).ok())
             .count();
-        if !is_granted && !client.is_refused && told == 0 {
+        if !is_lease_accepted && !client.is_refused && told == 0 {
             tracing::error!("{LEASE_REFUSED}");
         }
-        client.is_refused = !is_granted;
+        client.is_refused = !is_lease_accepted;
     }
 
     /// Starts to register a role that the electors have granted.
@@ -599,7 +603,8 @@ impl Claims {
         });
         let core = self.core.clone();
         self.registering.push(async move {
-            let inbox = register_with_feed(&core, grant.role.base(), 0, BEGUN_WITHIN).await;
+            let inbox =
+                register_with_feed(&core, grant.role.base(), 0, FIRST_POSITION_WITHIN).await;
             Registered {
                 role: grant.role,
                 lease,

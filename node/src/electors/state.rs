@@ -23,7 +23,7 @@ const ORDER_PERMITS_BYTES: usize = 8 << 20;
 /// The memory overhead of such a message.
 const ORDER_BYTES: usize = 64;
 /// After this long a role is registered even if no elector has reported its first position.
-const BEGUN_WITHIN: Duration = Duration::from_secs(1);
+const FIRST_POSITION_WITHIN: Duration = Duration::from_secs(1);
 
 /// This layer's state in one node.
 pub(crate) struct Electors {
@@ -111,7 +111,12 @@ impl Consensus for Electors {
         role: RoleName,
         replay: u32,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>> {
-        Box::pin(register_with_feed(core, role, replay, BEGUN_WITHIN))
+        Box::pin(register_with_feed(
+            core,
+            role,
+            replay,
+            FIRST_POSITION_WITHIN,
+        ))
     }
 
     fn await_owner<'a>(

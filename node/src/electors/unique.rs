@@ -178,12 +178,12 @@ async fn claim_with(
 ) -> Result<UniqueRole, RegisterError> {
     let events = Arc::new(LeaseEvents::default());
     let (done, claimed) = oneshot::channel();
-    let (granted, is_granted) = oneshot::channel();
+    let (long_lease_verdict, is_lease_accepted) = oneshot::channel();
     let command = AgentCommand::Claim {
         role: role.clone(),
         claim: Claim::new(Arc::clone(&events), lease, outlasts_node),
         done,
-        granted,
+        long_lease_verdict,
     };
     let closed = || RegisterError::Closed(core.closed_reason());
     core.electors().agent.send(command).map_err(|_| closed())?;
@@ -205,7 +205,7 @@ async fn claim_with(
     }
     // Without a majority the claim waits like any other, and a later refusal is logged.
     let deadline = deadline_in(GRANTED_WITHIN + core.electors().timing.slack);
-    match core.timeout_at(deadline, is_granted).await {
+    match core.timeout_at(deadline, is_lease_accepted).await {
         Some(Ok(false)) => Err(RegisterError::LeaseRefused),
         _ => Ok(unique),
     }

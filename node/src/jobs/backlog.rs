@@ -227,7 +227,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
     let dispatcher = super::dispatcher(&core, &backlog.queue);
     let mut closed = core.watch_closed();
     let mut queries: FutureSet<Option<Grants>> = FutureSet::new();
-    let (mut pending, mut seen, mut returned) = (0_u32, 0, Vec::new());
+    let (mut queries_in_flight, mut seen, mut returned) = (0_u32, 0, Vec::new());
     // How many jobs the dispatcher believes to be here.
     let mut reported_jobs = 0_u64;
     loop {
@@ -244,7 +244,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                 Arc::clone(&backlog),
                 demand,
             ));
-            pending += 1;
+            queries_in_flight += 1;
         }
         // The next query is due after a reply, or when a more urgent job arrives.
         loop {
@@ -253,7 +253,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                 _ = closed.wait_for(|closed| *closed) => return,
                 replies = queries.next() => {
                     for grants in replies {
-                        pending -= 1;
+                        queries_in_flight -= 1;
                         let Some(grants) = grants else { continue };
                         seen = seen.max(grants.number);
                         if !grants.workers.is_empty() {
@@ -270,16 +270,16 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                         });
                         returned.extend(unused);
                     }
-                    if pending == 0 {
+                    if queries_in_flight == 0 {
                         break;
                     }
                 }
                 () = backlog.changed.notified() => {
-                    if backlog.has_more_urgent() || pending == 0 {
+                    if backlog.has_more_urgent() || queries_in_flight == 0 {
                         break;
                     }
                 }
-                () = tokio::time::sleep(IDLE_MAX), if pending == 0 => {
+                () = tokio::time::sleep(IDLE_MAX), if queries_in_flight == 0 => {
                     if backlog.end_if_idle() {
                         guard.0 = None;
                         return;

@@ -154,12 +154,12 @@ async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: 
 }
 
 /// Campaigns for the dispatcher's role and serves in it, until the worker has stopped.
-pub(super) async fn dispatch(core: Core, queue: RoleName, over: oneshot::Receiver<()>) {
+pub(super) async fn dispatch(core: Core, queue: RoleName, worker_ended: oneshot::Receiver<()>) {
     let mut closed = core.watch_closed();
     tokio::select! {
         biased;
         _ = closed.wait_for(|closed| *closed) => {}
-        _ = over => {}
+        _ = worker_ended => {}
         () = campaign(&core, &queue) => {}
     }
 }

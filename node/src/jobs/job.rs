@@ -200,7 +200,7 @@ impl Job {
         let overdue = self.overdue();
         let is_overdue = overdue.is_some();
         let outcome = overdue.unwrap_or(outcome);
-        deliver(&self.worker, reply_to, outcome, self.header.is_followed).await?;
+        deliver(&self.worker, reply_to, outcome, self.header.reserves_slot).await?;
         match is_overdue {
             true => Err(ReplyError::Gone),
             false => Ok(()),
@@ -293,7 +293,7 @@ async fn deliver(
     worker: &Arc<WorkerState>,
     reply_to: ReplyTo,
     outcome: JobOutcome,
-    is_followed: bool,
+    reserves_slot: bool,
 ) -> Result<(), ReplyError> {
     match reply_to {
         ReplyTo::Keyed(assembly) => match worker.end_keyed(assembly, outcome).await {
@@ -302,7 +302,7 @@ async fn deliver(
             Err(_) => Err(ReplyError::Closed(worker.core.closed_reason())),
         },
         ReplyTo::Client(responder) => {
-            worker.record_outcome(&outcome, is_followed);
+            worker.record_outcome(&outcome, reserves_slot);
             let (end, result) = outcome.as_reply();
             responder.reply(pack(&end, result)).await
         }
@@ -332,9 +332,9 @@ fn deliver_now(worker: &Arc<WorkerState>, reply_to: ReplyTo, outcome: JobOutcome
 
 impl WorkerState {
     /// Frees the slot of a finished job, and counts its outcome.
-    pub(super) fn record_outcome(&self, outcome: &JobOutcome, is_followed: bool) {
+    pub(super) fn record_outcome(&self, outcome: &JobOutcome, reserves_slot: bool) {
         let mut inner = self.lock();
-        if is_followed {
+        if reserves_slot {
             inner.reserved.push_back(Instant::now() + SLOT_RESERVED_FOR);
         }
         let report = &mut inner.report;

@@ -86,8 +86,8 @@ pub(super) struct JobHeader {
     pub(super) is_awaited: bool,
     /// Whether the dispatcher has granted the worker for this job, and not for an earlier one.
     pub(super) is_granted: bool,
-    /// Whether the client sends the next one as soon as this one has ended.
-    pub(super) is_followed: bool,
+    /// Whether the client may reuse this slot, so that the worker holds it briefly after the job.
+    pub(super) reserves_slot: bool,
 }
 
 /// A worker's reply about a job.
@@ -190,7 +190,7 @@ mod tests {
             priority: u8::MAX,
             is_awaited: true,
             is_granted: true,
-            is_followed: true,
+            reserves_slot: true,
         };
         let header = WorkerRequest::Job(header);
         let packet = pack(&header, b"photo");

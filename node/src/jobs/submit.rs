@@ -291,7 +291,7 @@ impl Submit {
                 priority: self.priority,
                 is_awaited: !self.until_taken,
                 is_granted: slot.is_granted,
-                is_followed: !self.until_taken && slot.may_be_used_again(),
+                reserves_slot: !self.until_taken && slot.may_be_used_again(),
             },
             retries: self.is_detached().then(|| retries().until(end_by)),
             payload: &self.payload,

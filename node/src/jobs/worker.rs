@@ -319,15 +319,15 @@ impl WorkerState {
             arrived: Notify::new(),
             changed: Notify::new(),
         });
-        let (ends, over) = oneshot::channel();
-        core.spawn(dispatch(core.clone(), queue.clone(), over));
-        core.spawn(run(Arc::clone(&worker), inbox, ends));
+        let (worker_alive, worker_ended) = oneshot::channel();
+        core.spawn(dispatch(core.clone(), queue.clone(), worker_ended));
+        core.spawn(run(Arc::clone(&worker), inbox, worker_alive));
         Ok(worker)
     }
 }
 
 /// Receives jobs and reports free slots to the dispatcher, until the worker has stopped and all its jobs have ended.
-async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _ends: oneshot::Sender<()>) {
+async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot::Sender<()>) {
     let Ok(mut dispatchers) = worker.dispatcher.holder_changes() else {
         return;
     };

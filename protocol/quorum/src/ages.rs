@@ -75,10 +75,14 @@ impl Timestamps {
         self.origin
     }
 
-    /// The milliseconds since this elector first saw a fence; the first call records it.
+    /// Records when this elector first saw a fence, and returns that moment.
+    pub(crate) fn record_grant(&mut self, now: Time, fence: u64) -> Moment {
+        *self.granted.entry(fence).or_insert(Moment::of(now))
+    }
+
+    /// The milliseconds since that moment.
     pub(crate) fn age_ms(&mut self, now: Time, fence: u64) -> u64 {
-        let granted = self.granted.entry(fence).or_insert(Moment::of(now));
-        granted.age_ms(now)
+        self.record_grant(now, fence).age_ms(now)
     }
 
     /// Forgets the fences of former owners, once they are many.

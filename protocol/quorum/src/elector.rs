@@ -389,7 +389,7 @@ impl Elector {
             }
         }
         for grant in grants {
-            self.timestamps.age_ms(now, grant.fence);
+            self.timestamps.record_grant(now, grant.fence);
             awaited.extend(self.feed.listeners.of_client(grant.client));
         }
         if let Some(ordered) = ordered {
@@ -463,6 +463,7 @@ impl Elector {
     fn read(&mut self, now: Time, query: &Query) -> Option<QueryReply> {
         let reserved = self.seat.reserved();
         let state = self.seat.replica()?.state();
+        // A grant shows only once a majority has stored a ceiling at or above its fence.
         let is_reserved = |grant: &&Grant| grant.fence <= reserved.ceiling;
         Some(match query {
             Query::Renew(client) if !state.knows(*client) => QueryReply::Expired,
@@ -573,7 +574,7 @@ impl Elector {
             + self.proposals.len()
             + self.status_queries.len()
             + self.feed.listeners.len();
-        let is_taken = match query {
+        let is_acceptable = match query {
             Query::Listen(listen) => self.feed.listeners.has_room(listen.channels.len()),
             Query::Execute {
                 action: Action::Append { batch, .. },
@@ -581,7 +582,7 @@ impl Elector {
             } => batch.is_valid(),
             _ => true,
         };
-        is_taken && waiting < QUERIES_MAX
+        is_acceptable && waiting < QUERIES_MAX
     }
 
     /// Whether listeners lag too far behind for an append, or the next client id is not reserved yet.

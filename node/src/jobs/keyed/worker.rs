@@ -110,7 +110,7 @@ impl WorkerState {
                 priority: header.priority,
                 is_awaited: true,
                 is_granted: true,
-                is_followed: false,
+                reserves_slot: false,
             };
             self.admit(
                 ReadyJob::Keyed {

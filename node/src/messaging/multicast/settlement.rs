@@ -88,7 +88,7 @@ impl Settlement {
     }
 
     /// Whether a stream follows each holder's acknowledgements.
-    pub(crate) fn is_followed(&self) -> bool {
+    pub(crate) fn reserves_slot(&self) -> bool {
         self.followers.load(Ordering::Acquire) > 0
     }
 

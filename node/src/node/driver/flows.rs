@@ -337,7 +337,7 @@ impl Driver {
             return;
         }
         let mut followed = std::mem::take(&mut self.flows.followed);
-        followed.retain(|outbox| outbox.settlement.is_followed());
+        followed.retain(|outbox| outbox.settlement.reserves_slot());
         for outbox in &followed {
             let Some(id) = outbox.flow() else { continue };
             if let Some(flow) = self.flows.flows.get(&id) {

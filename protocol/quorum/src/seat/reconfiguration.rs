@@ -29,8 +29,8 @@ impl<M: StateMachine> Seat<M> {
         };
         let replica = &group.replica;
         // A proposal is remembered even if it is never committed, so it must not replace the majority.
-        let is_followed = replica.is_leader() && self.reaches_majority_of(&group.members);
-        if !is_followed || replica.log().is_closed() {
+        let reserves_slot = replica.is_leader() && self.reaches_majority_of(&group.members);
+        if !reserves_slot || replica.log().is_closed() {
             return;
         }
         let Some(next) = self.next_members(&group.members) else {
