@@ -566,7 +566,7 @@ impl Claims {
                 self.claims.remove(&role);
             }
             ClientEvent::LongLease(is_lease_accepted) => {
-                self.on_long_lease(lease, is_lease_accepted)
+                self.on_long_lease(lease, is_lease_accepted);
             }
             // Ordered messages are handled in `orders.rs`.
             ClientEvent::Appended(..) => {}

@@ -35,7 +35,7 @@ fn parts_of_the_engine_use_only_those_below() {
 }
 
 #[test]
-fn rooms_of_the_library_use_only_those_below() {
+fn layers_of_the_library_use_only_those_below() {
     check(&sources("node/src", &["lib"]), LIBRARY);
 }
 
