@@ -139,9 +139,9 @@ class Claimant:
             return self._announced
 
     def poll_verdict(self) -> Lease | bool | None:
-        """Give the lease, False once the node has said that the program has to wait, or None."""
+        """Give the lease, False once the node has said that another program owns the role, or None."""
         with self._changed:
-            return self.poll_lease() or (None if self._verdict is None else False)
+            return self.poll_lease() or (False if self._verdict == "taken" else None)
 
     def poll_owned(self, lease: Lease) -> Arrival | bool | None:
         """Give the next event under this lease, None if there is none yet, or False after it."""

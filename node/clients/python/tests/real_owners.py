@@ -27,6 +27,8 @@ class Owners(RealCase):
         return self.lab.python(source, self.node.url, self.name)
 
     def test_one_program_owns_answers_and_hands_over(self):
+        # Electors that have just started grant nothing for some seconds.
+        self.mesh.own(f"{self.name}:first").close()
         with self.mesh.own(self.name, lease=30, timeout=0) as first:
             with self.assertRaisesRegex(NotSent, "another program owns it"):
                 self.mesh.own(self.name, timeout=0)

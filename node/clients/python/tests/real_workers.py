@@ -1,6 +1,5 @@
 """Workers in processes of their own, under signals and restarts of their node."""
 
-import os
 import signal
 from urllib.request import urlopen
 
@@ -89,7 +88,7 @@ class Workers(RealCase):
                 return f"/v1/roles/{self.name}/".encode() in clients.read()
 
         self.assertTrue(is_connected())
-        os.kill(parent.process.pid, signal.SIGKILL)
+        parent.signal(signal.SIGKILL)
         eventually(lambda: not is_connected(), 5)
 
     def test_a_worker_and_a_listener_wait_for_their_node_from_the_start(self):
