@@ -228,8 +228,10 @@ impl Api {
                 let query = query(&["after"])?;
                 let missing =
                     || Problem::malformed("name the last event that was handled: after=ID");
-                self.readers
-                    .hand_back(&role_name(role)?, query.text("after").ok_or_else(missing)?)?;
+                self.readers.hand_back(
+                    &sending::role_name_or_pattern(role)?,
+                    query.text("after").ok_or_else(missing)?,
+                )?;
                 no_content()
             }
             ["v1", "roles", role, "messages"] => {
