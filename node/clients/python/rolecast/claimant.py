@@ -101,6 +101,18 @@ class Claimant:
                 self._changed.wait(pause)
             return found
 
+    def acquire(self, timeout: float | None) -> Lease:
+        """Block until the program owns the role; any error withdraws the claim."""
+        try:
+            lease: Lease | bool | None = self.until(self.poll_lease, timeout)
+            lease = lease or self.until(self.poll_verdict, verdict_within(timeout))
+            if not isinstance(lease, Lease):
+                raise self.too_late(timeout)
+        except BaseException:
+            self.close()
+            raise
+        return lease
+
     def pause(self, deadline: float | None) -> float | None:
         """Say how long a reader may wait before it looks again; None after its deadline."""
         at, lease = now(), self._announced

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from .caller import Caller
-from .claimant import BaseOwnership, Claimant, verdict_within
+from .claimant import BaseOwnership, Claimant
 from .event_source import Arrival, Cursor, EventSource
 from .events import Event, Message, RoleParser, log_event, mesh_event
 from .lease import Lease
@@ -147,12 +147,4 @@ def events_of_mesh(caller: Caller) -> Events:
 def own(caller: Caller, role: str, lease_s: float | None, timeout: float | None) -> Ownership:
     """Wait until this program owns a role."""
     claimant = Claimant(caller, role, lease_s, waits=True)
-    try:
-        lease: Lease | bool | None = claimant.until(claimant.poll_lease, timeout)
-        lease = lease or claimant.until(claimant.poll_verdict, verdict_within(timeout))
-        if not isinstance(lease, Lease):
-            raise claimant.too_late(timeout)
-        return Ownership(caller, claimant, lease)
-    except BaseException:
-        claimant.close()
-        raise
+    return Ownership(caller, claimant, claimant.acquire(timeout))

@@ -3,6 +3,7 @@
 import signal
 import time
 
+import rolecast.aio
 from rolecast import Holding, Lost, Mesh, NotSent, Owner, Taken
 
 from .clients import RealCase, in_thread, next_of
@@ -45,6 +46,12 @@ class Owners(RealCase):
         self.assertGreater(next_of(Owner, events).fence, first.fence)
         events.close()
         self.assertEqual(list(events), [])
+
+    def test_a_plain_with_owns_a_role_in_both_clients(self):
+        client = rolecast.aio.Mesh if self.is_aio else Mesh
+        with client(self.node.url).own(self.name) as owner:
+            self.assertFalse(owner.lost)
+        self.assertTrue(owner.lost)
 
     def test_an_owner_whose_node_stalls_is_told_first(self):
         node = self.lab.node("--seed", self.node.address).start()

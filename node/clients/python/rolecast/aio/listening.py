@@ -283,7 +283,7 @@ class Ownership(BaseOwnership):
 
 
 class Owning:
-    """The wait for a unique role, for `async with` or `await`."""
+    """The wait for a unique role, for `async with` or `await`; a plain `with` blocks the loop."""
 
     def __init__(
         self, caller: Caller, claim: Callable[[], Claimant], timeout: float | None
@@ -301,6 +301,13 @@ class Owning:
 
     async def __aexit__(self, *_: object) -> None:
         await self._ownership.__aexit__()
+
+    def __enter__(self) -> Ownership:
+        self._claimant = self._claim()
+        return Ownership(self._caller, self._claimant, self._claimant.acquire(self._timeout))
+
+    def __exit__(self, *_: object) -> None:
+        self._claimant.close()
 
     async def _acquire(self) -> Ownership:
         claimant = self._claim()
