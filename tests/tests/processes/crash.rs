@@ -120,29 +120,30 @@ fn agreed_messages(survivors: &[Member], origin: &str) -> Vec<(u64, String)> {
     for survivor in survivors {
         survivor.process.wait_for_event("down", Some(origin));
     }
-    let most = survivors
-        .iter()
-        .map(|survivor| survivor.multicasts_of(origin))
-        .max_by_key(Vec::len)
-        .expect("there are survivors");
-    // What one of them has delivered, all of them deliver.
-    let last = most.last().map(|(_, payload)| payload.as_str());
-    for survivor in survivors {
-        survivor
-            .process
-            .wait_for("what the others have", |objects| {
-                let mut payloads = objects
-                    .iter()
-                    .rev()
-                    .map(|object| object["payload"].as_str());
-                payloads.any(|payload| payload == last).then_some(())
-            });
+    // A survivor may print `down` before the messages that wait in its inbox, so the longest list can still grow.
+    let mut awaited = 0;
+    loop {
+        let lists = survivors
+            .iter()
+            .map(|survivor| survivor.multicasts_of(origin));
+        let lists: Vec<_> = lists.collect();
+        let most = lists.iter().max_by_key(|list| list.len());
+        let most = most.expect("there are survivors");
+        if most.len() == awaited {
+            for (survivor, messages) in survivors.iter().zip(&lists) {
+                assert_eq!(messages, most, "{survivor:?}");
+            }
+            return most.clone();
+        }
+        // What one of them has delivered, all of them deliver.
+        let (_, last) = most.last().expect("it has grown");
+        for survivor in survivors {
+            survivor
+                .process
+                .wait_for_line(&format!("\"payload\":\"{last}\""));
+        }
+        awaited = most.len();
     }
-    for survivor in survivors {
-        let messages = survivor.multicasts_of(origin);
-        assert_eq!(messages, most, "{survivor:?}");
-    }
-    most
 }
 
 fn assert_no_gaps(survivors: &[Member]) {
