@@ -11,9 +11,8 @@
 //! | `submit.rs` | a job at its client, from `submit` to its result |
 //! | `backlog.rs` | this node's waiting jobs, by priority |
 //! | `dispatching.rs` | querying, running and electing the dispatcher |
-//! | `worker.rs` | a worker, and its jobs until the program takes them |
+//! | `worker.rs` | a worker, its reports to the dispatcher, and its jobs until the program takes them |
 //! | `job.rs` | a job that the program has taken, until it ends |
-//! | `reports.rs` | when a worker reports to the dispatcher |
 //! | `retry.rs` | back-off, and the workers that a retry avoids |
 //! | `ticket.rs` | a job that is submitted in the background |
 //! | `detached.rs` | retries of jobs whose clients do not wait |
@@ -32,7 +31,6 @@ mod job;
 mod keyed;
 mod outcome;
 mod packet;
-mod reports;
 mod retry;
 mod submit;
 mod ticket;

@@ -9,16 +9,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
-use rolecast_queue::{ReportDetails, WorkerReport};
+use rolecast_queue::{DispatchQuery, DispatchReply, ReportDetails, WorkerReport};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::detached::Detached;
-use super::dispatching::dispatch;
+use super::dispatching::{dispatch, query_as_worker};
 use super::job::{Job, ReplyTo};
 use super::keyed::{Assembly, KeyedJobs};
 use super::packet::{JobHeader, JobReply, WorkerRequest, send_reply, unpack};
-use super::reports::{Reporter, send_report};
 use crate::error::RegisterError;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
@@ -33,6 +32,14 @@ const ROLE_RELEASED_WITHIN: Duration = Duration::from_millis(250);
 const PAUSE: Duration = Duration::from_millis(5);
 /// The most inbox items that one turn handles.
 const ITEMS_MAX: usize = 64;
+/// While no client waits, free slots are reported at this interval.
+const NO_DEMAND_INTERVAL: Duration = Duration::from_millis(2);
+/// The interval of reports that only update the statistics.
+const STATS_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a worker counts as newly started.
+const NEW_FOR: Duration = Duration::from_secs(2);
+/// The interval of reports when nothing has changed.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Node {
     /// Makes this node a worker of a queue, which gets jobs whenever it is free.
@@ -554,7 +561,7 @@ impl WorkerState {
     }
 
     /// Whether the worker has stopped, and all its jobs have ended.
-    pub(super) fn is_drained(&self) -> bool {
+    fn is_drained(&self) -> bool {
         let inner = self.lock();
         inner.is_stopped && inner.report.running == 0
     }
@@ -590,6 +597,110 @@ impl Inner {
             false => self.at_once.saturating_sub(taken),
         }
     }
+}
+
+/// What a worker has reported to its dispatcher, and when the next report is due.
+struct Reporter {
+    /// The last report; `None` if a full report is due.
+    last_sent: Option<WorkerReport>,
+    details: ReportDetails,
+    sent_at: Instant,
+    /// Whether a report awaits its answer.
+    is_in_flight: bool,
+    /// Whether the dispatcher's last answer asked for free workers.
+    has_demand: bool,
+    /// Until then, full reports are more frequent: peers may learn late that a previous worker of this node has gone, and forget this worker with it.
+    new_until: Instant,
+    /// When the next full report is due.
+    refresh_at: Instant,
+}
+
+impl Reporter {
+    fn new() -> Self {
+        Reporter {
+            last_sent: None,
+            details: ReportDetails::default(),
+            sent_at: Instant::now(),
+            is_in_flight: false,
+            has_demand: true,
+            new_until: Instant::now() + NEW_FOR,
+            refresh_at: Instant::now() + STATS_INTERVAL,
+        }
+    }
+
+    /// When `report` should be sent; `None` if the dispatcher already has it.
+    fn due_at(&self, worker: &WorkerState, report: &WorkerReport, now: Instant) -> Option<Instant> {
+        match &self.last_sent {
+            None => Some(now),
+            Some(last_sent) if last_sent == report => None,
+            Some(_) if worker.is_drained() => Some(now),
+            Some(last_sent) if is_urgent(last_sent, report) => Some(match self.has_demand {
+                true => now,
+                false => self.sent_at + NO_DEMAND_INTERVAL,
+            }),
+            Some(_) => Some(self.sent_at + STATS_INTERVAL),
+        }
+    }
+
+    /// Records `report` as sent, and returns what to send.
+    fn begin(&mut self, worker: &WorkerState, report: WorkerReport, now: Instant) -> WorkerReport {
+        // A full report lists the worker's keyed jobs, and the answer says which of them the worker has lost.
+        let keys = self.last_sent.is_none().then(|| worker.keys());
+        let full = WorkerReport {
+            keys,
+            ..report.clone()
+        };
+        if full.keys.is_some() {
+            self.schedule_refresh(now);
+        }
+        (self.last_sent, self.sent_at, self.is_in_flight) = (Some(report), now, true);
+        full
+    }
+
+    fn on_reply(&mut self, worker: &Arc<WorkerState>, reply: Option<DispatchReply>) {
+        match reply {
+            Some(DispatchReply::ReportAck { lost, has_demand }) => {
+                worker.lose(&lost);
+                self.has_demand = has_demand;
+            }
+            _ => self.last_sent = None,
+        }
+    }
+
+    fn refresh_if_due(&mut self, now: Instant) {
+        if now >= self.refresh_at {
+            self.last_sent = None;
+            self.schedule_refresh(now);
+        }
+    }
+
+    fn schedule_refresh(&mut self, now: Instant) {
+        self.refresh_at = now
+            + match now < self.new_until {
+                true => STATS_INTERVAL,
+                false => HEARTBEAT_INTERVAL,
+            };
+    }
+}
+
+/// Whether a report is urgent: the dispatcher underestimates the worker's free slots, or grants slots that the worker does not have.
+fn is_urgent(last_sent: &WorkerReport, report: &WorkerReport) -> bool {
+    let arrived = report.arrived.saturating_sub(last_sent.arrived);
+    let believed = u64::from(last_sent.free).saturating_sub(arrived);
+    let free = u64::from(report.free);
+    match free {
+        0 => believed > 0,
+        _ => free > believed && free >= 2 * believed,
+    }
+}
+
+/// Sends a report to the dispatcher; `None` if it may not have arrived.
+async fn send_report(
+    dispatcher: Channel,
+    report: WorkerReport,
+    details: ReportDetails,
+) -> Option<DispatchReply> {
+    query_as_worker(&dispatcher, &DispatchQuery::Report(report, details)).await
 }
 
 /// Marks the program as polling, until it is dropped.
