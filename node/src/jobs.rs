@@ -37,7 +37,6 @@ mod ticket;
 mod worker;
 
 use rolecast_membership::{DISPATCHER_PREFIX, RoleName, RoleNameError, WORKER_PREFIX};
-use rolecast_protocol::Pick;
 
 use crate::Channel;
 use crate::node::layer::Core;
@@ -61,12 +60,6 @@ impl Core {
 /// The channel to the workers of a queue.
 fn workers(core: &Core, queue: &RoleName) -> Channel {
     core.channel(role(WORKER_PREFIX, queue))
-}
-
-/// The channel to a queue's dispatcher. While there are two dispatchers, this node sticks to one.
-fn dispatcher(core: &Core, queue: &RoleName) -> Channel {
-    let channel = core.channel(role(DISPATCHER_PREFIX, queue));
-    channel.pick(Pick::Sticky("dispatcher".into()))
 }
 
 fn role(prefix: &str, queue: &RoleName) -> Result<RoleName, RoleNameError> {

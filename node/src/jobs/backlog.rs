@@ -8,17 +8,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName};
-use rolecast_queue::{
-    Demand, DispatchQuery, DispatchReply, FailedWorkers, Grants, HEADS_MAX, JobKey, QueueHead,
-};
+use rolecast_queue::{Demand, FailedWorkers, Grants, HEADS_MAX, JobKey, QueueHead};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
-use super::dispatching::query_as_client;
+use super::dispatching::{dispatcher, request_grants};
 use super::info::SeenTotals;
 use super::retry::AvoidList;
-use crate::Channel;
 use crate::node::layer::{Core, WeakCore};
 use crate::runtime::future_set::FutureSet;
 
@@ -224,7 +221,7 @@ impl Backlog {
 
 /// Requests workers for the jobs of one queue, until the queue has been empty for a while.
 async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
-    let dispatcher = super::dispatcher(&core, &backlog.queue);
+    let dispatcher = dispatcher(&core, &backlog.queue);
     let mut closed = core.watch_closed();
     let mut queries: FutureSet<Option<Grants>> = FutureSet::new();
     let (mut queries_in_flight, mut seen, mut returned) = (0_u32, 0, Vec::new());
@@ -288,18 +285,6 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
                 }
             }
         }
-    }
-}
-
-/// Long-polls the dispatcher for grants.
-async fn request_grants(
-    dispatcher: Channel,
-    backlog: Arc<Backlog>,
-    demand: Demand,
-) -> Option<Grants> {
-    match query_as_client(&dispatcher, &backlog, &DispatchQuery::Demand(demand)).await {
-        Some(DispatchReply::Grants(grants)) => Some(grants),
-        _ => None,
     }
 }
 

@@ -9,9 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rolecast_membership::{BACKLOG_PREFIX, NodeId, RoleName};
-use rolecast_protocol::Gap;
+use rolecast_protocol::{Gap, Pick};
 use rolecast_queue::{
-    DispatchQuery, DispatchReply, Dispatcher, LONG_POLL_TIMEOUT, Predecessors, QueryId,
+    Demand, DispatchQuery, DispatchReply, Dispatcher, Grants, LONG_POLL_TIMEOUT, Predecessors,
+    QueryId,
 };
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -33,6 +34,24 @@ const ITEMS_MAX: usize = 256;
 const REPLY_GRACE: Duration = Duration::from_millis(500);
 /// The pause between two attempts to reach a dispatcher.
 const PAUSE: Duration = Duration::from_millis(5);
+
+/// The channel to a queue's dispatcher. While there are two dispatchers, this node sticks to one.
+pub(super) fn dispatcher(core: &Core, queue: &RoleName) -> Channel {
+    let channel = core.channel(super::role(super::DISPATCHER_PREFIX, queue));
+    channel.pick(Pick::Sticky("dispatcher".into()))
+}
+
+/// Long-polls the dispatcher for grants.
+pub(super) async fn request_grants(
+    dispatcher: Channel,
+    backlog: Arc<Backlog>,
+    demand: Demand,
+) -> Option<Grants> {
+    match query_as_client(&dispatcher, &backlog, &DispatchQuery::Demand(demand)).await {
+        Some(DispatchReply::Grants(grants)) => Some(grants),
+        _ => None,
+    }
+}
 
 /// Queries a dispatcher as a client, after asking a daemon for a worker if the queue has none.
 pub(super) async fn query_as_client(
@@ -195,7 +214,7 @@ async fn serve_as_owner(core: &Core, queue: &RoleName) {
 
 /// Serves as the dispatcher if no other worker does, until another worker has the role too, or electors appear.
 async fn serve_without_electors(core: &Core, queue: &RoleName) {
-    let (dispatchers, workers) = (super::dispatcher(core, queue), super::workers(core, queue));
+    let (dispatchers, workers) = (dispatcher(core, queue), super::workers(core, queue));
     let Ok(mut changes) = dispatchers.holder_changes() else {
         return;
     };

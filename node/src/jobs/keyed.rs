@@ -31,12 +31,12 @@ use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::dispatching::query_as_client;
+use super::dispatching::{dispatcher, query_as_client};
 use super::outcome::{JobError, JobResult};
 use super::packet::{Join, LONG_HEADER_BYTES_MAX, PartName, REASON_BYTES_MAX, truncate};
 use super::retry::{AvoidList, DEFAULT_ATTEMPTS, back_off};
 use super::submit::{Queue, closed};
-use super::{dispatcher, workers};
+use super::workers;
 use crate::error::NotSent;
 use crate::runtime::clock::deadline_in;
 
