@@ -58,7 +58,7 @@ impl Core {
 }
 
 /// The channel to the workers of a queue.
-fn workers(core: &Core, queue: &RoleName) -> Channel {
+fn workers_channel(core: &Core, queue: &RoleName) -> Channel {
     core.channel(role(WORKER_PREFIX, queue))
 }
 

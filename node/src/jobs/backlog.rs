@@ -13,7 +13,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 
 use super::announcing::{Announcement, BacklogSummary};
-use super::dispatching::{dispatcher, request_grants};
+use super::dispatching::{dispatcher_channel, request_grants};
 use super::info::SeenTotals;
 use super::retry::AvoidList;
 use crate::node::layer::{Core, WeakCore};
@@ -221,7 +221,7 @@ impl Backlog {
 
 /// Requests workers for the jobs of one queue, until the queue has been empty for a while.
 async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
-    let dispatcher = dispatcher(&core, &backlog.queue);
+    let dispatcher = dispatcher_channel(&core, &backlog.queue);
     let mut closed = core.watch_closed();
     let mut queries: FutureSet<Option<Grants>> = FutureSet::new();
     let (mut queries_in_flight, mut seen, mut returned) = (0_u32, 0, Vec::new());
@@ -289,7 +289,7 @@ async fn run(backlog: Arc<Backlog>, core: Core, mut guard: TaskGuard) {
 }
 
 impl Backlog {
-    /// Builds the next demand for the dispatcher.
+    /// Builds the next demand for the dispatcher: the priority and age of the most urgent jobs, without their payloads.
     fn demand(&self, now: Instant) -> Demand {
         let mut state = self.state();
         let age_ms = |since: Instant| now.saturating_duration_since(since).as_millis() as u64;

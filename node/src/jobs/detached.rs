@@ -108,7 +108,7 @@ impl Detached {
                 return false;
             };
             let attempt = Attempt {
-                workers: super::workers(core, &worker.queue),
+                workers: super::workers_channel(core, &worker.queue),
                 worker: slot.worker,
                 header: JobHeader {
                     is_granted: slot.is_granted,
@@ -136,7 +136,7 @@ impl Detached {
             pause_ms: due.saturating_duration_since(Instant::now()).as_millis() as u64,
         };
         let (workers, job) = (
-            super::workers(&worker.core, &worker.queue),
+            super::workers_channel(&worker.core, &worker.queue),
             pack(&header, &self.payload),
         );
         let others = workers.holders().await.unwrap_or_default().into_iter();

@@ -36,12 +36,12 @@ const REPLY_GRACE: Duration = Duration::from_millis(500);
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// The channel to a queue's dispatcher. While there are two dispatchers, this node sticks to one.
-pub(super) fn dispatcher(core: &Core, queue: &RoleName) -> Channel {
+pub(super) fn dispatcher_channel(core: &Core, queue: &RoleName) -> Channel {
     let channel = core.channel(super::role(super::DISPATCHER_PREFIX, queue));
     channel.pick(Pick::Sticky("dispatcher".into()))
 }
 
-/// Long-polls the dispatcher for grants.
+/// Long-polls the dispatcher for grants, each of which names a worker with a free slot. The dispatcher answers in [`serve`].
 pub(super) async fn request_grants(
     dispatcher: Channel,
     backlog: Arc<Backlog>,
@@ -62,7 +62,7 @@ pub(super) async fn query_as_client(
     let (core, queue) = (&dispatcher.core(), &backlog.queue);
     let wants_worker = !matches!(query, DispatchQuery::Demand(demand) if demand.heads.is_empty());
     if wants_worker && core.is_startable(queue) {
-        let workers = super::workers(core, queue).holders().await;
+        let workers = super::workers_channel(core, queue).holders().await;
         if workers.is_ok_and(|workers| workers.is_empty()) {
             core.request_start(queue, deadline_in(LONG_POLL_TIMEOUT))
                 .await;
@@ -106,11 +106,11 @@ async fn decode_reply(
 
 /// Answers clients and workers until the inbox ends.
 async fn serve(core: &Core, queue: &RoleName, mut inbox: Inbox, had_dispatcher: bool) {
-    let Ok(mut workers) = super::workers(core, queue).holder_changes() else {
+    let Ok(mut workers) = super::workers_channel(core, queue).holder_changes() else {
         return;
     };
     let mut dispatcher = Dispatcher::new();
-    let present = super::workers(core, queue).holders().await;
+    let present = super::workers_channel(core, queue).holders().await;
     let clients = core.channel(super::role(BACKLOG_PREFIX, queue));
     let Ok(mut announced) = clients.holder_changes() else {
         return;
@@ -214,7 +214,10 @@ async fn serve_as_owner(core: &Core, queue: &RoleName) {
 
 /// Serves as the dispatcher if no other worker does, until another worker has the role too, or electors appear.
 async fn serve_without_electors(core: &Core, queue: &RoleName) {
-    let (dispatchers, workers) = (dispatcher(core, queue), super::workers(core, queue));
+    let (dispatchers, workers) = (
+        dispatcher_channel(core, queue),
+        super::workers_channel(core, queue),
+    );
     let Ok(mut changes) = dispatchers.holder_changes() else {
         return;
     };

@@ -12,7 +12,7 @@ use rolecast_queue::{
 use tokio::time::Instant;
 
 use super::announcing::BacklogSummary;
-use super::dispatching::dispatcher;
+use super::dispatching::dispatcher_channel;
 use crate::Node;
 use crate::node::layer::Core;
 use crate::runtime::future_set::FutureSet;
@@ -160,7 +160,7 @@ impl SeenTotals {
 }
 
 async fn ask_dispatcher(core: &Core, name: &RoleName) -> Option<QueueStatus> {
-    let dispatcher = dispatcher(core, name);
+    let dispatcher = dispatcher_channel(core, name);
     let query = encode(&DispatchQuery::Status);
     let reply = dispatcher.request(query).timeout(ANSWERED_WITHIN).await;
     match decode(&reply.ok()?.payload)? {

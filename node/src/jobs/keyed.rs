@@ -31,12 +31,12 @@ use tokio::io::AsyncRead;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::dispatching::{dispatcher, query_as_client};
+use super::dispatching::{dispatcher_channel, query_as_client};
 use super::outcome::{JobError, JobResult};
 use super::packet::{Join, LONG_HEADER_BYTES_MAX, PartName, REASON_BYTES_MAX, truncate};
 use super::retry::{AvoidList, DEFAULT_ATTEMPTS, back_off};
 use super::submit::{Queue, closed};
-use super::workers;
+use super::workers_channel;
 use crate::error::NotSent;
 use crate::runtime::clock::deadline_in;
 
@@ -561,7 +561,9 @@ impl KeyedJob {
             *failures = KeyedFailures::default();
         }
         if let Some(worker) = failures.last_at.take() {
-            let workers = workers(&self.queue.core, self.name()?).holders().await;
+            let workers = workers_channel(&self.queue.core, self.name()?)
+                .holders()
+                .await;
             failures
                 .failed_workers
                 .add(worker, &workers.unwrap_or_default());
@@ -644,7 +646,7 @@ impl KeyedJob {
         });
         let name = self.name()?;
         let backlog = core.backlogs().of(core, name);
-        let reply = query_as_client(&dispatcher(core, name), &backlog, &query).await;
+        let reply = query_as_client(&dispatcher_channel(core, name), &backlog, &query).await;
         if *core.watch_closed().borrow() {
             return Err(closed(core));
         }
@@ -678,7 +680,7 @@ impl KeyedJob {
             failures,
             is_conditional: self.is_conditional,
         };
-        let workers = workers(core, self.name()?);
+        let workers = workers_channel(core, self.name()?);
         Ok(Upload::begin(core, workers, worker, header))
     }
 

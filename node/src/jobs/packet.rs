@@ -152,6 +152,7 @@ pub(super) enum ChunkReply {
     NotYet,
 }
 
+/// Encodes a header, and appends the payload unchanged.
 pub(super) fn pack(header: &impl Serialize, payload: &[u8]) -> Bytes {
     let buffer = Vec::with_capacity(HEADER_BYTES_MAX + payload.len());
     let mut packet = postcard::to_extend(header, buffer).expect("memory takes everything");

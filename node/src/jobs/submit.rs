@@ -284,7 +284,7 @@ impl Submit {
             left_ms: u64::MAX,
         };
         let request = Attempt {
-            workers: super::workers(core, self.check()?),
+            workers: super::workers_channel(core, self.check()?),
             worker: slot.worker,
             header: JobHeader {
                 attempt,
@@ -377,6 +377,7 @@ impl Attempt<'_> {
         self.interpret(self.request(&WorkerRequest::Job(self.header)).await)
     }
 
+    /// Sends the header and the payload as one request, which the worker handles in `WorkerState::receive`.
     async fn request(&self, header: &WorkerRequest) -> Result<Bytes, SendError> {
         let (workers, job) = (&self.workers, pack(header, self.payload));
         let within = || self.end_by.saturating_duration_since(Instant::now());
@@ -394,6 +395,7 @@ impl Attempt<'_> {
         reply.map(|reply| reply.payload)
     }
 
+    /// Decodes the reply: a [`JobReply`], followed by the result if the job is done.
     fn interpret(&self, reply: Result<Bytes, SendError>) -> AttemptOutcome {
         let (worker, attempts) = (self.worker, self.header.attempt);
         let failed = |reason: String| JobError::Failed {
@@ -507,7 +509,7 @@ impl Submit {
     /// The error for a job that no worker started in time.
     async fn too_late(&self) -> JobError {
         let workers = match &self.queue.name {
-            Ok(name) => super::workers(&self.queue.core, name),
+            Ok(name) => super::workers_channel(&self.queue.core, name),
             Err(_) => return JobError::NoWorker,
         };
         let holders = workers.holders().await.unwrap_or_default();

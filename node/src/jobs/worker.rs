@@ -14,7 +14,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::detached::Detached;
-use super::dispatching::{dispatch, dispatcher, query_as_worker};
+use super::dispatching::{dispatch, dispatcher_channel, query_as_worker};
 use super::job::{Job, ReplyTo};
 use super::keyed::{Assembly, KeyedJobs};
 use super::packet::{JobHeader, JobReply, WorkerRequest, send_reply, unpack};
@@ -308,7 +308,7 @@ impl WorkerState {
         };
         let worker = Arc::new(WorkerState {
             core: core.clone(),
-            dispatcher: dispatcher(core, &queue),
+            dispatcher: dispatcher_channel(core, &queue),
             queue: queue.clone(),
             time_limit: config.time_limit,
             is_stopped: watch::Sender::new(false),

@@ -302,6 +302,7 @@ impl Dispatcher {
         }
     }
 
+    /// Records a client's next jobs. Its query stays pending until a worker is free, or the long poll times out.
     fn on_demand(&mut self, now: Time, id: QueryId, from: NodeId, demand: Demand) {
         self.unmark_waiting(from);
         for worker in &demand.returned {
@@ -332,6 +333,7 @@ impl Dispatcher {
         self.mark_waiting(from);
     }
 
+    /// Records a worker's free slots and counts. A worker reports them unasked, whenever they change.
     fn on_report(
         &mut self,
         now: Time,
