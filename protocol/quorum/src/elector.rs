@@ -22,7 +22,7 @@ use crate::catch_up::CatchUp;
 use crate::durable::DurableState;
 use crate::feed::Feed;
 use crate::leases::{Leadership, LeaseLength, Leases};
-use crate::listeners::Listen;
+use crate::listeners::{Listen, Updates};
 use crate::machine::StateMachine as _;
 use crate::query::{OwnerEntry, Query, QueryReply, Request};
 use crate::replica::Replica;
@@ -405,9 +405,8 @@ impl Elector {
         };
         let state = self.seat.replica().map(Replica::state);
         let may_serve = self.service == Service::Leader || self.serves_as_follower(listen);
-        let origin = self.origin_for(listen);
         let updates = state.filter(|_| may_serve);
-        let updates = updates.and_then(|state| self.feed.updates(now, state, origin, listen));
+        let updates = updates.and_then(|state| self.updates_for(now, state, listen));
         let reply = match updates {
             Some(updates) if updates.is_empty() && !is_due => return,
             Some(mut updates) => {
@@ -422,6 +421,21 @@ impl Elector {
         };
         self.feed.listeners.remove(id);
         self.reply(id, reply);
+    }
+
+    /// The ordered messages and the grants that a listener has not seen; `None` if this elector is still catching up on those messages.
+    fn updates_for(&self, now: Time, state: &State, listen: &Listen) -> Option<Updates> {
+        let origin = self.origin_for(listen);
+        let mut updates = self.feed.ordered_messages(now, state, origin, listen)?;
+        updates.fence = state.last_fence();
+        if let Some(client) = listen.client
+            && updates.fence > listen.fence
+        {
+            let owned = state.owned_by(client);
+            let granted = owned.filter(|grant| grant.fence > listen.fence);
+            updates.grants = granted.cloned().collect();
+        }
+        Some(updates)
     }
 
     /// Asks a majority whether this voter still leads, and keeps the query until then.
@@ -505,12 +519,7 @@ impl Elector {
                     self.seat.append([Command::RaisePositions(ahead)]);
                     return None;
                 }
-                QueryReply::Updates(self.feed.updates(
-                    now,
-                    state,
-                    self.origin_for(listen),
-                    listen,
-                )?)
+                QueryReply::Updates(self.updates_for(now, state, listen)?)
             }
             // Other queries are not reads.
             _ => return None,

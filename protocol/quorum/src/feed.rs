@@ -1,4 +1,4 @@
-//! The updates that an elector serves to listeners: ordered messages and grants.
+//! The ordered messages that an elector serves to listeners.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -135,8 +135,8 @@ impl Feed {
         listen.client.is_none() && has_all && behind <= FOLLOWER_LAG_BYTES_MAX
     }
 
-    /// The updates for a listener; `None` if this elector is still catching up on messages that it needs.
-    pub(crate) fn updates(
+    /// The ordered messages for a listener, without its grants; `None` if this elector is still catching up on messages that it needs.
+    pub(crate) fn ordered_messages(
         &self,
         now: Time,
         state: &State,
@@ -144,17 +144,9 @@ impl Feed {
         listen: &Listen,
     ) -> Option<Updates> {
         let mut updates = Updates {
-            fence: state.last_fence(),
             generation: state.generation(),
             ..Updates::default()
         };
-        if let Some(client) = listen.client
-            && updates.fence > listen.fence
-        {
-            let owned = state.owned_by(client);
-            let granted = owned.filter(|grant| grant.fence > listen.fence);
-            updates.grants = granted.cloned().collect();
-        }
         let mut bytes = 0;
         for (index, (channel, since)) in (0..).zip(&listen.channels) {
             let next = state.next_position(channel);

@@ -15,7 +15,7 @@
 //! | `elector.rs` | one elector, from a query to its reply |
 //! | `wait_reason.rs` | why an elector does not vote |
 //! | `ages.rs` | when roles were granted and the group was bootstrapped |
-//! | `listeners.rs`, `feed.rs` | long polls for grants and ordered messages, and their updates |
+//! | `listeners.rs`, `feed.rs` | long polls for grants and ordered messages, and the messages that answer them |
 //! | `batch.rs`, `history.rs`, `catch_up.rs` | ordered messages, the kept ones, and their transfer to a newcomer |
 //! | `claimant.rs` | the client that claims roles and submits messages |
 //! | `renewals.rs` | when that client renews its lease |
