@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::elector_role;
-use super::feeds::{Feed, Feeds, register_with_feed};
+use super::feeds::{Feed, Feeds, register_role};
 use super::orders::{Order, OrderQueue};
 use super::unique::{Lease, LeaseEnd, LeaseEvents, LostReason, OwnerState, Ownership};
 use crate::Inbox;
@@ -234,6 +234,7 @@ impl Agent {
         }
     }
 
+    /// Handles the events of the claimants and the receiver, and sends the queries that they have queued.
     fn carry_out(&mut self) {
         let now = self.core.clock().now_with_sleep();
         let epoch = self.core.epoch();
@@ -263,6 +264,7 @@ impl Agent {
         }
     }
 
+    /// Sends a query. Its reply arrives in [`on_replies`](Self::on_replies).
     fn ask(&mut self, requester: Requester, query: OutgoingQuery) {
         let core = self.core.clone();
         self.queries.push(async move {
@@ -587,7 +589,7 @@ impl Claims {
         client.is_refused = !is_lease_accepted;
     }
 
-    /// Starts to register a role that the electors have granted.
+    /// Starts to register a granted role as `Node::register` would. Its inbox arrives in [`on_registered`](Self::on_registered).
     fn on_granted(&mut self, length: LeaseLength, grant: Grant) {
         let claim = self.claims.get_mut(&grant.role);
         let claim = claim.filter(|claim| claim.lease == length);
@@ -603,8 +605,7 @@ impl Claims {
         });
         let core = self.core.clone();
         self.registering.push(async move {
-            let inbox =
-                register_with_feed(&core, grant.role.base(), 0, FIRST_POSITION_WITHIN).await;
+            let inbox = register_role(&core, grant.role.base(), 0, FIRST_POSITION_WITHIN).await;
             Registered {
                 role: grant.role,
                 lease,

@@ -21,7 +21,7 @@ const WAITING_BYTES_MAX: usize = 4 << 20;
 /// Registers a role, whose inbox gets every totally ordered message that is sent after this returns.
 ///
 /// If no elector reports the first position in time, the role begins with what was ordered since, as soon as one does.
-pub(super) async fn register_with_feed(
+pub(super) async fn register_role(
     core: &Core,
     role: RoleName,
     replay: u32,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rolecast_membership::{NodeId, RoleName};
 use rolecast_quorum::{OwnerEntry, Query, QueryReply};
 
-use super::queries::{ask_until, find_electors, statuses};
+use super::queries::{ask_until, may_have_electors, statuses};
 use crate::Node;
 use crate::error::NO_ELECTORS;
 use crate::runtime::clock::deadline_in;
@@ -67,7 +67,7 @@ impl Node {
     /// [`OwnersError`] says why the electors gave no answer within three seconds.
     pub async fn owners(&self) -> Result<Vec<OwnerInfo>, OwnersError> {
         let core = &self.core();
-        if !find_electors(core).await {
+        if !may_have_electors(core).await {
             return Err(OwnersError::NoElectors);
         }
         let mut owners: Vec<OwnerInfo> = Vec::new();

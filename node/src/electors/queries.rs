@@ -23,7 +23,7 @@ const PAUSE: Duration = Duration::from_millis(20);
 /// Whether there may be electors; waits a moment for the first ones.
 ///
 /// A node that has not found its mesh cannot know.
-pub(crate) async fn find_electors(core: &Core) -> bool {
+pub(crate) async fn may_have_electors(core: &Core) -> bool {
     if core.electors().were_seen() {
         return true;
     }

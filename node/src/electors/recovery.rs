@@ -6,7 +6,7 @@ use rolecast_quorum::{Query, QueryReply, Status};
 use tokio::time::Instant;
 
 use super::info::{ElectorState, state_of};
-use super::queries::{ask_all, find_electors, statuses};
+use super::queries::{ask_all, may_have_electors, statuses};
 use crate::Node;
 use crate::error::NO_ELECTORS;
 use crate::node::layer::Core;
@@ -65,7 +65,7 @@ impl Node {
         if !core.is_unrestricted() {
             return Err(RecoverError::Forbidden);
         }
-        if !find_electors(core).await {
+        if !may_have_electors(core).await {
             return Err(RecoverError::NoElectors);
         }
         let seats = survivors(core).await?;

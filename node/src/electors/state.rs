@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::time::Instant;
 
 use super::agent::AgentCommand;
-use super::feeds::register_with_feed;
+use super::feeds::register_role;
 use super::local::LocalElector;
 use super::queries::wait_for_owner;
 use super::seat_of;
@@ -111,12 +111,7 @@ impl Consensus for Electors {
         role: RoleName,
         replay: u32,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>> {
-        Box::pin(register_with_feed(
-            core,
-            role,
-            replay,
-            FIRST_POSITION_WITHIN,
-        ))
+        Box::pin(register_role(core, role, replay, FIRST_POSITION_WITHIN))
     }
 
     fn await_owner<'a>(

@@ -14,7 +14,7 @@ use tokio::sync::oneshot;
 
 use super::agent::AgentCommand;
 use super::orders::{Order, Stage};
-use super::queries::find_electors;
+use super::queries::may_have_electors;
 use crate::Channel;
 use crate::error::{NotSent, SendError, Unknown};
 use crate::node::layer::Core;
@@ -187,7 +187,7 @@ async fn send_if_possible(
         // The message takes its place in the order before the first wait.
         biased;
         sent = &mut sent => return sent,
-        found = find_electors(core) => {
+        found = may_have_electors(core) => {
             if !found && stage.withdraw() {
                 return Err(NotSent::NoElectors.into());
             }

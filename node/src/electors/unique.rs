@@ -14,7 +14,7 @@ use rolecast_quorum::LeaseLength;
 use tokio::sync::{mpsc, oneshot};
 
 use super::agent::{AgentCommand, Claim};
-use super::queries::find_electors;
+use super::queries::may_have_electors;
 use crate::error::RegisterError;
 use crate::node::layer::{Core, InboxLease};
 use crate::runtime::clock::{Clock, deadline_in};
@@ -158,7 +158,8 @@ impl RegisterUnique<'_> {
                 ..Place::default()
             })?;
         }
-        if !find_electors(core).await {
+        // A node that has just started waits a moment to see one. No query is sent.
+        if !may_have_electors(core).await {
             return Err(RegisterError::NoElectors);
         }
         claim_with(core, role, lease, self.outlasts_node).await

@@ -97,6 +97,7 @@ struct InFlight {
 #[derive(Debug)]
 pub struct Claimant {
     node: NodeId,
+    /// Addresses each query to the presumed leader, and queues it for [`poll_query`](Self::poll_query).
     picker: ElectorPicker,
     /// The requested lease.
     lease: LeaseLength,
@@ -260,7 +261,7 @@ impl Claimant {
         self.lease_until
     }
 
-    /// The next query to send.
+    /// The next query to send. The driver passes its reply to [`handle_reply`](Self::handle_reply).
     pub fn poll_query(&mut self) -> Option<OutgoingQuery> {
         self.picker.poll_query()
     }
@@ -335,6 +336,7 @@ impl Claimant {
         }
     }
 
+    /// Registers this client, or renews its lease, if that is due.
     fn renew(&mut self, now: Time) {
         if self.renewals.is_due(now) {
             let query = match self.client {
@@ -345,7 +347,7 @@ impl Claimant {
                     lease: self.lease,
                 },
             };
-            let pending = self.picker.ask(now, query, self.renewals.timeout());
+            let pending = self.picker.queue_query(now, query, self.renewals.timeout());
             self.renewals.on_sent(pending, self.client.is_some());
         }
     }
@@ -394,7 +396,7 @@ impl Claimant {
             in_flight.attempts += 1;
             let hedge_delay = self.renewals.hedge_delay();
             let within = EXECUTED_WITHIN + hedge_delay + self.picker.slack();
-            in_flight.pending = Some(self.picker.ask(now, query, within));
+            in_flight.pending = Some(self.picker.queue_query(now, query, within));
             in_flight.probe_at = Some(now + hedge_delay);
         }
     }
@@ -417,7 +419,7 @@ impl Claimant {
             overdue_ms: BTreeMap::new(),
         });
         let within = LISTEN_FOR + GRACE + self.picker.slack();
-        self.listening = Some(self.picker.ask(now, query, within));
+        self.listening = Some(self.picker.queue_query(now, query, within));
     }
 
     /// Handles an elector's answer; `None` if the elector was unreachable.

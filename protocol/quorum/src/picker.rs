@@ -89,7 +89,13 @@ impl ElectorPicker {
         self.seats.len()
     }
 
-    pub(crate) fn ask(&mut self, now: Time, query: Query, within: Duration) -> PendingQuery {
+    /// Queues a query to the current elector, for the driver to send.
+    pub(crate) fn queue_query(
+        &mut self,
+        now: Time,
+        query: Query,
+        within: Duration,
+    ) -> PendingQuery {
         self.last_id += 1;
         let (id, seat) = (self.last_id, self.seat);
         let forward = now < self.forward_until;

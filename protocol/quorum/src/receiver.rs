@@ -215,7 +215,7 @@ impl Receiver {
                 overdue_ms,
             });
             let within = LISTEN_FOR + GRACE + self.picker.slack();
-            listening.pending = Some(self.picker.ask(now, query, within));
+            listening.pending = Some(self.picker.queue_query(now, query, within));
         }
     }
 

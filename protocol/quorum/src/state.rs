@@ -653,6 +653,8 @@ impl Owners {
     }
 
     /// Grants an unowned role to the client that has waited longest.
+    ///
+    /// A new generation grants nothing until its leader has waited out the earlier leases and committed [`Command::Open`], which grants the waiting claims.
     fn grant(&mut self, role: &RoleName) -> Option<Grant> {
         let claims = self.roles.get_mut(role).filter(|_| self.is_open)?;
         if claims.owner.is_some() {
