@@ -20,17 +20,19 @@ fn lines_that_a_holder_missed_while_it_was_gone_are_not_acknowledged_by_all() {
     command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
     let (input, mut lines) = pipe().unwrap();
-    let mut sender = Running::spawn_with(command, input);
+    let mut sender = Running::spawn_logging(command, input);
     writeln!(lines, "sensor first").unwrap();
     let first = cut_off.event("message");
     assert_eq!(first["payload"], "sensor first");
 
-    cut_off.signal(Signal::SIGSTOP);
+    cut_off.stop();
     for number in 1..=100 {
         writeln!(lines, "sensor {number}").unwrap();
     }
     stays.event_where("message", |message| message["payload"] == "sensor 100");
     let down = node.event("down");
+    // Until the sender has heard of that, the holder could still take the lines and acknowledge them.
+    sender.await_log("a node is down", &down["node"]);
     cut_off.signal(Signal::SIGCONT);
     // It is a holder again when it gets one of these.
     let is_again = |message: &Value| message["payload"] == "sensor again";

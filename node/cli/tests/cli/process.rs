@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
@@ -176,9 +177,18 @@ impl Running {
     }
 
     /// As [`Running::spawn`], with an input.
-    pub(crate) fn spawn_with(mut command: Command, input: impl Into<Stdio>) -> Self {
+    pub(crate) fn spawn_with(command: Command, input: impl Into<Stdio>) -> Self {
+        Running::spawn_at_level(command, input, "error")
+    }
+
+    /// As [`Running::spawn_with`], for a command that shows its view of the mesh only in its log.
+    pub(crate) fn spawn_logging(command: Command, input: impl Into<Stdio>) -> Self {
+        Running::spawn_at_level(command, input, "error,rolecast=info")
+    }
+
+    fn spawn_at_level(mut command: Command, input: impl Into<Stdio>, filter: &str) -> Self {
         let mut child = command
-            .env("ROLECAST_LOG", "error")
+            .env("ROLECAST_LOG", filter)
             .stdin(input)
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -211,6 +221,15 @@ impl Running {
         self.stdout.object_where(event, is_right)
     }
 
+    /// Waits until it logs this about a node; see [`Running::spawn_logging`].
+    #[track_caller]
+    pub(crate) fn await_log(&self, message: &str, node: &Value) {
+        // The log has the first ten digits of an id.
+        let text = format!("{message} node={:.10}", node.as_str().unwrap());
+        self.stderr
+            .find(&text, |line| line.contains(&text).then_some(()));
+    }
+
     /// The next line, whatever it is.
     #[track_caller]
     pub(crate) fn line(&self) -> String {
@@ -220,6 +239,13 @@ impl Running {
     pub(crate) fn signal(&self, signal: Signal) {
         // A process that has just ended needs no signal.
         let _ = kill(self.pid(), signal);
+    }
+
+    /// Sends SIGSTOP, and waits until it has stopped: its threads run on until one of them is scheduled to take the signal.
+    pub(crate) fn stop(&self) {
+        self.signal(Signal::SIGSTOP);
+        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+        waitid(Id::Pid(self.pid()), flags).unwrap();
     }
 
     pub(crate) fn pid(&self) -> Pid {
@@ -248,16 +274,24 @@ impl Lines {
 
     #[track_caller]
     fn object_where(&self, event: &str, is_right: impl Fn(&Value) -> bool) -> Value {
+        self.find(event, |line| {
+            let object: Value = serde_json::from_str(line).unwrap_or_default();
+            (object["event"] == event && is_right(&object)).then_some(object)
+        })
+    }
+
+    /// Reads on until `find` finds something in a line.
+    #[track_caller]
+    fn find<T>(&self, what: &str, mut find: impl FnMut(&str) -> Option<T>) -> T {
         let deadline = Instant::now() + PATIENCE;
         let mut before = Vec::new();
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let Ok(line) = self.0.recv_timeout(left) else {
-                panic!("no {event} among {before:#?}");
+                panic!("no {what} among {before:#?}");
             };
-            let object: Value = serde_json::from_str(&line).unwrap_or_default();
-            if object["event"] == event && is_right(&object) {
-                return object;
+            if let Some(found) = find(&line) {
+                return found;
             }
             before.push(line);
         }
