@@ -9,6 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 use serde_json::Value;
 
@@ -165,10 +166,15 @@ impl Process {
         self.child.stdin.take().expect("it is taken once")
     }
 
-    /// Sends a signal.
+    /// Sends a signal; after SIGSTOP, waits until the process has stopped.
     pub(crate) fn signal(&self, signal: Signal) {
-        let pid = i32::try_from(self.child.id()).expect("process ids are small");
-        kill(Pid::from_raw(pid), signal).expect("a child that was not waited for is there");
+        let pid = Pid::from_raw(i32::try_from(self.child.id()).expect("process ids are small"));
+        kill(pid, signal).expect("a child that was not waited for is there");
+        if signal == Signal::SIGSTOP {
+            // Its threads run on until one of them is scheduled to take the signal.
+            let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+            waitid(Id::Pid(pid), flags).expect("a child can be waited for");
+        }
     }
 
     /// Kills it, as a crash would, and waits until it is gone.

@@ -257,7 +257,7 @@ fn positions_name_their_lines_after_a_line_has_failed() {
     writeln!(lines, "one").unwrap();
     assert_eq!(sender.event("position")["line"], 1);
     // The third line is too long, and the fourth is in flight when that is reported. The fifth fills the pipe, so the others have been read.
-    elector.signal(Signal::SIGSTOP);
+    elector.stop();
     let long = "x".repeat((1 << 20) + 1);
     writeln!(
         lines,
