@@ -20,7 +20,8 @@ fn beside(first: &Machine, host: &str, more: &str) -> Machine {
     )
     .unwrap();
     machine.node = machine.node.replace("rack-7", host) + &format!("seeds = ['{}']\n", first.addr);
-    machine.start(more);
+    let daemon = machine.start(more);
+    daemon.event_where("joined", |joined| joined["addr"] == first.addr);
     machine
 }
 

@@ -16,6 +16,7 @@ fn lines_that_a_holder_missed_while_it_was_gone_are_not_acknowledged_by_all() {
     let (node, seed) = place.start_mesh();
     let stays = place.start_listener(&seed, &["readings"]);
     let cut_off = place.start_listener(&seed, &["readings"]);
+    node.await_holders(&["readings", "readings"]);
     let mut command = place.command(&["send", "readings", "--keep-last", "--json"]);
     command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
@@ -60,7 +61,7 @@ fn lines_that_a_holder_missed_while_it_was_gone_are_not_acknowledged_by_all() {
 fn lines_that_later_ones_replaced_are_counted() {
     const LINES: usize = 12_000;
     let place = Place::new();
-    let (_node, seed) = place.start_mesh();
+    let (node, seed) = place.start_mesh();
     let quick = place.start_listener(&seed, &["readings"]);
     let mut command = place.command(&["listen", "readings", "--json", "--seed", &seed]);
     command.args(["--profile", "local", "--listen", "127.0.0.1:0"]);
@@ -69,6 +70,7 @@ fn lines_that_later_ones_replaced_are_counted() {
     let mut slow = command.stdout(Stdio::piped()).spawn().unwrap();
     let mut shown = BufReader::new(slow.stdout.take().unwrap()).lines();
     assert!(shown.next().unwrap().unwrap().contains("started"));
+    node.await_holders(&["readings", "readings"]);
 
     let mut command = place.command(&["send", "readings", "--keep-last", "--json"]);
     command.args(["--seed", &seed, "--secret-file", "mesh.secret"]);

@@ -7,9 +7,10 @@ use crate::process::{Place, Running};
 #[test]
 fn long_lines_are_shown_in_their_place() {
     let place = Place::new();
-    let (_node, seed) = place.start_mesh();
+    let (node, seed) = place.start_mesh();
     let objects = place.start_listener(&seed, &["logs"]);
     let text = start_for_people(&place, &seed, "logs");
+    node.await_holders(&["logs", "logs"]);
     let long = "é".repeat(35_000);
     let lines = ["first", &long, "last"];
     let sent = place.visit_with_input(&seed, &["send", "logs"], &lines.join("\n"));

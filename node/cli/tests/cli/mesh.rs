@@ -13,9 +13,10 @@ use crate::process::{PATIENCE, Place, Running, eventually};
 #[test]
 fn what_is_sent_is_received_and_acknowledged() {
     let place = Place::new();
-    let (_node, seed) = place.start_mesh();
+    let (node, seed) = place.start_mesh();
     let one = place.start_listener(&seed, &["chat"]);
     let two = place.start_listener(&seed, &["chat"]);
+    node.await_holders(&["chat", "chat"]);
 
     let sent = place.visit(&seed, &["send", "chat", "hello", "--json"]);
     assert_eq!(sent.code, Some(0), "{sent:?}");
@@ -104,6 +105,7 @@ fn a_node_is_found_by_the_first_digits_of_its_id() {
     let place = Place::new();
     let (node, seed) = place.start_mesh();
     let listener = place.start_listener(&seed, &["chat"]);
+    node.await_holders(&["chat"]);
     let members = place.visit(&seed, &["members", "--json"]).objects();
     let holder = members.iter().find(|member| member["roles"][0] == "chat");
     let id = holder.unwrap()["node"].as_str().unwrap().to_owned();
@@ -128,12 +130,13 @@ fn a_node_is_found_by_the_first_digits_of_its_id() {
 #[test]
 fn places_patterns_and_services_are_addressed() {
     let place = Place::new();
-    let (_node, seed) = place.start_mesh();
+    let (node, seed) = place.start_mesh();
     let ams = place.start_listener(&seed, &["list:a", "--site", "ams", "--reply", "ams"]);
     let fra = place.start_listener(&seed, &["list:b", "--site", "fra", "--reply", "fra"]);
     let service = ["--service", "db", "--instance", "2", "--host", "rack-7"];
     let db = [&["--own-service", "--reply", "db"][..], &service].concat();
     let db = place.start_listener(&seed, &db);
+    node.await_holders(&["list:a", "list:b"]);
 
     let sent = place.visit(&seed, &["send", "list:*", "to both", "--json"]);
     assert_eq!(sent.objects()[0]["acknowledged"], 2, "{sent:?}");
@@ -195,6 +198,7 @@ fn broadcasts_reach_nodes_and_who_listens_to_everything() {
     let place = Place::new();
     let (node, seed) = place.start_mesh();
     let listener = place.start_listener(&seed, &["*"]);
+    node.event("joined");
     let sent = place.visit(&seed, &["broadcast", "hear this", "--json"]);
     assert_eq!(sent.code, Some(0), "{sent:?}");
     for receiver in [&node, &listener] {
@@ -377,9 +381,10 @@ fn no_process_takes_the_key_of_a_running_node() {
 #[test]
 fn a_request_to_all_names_the_holders_that_did_not_answer() {
     let place = Place::new();
-    let (_node, seed) = place.start_mesh();
+    let (node, seed) = place.start_mesh();
     let _one = place.start_listener(&seed, &["work", "--reply", "one"]);
     let _two = place.start_listener(&seed, &["work", "--reply", "two"]);
+    node.await_holders(&["work", "work"]);
     let ask = || place.visit(&seed, &["request", "work", "status", "--all", "--json"]);
     let answered = ask();
     assert_eq!(answered.code, Some(0), "{answered:?}");
@@ -392,6 +397,8 @@ fn a_request_to_all_names_the_holders_that_did_not_answer() {
     assert_eq!(said, ["one", "two"]);
 
     let _mute = place.start_listener(&seed, &["work"]);
+    // The third one: the events of the others have been read.
+    node.await_holders(&["work"]);
     let refused = ask();
     assert_eq!(refused.code, Some(1), "{refused:?}");
     let objects = refused.objects();
@@ -410,8 +417,9 @@ fn a_request_to_all_names_the_holders_that_did_not_answer() {
 #[test]
 fn a_role_without_holder_suggests_another() {
     let place = Place::new();
-    let (_node, seed) = place.start_mesh();
+    let (node, seed) = place.start_mesh();
     let _master = place.start_listener(&seed, &["db:master"]);
+    node.await_holders(&["db:master"]);
     for command in [
         &["send", "db:mastr", "hi"][..],
         &["request", "db:mastr", "hi"],
@@ -425,8 +433,9 @@ fn a_role_without_holder_suggests_another() {
 #[test]
 fn members_are_listed_without_the_one_who_asks() {
     let place = Place::new();
-    let (_node, seed) = place.start_mesh();
+    let (node, seed) = place.start_mesh();
     let _other = place.start_listener(&seed, &["chat", "--site", "ams", "--service", "db"]);
+    node.await_holders(&["chat"]);
     let seen = place.visit(&seed, &["members", "--json"]);
     assert_eq!(seen.code, Some(0), "{seen:?}");
     let objects = seen.objects();

@@ -1,5 +1,6 @@
 //! Runs the binary under test.
 
+use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -120,7 +121,7 @@ impl Place {
         (node, addr)
     }
 
-    /// Starts a listener on loopback, and waits until it listens.
+    /// Starts a listener on loopback, and waits until it listens. It may not have joined yet: see [`Running::await_holders`].
     pub(crate) fn start_listener(&self, seed: &str, args: &[&str]) -> Running {
         let listen = [&["listen", "--seed", seed, "--listen", "127.0.0.1:0"], args].concat();
         let listener = self.start(&listen);
@@ -219,6 +220,26 @@ impl Running {
     #[track_caller]
     pub(crate) fn event_where(&self, event: &str, is_right: impl Fn(&Value) -> bool) -> Value {
         self.stdout.object_where(event, is_right)
+    }
+
+    /// Reads the events of a `rolecast node` until it has seen a holder for each entry of `roles`.
+    ///
+    /// A visitor learns of the members from its seed, and waits only for the first holder.
+    #[track_caller]
+    pub(crate) fn await_holders(&self, roles: &[&str]) {
+        let mut members = BTreeMap::new();
+        self.stdout.find(&format!("holders of {roles:?}"), |line| {
+            let event: Value = serde_json::from_str(line).ok()?;
+            if event["event"] == "joined" || event["event"] == "roles" {
+                let held = event["roles"].as_array()?.clone();
+                members.insert(event["node"].to_string(), held);
+            }
+            let has_enough = |role: &&str| {
+                let seen = members.values().flatten().filter(|held| *held == role);
+                seen.count() >= roles.iter().filter(|wanted| *wanted == role).count()
+            };
+            roles.iter().all(has_enough).then_some(())
+        });
     }
 
     /// Waits until it logs this about a node; see [`Running::spawn_logging`].
