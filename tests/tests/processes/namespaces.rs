@@ -36,7 +36,8 @@ fn dead_links_are_not_dead_nodes() {
         }
     }
     let watch = places.run(&mesh, 0, &["members", "--watch"], ":0");
-    let mut sender = places.run(&mesh, 0, &["send", "log", "--timeout", "120s"], ":0");
+    // Its log says whom it declares down.
+    let mut sender = places.run(&mesh, 0, &["send", "log", "--timeout", "120s", "-v"], ":0");
     // The watcher counts both visitors and members from here on.
     wait_for_members(&watch, PLACES + 1);
     let mut lines = sender.take_stdin();
@@ -47,9 +48,9 @@ fn dead_links_are_not_dead_nodes() {
     wait_for_link(&watch, &members[2].id, "direct", 0);
 
     // No packet gets through between places 0 and 2.
+    let seen = watch.objects().len();
     places.cut(0, 2);
     places.cut(2, 0);
-    let seen = watch.objects().len();
     send(&mut lines, 21..=40);
     wait_for_link(&watch, &members[2].id, "via", seen);
     send(&mut lines, 41..=60);
@@ -57,18 +58,18 @@ fn dead_links_are_not_dead_nodes() {
     assert_no_node_is_down(&members, &watch);
 
     // Only what goes from 2 to 0 is lost.
+    let seen = watch.objects().len();
     places.heal_all();
-    let seen = watch.objects().len();
     wait_for_link(&watch, &members[2].id, "direct", seen);
-    places.cut(2, 0);
     let seen = watch.objects().len();
+    places.cut(2, 0);
     send(&mut lines, 61..=80);
     wait_for_link(&watch, &members[2].id, "via", seen);
     send(&mut lines, 81..=100);
     wait_for_all(&everywhere, &origin, 100);
     assert_no_node_is_down(&members, &watch);
 
-    cut_off_one_node(&places, &members, &mut lines, &origin);
+    cut_off_one_node(&places, &members, &sender, &mut lines, &origin);
     drop(lines);
     assert_lost_at(&sender, &members[4], 101..=120);
 
@@ -76,7 +77,13 @@ fn dead_links_are_not_dead_nodes() {
 }
 
 /// Cuts place 4 off from all others, which is no dead link: it is declared down, and comes back.
-fn cut_off_one_node(places: &Places, members: &[Member], lines: &mut ChildStdin, origin: &str) {
+fn cut_off_one_node(
+    places: &Places,
+    members: &[Member],
+    sender: &Process,
+    lines: &mut ChildStdin,
+    origin: &str,
+) {
     let everywhere: Vec<&Member> = members.iter().collect();
     places.heal_all();
     for other in 0..4 {
@@ -88,6 +95,8 @@ fn cut_off_one_node(places: &Places, members: &[Member], lines: &mut ChildStdin,
     members[0]
         .process
         .wait_for_event("down", Some(&members[4].id));
+    // Until the sender knows too, further lines would be lost at this member as well.
+    sender.wait_for_complaint(&format!("a node is down node={:.10}", members[4].id));
     let seen = members[0].process.objects().len();
     places.heal_all();
     members[0]

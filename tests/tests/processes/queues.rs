@@ -34,7 +34,7 @@ async fn every_job_is_done_though_workers_and_their_dispatcher_are_killed() {
         for _ in 0..JOBS / 5 {
             ends.recv().await.expect("workers are there");
         }
-        let dispatcher = dispatcher(&clients[0]).await;
+        let dispatcher = dispatcher(&clients[0], &workers).await;
         let is_next = |worker: &Member| (worker.id == dispatcher) == (round % 2 == 0);
         let place = workers.iter().position(is_next).expect("it is a worker");
         workers[place].process.kill();
@@ -46,16 +46,18 @@ async fn every_job_is_done_though_workers_and_their_dispatcher_are_killed() {
     }
 }
 
-/// The worker that brings clients and workers together.
-async fn dispatcher(node: &Node) -> String {
+/// The worker that brings clients and workers together. The node may still list one that was killed, which is not among `workers`.
+async fn dispatcher(node: &Node, workers: &[Member]) -> String {
     let mut changes = node.watch();
     loop {
         let members = node.members().await;
         let dispatcher = members
             .iter()
-            .find(|m| m.holds("rolecast:dispatcher:count"));
+            .filter(|m| m.holds("rolecast:dispatcher:count"))
+            .map(|m| m.id.to_hex())
+            .find(|id| workers.iter().any(|worker| worker.id == *id));
         if let Some(dispatcher) = dispatcher {
-            return dispatcher.id.to_hex();
+            return dispatcher;
         }
         changes.next().await.expect("the node is up");
     }

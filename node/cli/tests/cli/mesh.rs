@@ -1,7 +1,7 @@
 //! Commands that meet in a mesh of real processes.
 
 use std::io::{Read as _, Write as _};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 
@@ -507,26 +507,26 @@ fn a_visitor_reports_that_no_seed_answers() {
 #[test]
 fn lines_wait_while_the_only_holder_restarts() {
     let place = Place::new();
-    let (_node, seed) = place.start_mesh();
+    let (node, seed) = place.start_mesh();
     let first = place.start_listener(&seed, &["logs"]);
+    let first_id = node.event("joined")["node"].clone();
     let mut command = place.command(&["send", "logs", "--seed", &seed, "--profile", "local"]);
     command.args(["--listen", "127.0.0.1:0", "--secret-file", "mesh.secret"]);
-    command.stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut sender = command.spawn().unwrap();
-    let mut lines = sender.stdin.take().unwrap();
+    command.args(["--wait", "60s"]);
+    let (input, mut lines) = std::io::pipe().unwrap();
+    let mut sender = Running::spawn_logging(command, input);
     writeln!(lines, "one").unwrap();
     assert_eq!(first.event("message")["payload"], "one");
     first.signal(Signal::SIGTERM);
-    eventually("a role without a holder", || {
-        let members = place.visit(&seed, &["members", "--json"]);
-        members.objects().last().unwrap()["count"] == 2
-    });
+    sender.await_log("a node left", &first_id);
+    // The sender logs that just before it updates the role's holders; it has done so when it logs the next change.
+    let later = place.start(&["node", "--seed", &seed, "--listen", "127.0.0.1:0"]);
+    sender.await_log("a node joined", &later.event("started")["node"]);
     writeln!(lines, "two").unwrap();
     let second = place.start_listener(&seed, &["logs"]);
     assert_eq!(second.event("message")["payload"], "two");
     drop(lines);
-    let ended = sender.wait_with_output().unwrap();
-    assert_eq!(ended.status.code(), Some(0), "{ended:?}");
+    assert_eq!(sender.wait(), Some(0), "{}", sender.line());
 }
 
 #[test]
