@@ -141,8 +141,12 @@ class Machine:
 
     def ready(self, name):
         """Waits until a program is ready, and returns the ids of its instances."""
-        eventually(lambda: self.status(name).get("state") == "ready")
-        return [process["pid"] for process in self.status(name)["processes"]]
+
+        def ready_status():
+            status = self.status(name)
+            return status.get("state") == "ready" and status
+
+        return [process["pid"] for process in eventually(ready_status)["processes"]]
 
     def failure(self, name):
         return eventually(lambda: self.status(name).get("last_exit"))["reason"]

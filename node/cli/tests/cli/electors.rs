@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::process::{Place, Running, eventually};
+use crate::process::{Place, Running, eventually_some};
 
 /// Starts three electors; gives them and the address of the first.
 fn start_electors(place: &Place) -> (Vec<Running>, String) {
@@ -149,8 +149,9 @@ fn settled(place: &Place, seed: &str) -> Vec<Value> {
         let number_of = |state| states.iter().filter(|is| **is == Some(state)).count();
         number_of("leads") == 1 && number_of("votes") == 2
     };
-    eventually("a leader of three", || is_settled(&look()));
-    look()
+    eventually_some("a leader of three", || {
+        Some(look()).filter(|objects| is_settled(objects))
+    })
 }
 
 #[test]

@@ -7,7 +7,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
 
-use crate::process::{Ended, Place, Running, eventually};
+use crate::process::{Ended, Place, Running, eventually_some};
 
 /// A directory with a configuration, and the daemon that runs it.
 pub(crate) struct Machine {
@@ -125,21 +125,19 @@ page: String::new(),
     }
 
     pub(crate) fn pids(&self, name: &str) -> Vec<u64> {
-        let status = self.status(name);
-        let processes = status["processes"].as_array().into_iter().flatten();
-        processes
-            .map(|process| process["pid"].as_u64().unwrap())
-            .collect()
+        pids_in(&self.status(name))
     }
 
     pub(crate) fn await_ready(&self, name: &str) -> Vec<u64> {
-        eventually(name, || self.status(name)["state"] == "ready");
-        self.pids(name)
+        eventually_some(name, || {
+            let status = self.status(name);
+            (status["state"] == "ready").then(|| pids_in(&status))
+        })
     }
 
     pub(crate) fn await_failure(&self, name: &str) -> Value {
-        eventually(name, || self.status(name)["last_exit"].is_object());
-        self.status(name)["last_exit"].clone()
+        let last_exit = || self.status(name)["last_exit"].clone();
+        eventually_some(name, || Some(last_exit()).filter(Value::is_object))
     }
 }
 
@@ -160,6 +158,13 @@ impl Drop for Machine {
             }
         }
     }
+}
+
+fn pids_in(status: &Value) -> Vec<u64> {
+    let processes = status["processes"].as_array().into_iter().flatten();
+    processes
+        .map(|process| process["pid"].as_u64().unwrap())
+        .collect()
 }
 
 pub(crate) const ANSWER: &str = "[program.answer]\ncommand = ['./one']\nroles = ['answer']\n";

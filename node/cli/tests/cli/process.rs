@@ -355,8 +355,17 @@ pub(crate) fn is_running(pid: u64) -> bool {
 /// Waits until something holds.
 #[track_caller]
 pub(crate) fn eventually(what: &str, holds: impl Fn() -> bool) {
+    eventually_some(what, || holds().then_some(()));
+}
+
+/// Waits until `find` finds something, and gives it: a second look might find something else.
+#[track_caller]
+pub(crate) fn eventually_some<T>(what: &str, find: impl Fn() -> Option<T>) -> T {
     let deadline = Instant::now() + PATIENCE;
-    while !holds() {
+    loop {
+        if let Some(found) = find() {
+            return found;
+        }
         assert!(Instant::now() < deadline, "{what} did not come about");
         thread::sleep(POLL);
     }
