@@ -35,7 +35,9 @@ fn what_a_script_started_in_the_background_ignores_its_interrupt() {
     let (node, seed) = place.start_mesh();
     // A shell without job control has SIGINT ignored in what it starts so.
     let mut command = Command::new("sh");
-    command.args(["-c", "\"$@\" & echo $!; wait", "sh"]);
+    // The process prints its own id, so that this comes before what the listener prints.
+    let script = r#"sh -c 'echo $$; exec "$@"' sh "$@" & wait"#;
+    command.args(["-c", script, "sh"]);
     let listen = place.command(&["listen", "chat", "--json", "--seed", &seed]);
     command.arg(listen.get_program()).args(listen.get_args());
     command.args(["--listen", "127.0.0.1:0", "--profile", "local"]);
