@@ -107,7 +107,10 @@ fn a_deploy_and_a_revert_lose_no_request() {
     let ask = async |node: &Node| {
         let (channel, mut seen) = (node.channel("answer"), Vec::new());
         channel.wait_for_holders(2).await.unwrap();
-        while !is_over.load(Ordering::Relaxed) {
+        let mut is_last = false;
+        while !is_last {
+            // The last request begins after the revert has ended.
+            is_last = is_over.load(Ordering::Relaxed);
             let reply = channel
                 .request("?")
                 .timeout(Duration::from_secs(30))
