@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::process::{Place, Running, eventually_some};
+use crate::process::{Place, Running, WAIT_IN_VAIN, eventually_some};
 
 /// Starts three electors; gives them and the address of the first.
 fn start_electors(place: &Place) -> (Vec<Running>, String) {
@@ -210,7 +210,7 @@ fn a_mesh_without_electors_says_how_to_start_them() {
     let place = Place::new();
     let (_node, seed) = place.start_mesh();
     for args in [
-        &["electors", "--wait", "500ms"][..],
+        &[&["electors"][..], &WAIT_IN_VAIN].concat()[..],
         &["listen", "db:master", "--unique"],
         &["send", "ledger", "add 5", "--total-order"],
     ] {

@@ -8,7 +8,7 @@ use std::thread;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
-use crate::process::{PATIENCE, Place, Running, eventually};
+use crate::process::{PATIENCE, Place, Running, WAIT_IN_VAIN, eventually};
 
 #[test]
 fn what_is_sent_is_received_and_acknowledged() {
@@ -177,7 +177,7 @@ fn places_patterns_and_services_are_addressed() {
         assert_eq!(db.event("message")["payload"], text);
     }
 
-    for (args, why) in [
+    let unmatched = [
         (
             &["send", "list:a", "x", "--in-site", "fra"][..],
             "elsewhere in this mesh",
@@ -187,10 +187,14 @@ fn places_patterns_and_services_are_addressed() {
             &["send", "web", "x", "--of-service"],
             "takes what is sent to the service web",
         ),
-    ] {
-        let args = [args, &["--wait", "300ms"]].concat();
-        place.visit(&seed, &args).assert_error(1, &[why]);
-    }
+    ];
+    thread::scope(|scope| {
+        for (args, why) in unmatched {
+            let (place, seed) = (&place, &seed);
+            let args = [args, &WAIT_IN_VAIN].concat();
+            scope.spawn(move || place.visit(seed, &args).assert_error(1, &[why]));
+        }
+    });
 }
 
 #[test]
@@ -217,6 +221,11 @@ fn broadcasts_reach_nodes_and_who_listens_to_everything() {
     }
 }
 
+/// Only the timeout of a request to the role `slow` is meant to expire.
+fn timeout_for(role: &str) -> &'static str {
+    if role == "slow" { "1s" } else { "30s" }
+}
+
 #[test]
 fn requests_are_answered_by_text_and_by_command() {
     let place = Place::new();
@@ -225,7 +234,13 @@ fn requests_are_answered_by_text_and_by_command() {
     let _upper = place.start_listener(&seed, &["upper", "--reply-with", "tr a-z A-Z"]);
     let _failing = place.start_listener(&seed, &["failing", "--reply-with", "exit 3"]);
     let _slow = place.start_listener(&seed, &["slow", "--reply-with", "sleep 30"]);
-    let ask = |role: &str| place.visit(&seed, &["request", role, "a question", "--timeout", "1s"]);
+    let ask = |role: &str| {
+        let timeout = timeout_for(role);
+        place.visit(
+            &seed,
+            &["request", role, "a question", "--timeout", timeout],
+        )
+    };
 
     let answered = ask("text");
     assert_eq!(
@@ -237,7 +252,7 @@ fn requests_are_answered_by_text_and_by_command() {
         (answered.code, answered.stdout.as_str()),
         (Some(0), "A QUESTION")
     );
-    let asked = ["request", "upper", "--timeout", "1s"];
+    let asked = ["request", "upper", "--timeout", timeout_for("upper")];
     let answered = place.visit_with_input(&seed, &asked, "a long\nquestion\n");
     assert_eq!(
         (answered.code, answered.stdout.as_str()),
@@ -264,8 +279,10 @@ fn a_request_without_an_answer_says_so_in_one_object() {
     let refuser = failing.event("started")["node"].clone();
     let _slow = place.start_listener(&seed, &["slow", "--reply-with", "sleep 30"]);
     let ask = |role: &str, more: &[&str]| {
-        let question = ["request", role, "a question", "--json", "--timeout", "1s"];
-        let asked = place.visit(&seed, &[&question[..], &["--wait", "1s"], more].concat());
+        let question = ["request", role, "a question", "--json"];
+        let wait = if role == "nobody" { "1s" } else { "30s" };
+        let limits = ["--wait", wait, "--timeout", timeout_for(role)];
+        let asked = place.visit(&seed, &[&question[..], &limits, more].concat());
         assert_eq!(asked.code, Some(1), "{asked:?}");
         let [object] = &asked.objects()[..] else {
             panic!("one object is wanted: {asked:?}");
@@ -420,14 +437,14 @@ fn a_role_without_holder_suggests_another() {
     let (node, seed) = place.start_mesh();
     let _master = place.start_listener(&seed, &["db:master"]);
     node.await_holders(&["db:master"]);
-    for command in [
-        &["send", "db:mastr", "hi"][..],
-        &["request", "db:mastr", "hi"],
-    ] {
-        let args = [command, &["--wait", "500ms"]].concat();
-        let parts = ["no node holds the role db:mastr", "did you mean db:master?"];
-        place.visit(&seed, &args).assert_error(1, &parts);
-    }
+    let parts = ["no node holds the role db:mastr", "did you mean db:master?"];
+    thread::scope(|scope| {
+        for command in ["send", "request"] {
+            let (place, seed) = (&place, &seed);
+            let args = [&[command, "db:mastr", "hi"][..], &WAIT_IN_VAIN].concat();
+            scope.spawn(move || place.visit(seed, &args).assert_error(1, &parts));
+        }
+    });
 }
 
 #[test]

@@ -388,5 +388,7 @@ pub(crate) fn wait_within(child: &mut Child, patience: Duration) -> ExitStatus {
 
 /// Longer than anything takes, on a busy machine too.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
+/// For a visitor that has to join the mesh within its `--wait`, and then waits for something that is not there.
+pub(crate) const WAIT_IN_VAIN: [&str; 2] = ["--wait", "1500ms"];
 /// How often a process is looked at.
 const POLL: Duration = Duration::from_millis(5);
