@@ -153,10 +153,13 @@ class Listening(NodeCase):
 
     def test_ctrl_c_ends_it_at_once(self):
         self.node.on(READ, Stream([b":\n\n"]))
+        # In the background of a script, SIGINT is ignored and Python installs no handler.
+        former = signal.signal(signal.SIGINT, signal.default_int_handler)
+        self.addCleanup(signal.signal, signal.SIGINT, former)
         with self.mesh.listen("chat") as messages:
             main = threading.main_thread().ident
-            threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGINT)).start()
             began = time.monotonic()
             with self.assertRaises(KeyboardInterrupt):
+                threading.Timer(0.05, signal.pthread_kill, (main, signal.SIGINT)).start()
                 next(messages)
             self.assertLess(time.monotonic() - began, 2)
