@@ -5,6 +5,8 @@
 pub(crate) use crate::planted;
 
 crate::canaries! {
+    /// A node that drops one of two matching registrations becomes another member of the role's flows.
+    RegistrationNotInherited,
     /// A node in poor local health gives its peers no extra time.
     LocalHealthIgnored,
     /// An unconfirmed suspicion lasts no longer than a confirmed one.

@@ -28,6 +28,7 @@ mod may;
 mod membership;
 mod own;
 mod packet;
+mod patterns;
 mod peers;
 mod place;
 mod planting;
@@ -51,6 +52,7 @@ pub use id::{Epoch, Identity, NodeId, ParseNodeIdError};
 pub use may::{BACKLOG_PREFIX, DISPATCHER_PREFIX, May, START_PREFIX, STOP_PREFIX, WORKER_PREFIX};
 pub use membership::Membership;
 pub use own::Description;
+pub use patterns::INTERNAL_PREFIX;
 pub use place::{Place, Placed};
 pub use record::{
     Attached, LABEL_BYTES_MAX, LABELS_MAX, RECORD_BYTES_MAX, ROLE_NAME_BYTES_MAX, ROLES_MAX,

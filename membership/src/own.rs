@@ -122,8 +122,7 @@ impl Membership {
         }
         let mut record = self.registry.own().clone();
         record.version += 1;
-        record.roles.remove(role);
-        record.replays.remove(role);
+        record.remove_role(role);
         self.publish(now, record);
         true
     }

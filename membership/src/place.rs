@@ -178,7 +178,7 @@ impl RoleName {
 
     /// Parses the address of a message: a role, or a pattern that ends with `*` and matches every role with that prefix.
     ///
-    /// A pattern is never taken up; every holder of a matching role holds it.
+    /// A sender reaches the holders of the matching roles with a pattern, and a node that takes one up subscribes to their multicasts.
     ///
     /// ```
     /// # use rolecast_membership::{RoleName, RoleNameError};

@@ -1,5 +1,6 @@
 //! The record that a node publishes about itself, and the names of roles.
 
+use std::borrow::Borrow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::may::{May, UNRESTRICTED};
+use crate::patterns::Subscriptions;
 use crate::place::Placed;
 use crate::{Identity, NodeId};
 
@@ -148,6 +150,12 @@ impl AsRef<str> for RoleName {
     }
 }
 
+impl Borrow<str> for RoleName {
+    fn borrow(&self) -> &str {
+        &self.0
+    }
+}
+
 impl fmt::Display for RoleName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
@@ -192,7 +200,7 @@ pub struct Record {
     pub service: Service,
     /// Free key-value pairs.
     pub labels: BTreeMap<String, String>,
-    /// The roles that the node holds, each with its registration.
+    /// The roles that the node holds and the patterns to which it subscribes, each with its registration.
     pub roles: BTreeMap<RoleName, Registration>,
     /// For each role, how many messages from before its registration the node wants replayed by each sender that keeps some; a role that is not listed wants none.
     pub replays: BTreeMap<RoleName, u32>,
@@ -203,6 +211,9 @@ pub struct Record {
     /// Set if the node is attached to a daemon. It is encoded behind the other fields, and only if it is set.
     #[serde(skip)]
     pub attached: Option<Box<Attached>>,
+    /// Roles and patterns that the node has received without a break since a registration that has ended, each with that registration.
+    #[serde(skip)]
+    pub inherited: BTreeMap<RoleName, Registration>,
 }
 
 /// What the record of an attached process adds.
@@ -232,6 +243,7 @@ impl Record {
             placed: Placed::default(),
             unreachable: BTreeSet::new(),
             attached: None,
+            inherited: BTreeMap::new(),
         }
     }
 
@@ -254,10 +266,10 @@ impl Record {
         (self.identity.epoch, self.version) > (other.identity.epoch, other.version)
     }
 
-    /// The registration with which the node holds a role, scoped or not; `None` if it does not hold it.
+    /// The registration under which the node receives the multicasts to a role, scoped or not; `None` if it neither holds the role nor subscribes to it.
     #[must_use]
     pub fn registration(&self, role: &RoleName) -> Option<Registration> {
-        let held = *self.roles.get(&role.base())?;
+        let held = self.oldest_registration(&role.base())?;
         role.place().registration(self, held)
     }
 
@@ -278,6 +290,7 @@ impl Record {
             return Err(RecordError::Narrowed);
         }
         let roles = self.roles.len().max(self.replays.len());
+        let roles = roles.max(self.inherited.len());
         if roles > ROLES_MAX {
             return Err(RecordError::TooManyRoles { roles });
         }
@@ -305,9 +318,11 @@ impl Record {
 
     /// The record in its wire format.
     pub(crate) fn encode(&self) -> Bytes {
-        let encoded = match self.attached.as_deref() {
+        let attached = self.attached.as_deref();
+        let encoded = match Subscriptions::split(self) {
+            Some((plain, subscriptions)) => postcard::to_stdvec(&(plain, attached, subscriptions)),
+            None if attached.is_some() => postcard::to_stdvec(&(self, attached)),
             None => postcard::to_stdvec(self),
-            attached => postcard::to_stdvec(&(self, attached)),
         };
         encoded.expect("a record can be encoded").into()
     }
@@ -325,9 +340,17 @@ impl Record {
         }
         let (mut record, rest) = postcard::take_from_bytes::<Record>(bytes).ok()?;
         // A part that cannot be read must not count as none: it may hold a restriction.
-        if let [1, attached @ ..] = rest {
-            let (attached, _later_fields) = postcard::take_from_bytes(attached).ok()?;
-            record.attached = Some(attached);
+        let rest = match rest {
+            [1, attached @ ..] => {
+                let (attached, rest) = postcard::take_from_bytes(attached).ok()?;
+                record.attached = Some(attached);
+                rest
+            }
+            [0, rest @ ..] => rest,
+            _ => &[],
+        };
+        if let Ok((subscriptions, _later_fields)) = postcard::take_from_bytes(rest) {
+            Subscriptions::add_to(subscriptions, &mut record);
         }
         record.check_parts().is_ok().then_some(record)
     }
@@ -445,6 +468,7 @@ mod tests {
                     service: placed[2],
                     instance: placed[3],
                 },
+                inherited: BTreeMap::new(),
                 attached: unreachable.first().map(|&daemon| {
                     Box::new(Attached {
                         daemon,

@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 
 use rolecast_membership::{Epoch, RecordError, RoleNameError};
-use rolecast_protocol::Refusal;
+use rolecast_protocol::{HeaderError, Refusal};
 use rolecast_transport::{BindError, ParseSecretError, TrustError};
 
 pub use joining::JoinError;
@@ -169,6 +169,14 @@ pub enum RegisterError {
     /// The node is closed.
     #[error(transparent)]
     Closed(#[from] ClosedReason),
+    /// A condition of [`Register::matching`](crate::Register::matching) is invalid.
+    #[error(transparent)]
+    Filter(#[from] HeaderError),
+    /// The pattern could match only the library's own roles, which no pattern does.
+    #[error(
+        "no pattern matches the roles that begin with \"rolecast:\", which are the library's own"
+    )]
+    InternalPattern,
 }
 
 /// Why a wait for holders failed.
@@ -267,6 +275,9 @@ pub enum ReplyError {
     /// The node is closed.
     #[error(transparent)]
     Closed(#[from] ClosedReason),
+    /// A header is invalid, or there are too many.
+    #[error(transparent)]
+    Header(#[from] HeaderError),
 }
 
 /// The daemon has restricted this process to other roles, with `may` in its configuration.

@@ -29,6 +29,7 @@
 //! - [`Node`] is a process's membership of the mesh, made with [`Node::builder`].
 //! - [`Node::register`] takes up a role and gives an [`Inbox`], a stream of what is sent to it.
 //! - [`Node::channel`] gives a [`Channel`] to send to a role: to every holder ([`Channel::multicast`]), to any one ([`Channel::anycast`]), with a reply ([`Channel::request`]) or with the replies of all ([`Channel::request_all`]).
+//! - A pattern such as `orders:*` subscribes to the multicasts of many roles, [`Multicast::header`] adds metadata to a message, and [`Register::matching`] filters by it.
 //! - [`Node::channel_of`] and [`Node::register_of`] do the same with values instead of bytes.
 //!
 //! # What is promised
@@ -89,7 +90,7 @@ pub use jobs::{
 };
 pub use messaging::calls::request::{Anycast, DEFAULT_TIMEOUT, Delivered, Reply, Request};
 pub use messaging::calls::request_all::{Answer, Answers, RequestAll};
-pub use messaging::calls::responder::Responder;
+pub use messaging::calls::responder::{Replying, Responder};
 pub use messaging::channel::Channel;
 pub use messaging::holders::{HolderChange, HolderChanges, WaitForHolders};
 pub use messaging::inbox::message::{Message, MessageId};
@@ -112,8 +113,8 @@ pub use rolecast_membership::{
     Service,
 };
 pub use rolecast_protocol::{
-    Dissemination, FlowId, Gap, LagReason, Lagged, Limits, Order, Origin, Pick, Refusal, Seq,
-    Started,
+    Dissemination, Filter, FlowId, Gap, HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers,
+    HeadersIter, LagReason, Lagged, Limits, Order, Origin, Pick, Refusal, Seq, Started,
 };
 pub use rolecast_transport::{BindError, DialError, MeshSecret, ParseSecretError, TrustError};
 pub use typed::{

@@ -9,12 +9,14 @@
 //! | `calls.rs` | requests, replies and messages to one holder |
 //! | `large.rs` | payloads that travel in chunks |
 //! | `inbox.rs` | registering a role, and what arrives for it |
+//! | `headers.rs` | the methods that set and read headers |
 //! | `holders.rs` | the API that lists, follows and awaits the holders of a channel |
 //! | `role.rs` | the holders of one role, which the driver keeps up to date for the handles |
 //! | `on_demand.rs` | asking a daemon to start a holder |
 
 pub(crate) mod calls;
 pub(crate) mod channel;
+pub(crate) mod headers;
 pub(crate) mod holders;
 pub(crate) mod inbox;
 pub(crate) mod large;

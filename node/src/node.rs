@@ -178,6 +178,11 @@ impl Node {
     ///
     /// The rest of the mesh knows within about a second.
     /// Messages that were sent earlier are not addressed to this inbox, unless it asks for a replay ([`Register::replay`]).
+    ///
+    /// A pattern such as `orders:*` subscribes to the multicasts and ordered messages of every role with that prefix, also of roles that are first used later.
+    /// The subscriber has a holder's promises for each of them, but gets no requests and no messages to one holder.
+    /// If several inboxes of a node match, each gets the message, and the node acknowledges it when all have taken it.
+    ///
     /// Cancel safe: if the future is dropped, the role is given up again.
     ///
     /// # Errors

@@ -100,11 +100,7 @@ impl Node {
         &self,
         role: impl AsRef<str>,
     ) -> Result<TypedInbox<T>, RegisterError> {
-        Ok(TypedInbox {
-            inbox: self.register(role).await?,
-            large: None,
-            marker: PhantomData,
-        })
+        Ok(self.register(role).await?.of())
     }
 }
 

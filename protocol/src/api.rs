@@ -2,6 +2,7 @@
 
 pub(crate) mod config;
 pub(crate) mod error;
+pub(crate) mod headers;
 pub(crate) mod mode;
 
 use std::net::SocketAddr;
@@ -9,6 +10,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Event as MembershipEvent, NodeId, RoleName};
 
+use crate::api::headers::Headers;
 use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
 
@@ -131,6 +133,15 @@ pub enum Output {
         /// The delivery.
         delivery: Delivery,
     },
+    /// Put a delivery into the inbox of a pattern.
+    DeliverMatch {
+        /// The inbox.
+        inbox: InboxId,
+        /// The role that the delivery concerns, without a scope.
+        role: RoleName,
+        /// The delivery.
+        delivery: Box<Delivery>,
+    },
     /// Report an event to the program or the log.
     Event(Event),
 }
@@ -211,6 +222,12 @@ pub(crate) enum TicketKind {
     },
     /// The multicasts up to `upto` of one of this node's flows.
     Own { flow: FlowId, upto: u64 },
+    /// One inbox's part of a flow's delivery, on a node whose inboxes may share flows.
+    Part {
+        key: FlowKey,
+        number: u64,
+        inbox: InboxId,
+    },
     /// A call that occupies `bytes` of its inbox.
     Call {
         inbox: InboxId,
@@ -237,6 +254,23 @@ pub struct ReplyTo {
     pub call: CallId,
 }
 
+/// The content of a call or of a reply.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Payload {
+    /// The payload itself.
+    pub bytes: Bytes,
+    /// Its headers.
+    pub headers: Headers,
+}
+
+impl From<Bytes> for Payload {
+    #[inline]
+    fn from(bytes: Bytes) -> Self {
+        let headers = Headers::new();
+        Payload { bytes, headers }
+    }
+}
+
 /// An item for an inbox.
 #[derive(Clone, Debug)]
 pub enum Delivery {
@@ -261,6 +295,8 @@ pub enum Delivery {
         wants_reply: bool,
         /// The payload.
         payload: Bytes,
+        /// The headers.
+        headers: Headers,
         /// To be handed back when the program has taken the call.
         ticket: Ticket,
     },
@@ -277,6 +313,8 @@ pub enum Delivery {
         large: FlowId,
         /// The payload's length in bytes, if the origin knows it.
         length: Option<u64>,
+        /// The message's headers.
+        headers: Headers,
         /// To be handed back when the program has taken the announcement.
         ticket: Ticket,
     },
@@ -426,7 +464,7 @@ pub enum Refusal {
 pub enum Event {
     /// The mesh changed.
     Membership(Box<MembershipEvent>),
-    /// The holders of a role changed, as seen by this node.
+    /// The holders of a role, or the subscribers of a pattern, changed, as seen by this node.
     Holders(RoleName),
     /// A call ended, or one holder's part of a request to all did.
     Answered {
@@ -436,6 +474,8 @@ pub enum Event {
         node: Option<NodeId>,
         /// The outcome.
         answer: Answer,
+        /// The headers of a reply.
+        headers: Headers,
         /// Whether this is the last answer to the call.
         last: bool,
     },

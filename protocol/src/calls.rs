@@ -11,11 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
 use std::time::Duration;
 
-use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 use siphasher::sip::SipHasher13;
 
-use crate::api::{CallId, CallKind, Origin, Pick, ReplyTo, Target};
+use crate::api::{CallId, CallKind, Origin, Payload, Pick, ReplyTo, Target};
 use crate::link::session::Recipient;
 
 /// The calls of this node that are outstanding.
@@ -58,7 +57,7 @@ pub(crate) enum Kind {
 pub(crate) struct SingleCall {
     pub(crate) target: Target,
     pub(crate) kind: CallKind,
-    pub(crate) payload: Bytes,
+    pub(crate) payload: Payload,
     /// The holder to which the call was sent, and its incarnation.
     pub(crate) at: Recipient,
     /// The number of the call's frame in the session with that holder; `None` if the holder is this node itself.
@@ -522,7 +521,7 @@ mod calls_tests {
         let all = holders(5);
         let mut moved = 0;
         for key in 0..200u32 {
-            let pick = Pick::Sticky(Bytes::copy_from_slice(&key.to_le_bytes()));
+            let pick = Pick::Sticky(key.to_le_bytes().to_vec().into());
             let mut choose =
                 |holders: &[_]| calls.choose(Time::ZERO, &role, &pick, holders.iter().copied());
             let before = choose(&all).expect("there are holders");

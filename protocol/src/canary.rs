@@ -57,6 +57,18 @@ rolecast_membership::canaries! {
     /// An inbox is told that the first live message is a replayed one.
     ReplayOverLive,
 
+    // Patterns and headers.
+    /// Only one of a node's matching inboxes gets a multicast.
+    SecondInboxSkipped,
+    /// A batch counts as taken as soon as one of the inboxes that got it has taken it.
+    TakenByFastestInbox,
+    /// An inbox that joins a flow which its node already receives is not told where it begins.
+    LateInboxUntold,
+    /// A pattern subscriber is handed requests to all holders.
+    SubscriberAsked,
+    /// Messages that are replayed, or kept for a lagging member, lose their headers.
+    KeptWithoutHeaders,
+
     // Receiving.
     /// A forwarded duplicate is delivered again.
     DuplicateDelivered,

@@ -1,22 +1,28 @@
 //! The state that all parts of the engine share: this node's identity, its view of the mesh, its links, and the queues of outputs and notices.
 
+pub(crate) mod fan_out;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
 use rand::rngs::ChaCha8Rng;
 use rolecast_membership::{Epoch, Identity, Membership, NodeId, Time};
 
 use crate::api::config::Limits;
 use crate::api::{
-    Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Output, Seq, Started,
+    Delivery, Event, FlowId, InboxId, LagReason, Lagged, LargeEnd, Origin, Output, Refusal, Seq,
+    Started, Ticket,
 };
 use crate::canary::planted;
+use crate::context::fan_out::FanOut;
+use crate::group::patterns::Outlet;
 use crate::group::{Group, is_over};
 use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame};
 use crate::link::{LinkLayer, Links};
-use crate::wire::FlowKey;
 use crate::wire::batch::Batch;
+use crate::wire::{DataHead, FlowKey, WireAnswer};
 
 /// The state that all parts of the engine share.
 ///
@@ -27,6 +33,7 @@ pub(crate) struct Context {
     pub(crate) rng: ChaCha8Rng,
     pub(crate) lifecycle: Lifecycle,
     pub(crate) group: Group,
+    pub(crate) fan_out: FanOut,
     pub(crate) links: Links,
     /// What the driver has to carry out.
     pub(crate) out: VecDeque<Output>,
@@ -58,6 +65,8 @@ pub(crate) enum Notice {
     Requested(Origin, Box<Batch>),
     /// The origin of a flow has readmitted this node, which therefore skips messages.
     Readmitted(FlowKey),
+    /// Every inbox has taken its part of a delivery.
+    Taken(Ticket),
 }
 
 /// The time of the next tick, and the progress of a shutdown.
@@ -91,6 +100,7 @@ impl Context {
                 drained: false,
             },
             group: Group::new(membership),
+            fan_out: FanOut::default(),
             out: VecDeque::new(),
             notices: VecDeque::new(),
         }
@@ -161,14 +171,25 @@ impl Context {
         theirs.map_or(own, |theirs| theirs.min(own))
     }
 
-    pub(crate) fn cut_reader_short(&mut self, inbox: InboxId, origin: Origin, flow: FlowId) {
+    /// Refuses the requests in a batch that has no holder's inbox to go to.
+    pub(crate) fn refuse_requests(&mut self, Origin { node, epoch }: Origin, batch: &Batch) {
+        for call in batch.requests() {
+            let head = DataHead::Answer {
+                call: call.0,
+                answer: WireAnswer::Refused(Refusal::NotHolder),
+            };
+            self.push(Recipient { node, epoch }, &head, Bytes::new(), Cargo::Plain);
+        }
+    }
+
+    pub(crate) fn cut_reader_short(&mut self, inbox: &Outlet, origin: Origin, flow: FlowId) {
         let end = LargeEnd::CutShort;
-        self.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
+        self.deliver_to(inbox, Delivery::LargeEnd { origin, flow, end });
     }
 
     /// Tells an inbox at which message a flow starts for it, unless that is message 1 and nothing is replayed.
     /// `replayed` is the number of messages from `start` on that were sent before the inbox existed.
-    pub(crate) fn report_start(&mut self, inbox: InboxId, key: FlowKey, start: u64, replayed: u64) {
+    pub(crate) fn report_start(&mut self, inbox: &Outlet, key: FlowKey, start: u64, replayed: u64) {
         if (start > 1 || replayed > 0) && !planted!(StartUnreported) {
             let replayed = match planted!(ReplayUntold) {
                 true => 0,
@@ -180,12 +201,12 @@ impl Context {
                 first: Seq(start),
                 replayed,
             };
-            self.deliver(inbox, Delivery::Started(started));
+            self.deliver_to(inbox, Delivery::Started(started));
         }
     }
 
     /// Tells an inbox which messages it missed while it was evicted, and where the flow continues.
-    pub(crate) fn report_lag(&mut self, inbox: InboxId, key: FlowKey, first: u64, last: u64) {
+    pub(crate) fn report_lag(&mut self, inbox: &Outlet, key: FlowKey, first: u64, last: u64) {
         if first > last || planted!(LaggedUnreported) {
             return;
         }
@@ -196,14 +217,14 @@ impl Context {
             last: Seq(last),
             reason: LagReason::Evicted,
         };
-        self.deliver(inbox, Delivery::Lagged(lagged));
+        self.deliver_to(inbox, Delivery::Lagged(lagged));
         self.report_start(inbox, key, last + 1, 0);
     }
 
     /// Tells an inbox which messages were superseded by later ones with the same keys.
     pub(crate) fn report_superseded(
         &mut self,
-        inbox: InboxId,
+        inbox: &Outlet,
         key: FlowKey,
         first: u64,
         last: u64,
@@ -218,7 +239,7 @@ impl Context {
             last: Seq(last),
             reason: LagReason::Superseded,
         };
-        self.deliver(inbox, Delivery::Lagged(lagged));
+        self.deliver_to(inbox, Delivery::Lagged(lagged));
     }
 }
 

@@ -18,6 +18,7 @@
 
 mod commands;
 mod frames;
+mod inboxes;
 mod may;
 mod mesh;
 mod stop;
@@ -182,6 +183,7 @@ impl Engine {
             TicketKind::Flow { key, upto, bytes } => {
                 self.receiver.on_taken(&mut self.cx, now, key, upto, bytes);
             }
+            TicketKind::Part { key, number, inbox } => self.cx.on_part_taken(key, number, inbox),
             TicketKind::Call { inbox, bytes, from } => {
                 self.calls.pending.on_taken(&from);
                 if let Some(inbox) = self.cx.group.inboxes.get_mut(&inbox) {
@@ -256,6 +258,11 @@ impl Engine {
         sender.end_leaving(cx, now);
         repair::missing::notify_lagging(cx, receiver);
         receiver.tick(cx, now);
+        let me = cx.me.id;
+        cx.fan_out.retain_flows(|key| match key.origin == me {
+            true => sender.flows.contains_key(&key.flow),
+            false => receiver.flows.contains_key(&key),
+        });
         self.route_notices(now);
         self.expire_unconfirmed_peers(now);
         // Idle links are closed last, because the steps above may send over a link, and the peer would close it before reading those frames.
@@ -333,6 +340,7 @@ impl Engine {
                         calls.on_request_delivered(cx, to, RequestLocation::Application);
                     }
                 }
+                Notice::Taken(ticket) => self.on_consumed(now, ticket),
                 Notice::Readmitted(key) => {
                     ordering.on_readmitted(cx, sender, receiver, now, key);
                 }

@@ -1,5 +1,6 @@
 //! The live members, and the holders of each role.
 
+pub(crate) mod patterns;
 pub(crate) mod scope;
 
 use std::collections::BTreeMap;
@@ -7,6 +8,7 @@ use std::collections::BTreeMap;
 use rolecast_membership::{Epoch, Membership, NodeId, Registration, RoleName, Time};
 
 use crate::api::error::TakeUpError;
+use crate::api::headers::Filter;
 use crate::api::{InboxId, Origin};
 use crate::canary::planted;
 use crate::wire::FlowKey;
@@ -15,13 +17,19 @@ use crate::wire::dest_set::DestMember;
 /// The mesh as this node sees it: the live members and the holders of each role.
 pub(crate) struct Group {
     pub(crate) membership: Membership,
-    /// The roles that this node holds.
+    /// The roles that this node holds, and the patterns to which it subscribes.
     pub(crate) roles: BTreeMap<RoleName, OwnRole>,
     pub(crate) inboxes: BTreeMap<InboxId, Inbox>,
     pub(crate) last_inbox: u64,
     /// The holders of each role among the live members and this node.
-    pub(crate) holders: BTreeMap<RoleName, BTreeMap<NodeId, (Epoch, Registration)>>,
+    holders: Registrations,
+    /// The same for the subscribers of each pattern.
+    subscribers: Registrations,
+    /// Whether this node has ever had an inbox with a pattern or a filter.
+    pub(crate) fans_out: bool,
 }
+
+type Registrations = BTreeMap<RoleName, BTreeMap<NodeId, (Epoch, Registration)>>;
 
 /// A holder of a role, as a destination set names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +53,7 @@ pub(crate) struct OwnRole {
 #[derive(Debug)]
 pub(crate) struct Inbox {
     pub(crate) role: RoleName,
+    pub(crate) filter: Filter,
     /// Bytes of calls that the application has not taken.
     pub(crate) call_bytes: usize,
 }
@@ -57,6 +66,8 @@ impl Group {
             inboxes: BTreeMap::new(),
             last_inbox: 0,
             holders: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
+            fans_out: false,
         }
     }
 
@@ -66,17 +77,20 @@ impl Group {
         now: Time,
         role: &RoleName,
         replay: u32,
+        filter: Filter,
     ) -> Result<OwnRole, TakeUpError> {
         if self.roles.contains_key(role) {
             return Err(TakeUpError::Held);
         }
         let registration = self.membership.take_up_with(now, role.clone(), replay)?;
+        self.fans_out |= role.is_pattern() || !filter.is_empty();
         self.last_inbox += 1;
         let inbox = InboxId(self.last_inbox);
         self.inboxes.insert(
             inbox,
             Inbox {
                 role: role.clone(),
+                filter,
                 call_bytes: 0,
             },
         );
@@ -103,21 +117,47 @@ impl Group {
         epoch: Epoch,
         registration: Registration,
     ) -> bool {
-        let holders = self.holders.entry(role.clone()).or_default();
+        let holders = self.table_of(role).entry(role.clone()).or_default();
         let entry = (epoch, registration);
         holders.insert(node, entry) != Some(entry)
     }
 
     /// Records that a node does not hold a role; returns whether it did.
     pub(crate) fn delete_holder(&mut self, role: &RoleName, node: NodeId) -> bool {
-        let Some(holders) = self.holders.get_mut(role) else {
+        let table = self.table_of(role);
+        let Some(holders) = table.get_mut(role) else {
             return false;
         };
         let held = holders.remove(&node).is_some();
         if holders.is_empty() {
-            self.holders.remove(role);
+            table.remove(role);
         }
         held
+    }
+
+    fn table_of(&mut self, role: &RoleName) -> &mut Registrations {
+        match role.is_pattern() {
+            true => &mut self.subscribers,
+            false => &mut self.holders,
+        }
+    }
+
+    /// The roles and patterns that a node has registered.
+    pub(crate) fn registered_by(&self, node: NodeId) -> Vec<RoleName> {
+        let all = self.holders.iter().chain(&self.subscribers);
+        let own = all.filter(|(_, holders)| holders.contains_key(&node));
+        own.map(|(role, _)| role.clone()).collect()
+    }
+
+    /// Moves a node's registrations to its next incarnation.
+    pub(crate) fn renew(&mut self, node: NodeId, renewed: Epoch) {
+        let all = self
+            .holders
+            .values_mut()
+            .chain(self.subscribers.values_mut());
+        for (epoch, _) in all.filter_map(|holders| holders.get_mut(&node)) {
+            *epoch = renewed;
+        }
     }
 
     /// Whether the incarnation that `member` names is alive.
@@ -147,7 +187,7 @@ impl Group {
             .knows_incarnation(incarnation.node, incarnation.epoch)
     }
 
-    /// The holders of a role as a destination set names them.
+    /// The holders of a role, without pattern subscribers.
     pub(crate) fn holders_of(&self, role: &RoleName) -> Vec<Holder> {
         if role.is_pattern() {
             return self.holders_of_any(role);

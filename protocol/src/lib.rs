@@ -29,10 +29,13 @@ pub use crate::api::config::{Config, Limits};
 pub use crate::api::error::{
     CallError, ChunkError, MulticastError, OpenFlowError, ReplyError, TakeUpError,
 };
+pub use crate::api::headers::{
+    Filter, HEADER_BYTES_MAX, HEADERS_MAX, HeaderError, Headers, HeadersIter,
+};
 pub use crate::api::mode::{Dissemination, Mode, Order, SlowMembers};
 pub use crate::api::{
     Answer, CallId, CallKind, CloseReason, Delivery, Event, FlowId, Gap, InboxId, Input, LagReason,
-    Lagged, LargeEnd, LinkId, Origin, Output, Pick, Reach, Refusal, ReplyTo, Seq, Started,
+    Lagged, LargeEnd, LinkId, Origin, Output, Payload, Pick, Reach, Refusal, ReplyTo, Seq, Started,
     StreamKind, Target, Ticket,
 };
 #[cfg(feature = "canaries")]

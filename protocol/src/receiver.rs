@@ -472,7 +472,7 @@ impl FlowIn {
     /// The message up to which this member waits for nothing.
     /// A member without an inbox retains batches only for other members, so the holes between them are no loss.
     pub(crate) fn awaits_nothing_upto(&self) -> u64 {
-        match self.inbox() {
+        match self.inbox {
             Some(_) => self.marks.watermark,
             None => {
                 let behind_holes = !self.sack_ranges().is_empty();
@@ -484,7 +484,7 @@ impl FlowIn {
 
     /// The ranges that this member has beyond its holes, if it has holes but no inbox that waits for them.
     pub(crate) fn ranges_beyond_holes(&self) -> Option<Vec<Span>> {
-        let misses = self.inbox().is_none() && self.awaits_nothing_upto() > self.held();
+        let misses = !self.has_inbox() && self.awaits_nothing_upto() > self.held();
         misses.then(|| self.sack_ranges())
     }
 
@@ -569,7 +569,8 @@ mod tests {
         };
         let mut flow = FlowIn::new(key, mode, &member, 1);
         let role = "r".parse().expect("a role");
-        flow.bind(&role, Some(InboxId(1)));
+        let inbox = InboxId(1);
+        flow.bind(Some(&crate::group::patterns::Outlet { role, inbox }));
         flow
     }
 

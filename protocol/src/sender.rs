@@ -99,6 +99,8 @@ pub(crate) struct FlowOut {
     eviction: Eviction,
     /// Recent messages, kept for replay to members that join later.
     history: History,
+    /// The last message that was delivered to this node itself.
+    delivered_own: u64,
     /// The state of the large payload, if this flow carries the chunks of one.
     pub(crate) large: Option<Outgoing>,
 }
@@ -155,6 +157,7 @@ impl FlowOut {
             refused: false,
             eviction: Eviction::default(),
             history: History::default(),
+            delivered_own: 0,
             large: None,
         }
     }
@@ -391,6 +394,12 @@ impl FlowOut {
         let (_, member) = self.members.of_mut(node)?;
         let begins = !std::mem::replace(&mut member.begun, true);
         begins.then_some((member.start, member.replayed))
+    }
+
+    /// The last message that was delivered to this node itself, if it is a member.
+    pub(crate) fn handed_to_own_inbox(&self, me: NodeId) -> Option<u64> {
+        let (_, member) = self.members.of(me)?;
+        Some(if member.begun { self.delivered_own } else { 0 })
     }
 
     /// The current members, as node and epoch.

@@ -281,6 +281,16 @@ pub(crate) fn encode_head(head: &DataHead) -> Bytes {
     }
 }
 
+/// Like [`encode_head`], with encoded headers as a last field, which release `49012fe` skips.
+#[inline]
+pub(crate) fn encode_head_with(head: &DataHead, headers: &str) -> Bytes {
+    if headers.is_empty() {
+        return encode_head(head);
+    }
+    let head = encode(&(head, headers));
+    [encode(&head.len()), head].concat().into()
+}
+
 /// Encodes a head whose length fits into one byte; `None` if it is longer.
 fn write_head<'a>(head: &DataHead, usual: &'a mut [u8; STACK_BUFFER_BYTES]) -> Option<&'a [u8]> {
     let (length, rest) = usual.split_first_mut()?;
@@ -337,14 +347,28 @@ fn split_head(frame: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Splits a data frame into head and body; `None` if it is malformed.
 pub(crate) fn decode_data(frame: &Bytes) -> Option<(DataHead, Bytes)> {
+    decode_with_headers(frame).map(|(head, _, body)| (head, body))
+}
+
+/// Like [`decode_data`], with the encoded headers between head and body. They are not validated.
+#[inline]
+pub(crate) fn decode_with_headers(frame: &Bytes) -> Option<(DataHead, &[u8], Bytes)> {
     let (head, body) = split_head(frame)?;
-    let head = match control_tag(head)? {
-        // What follows the known fields is of later versions.
-        ..RELAY_TAG => postcard::take_from_bytes(head).ok()?.0,
-        RELAY_TAG => DataHead::Relay(RelayHead::decode(head)?),
-        _ => return Some((DataHead::Later, Bytes::new())),
+    let (head, rest) = match control_tag(head)? {
+        ..RELAY_TAG => postcard::take_from_bytes(head).ok()?,
+        RELAY_TAG => (DataHead::Relay(RelayHead::decode(head)?), &[][..]),
+        _ => return Some((DataHead::Later, &[], Bytes::new())),
     };
-    Some((head, frame.slice(frame.len() - body.len()..)))
+    let headers = match head {
+        DataHead::Batch { .. } | DataHead::Call { .. } | DataHead::Answer { .. }
+            if !rest.is_empty() =>
+        {
+            // What follows the headers is of later versions.
+            postcard::take_from_bytes(rest).ok()?.0
+        }
+        _ => &[][..],
+    };
+    Some((head, headers, frame.slice(frame.len() - body.len()..)))
 }
 
 fn encode<T: Serialize>(value: &T) -> Bytes {

@@ -95,7 +95,7 @@ impl Pair {
                 self.inputs.push_back((place, Input::Consumed { ticket }));
             }
             Output::Close { reason, .. } => panic!("both keep to the protocol: {reason:?}"),
-            Output::Dial { .. } | Output::Event(_) => {}
+            Output::Dial { .. } | Output::DeliverMatch { .. } | Output::Event(_) => {}
         }
     }
 

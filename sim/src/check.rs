@@ -403,6 +403,7 @@ impl ReferenceModel {
                 node,
                 answer,
                 last,
+                ..
             } => {
                 let by_program = match answer {
                     Answer::Taken | Answer::Reply(_) | Answer::Refused(Refusal::Dropped) => true,

@@ -20,12 +20,12 @@ use super::elector_role;
 use super::feeds::{Feed, Feeds, register_role};
 use super::orders::{Order, OrderQueue};
 use super::unique::{Lease, LeaseEnd, LeaseEvents, LostReason, OwnerState, Ownership};
-use crate::Inbox;
 use crate::error::{LEASE_REFUSED, RegisterError};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::future_set::FutureSet;
 use crate::runtime::{decode, encode};
+use crate::{Filter, Inbox};
 
 /// How long a closing node waits for the electors to confirm its releases.
 const RELEASED_WITHIN: Duration = Duration::from_secs(1);
@@ -605,7 +605,14 @@ impl Claims {
         });
         let core = self.core.clone();
         self.registering.push(async move {
-            let inbox = register_role(&core, grant.role.base(), 0, FIRST_POSITION_WITHIN).await;
+            let inbox = register_role(
+                &core,
+                grant.role.base(),
+                0,
+                Filter::new(),
+                FIRST_POSITION_WITHIN,
+            )
+            .await;
             Registered {
                 role: grant.role,
                 lease,

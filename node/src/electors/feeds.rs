@@ -10,10 +10,10 @@ use rolecast_quorum::{Delivery, Receiver};
 use tokio::sync::{mpsc, oneshot};
 
 use super::agent::AgentCommand;
-use crate::Inbox;
 use crate::error::RegisterError;
 use crate::node::layer::{Core, OrderedSink, OrderedWindow};
 use crate::runtime::clock::deadline_in;
+use crate::{Filter, Inbox};
 
 /// The most bytes of ordered messages in one inbox. The program has to take some before more are fetched.
 const WAITING_BYTES_MAX: usize = 4 << 20;
@@ -25,6 +25,7 @@ pub(super) async fn register_role(
     core: &Core,
     role: RoleName,
     replay: u32,
+    filter: Filter,
     begun_within: Duration,
 ) -> Result<Inbox, RegisterError> {
     let (begun, begins) = oneshot::channel();
@@ -47,7 +48,7 @@ pub(super) async fn register_role(
         let deadline = deadline_in(patience);
         let _ = core.timeout_at(deadline, begins).await;
     }
-    let result = core.hold(role.clone(), replay).await;
+    let result = core.hold_matching(role.clone(), replay, filter).await;
     // A closed node gets no messages.
     let _ = match &result {
         Ok(inbox) => agent.send(AgentCommand::Attach {
@@ -194,7 +195,9 @@ impl Feeds {
     /// Passes a delivery to its inbox.
     pub(super) fn deliver(&mut self, now: Time, receiver: &mut Receiver, delivery: Delivery) {
         let role = match &delivery {
-            Delivery::Begins(role, _) | Delivery::Missed(role, _) => role,
+            Delivery::Begins(role, _) | Delivery::Missed(role, _) | Delivery::Match(role, _) => {
+                role
+            }
             Delivery::Messages(ordered, _) => &ordered.channel,
         };
         let role = role.clone();
@@ -254,7 +257,8 @@ fn deliver(feed: &Feed, delivery: Delivery) -> bool {
             window.bytes.fetch_add(bytes, Ordering::AcqRel);
             feed.sink.deliver(ordered, known, window)
         }
-        Delivery::Missed(_, positions) => feed.sink.report_missed(positions),
+        Delivery::Missed(role, positions) => feed.sink.report_missed(role, positions),
+        Delivery::Match(_, delivery) => deliver(feed, *delivery),
         Delivery::Begins(..) => feed.sink.is_open(),
     }
 }

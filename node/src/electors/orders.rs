@@ -11,12 +11,14 @@ use rolecast_membership::{Epoch, RoleName, Time};
 use rolecast_quorum::{AppendOutcome, BatchBuilder, BatchId, Claimant};
 use tokio::sync::oneshot;
 
+use crate::Headers;
 use crate::error::{NotSent, SendError, Unknown};
 
 /// A message that waits for its position.
 pub(crate) struct Order {
     pub(crate) channel: RoleName,
     pub(crate) payload: Bytes,
+    pub(crate) headers: Headers,
     /// Set if the sender may withdraw the message.
     pub(crate) stage: Option<Arc<Stage>>,
     pub(crate) done: oneshot::Sender<Result<u64, SendError>>,
@@ -89,6 +91,7 @@ impl OrderQueue {
         {
             if order.stage.is_none_or(|stage| stage.send()) {
                 batch.push(&order.payload);
+                batch.set_headers(order.headers.encoded().as_bytes());
                 done.push(order.done);
                 cost += order.cost as usize;
                 channel.get_or_insert(order.channel);

@@ -45,10 +45,7 @@ pub(super) async fn ask_until(core: &Core, query: &Query, deadline: Instant) -> 
     loop {
         for seat in core.electors().seats() {
             let within = deadline.min(deadline_in(ANSWERED_WITHIN + core.electors().timing.slack));
-            let request = Request {
-                query: query.clone(),
-                forward: true,
-            };
+            let request = Request::new(query.clone(), true);
             // A legacy elector forwards nothing, but this loop reaches the leader too.
             match ask(core, seat, request, within).await {
                 None
@@ -81,8 +78,8 @@ pub(crate) async fn wait_for_owner(core: &Core, role: &RoleName, deadline: Insta
         if !is_claimed {
             return false;
         }
-        let holders = timeout_at(deadline, channel.holders()).await;
-        let holders = holders.ok().and_then(Result::ok).unwrap_or_default();
+        let holders = timeout_at(deadline, channel.callable()).await;
+        let holders = holders.unwrap_or_default();
         if grant.is_some_and(|grant| holders.contains(&grant.client.node)) {
             return true;
         }

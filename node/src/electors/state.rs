@@ -13,10 +13,10 @@ use super::feeds::register_role;
 use super::local::LocalElector;
 use super::queries::wait_for_owner;
 use super::seat_of;
-use crate::Inbox;
 use crate::error::{ClosedReason, RegisterError};
 use crate::node::layer::{BoxFuture, Consensus, Core, Occupancy};
 use crate::runtime::watch;
+use crate::{Filter, Inbox};
 
 /// Bytes of messages that may wait for their positions.
 const ORDER_PERMITS_BYTES: usize = 8 << 20;
@@ -110,8 +110,15 @@ impl Consensus for Electors {
         core: &'a Core,
         role: RoleName,
         replay: u32,
+        filter: Filter,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>> {
-        Box::pin(register_role(core, role, replay, FIRST_POSITION_WITHIN))
+        Box::pin(register_role(
+            core,
+            role,
+            replay,
+            filter,
+            FIRST_POSITION_WITHIN,
+        ))
     }
 
     fn await_owner<'a>(

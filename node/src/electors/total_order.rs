@@ -15,10 +15,10 @@ use tokio::sync::oneshot;
 use super::agent::AgentCommand;
 use super::orders::{Order, Stage};
 use super::queries::may_have_electors;
-use crate::Channel;
 use crate::error::{NotSent, SendError, Unknown};
-use crate::node::layer::Core;
+use crate::node::layer::{Core, Draft, header_setters};
 use crate::runtime::clock::deadline_in;
+use crate::{Channel, Headers};
 
 impl Channel {
     /// The same channel with one order for the messages of all senders.
@@ -76,6 +76,7 @@ impl TotalOrder {
         OrderedMulticast {
             channel: self,
             payload: payload.into(),
+            headers: Draft::EMPTY,
             timeout: None,
         }
     }
@@ -107,10 +108,13 @@ impl fmt::Debug for TotalOrder {
 pub struct OrderedMulticast<'a> {
     channel: &'a TotalOrder,
     payload: Bytes,
+    headers: Draft,
     timeout: Option<Duration>,
 }
 
 impl<'a> OrderedMulticast<'a> {
+    header_setters!(headers);
+
     /// Gives up after this time; without it, the multicast waits until a majority of the electors is in reach.
     pub fn timeout(self, timeout: Duration) -> Self {
         OrderedMulticast {
@@ -128,12 +132,16 @@ impl<'a> OrderedMulticast<'a> {
         let role = self.channel.ordered_role().ok();
         let role = role.filter(|role| is_usual && !core.is_startable(role));
         if let Some(channel) = role
-            && let Some(cost) = core.electors().try_reserve_order(self.payload.len())
+            && let Ok(headers) = self.headers.get()
+            && let Some(cost) = core
+                .electors()
+                .try_reserve_order(self.payload.len() + headers.encoded().len())
         {
             let (done, position) = oneshot::channel();
             let order = Order {
                 channel,
                 payload: self.payload,
+                headers: headers.clone(),
                 stage: None,
                 done,
                 cost,
@@ -152,12 +160,13 @@ impl<'a> OrderedMulticast<'a> {
         if bytes > max {
             return Err(NotSent::TooLarge { bytes, max }.into());
         }
+        let headers = self.headers.get().map_err(NotSent::from)?.clone();
         let stage = Arc::new(Stage::default());
         let send = async {
             if core.is_startable(&role) {
                 Box::pin(core.ensure_holder(role.clone())).await;
             }
-            send_if_possible(core, role, self.payload, &stage).await
+            send_if_possible(core, role, self.payload, headers, &stage).await
         };
         let position = match self.timeout {
             None => send.await,
@@ -180,9 +189,10 @@ async fn send_if_possible(
     core: &Core,
     channel: RoleName,
     payload: Bytes,
+    headers: Headers,
     stage: &Arc<Stage>,
 ) -> Result<u64, SendError> {
-    let mut sent = pin!(send(core, channel, payload, Arc::clone(stage)));
+    let mut sent = pin!(send(core, channel, payload, headers, Arc::clone(stage)));
     tokio::select! {
         // The message takes its place in the order before the first wait.
         biased;
@@ -201,14 +211,19 @@ async fn send(
     core: &Core,
     channel: RoleName,
     payload: Bytes,
+    headers: Headers,
     stage: Arc<Stage>,
 ) -> Result<u64, SendError> {
-    let cost = core.electors().reserve_order(payload.len()).await;
+    let cost = core
+        .electors()
+        .reserve_order(payload.len() + headers.encoded().len())
+        .await;
     let cost = cost.ok_or_else(|| NotSent::Closed(core.closed_reason()))?;
     let (done, position) = oneshot::channel();
     let order = Order {
         channel,
         payload,
+        headers,
         stage: Some(Arc::clone(&stage)),
         done,
         cost,

@@ -435,7 +435,7 @@ fn allows(may: &May, query: &Query) -> bool {
             Action::Claim(role) | Action::Release(role) => may.hold(role),
             Action::Append { channel, .. } => may.send_to(channel),
         },
-        Query::Listen(listen) => listen.channels.iter().all(|(role, _)| may.hold(role)),
+        Query::Listen(listen) => listen.names().all(|role| may.hold(role)),
         Query::Recover(_) => may.is_all(),
         Query::Register { .. }
         | Query::Renew(_)

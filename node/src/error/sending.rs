@@ -3,7 +3,7 @@
 use std::io;
 
 use rolecast_membership::{NodeId, RoleNameError};
-use rolecast_protocol::{CallError, MulticastError, Refusal};
+use rolecast_protocol::{CallError, HeaderError, MulticastError, Refusal};
 
 use super::{ClosedReason, Forbidden, refusal_text};
 use super::{JoinError, NO_ELECTORS};
@@ -197,6 +197,9 @@ pub enum NotSent {
     /// The node is closed.
     #[error(transparent)]
     Closed(#[from] ClosedReason),
+    /// A header is invalid, or there are too many.
+    #[error(transparent)]
+    Header(#[from] HeaderError),
 }
 
 impl From<Forbidden> for NotSent {

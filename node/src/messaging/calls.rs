@@ -16,7 +16,7 @@ pub(crate) mod responder;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use rolecast_protocol::{Answer as EngineAnswer, CallId, Origin};
+use rolecast_protocol::{Answer as EngineAnswer, CallId, Headers, Origin};
 use tokio::sync::oneshot;
 
 use crate::error::NotSent;
@@ -38,6 +38,7 @@ pub(crate) struct CallResult {
     /// The incarnation of the holder, if the call reached one.
     pub(crate) at: Option<Origin>,
     pub(crate) answer: EngineAnswer,
+    pub(crate) headers: Headers,
 }
 
 /// Where the result of a call goes.

@@ -315,6 +315,7 @@ impl Channel {
     }
 
     /// Waits until at least `holders` nodes hold the role, as seen by this node; resolves to how many do.
+    /// Pattern subscribers count, unless [`WaitForHolders::without_subscribers`] says otherwise.
     ///
     /// Cancel safe: it only waits.
     ///
@@ -324,6 +325,7 @@ impl Channel {
         WaitForHolders {
             channel: self,
             wanted: holders,
+            counts_subscribers: true,
             timeout: None,
         }
     }

@@ -21,6 +21,7 @@ use crate::runtime::watch;
 
 impl Channel {
     /// The nodes to which a message over this channel would go at this moment, in this node's view, sorted by id.
+    /// They include the subscribers of matching patterns, which get multicasts only.
     /// Cancel safe: it only reads.
     ///
     /// # Errors
@@ -211,6 +212,7 @@ pub struct WaitForHolders<'a> {
     pub(crate) channel: &'a Channel,
     pub(crate) wanted: usize,
     pub(crate) timeout: Option<Duration>,
+    pub(crate) counts_subscribers: bool,
 }
 
 impl WaitForHolders<'_> {
@@ -222,10 +224,20 @@ impl WaitForHolders<'_> {
         }
     }
 
+    /// Does not count pattern subscribers, which get multicasts only. Use this before a request or a message to one holder.
+    pub fn without_subscribers(self) -> Self {
+        WaitForHolders {
+            counts_subscribers: false,
+            ..self
+        }
+    }
+
     async fn run(self) -> Result<usize, WaitError> {
         let outbox = self.channel.outbox.as_ref().map_err(Clone::clone)?;
         let shared = &self.channel.shared;
-        let wait = outbox.role.wait_for(shared, self.wanted);
+        let wait = outbox
+            .role
+            .wait_for(shared, self.wanted, self.counts_subscribers);
         let Some(timeout) = self.timeout else {
             return tokio::select! {
                 biased;
@@ -240,7 +252,10 @@ impl WaitForHolders<'_> {
             Some(why) => WaitError::NotJoined(Box::new(why)),
             None => WaitError::TimedOut {
                 role: outbox.role.name.to_string(),
-                holders: outbox.role.holders().unwrap_or(0),
+                holders: match self.counts_subscribers {
+                    true => outbox.role.holders().unwrap_or(0),
+                    false => outbox.role.callable().unwrap_or(0),
+                },
                 wanted: self.wanted,
             },
         })

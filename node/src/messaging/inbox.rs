@@ -24,8 +24,8 @@ use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::RoleName;
 use rolecast_protocol::{
-    Delivery, FlowId, Gap, InboxId, Lagged, Messages, Origin, Refusal, ReplyTo, Seq, Started,
-    Ticket,
+    Delivery, Filter, FlowId, Gap, Headers, InboxId, Lagged, Messages, Origin, Refusal, ReplyTo,
+    Seq, Started, Ticket,
 };
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
@@ -77,6 +77,10 @@ pub struct Inbox {
     shared: Arc<Shared>,
     id: InboxId,
     role: RoleName,
+    /// The role that the item taken last concerns, if this is the inbox of a pattern.
+    matched: Option<RoleName>,
+    /// For ordered messages; the engine filters the others.
+    filter: Filter,
     queue: Arc<InboxQueue>,
     /// Whether the role is still to be given up.
     held: bool,
@@ -118,6 +122,8 @@ impl Inbox {
             shared,
             id,
             role,
+            matched: None,
+            filter: Filter::new(),
             queue,
             held: true,
             arrived,
@@ -137,6 +143,11 @@ impl Inbox {
         none
     }
 
+    pub(crate) fn filtered(mut self, filter: Filter) -> Self {
+        self.filter = filter;
+        self
+    }
+
     /// Ties the inbox of an owned role to its lease.
     pub(crate) fn leased(mut self, lease: Arc<dyn InboxLease>) -> Self {
         self.lease = Some(lease);
@@ -151,10 +162,19 @@ impl Inbox {
         &self.queue
     }
 
-    /// The role of this inbox.
+    /// The role or the pattern of this inbox.
     #[must_use]
     pub fn role(&self) -> &RoleName {
         &self.role
+    }
+
+    /// The role that the item taken last concerns.
+    ///
+    /// A pattern subscriber learns from this which role has a [gap](InboxItem::Gap), or has [started](InboxItem::Started), [lagged](InboxItem::Lagged) or [missed](InboxItem::Missed) messages.
+    /// It is the inbox's own role or pattern if the item concerns all of its roles.
+    #[must_use]
+    pub fn item_role(&self) -> &RoleName {
+        self.matched.as_ref().unwrap_or(&self.role)
     }
 
     /// The next item; `None` after the end.
@@ -193,7 +213,7 @@ impl Inbox {
     /// A program that pauses can watch this, and give the role up before it holds a sender back.
     pub fn unread_bytes(&mut self) -> usize {
         self.take_arrivals(&mut Context::from_waker(Waker::noop()));
-        let batches = self.arrived.iter().map(|arrival| match arrival {
+        let batches = self.arrived.iter().map(|arrival| match arrival.content() {
             Arrival::Delivery(Delivery::Messages { batch, .. }) => batch.cost_bytes(),
             _ => 0,
         });
@@ -307,6 +327,7 @@ impl Inbox {
                 self.ended = !std::task::ready!(self.queue.poll_take(cx, &mut self.arrived));
                 continue;
             };
+            self.matched = None;
             if let Some(item) = self.open(arrival) {
                 return Poll::Ready(Some(item));
             }
@@ -319,7 +340,7 @@ impl Inbox {
     pub(crate) fn gather_ahead(&mut self, cx: &mut Context<'_>) {
         self.take_arrivals(cx);
         for arrival in &self.arrived {
-            if let Arrival::Large(announced) = arrival {
+            if let Arrival::Large(announced) = arrival.content() {
                 announced.download.gather(&self.shared);
             }
         }
@@ -372,13 +393,18 @@ impl Inbox {
     /// The next message of the totally ordered batch that is being unpacked.
     fn next_in_order(&mut self) -> Option<Message> {
         let ordered = self.ordered.as_mut()?;
-        let Some(payload) = ordered.messages.next() else {
-            ordered.window.on_taken(ordered.bytes);
-            self.ordered = None;
-            return None;
+        let (payload, seq) = loop {
+            let Some(payload) = ordered.messages.next() else {
+                ordered.window.on_taken(ordered.bytes);
+                self.ordered = None;
+                return None;
+            };
+            let seq = ordered.next;
+            ordered.next.0 += 1;
+            if self.filter.is_empty() || self.filter.accepts(ordered.source.headers(Some(seq))) {
+                break (payload, seq);
+            }
         };
-        let seq = ordered.next;
-        ordered.next.0 += 1;
         Some(Message {
             payload,
             source: Arc::clone(&ordered.source),
@@ -398,7 +424,7 @@ impl Inbox {
                 ticket,
             }) => {
                 let addressing = Addressing::ToAll(flow);
-                let source = Arc::new(Source::new(&self.shared, origin, addressing, &self.role));
+                let source = self.source(origin, addressing, first, batch.headers().cloned());
                 let messages = batch.into_messages();
                 self.current = Some(CurrentBatch {
                     messages,
@@ -412,8 +438,9 @@ impl Inbox {
                 from,
                 wants_reply,
                 payload,
+                headers,
                 ticket,
-            }) => self.open_call(from, wants_reply, payload, ticket),
+            }) => self.open_call(from, wants_reply, payload, headers, ticket),
             Arrival::Delivery(Delivery::Gap(gap)) => Some(InboxItem::Gap(gap)),
             Arrival::Delivery(Delivery::Started(started)) => Some(InboxItem::Started(started)),
             Arrival::Delivery(Delivery::Lagged(lagged)) => Some(InboxItem::Lagged(lagged)),
@@ -433,6 +460,10 @@ impl Inbox {
                 self.open_ordered(&ordered, known, window);
                 None
             }
+            Arrival::Match(role, arrival) => {
+                self.matched = Some(role);
+                self.open(*arrival)
+            }
             Arrival::Missed(positions) => Some(InboxItem::Missed(positions)),
             Arrival::Closed(reason) => {
                 self.ended = true;
@@ -441,21 +472,30 @@ impl Inbox {
         }
     }
 
+    /// What the messages from `first` on have in common.
+    #[inline]
+    fn source(
+        &self,
+        origin: Origin,
+        addressing: Addressing,
+        first: Seq,
+        headers: Option<Arc<[Headers]>>,
+    ) -> Arc<Source> {
+        let source = Source::new(&self.shared, origin, addressing, self.item_role());
+        Arc::new(source.with_headers(first, headers))
+    }
+
     /// Turns a call into a message, unless the node is stopping and refuses the call.
     fn open_call(
         &self,
         from: ReplyTo,
         wants_reply: bool,
         payload: Bytes,
+        headers: Headers,
         ticket: Ticket,
     ) -> Option<InboxItem> {
         let addressing = Addressing::ToOne(from.call);
-        let source = Arc::new(Source::new(
-            &self.shared,
-            from.origin,
-            addressing,
-            &self.role,
-        ));
+        let source = self.source(from.origin, addressing, Seq(0), alone(headers));
         let mut responder = wants_reply.then(|| Responder::new(Arc::clone(&source), from.call));
         self.shared.consume(ticket);
         // The driver has refused the requests that were still queued, and another holder may already have this one.
@@ -481,12 +521,13 @@ impl Inbox {
             flow,
             seq,
             length,
+            headers,
             download,
             ticket,
         } = announced;
         self.shared.consume(ticket);
         let addressing = Addressing::ToAll(flow);
-        let source = Arc::new(Source::new(&self.shared, origin, addressing, &self.role));
+        let source = self.source(origin, addressing, seq, alone(headers));
         let reader = PayloadReader::new(Arc::clone(&source), download);
         LargeMessage {
             source,
@@ -508,14 +549,13 @@ impl Inbox {
         };
         let mut messages = ordered.batch.messages();
         (0..known).for_each(|_| drop(messages.next()));
+        // The electors carry headers without reading them.
+        let decode = |headers: Bytes| Headers::decode(&headers).unwrap_or_default();
+        let headers = Vec::from_iter(ordered.batch.headers().map(decode));
+        let headers = (!headers.is_empty()).then(|| headers.into());
         self.ordered = Some(OrderedBatch {
             messages,
-            source: Arc::new(Source::new(
-                &self.shared,
-                origin,
-                Addressing::InOrder,
-                &self.role,
-            )),
+            source: self.source(origin, Addressing::InOrder, Seq(ordered.first), headers),
             next: Seq(ordered.first + u64::from(known)),
             bytes: ordered.batch.len_bytes(),
             window,
@@ -662,8 +702,24 @@ pub(crate) enum Arrival {
     },
     /// The messages at these positions will not arrive.
     Missed(Range<u64>),
+    /// An arrival in the inbox of a pattern, with the role that it concerns.
+    Match(RoleName, Box<Arrival>),
     /// Nothing more will come, for this reason.
     Closed(ClosedReason),
+}
+
+impl Arrival {
+    fn content(&self) -> &Arrival {
+        match self {
+            Arrival::Match(_, arrival) => arrival,
+            arrival => arrival,
+        }
+    }
+}
+
+/// The list of headers for a message that comes alone.
+fn alone(headers: Headers) -> Option<Arc<[Headers]>> {
+    (!headers.is_empty()).then(|| [headers].into())
 }
 
 /// The announcement of a large payload, at its position among the messages.
@@ -672,6 +728,7 @@ pub(crate) struct Announced {
     pub(crate) flow: FlowId,
     pub(crate) seq: Seq,
     pub(crate) length: Option<u64>,
+    pub(crate) headers: Headers,
     pub(crate) download: Arc<Download>,
     pub(crate) ticket: Ticket,
 }
@@ -724,7 +781,7 @@ pub(crate) fn refuse(shared: &Shared, arrival: Arrival, is_kept: bool) {
             }
             announced.ticket
         }
-        Arrival::Ordered { .. } | Arrival::Missed(_) => return,
+        Arrival::Ordered { .. } | Arrival::Missed(_) | Arrival::Match(..) => return,
         Arrival::Closed(_) | Arrival::Delivery(_) => return,
     };
     if is_kept {

@@ -21,9 +21,10 @@ use std::{fmt, io};
 use bytes::{Buf, Bytes, BytesMut};
 use futures_core::Stream;
 use rolecast_membership::{Epoch, NodeId, RoleName};
-use rolecast_protocol::{FlowId, Seq, Ticket};
+use rolecast_protocol::{FlowId, Headers, Seq, Ticket};
 use tokio::io::{AsyncRead, ReadBuf};
 
+use crate::messaging::headers::header_getter;
 use crate::messaging::inbox::message::{Message, MessageId, Source};
 use crate::node::shared::Shared;
 
@@ -117,6 +118,14 @@ impl LargeMessage {
     #[must_use]
     pub fn role(&self) -> &RoleName {
         self.source.role()
+    }
+
+    header_getter!();
+
+    /// As [`Message::headers`].
+    #[must_use]
+    pub fn headers(&self) -> &Headers {
+        self.source.headers(self.seq)
     }
 
     /// As [`Message::id`].

@@ -31,8 +31,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_protocol::{
-    BATCH_BYTES_FULL, Batch, BatchBuilder, FlowId, LARGE_OPEN_MAX, Mode, SINGLE_BYTES_MIN, Seq,
-    SlowMembers,
+    BATCH_BYTES_FULL, Batch, BatchBuilder, FlowId, Headers, LARGE_OPEN_MAX, Mode, Payload,
+    SINGLE_BYTES_MIN, Seq, SlowMembers,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -40,6 +40,7 @@ use tokio::time::Instant;
 use crate::error::{ClosedReason, NotSent, SendError};
 use crate::messaging::calls::CallSlot;
 use crate::messaging::channel::Channel;
+use crate::messaging::headers::{Draft, header_setters};
 use crate::messaging::large::stream::MulticastStream;
 use crate::messaging::large::upload::{Announcement, Upload};
 use crate::messaging::multicast::receipt::Receipt;
@@ -78,6 +79,7 @@ pub struct Multicast<'a> {
     /// An error if the value could not be encoded.
     payload: Result<Bytes, NotSent>,
     key: Bytes,
+    headers: Draft,
     timeout: Option<Duration>,
 }
 
@@ -87,6 +89,7 @@ impl<'a> Multicast<'a> {
             channel,
             payload,
             key: Bytes::new(),
+            headers: Draft::EMPTY,
             timeout: None,
         }
     }
@@ -119,6 +122,8 @@ impl<'a> Multicast<'a> {
         }
     }
 
+    header_setters!(headers);
+
     /// Gives up when there was no room for this long, whatever the channel's [`SlowReceivers`](crate::SlowReceivers) says.
     /// With neither limit, the wait for a slow holder has no end.
     /// A payload that travels in chunks has to be completely in flight within this time.
@@ -133,9 +138,18 @@ impl<'a> Multicast<'a> {
         self.payload.as_ref().map_err(Clone::clone)
     }
 
+    #[inline]
+    fn checked_headers(&self) -> Result<&Headers, NotSent> {
+        Ok(self.headers.get()?)
+    }
+
     /// The room that the message takes until the engine has taken it.
     fn room_bytes(&self) -> usize {
-        self.payload.as_ref().map_or(0, Bytes::len) + self.key.len()
+        let headers = self
+            .headers
+            .get()
+            .map_or(0, |headers| headers.encoded().len());
+        self.payload.as_ref().map_or(0, Bytes::len) + self.key.len() + headers
     }
 }
 
@@ -193,6 +207,7 @@ impl<'a> Multicasting<'a> {
         }
         let shared = &channel.shared;
         check_key(&self.multicast.key)?;
+        self.multicast.checked_headers()?;
         let (bytes, max) = (self.multicast.payload()?.len(), shared.whole_bytes_max());
         if bytes > max && outbox.policy == SlowMembers::KeepLast {
             return Poll::Ready(Err(NotSent::TooLarge { bytes, max }.into()));
@@ -202,13 +217,19 @@ impl<'a> Multicasting<'a> {
         }
         let room = match &mut self.room {
             Some(room) => ready!(room.as_mut().poll(cx))?,
-            None => match try_reserve(outbox, self.multicast.room_bytes()) {
+            None => match try_reserve(shared, outbox, self.multicast.room_bytes()) {
                 Some(room) => room,
                 None => ready!(self.poll_wait(cx, outbox))?,
             },
         };
         let (payload, key) = (self.multicast.payload()?, &self.multicast.key);
-        let seq = outbox.push(shared, payload, key, room)?;
+        let seq = outbox.push(
+            shared,
+            payload,
+            key,
+            self.multicast.checked_headers()?,
+            room,
+        )?;
         Poll::Ready(Ok(Receipt::new(shared, outbox, seq)))
     }
 
@@ -218,10 +239,10 @@ impl<'a> Multicasting<'a> {
             channel, timeout, ..
         } = &self.multicast;
         let (channel, timeout) = (*channel, *timeout);
-        let payload = self.multicast.payload()?;
+        let (payload, headers) = (self.multicast.payload()?, self.multicast.checked_headers()?);
         let begin = || -> SendBoxed<'a> {
-            let payload = payload.clone();
-            Box::pin(MulticastStream::from_bytes(channel, payload, timeout).run())
+            let stream = MulticastStream::from_bytes(channel, payload.clone(), timeout);
+            Box::pin(stream.headers(headers).run())
         };
         self.boxed.get_or_insert_with(begin).as_mut().poll(cx)
     }
@@ -234,10 +255,11 @@ impl<'a> Multicasting<'a> {
             timeout,
             ..
         } = &self.multicast;
-        let payload = self.multicast.payload()?;
+        let (payload, headers) = (self.multicast.payload()?, self.multicast.checked_headers()?);
         let (channel, deadline) = (*channel, timeout.or(channel.slow.deadline()));
         let begin = || -> SendBoxed<'a> {
-            let (payload, key) = (payload.clone(), key.clone());
+            let (bytes, headers, key) = (payload.clone(), headers.clone(), key.clone());
+            let payload = Payload { bytes, headers };
             let deadline = deadline.map(deadline_in);
             Box::pin(pattern::multicast(channel, payload, key, deadline))
         };
@@ -262,8 +284,12 @@ impl<'a> Multicasting<'a> {
 
 /// Reserves room without waiting, if the outbox is open and has some, and the role has enough holders.
 #[inline]
-fn try_reserve(outbox: &Outbox, bytes: usize) -> Option<SemaphorePermit<'_>> {
-    if !outbox.is_open() || check_holders(outbox).is_err() {
+fn try_reserve<'a>(
+    shared: &Shared,
+    outbox: &'a Outbox,
+    bytes: usize,
+) -> Option<SemaphorePermit<'a>> {
+    if !outbox.is_open() || check_holders(shared, outbox).is_err() {
         return None;
     }
     outbox.try_reserve(bytes)
@@ -280,10 +306,10 @@ pub(crate) async fn reserve<'a>(
         if !outbox.is_open() {
             open(shared, outbox).await?;
         }
-        if outbox.role.holders() == Some(0) && shared.startable.has(&outbox.role.name) {
+        if awaits_start(shared, outbox) {
             Box::pin(start_holder(shared, &outbox.role, deadline)).await;
         }
-        check_holders(outbox)?;
+        check_holders(shared, outbox)?;
         outbox.reserve(bytes).await
     };
     match deadline {
@@ -322,10 +348,20 @@ pub(crate) fn open_soon(shared: &Shared, outbox: &Arc<Outbox>) -> Result<(), Not
     Ok(())
 }
 
+/// Whether a daemon has yet to start the role's program. Pattern subscribers do not stand in for it.
 #[inline]
-pub(crate) fn check_holders(outbox: &Outbox) -> Result<(), NotSent> {
+pub(crate) fn awaits_start(shared: &Shared, outbox: &Outbox) -> bool {
+    outbox.role.callable() == Some(0) && shared.startable.has(&outbox.role.name)
+}
+
+#[inline]
+pub(crate) fn check_holders(shared: &Shared, outbox: &Outbox) -> Result<(), NotSent> {
     let wanted = usize::from(outbox.mode.k_safe);
-    match outbox.role.holders() {
+    let holders = match awaits_start(shared, outbox) {
+        true => Some(0),
+        false => outbox.role.holders(),
+    };
+    match holders {
         Some(0) => Err(NotSent::NoHolder {
             role: outbox.role.name.to_string(),
         }),
@@ -386,7 +422,7 @@ pub(crate) enum Content {
 
 /// A request to all holders.
 pub(crate) struct QueuedRequestAll {
-    pub(crate) payload: Bytes,
+    pub(crate) payload: Payload,
     pub(crate) deadline: Instant,
     pub(crate) slot: CallSlot,
 }
@@ -487,6 +523,7 @@ impl Outbox {
         shared: &Shared,
         payload: &Bytes,
         key: &Bytes,
+        headers: &Headers,
         room: SemaphorePermit<'_>,
     ) -> Result<Seq, NotSent> {
         let keeps_last = self.policy == SlowMembers::KeepLast;
@@ -501,13 +538,15 @@ impl Outbox {
         }
         if payload.len() >= SINGLE_BYTES_MIN {
             buffered.seal();
-            let content = Content::Batch(Batch::single(payload.clone(), None).keyed(key));
+            let batch = Batch::single(payload.clone(), None).keyed(key);
+            let content = Content::Batch(batch.with_headers(headers.clone()));
             buffered.entries.push_back(OutboxEntry {
                 content,
                 cost: room.num_permits(),
             });
         } else {
             buffered.builder.push_keyed(payload, key);
+            buffered.builder.set_headers(headers);
             buffered.builder_cost += room.num_permits();
             if buffered.builder.len_bytes() >= BATCH_BYTES_FULL {
                 buffered.seal();
@@ -520,7 +559,7 @@ impl Outbox {
     pub(crate) fn push_request_all(
         self: &Arc<Self>,
         shared: &Shared,
-        payload: Bytes,
+        payload: Payload,
         deadline: Instant,
         slot: CallSlot,
         room: SemaphorePermit<'_>,

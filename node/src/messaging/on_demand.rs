@@ -118,12 +118,12 @@ pub(crate) async fn await_start(shared: &Arc<Shared>, role: &Arc<Role>, deadline
     let Ok(mut holders) = role.follow(shared) else {
         return false;
     };
-    let was_held = role.holders().is_some_and(|holders| holders > 0);
+    let was_held = role.callable().is_some_and(|holders| holders > 0);
     holders.mark_unchanged();
     if Instant::now() >= deadline || !request_start(shared, &role.name, deadline).await {
         return false;
     }
-    if was_held || role.holders().is_none_or(|holders| holders == 0) {
+    if was_held || role.callable().is_none_or(|holders| holders == 0) {
         // A listed holder may be one that has come since the sender's attempt.
         let pause = if was_held {
             TRY_AGAIN_AFTER
@@ -143,14 +143,14 @@ pub(crate) async fn start_holder(
     deadline: Option<Instant>,
 ) {
     let deadline = deadline.unwrap_or_else(|| deadline_in(START_TIMEOUT));
-    while role.holders() == Some(0) && await_start(shared, role, deadline).await {}
+    while role.callable() == Some(0) && await_start(shared, role, deadline).await {}
 }
 
 /// As [`start_holder`], for a role whose holders may not be followed yet. It does not wait while the role is known to have one.
 pub(crate) async fn ensure_holder(shared: &Arc<Shared>, role: RoleName) {
     let channel = Channel::new(Arc::clone(shared), Ok(role));
     let Ok(outbox) = &channel.outbox else { return };
-    if outbox.role.holders().is_some() || channel.holders().await.is_ok() {
+    if outbox.role.callable().is_some() || channel.holders().await.is_ok() {
         start_holder(shared, &outbox.role, None).await;
     }
 }

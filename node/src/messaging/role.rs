@@ -14,8 +14,10 @@ use crate::runtime::watch;
 /// A role that some handle sends to or waits for, with its holders as the driver last saw them.
 pub(crate) struct Role {
     pub(crate) name: RoleName,
-    /// The number of holders, readable without a lock.
+    /// The number of holders and pattern subscribers, readable without a lock.
     holders: AtomicUsize,
+    /// The same without the subscribers.
+    callable: AtomicUsize,
     /// Whether a task is asking a daemon to start a holder.
     pub(crate) is_starting: AtomicBool,
     list: watch::Sender<Option<HolderList>>,
@@ -33,6 +35,8 @@ pub(crate) struct HolderEntry {
     began: Holder,
     /// The version of the node's record at which the driver saw it last.
     seen: u64,
+    /// Whether the node only subscribes to a pattern, and so takes no calls.
+    pub(crate) is_subscriber: bool,
 }
 
 impl HolderEntry {
@@ -41,6 +45,7 @@ impl HolderEntry {
         HolderEntry {
             began: holder,
             seen: version,
+            is_subscriber: false,
         }
     }
 
@@ -69,6 +74,7 @@ impl Role {
         Role {
             name,
             holders: AtomicUsize::new(NOT_FOLLOWED),
+            callable: AtomicUsize::new(NOT_FOLLOWED),
             is_starting: AtomicBool::new(false),
             list: watch::Sender::new(None),
         }
@@ -82,8 +88,22 @@ impl Role {
         }
     }
 
+    /// The same without pattern subscribers.
+    #[inline]
+    pub(crate) fn callable(&self) -> Option<usize> {
+        Some(self.callable.load(Ordering::Acquire)).filter(|count| *count != NOT_FOLLOWED)
+    }
+
+    /// The nodes that [`Role::callable`] counts.
+    pub(crate) fn callable_nodes(&self) -> Vec<NodeId> {
+        let list = self.list.borrow().clone().unwrap_or_default();
+        callable(&list).collect()
+    }
+
     /// The driver reports the role's holders, in the order of their ids.
     pub(crate) fn set_holders(&self, mut holders: Vec<HolderEntry>) {
+        self.callable
+            .store(callable(&holders).count(), Ordering::Release);
         self.holders.store(holders.len(), Ordering::Release);
         self.list.send_if_modified(|list| {
             let mut before = list.as_deref().unwrap_or_default().iter().peekable();
@@ -97,7 +117,9 @@ impl Role {
                     entry.began = earlier.began;
                 }
             }
-            let changed = list.as_deref() != Some(&holders[..]);
+            let changed = list
+                .as_deref()
+                .is_none_or(|list| *list != holders || !callable(list).eq(callable(&holders)));
             // The versions are updated even if there is no change to report.
             *list = Some(holders.into());
             changed
@@ -123,20 +145,30 @@ impl Role {
         self: &Arc<Self>,
         shared: &Shared,
         wanted: usize,
+        counts_subscribers: bool,
     ) -> Result<usize, ClosedReason> {
         let mut list = self.follow(shared)?;
         let mut closed = shared.watch_closed();
+        let count = |list: &HolderList| match counts_subscribers {
+            true => list.len(),
+            false => callable(list).count(),
+        };
         let enough =
-            |list: &Option<HolderList>| list.as_ref().is_some_and(|list| list.len() >= wanted);
+            |list: &Option<HolderList>| list.as_ref().is_some_and(|list| count(list) >= wanted);
         tokio::select! {
             biased;
             _ = closed.wait_for(|closed| *closed) => Err(shared.closed_reason()),
             list = list.wait_for(enough) => {
                 let list = list.expect("the role owns the sender");
-                Ok(list.as_ref().map_or(0, |list| list.len()))
+                Ok(list.as_ref().map_or(0, count))
             }
         }
     }
+}
+
+fn callable(list: &[HolderEntry]) -> impl Iterator<Item = NodeId> {
+    let holders = list.iter().filter(|entry| !entry.is_subscriber);
+    holders.map(HolderEntry::node)
 }
 
 /// Marks a role whose holders are not followed.

@@ -333,7 +333,12 @@ impl Driver {
                 body,
             } => self.send_frame(link, stream_kind, head, body),
             Output::Datagram { link, bytes } => self.send_datagram(link, bytes),
-            Output::Deliver { inbox, delivery } => self.deliver(inbox, delivery),
+            Output::Deliver { inbox, delivery } => self.deliver(inbox, None, delivery),
+            Output::DeliverMatch {
+                inbox,
+                role,
+                delivery,
+            } => self.deliver(inbox, Some(role), *delivery),
             Output::Dial { addr, peer } => self.dial(addr, peer),
             Output::Close { link, reason } => self.close_link(link, &reason),
             Output::Event(event) => self.on_event(event),
@@ -353,9 +358,10 @@ impl Driver {
                 call,
                 node,
                 answer,
+                headers,
                 last,
             } => {
-                self.on_answered(call, node, answer, last);
+                self.on_answered(call, node, answer, headers, last);
             }
             Event::Writable(flow) => self.flows.writable(flow),
             Event::LargeRefused { flow, node } => self.uploads.refused(flow, node),

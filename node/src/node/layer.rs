@@ -12,7 +12,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use rolecast_membership::{Epoch, May, NodeId, RoleName, RoleNameError};
-use rolecast_protocol::{InboxId, Limits};
+use rolecast_protocol::{Filter, InboxId, Limits};
 use rolecast_quorum::Ordered;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -26,6 +26,7 @@ pub(crate) use super::simulation::Disk;
 pub(crate) use super::state_dir::{StateDir, beside_the_runtime, read};
 use crate::error::{ClosedReason, Forbidden, NotSent, RegisterError};
 use crate::messaging::channel::Channel;
+pub(crate) use crate::messaging::headers::{Draft, header_setters};
 use crate::messaging::inbox::{Arrival, Inbox, InboxQueue};
 use crate::messaging::on_demand::{ensure_holder, request_start};
 use crate::runtime::clock::Clock;
@@ -59,6 +60,7 @@ pub(crate) trait Consensus: Any + Send + Sync {
         core: &'a Core,
         role: RoleName,
         replay: u32,
+        filter: Filter,
     ) -> BoxFuture<'a, Result<Inbox, RegisterError>>;
 
     /// Waits until the owner of a unique role is among its holders. Returns false if no owner is expected, or at the deadline.
@@ -107,7 +109,10 @@ pub(crate) trait OrderedWindow: Send + Sync + RefUnwindSafe {
 }
 
 /// Puts totally ordered messages into an inbox, as long as that exists.
-pub(crate) struct OrderedSink(Weak<InboxQueue>);
+pub(crate) struct OrderedSink {
+    queue: Weak<InboxQueue>,
+    is_pattern: bool,
+}
 
 impl Node {
     pub(crate) fn core(&self) -> Core {
@@ -118,6 +123,14 @@ impl Node {
 impl Channel {
     pub(crate) fn core(&self) -> Core {
         Core::new(&self.shared)
+    }
+
+    /// The holders that take requests, without pattern subscribers.
+    pub(crate) async fn callable(&self) -> Vec<NodeId> {
+        match (self.holders().await, &self.outbox) {
+            (Ok(_), Ok(outbox)) => outbox.role.callable_nodes(),
+            _ => Vec::new(),
+        }
     }
 
     /// The channel's role, or why its name is invalid.
@@ -202,8 +215,23 @@ impl Core {
 
     /// Takes a role up, without totally ordered messages.
     pub(crate) async fn hold(&self, role: RoleName, replay: u32) -> Result<Inbox, RegisterError> {
+        self.hold_matching(role, replay, Filter::new()).await
+    }
+
+    /// The same with a filter.
+    pub(crate) async fn hold_matching(
+        &self,
+        role: RoleName,
+        replay: u32,
+        filter: Filter,
+    ) -> Result<Inbox, RegisterError> {
         let (done, registered) = oneshot::channel();
-        self.0.submit(Command::Register { role, replay, done })?;
+        self.0.submit(Command::Register {
+            role,
+            replay,
+            filter,
+            done,
+        })?;
         registered
             .await
             .unwrap_or_else(|_| Err(self.closed_reason().into()))
@@ -315,11 +343,14 @@ impl WeakCore {
 
 impl OrderedSink {
     pub(crate) fn of(inbox: &Inbox) -> Self {
-        OrderedSink(Arc::downgrade(inbox.queue()))
+        OrderedSink {
+            queue: Arc::downgrade(inbox.queue()),
+            is_pattern: inbox.role().is_pattern(),
+        }
     }
 
     pub(crate) fn is_open(&self) -> bool {
-        self.0.upgrade().is_some_and(|queue| !queue.is_closed())
+        self.queue.upgrade().is_some_and(|queue| !queue.is_closed())
     }
 
     /// Delivers a batch, without its first `known` messages; returns false if the inbox is gone.
@@ -329,21 +360,28 @@ impl OrderedSink {
         known: u32,
         window: Arc<dyn OrderedWindow>,
     ) -> bool {
-        let ordered = Box::new(ordered);
-        self.push(Arrival::Ordered {
-            ordered,
-            known,
-            window,
-        })
+        let (role, ordered) = (ordered.channel.clone(), Box::new(ordered));
+        self.push(
+            role,
+            Arrival::Ordered {
+                ordered,
+                known,
+                window,
+            },
+        )
     }
 
     /// Reports positions that will never come; returns false if the inbox is gone.
-    pub(crate) fn report_missed(&self, positions: Range<u64>) -> bool {
-        self.push(Arrival::Missed(positions))
+    pub(crate) fn report_missed(&self, role: RoleName, positions: Range<u64>) -> bool {
+        self.push(role, Arrival::Missed(positions))
     }
 
-    fn push(&self, arrival: Arrival) -> bool {
-        let queue = self.0.upgrade();
+    fn push(&self, role: RoleName, arrival: Arrival) -> bool {
+        let arrival = match self.is_pattern {
+            true => Arrival::Match(role, Box::new(arrival)),
+            false => arrival,
+        };
+        let queue = self.queue.upgrade();
         queue.is_some_and(|queue| queue.push(arrival).is_ok())
     }
 }

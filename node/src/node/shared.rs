@@ -3,6 +3,7 @@
 //! Handles never touch the engine: they queue commands, non-empty outboxes and consumed tickets here and wake the driver, which takes the whole queue at once.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Bound;
 use std::panic::{RefUnwindSafe, UnwindSafe};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
@@ -403,12 +404,16 @@ impl Shared {
         }
     }
 
-    /// The states in use for this role, its scoped roles and the patterns that match it.
+    /// The states in use for this role, its scoped roles and the patterns that match it; for a pattern, those of the roles that it matches.
     pub(crate) fn roles_in_use(&self, name: &RoleName) -> Vec<Arc<Role>> {
         let registry = self.registry();
         // A scoped role sorts directly after its base role.
-        let within = registry.roles.range(name.clone()..);
-        let within = within.take_while(|(role, _)| role.is_within(name));
+        let first = Bound::Included(name.prefix().unwrap_or(name.as_str()));
+        let within = registry.roles.range::<str, _>((first, Bound::Unbounded));
+        let within = within.take_while(|(role, _)| match name.prefix() {
+            Some(prefix) => role.as_str().starts_with(prefix),
+            None => role.is_within(name),
+        });
         let patterns = registry.patterns.iter().filter(|role| role.matches(name));
         let patterns = patterns.filter_map(|role| registry.roles.get(role));
         let states = within.map(|(_, role)| role).chain(patterns);

@@ -14,8 +14,8 @@ use bytes::Bytes;
 use rolecast_membership::NodeId;
 use rolecast_membership::{Epoch, RoleName, Time};
 use rolecast_protocol::{
-    Accepted, Batch, CallId, CallKind, Delivery, Engine, Event, FlowId, InboxId, Input, Mode,
-    Output, Refusal, ReplyTo, SlowMembers, Target, Ticket,
+    Accepted, Batch, CallId, CallKind, Delivery, Engine, Event, Filter, FlowId, Headers, InboxId,
+    Input, Mode, Output, Payload, Refusal, ReplyTo, SlowMembers, Target, Ticket,
 };
 
 #[cfg(feature = "simulation")]
@@ -120,6 +120,8 @@ pub enum Sight<'a> {
         role: &'a RoleName,
         /// How many earlier messages it asks to have replayed.
         replay: u32,
+        /// Which multicasts it wants.
+        filter: &'a Filter,
     },
     /// A flow was opened.
     Opened {
@@ -167,6 +169,8 @@ pub enum Sight<'a> {
         accepted: &'a Accepted,
         /// The flow of its own.
         large: FlowId,
+        /// Its headers.
+        headers: &'a Headers,
         /// Its length in bytes, if that is announced.
         length: Option<u64>,
     },
@@ -202,7 +206,7 @@ pub enum Sight<'a> {
         /// What the holder is to do.
         kind: CallKind,
         /// What it is given.
-        payload: &'a Bytes,
+        payload: &'a Payload,
         /// When it ends at the latest, on the engine's clock.
         deadline: Time,
     },
@@ -216,7 +220,7 @@ pub enum Sight<'a> {
         /// Whose.
         to: ReplyTo,
         /// What it says.
-        answer: &'a Result<Bytes, Refusal>,
+        answer: &'a Result<Payload, Refusal>,
     },
     /// The transport has something for the engine.
     Hears(&'a Input),
@@ -226,6 +230,8 @@ pub enum Sight<'a> {
     Delivered {
         /// Into which inbox.
         inbox: InboxId,
+        /// For which role, if the inbox is that of a pattern.
+        role: Option<&'a RoleName>,
         /// What.
         delivery: &'a Delivery,
     },

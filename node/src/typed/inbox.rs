@@ -9,12 +9,13 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::{Epoch, NodeId, RoleName};
-use rolecast_protocol::{Gap, Lagged, Seq, Started};
+use rolecast_protocol::{Gap, Headers, Lagged, Seq, Started};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{DecodeError, decode};
 use crate::error::{ClosedReason, ReplyError};
+use crate::messaging::headers::header_getter;
 use crate::messaging::inbox::message::{Message, MessageId, Source};
 use crate::messaging::large::{LargeMessage, PayloadBuffer, PayloadError};
 use crate::{Inbox, InboxItem};
@@ -87,6 +88,14 @@ impl<T> TypedMessage<T> {
     #[must_use]
     pub fn role(&self) -> &RoleName {
         self.message.role()
+    }
+
+    header_getter!();
+
+    /// As [`Message::headers`].
+    #[must_use]
+    pub fn headers(&self) -> &Headers {
+        self.message.headers()
     }
 
     /// As [`Message::id`].
@@ -184,10 +193,22 @@ impl Message {
 /// # }
 /// ```
 pub struct TypedInbox<T> {
-    pub(super) inbox: Inbox,
+    inbox: Inbox,
     /// The item that comes next, if it is large: whatever comes after it waits until it is whole.
-    pub(super) large: Option<Large>,
-    pub(super) marker: PhantomData<fn() -> T>,
+    large: Option<Large>,
+    marker: PhantomData<fn() -> T>,
+}
+
+impl Inbox {
+    /// The same inbox for values of type `T`, as from [`Node::register_of`](crate::Node::register_of); for a registration with options.
+    #[must_use]
+    pub fn of<T: DeserializeOwned>(self) -> TypedInbox<T> {
+        TypedInbox {
+            inbox: self,
+            large: None,
+            marker: PhantomData,
+        }
+    }
 }
 
 impl<T: DeserializeOwned> TypedInbox<T> {
@@ -196,6 +217,12 @@ impl<T: DeserializeOwned> TypedInbox<T> {
     /// Cancel safe.
     pub async fn next(&mut self) -> Option<TypedItem<T>> {
         std::future::poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+    }
+
+    /// As [`Inbox::item_role`].
+    #[must_use]
+    pub fn item_role(&self) -> &RoleName {
+        self.inbox.item_role()
     }
 
     /// As [`Inbox::unregister`].
@@ -246,7 +273,7 @@ fn decoded<T: DeserializeOwned>(message: Message) -> TypedItem<T> {
 }
 
 /// A large value that is still arriving.
-pub(super) struct Large {
+struct Large {
     buffer: PayloadBuffer,
     source: Arc<Source>,
     seq: Option<Seq>,

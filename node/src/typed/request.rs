@@ -14,7 +14,8 @@ use serde::de::DeserializeOwned;
 
 use super::{DecodeError, decode};
 use crate::error::{NoAnswer, SendError};
-use crate::{Answers, MessageId, Request, RequestAll};
+use crate::messaging::headers::header_getters;
+use crate::{Answers, Headers, MessageId, Request, RequestAll};
 
 /// A request with a typed reply, to be awaited; see [`TypedChannel::request`](crate::TypedChannel::request).
 /// Dropped before it resolved, it is given up, as a [`Request`] is.
@@ -25,6 +26,18 @@ pub struct TypedRequest<'a, R> {
 }
 
 impl<'a, R> TypedRequest<'a, R> {
+    /// As [`Request::header`].
+    pub fn header(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        self.request = self.request.header(name, value);
+        self
+    }
+
+    /// As [`Request::headers`].
+    pub fn headers(mut self, headers: &Headers) -> Self {
+        self.request = self.request.headers(headers);
+        self
+    }
+
     /// As [`Request::timeout`].
     pub fn timeout(self, timeout: Duration) -> Self {
         self.with(|request| request.timeout(timeout))
@@ -74,6 +87,11 @@ pub struct TypedReply<R> {
     pub epoch: Epoch,
     /// Its answer.
     pub value: R,
+    headers: Headers,
+}
+
+impl<R> TypedReply<R> {
+    header_getters!();
 }
 
 /// Why a typed request has no reply.
@@ -123,6 +141,7 @@ impl<'a, R: DeserializeOwned> IntoFuture for TypedRequest<'a, R> {
                     node: reply.node,
                     epoch: reply.epoch,
                     value,
+                    headers: reply.headers().clone(),
                 }),
                 Err(error) => Err(TypedRequestError::Decode {
                     node: reply.node,
@@ -171,6 +190,18 @@ pub struct TypedRequestAll<'a, R> {
 }
 
 impl<R> TypedRequestAll<'_, R> {
+    /// As [`RequestAll::header`].
+    pub fn header(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        self.request = self.request.header(name, value);
+        self
+    }
+
+    /// As [`RequestAll::headers`].
+    pub fn headers(mut self, headers: &Headers) -> Self {
+        self.request = self.request.headers(headers);
+        self
+    }
+
     /// As [`RequestAll::timeout`].
     pub fn timeout(self, timeout: Duration) -> Self {
         let request = self.request.timeout(timeout);
@@ -204,6 +235,11 @@ pub struct TypedAnswer<R> {
     pub node: NodeId,
     /// What it replied, or why there is no value.
     pub result: Result<R, TypedNoAnswer>,
+    headers: Headers,
+}
+
+impl<R> TypedAnswer<R> {
+    header_getters!();
 }
 
 /// Why one holder's answer has no value.
@@ -247,6 +283,7 @@ impl<R: DeserializeOwned> Stream for TypedAnswers<R> {
             Some(TypedAnswer {
                 node: answer.node,
                 result,
+                headers: answer.headers,
             })
         })
     }

@@ -1,4 +1,7 @@
 //! Messages that travel together, and follow each other in the order of their channel.
+//!
+//! Their encoded headers follow the last message, framed like messages, up to the last one that has any.
+//! Release `49012fe` takes such a batch for malformed, so the headers are split off for it.
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use rolecast_membership::Epoch;
@@ -8,6 +11,8 @@ use serde::{Deserialize, Serialize};
 pub const MESSAGE_BYTES_MAX: usize = 1 << 20;
 /// A batch of this many bytes takes no further message.
 const BATCH_BYTES_FULL: usize = 256 << 10;
+/// The longest encoded headers of a message.
+const HEADER_BYTES_MAX: usize = 9 << 10;
 /// The size of each message's length prefix.
 const LENGTH_BYTES: usize = size_of::<u32>();
 
@@ -35,23 +40,53 @@ impl Batch {
     ///
     /// A batch from a peer is checked with this before it is used.
     pub fn is_valid(&self) -> bool {
-        let mut messages = self.messages();
-        let mut count = 0_u32;
-        for message in messages.by_ref() {
-            if message.len() > MESSAGE_BYTES_MAX {
-                return false;
-            }
-            count += 1;
-        }
-        count > 0 && count == self.count && messages.rest.is_empty()
+        let (count, mut rest) = (self.count as usize, &self.bytes[..]);
+        count > 0
+            && skip(&mut rest, count, MESSAGE_BYTES_MAX) == count
+            && skip(&mut rest, count, HEADER_BYTES_MAX) <= count
+            && rest.is_empty()
     }
 
     /// The messages, which share the batch's memory.
     pub fn messages(&self) -> Messages {
-        Messages {
-            rest: self.bytes.clone(),
+        let rest = self.bytes.slice(..self.headers_at());
+        Messages { rest }
+    }
+
+    /// The encoded headers of the messages, up to the last message that has any.
+    pub fn headers(&self) -> Messages {
+        let rest = self.bytes.slice(self.headers_at()..);
+        Messages { rest }
+    }
+
+    /// Removes the headers, and returns them.
+    pub(crate) fn split_off_headers(&mut self) -> Bytes {
+        self.bytes.split_off(self.headers_at())
+    }
+
+    /// Adds headers that were split off.
+    pub(crate) fn join_headers(&mut self, headers: &[u8]) {
+        if !headers.is_empty() {
+            self.bytes = [&self.bytes, headers].concat().into();
         }
     }
+
+    fn headers_at(&self) -> usize {
+        let mut rest = &self.bytes[..];
+        skip(&mut rest, self.count as usize, usize::MAX);
+        self.bytes.len() - rest.len()
+    }
+}
+
+/// Skips up to `count` items of at most `bytes_max` each; returns how many there were.
+fn skip(rest: &mut &[u8], count: usize, bytes_max: usize) -> usize {
+    let mut next = || {
+        let (length, after) = rest.split_first_chunk::<LENGTH_BYTES>()?;
+        let length = u32::from_le_bytes(*length) as usize;
+        *rest = after.get(length..).filter(|_| length <= bytes_max)?;
+        Some(())
+    };
+    (0..count).take_while(|_| next().is_some()).count()
 }
 
 /// The messages of a [`Batch`], in their order.
@@ -79,12 +114,15 @@ impl Iterator for Messages {
 pub struct BatchBuilder {
     count: u32,
     bytes: BytesMut,
+    /// The headers of the first `with_headers` messages.
+    headers: Vec<u8>,
+    with_headers: u32,
 }
 
 impl BatchBuilder {
     /// Whether further messages belong in the next batch.
     pub fn is_full(&self) -> bool {
-        self.bytes.len() >= BATCH_BYTES_FULL
+        self.bytes.len() + self.headers.len() >= BATCH_BYTES_FULL
     }
 
     /// Adds a message of at most [`MESSAGE_BYTES_MAX`].
@@ -96,8 +134,22 @@ impl BatchBuilder {
         self.count += 1;
     }
 
+    /// Sets the encoded headers of the message that was added last; at most once for each message.
+    pub fn set_headers(&mut self, headers: &[u8]) {
+        debug_assert!(headers.len() <= HEADER_BYTES_MAX);
+        if !headers.is_empty() {
+            let without = (self.count - 1 - self.with_headers) as usize;
+            self.headers
+                .resize(self.headers.len() + without * LENGTH_BYTES, 0);
+            self.headers.extend((headers.len() as u32).to_le_bytes());
+            self.headers.extend_from_slice(headers);
+            self.with_headers = self.count;
+        }
+    }
+
     /// The batch, sent in this epoch of its sender.
-    pub fn finish(self, epoch: Epoch) -> Batch {
+    pub fn finish(mut self, epoch: Epoch) -> Batch {
+        self.bytes.extend_from_slice(&self.headers);
         Batch {
             epoch,
             count: self.count,

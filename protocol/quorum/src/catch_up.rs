@@ -135,4 +135,12 @@ impl CatchUp {
             batches: Some(batches),
         }
     }
+
+    /// The same reply for a legacy elector.
+    pub(crate) fn without_headers(mut self) -> Self {
+        for ordered in self.batches.iter_mut().flatten() {
+            ordered.batch.split_off_headers();
+        }
+        self
+    }
 }

@@ -407,16 +407,14 @@ impl Claimant {
         if self.client.is_none() || is_pending || !self.waits_for_any() {
             return;
         }
+        let listener = ListenerId {
+            node: self.node,
+            slot: LISTENER + self.lease.to_byte(),
+        };
         let query = Query::Listen(Listen {
-            listener: ListenerId {
-                node: self.node,
-                slot: LISTENER + self.lease.to_byte(),
-            },
             client: self.client,
             fence: self.fence,
-            bytes_max: 0,
-            channels: Vec::new(),
-            overdue_ms: BTreeMap::new(),
+            ..Listen::new(listener, 0)
         });
         let within = LISTEN_FOR + GRACE + self.picker.slack();
         self.listening = Some(self.picker.queue_query(now, query, within));

@@ -222,7 +222,9 @@ impl Elector {
     /// Handles a client's query. Every query gets exactly one reply.
     pub fn handle_query(&mut self, now: Time, id: QueryId, request: Request) {
         self.advance(now);
-        let Request { query, forward } = request;
+        let forward = request.forward;
+        // A legacy member would hand the headers to listeners that cannot read them.
+        let query = request.into_query(!self.has_legacy_member());
         let refusal = match &query {
             Query::Status | Query::Recover(_) => None,
             Query::Listen(listen) if self.serves_as_follower(listen) => None,
@@ -584,7 +586,7 @@ impl Elector {
             + self.status_queries.len()
             + self.feed.listeners.len();
         let is_acceptable = match query {
-            Query::Listen(listen) => self.feed.listeners.has_room(listen.channels.len()),
+            Query::Listen(listen) => self.feed.listeners.has_room(listen.names().count()),
             Query::Execute {
                 action: Action::Append { batch, .. },
                 ..
@@ -614,10 +616,13 @@ impl Elector {
 
     /// Whether a client gets a lease other than the default: all members have to understand it, and to remember a long one.
     fn can_grant(&self, lease: LeaseLength) -> bool {
-        let is_understood = !self.seat.members().iter().any(|member| member.is_legacy());
         lease != LeaseLength::DEFAULT
-            && is_understood
+            && !self.has_legacy_member()
             && (!lease.is_long() || self.seat.all_have_directories())
+    }
+
+    fn has_legacy_member(&self) -> bool {
+        self.seat.members().iter().any(|member| member.is_legacy())
     }
 
     fn is_of_another_generation(&self, listen: &Listen) -> bool {
@@ -655,7 +660,7 @@ impl Elector {
                 action: Action::Append { batch, .. },
                 ..
             } => QUERY_BYTES + batch.len_bytes(),
-            Query::Listen(listen) => QUERY_BYTES + 64 * listen.channels.len(),
+            Query::Listen(listen) => QUERY_BYTES + 64 * listen.names().count(),
             _ => QUERY_BYTES,
         };
         let in_flight: usize = self.forwarded.values().map(|query| query.bytes).sum();
@@ -721,8 +726,15 @@ fn highest_number(reply: &QueryReply) -> Option<u64> {
             Some(number_of_position(first.saturating_add(BATCH_MESSAGES_MAX)))
         }
         QueryReply::Updates(updates) => {
-            let begins = updates.begins.iter().map(|(_, position)| *position);
-            let positions = begins.chain(updates.messages.iter().map(Ordered::next));
+            let matches = updates.matches.iter();
+            let begins = matches
+                .clone()
+                .flat_map(|matches| matches.begins.iter().flatten());
+            let begins = begins.chain(&updates.begins).map(|(_, position)| *position);
+            let messages = matches
+                .flat_map(|matches| &matches.messages)
+                .chain(&updates.messages);
+            let positions = begins.chain(messages.map(Ordered::next));
             let fences = updates.grants.iter().map(|grant| grant.fence);
             positions.map(number_of_position).chain(fences).max()
         }

@@ -8,8 +8,8 @@ use rolecast_membership::{RoleName, Time};
 use crate::ages::Moment;
 use crate::canary::planted;
 use crate::catch_up::{CatchUp, CatchUpProgress};
-use crate::history::History;
-use crate::listeners::{Listen, ListenerId, Listeners, Since, Updates};
+use crate::history::{self, History};
+use crate::listeners::{Cursor, Listen, ListenerId, Listeners, Matches, Pattern, Since, Updates};
 use crate::state::{Ordered, State, first_position};
 use crate::voter::Seats;
 
@@ -21,6 +21,8 @@ const BEHIND_FOR: Duration = Duration::from_millis(500);
 const FOLLOWER_LAG_BYTES_MAX: usize = 8 << 20;
 /// A client that lags by at most this much may ask a follower.
 const NEAR_BYTES_MAX: usize = 1 << 20;
+/// The most bytes of an entry in [`Matches::begins`], besides its name.
+const BEGIN_BYTES: usize = 12;
 /// An answer of this many bytes takes no further messages.
 const UPDATES_BYTES_FULL: usize = 4 << 20;
 
@@ -107,7 +109,11 @@ impl Feed {
     pub(crate) fn note_sent(&mut self, now: Time, listener: ListenerId, updates: &Updates) -> bool {
         let left = updates.messages.iter();
         let left = left.map(|ordered| self.history.bytes_since(&ordered.channel, ordered.next()));
-        let left = left.max().unwrap_or(0);
+        let of_patterns = updates.matches.iter().map(|matches| {
+            let left = self.history.matching(&matches.pattern.0, matches.next);
+            left.map(history::bytes).sum()
+        });
+        let left = left.chain(of_patterns).max().unwrap_or(0);
         match left > BEHIND_BYTES_MAX {
             true => drop(self.behind.insert(listener, now)),
             false => drop(self.behind.remove(&listener)),
@@ -132,7 +138,10 @@ impl Feed {
             Since::Back(_) => false,
         };
         let has_all = listen.channels.iter().all(has);
-        listen.client.is_none() && has_all && behind <= FOLLOWER_LAG_BYTES_MAX
+        listen.client.is_none()
+            && listen.patterns.is_empty()
+            && has_all
+            && behind <= FOLLOWER_LAG_BYTES_MAX
     }
 
     /// The ordered messages for a listener, without its grants; `None` if this elector is still catching up on messages that it needs.
@@ -182,10 +191,7 @@ impl Feed {
             if *since != known {
                 updates.begins.push((channel.clone(), begin));
             }
-            let lost_from = match held_since.is_some_and(|at| Some(at) <= origin) {
-                true => Some(0),
-                false => lacks_held.then(|| first_position(state.generation())),
-            };
+            let lost_from = self.lost_from(state, origin, held_since);
             let lost_from = lost_from.filter(|from| *from < begin);
             updates
                 .missed
@@ -195,9 +201,97 @@ impl Feed {
                     break;
                 }
                 bytes += ordered.batch.len_bytes();
-                updates.messages.push(ordered.clone());
+                let mut ordered = ordered.clone();
+                if !listen.reads_headers {
+                    ordered.batch.split_off_headers();
+                }
+                updates.messages.push(ordered);
             }
         }
+        let bytes_max = UPDATES_BYTES_FULL.min(listen.bytes_max as usize);
+        for (pattern, cursor) in &listen.patterns {
+            if bytes >= bytes_max {
+                break;
+            }
+            let mut matches = self.resume_pattern(now, state, origin, pattern, *cursor)?;
+            let begins = matches.begins.iter().flatten();
+            bytes += begins
+                .map(|(name, _)| name.as_str().len() + BEGIN_BYTES)
+                .sum::<usize>();
+            let mut left = self.history.matching(&pattern.0, matches.next);
+            while bytes < bytes_max
+                && let Some(ordered) = left.next()
+            {
+                bytes += history::bytes(ordered);
+                matches.messages.push(ordered.clone());
+            }
+            let end = matches.next.max(self.history.next());
+            matches.next = left.next().map_or(end, |ordered| ordered.number);
+            updates.matches.push(matches);
+        }
         Some(updates)
+    }
+
+    /// Where a pattern and its channels resume; `None` if this elector is still catching up on batches that may match.
+    fn resume_pattern(
+        &self,
+        now: Time,
+        state: &State,
+        origin: Option<Moment>,
+        pattern: &Pattern,
+        cursor: Cursor,
+    ) -> Option<Matches> {
+        let mut matches = Matches {
+            pattern: pattern.clone(),
+            begins: None,
+            lost_from: None,
+            messages: Vec::new(),
+            next: self.history.next(),
+        };
+        let (back, held_since) = match cursor {
+            Cursor::At { generation, number }
+                if generation == state.generation() && number >= self.history.first() =>
+            {
+                return Some(Matches {
+                    next: number,
+                    ..matches
+                });
+            }
+            _ if self.catching_up.is_some() => return None,
+            // All that is kept.
+            Cursor::At { .. } => (u64::MAX, None),
+            Cursor::Start { back, overdue_ms } => (
+                back.into(),
+                overdue_ms.map(|ms| Moment::no_later_than(now, ms)),
+            ),
+        };
+        let begins = state.channels_matching(&pattern.0).map(|(channel, next)| {
+            let first = held_since.and_then(|at| self.history.first_since(channel, at));
+            let wanted = first.unwrap_or(next).saturating_sub(back);
+            let oldest = self.history.since(channel, wanted).next();
+            matches.next = oldest.map_or(matches.next, |oldest| matches.next.min(oldest.number));
+            (
+                channel.clone(),
+                oldest.map_or(next, |oldest| wanted.max(oldest.first)),
+            )
+        });
+        matches.begins = Some(begins.collect());
+        matches.lost_from = self.lost_from(state, origin, held_since);
+        Some(matches)
+    }
+
+    /// The position from which a listener that has had its inbox since `held_since` may have missed messages that are not kept.
+    fn lost_from(
+        &self,
+        state: &State,
+        origin: Option<Moment>,
+        held_since: Option<Moment>,
+    ) -> Option<u64> {
+        let since = held_since?;
+        let first = first_position(state.generation());
+        match Some(since) <= origin {
+            true => Some(0),
+            false => self.history.lacks_any_since(since).then_some(first),
+        }
     }
 }

@@ -130,6 +130,17 @@ impl History {
         })
     }
 
+    /// The kept batches from this number on that a pattern's subscribers receive.
+    pub(crate) fn matching(
+        &self,
+        pattern: &RoleName,
+        number: u64,
+    ) -> impl Iterator<Item = &Ordered> {
+        let first = self.offset(number.max(self.first)).min(self.batches.len());
+        let batches = self.batches.range(first..);
+        batches.filter(|ordered| pattern.subscribes_to(&ordered.channel))
+    }
+
     /// Whether all messages of a channel from `position` up to `next` are kept.
     pub(crate) fn has_all_since(&self, channel: &RoleName, position: u64, next: u64) -> bool {
         let oldest = self.since(channel, 0).next();
@@ -168,7 +179,8 @@ impl History {
     }
 }
 
-fn bytes(ordered: &Ordered) -> usize {
+/// The memory that a kept batch takes.
+pub(crate) fn bytes(ordered: &Ordered) -> usize {
     BATCH_BYTES + ordered.batch.len_bytes()
 }
 

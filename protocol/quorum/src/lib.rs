@@ -19,7 +19,7 @@
 //! | `batch.rs`, `history.rs`, `catch_up.rs` | ordered messages, the kept ones, and their transfer to a newcomer |
 //! | `claimant.rs` | the client that claims roles and submits messages |
 //! | `renewals.rs` | when that client renews its lease |
-//! | `receiver.rs` | the client that receives ordered messages |
+//! | `receiver.rs`, `subscriber.rs` | the client that receives ordered messages, of channels and of patterns |
 //! | `picker.rs` | which elector a client asks |
 //! | `leases.rs`, `timing.rs` | the expiry of clients, and the timing for near and far electors |
 //! | `state.rs`, `machine.rs` | the replicated state machine, and its trait |
@@ -50,6 +50,7 @@ mod renewals;
 mod replica;
 mod seat;
 mod state;
+mod subscriber;
 mod timing;
 mod voter;
 mod wait_reason;
@@ -62,7 +63,7 @@ pub use durable::{Configuration, DurableState, Roster, Watermarks};
 pub use election::{Heartbeat, Term};
 pub use elector::{Elector, ElectorConfig, Output, PeerMessage, QueryId};
 pub use leases::LeaseLength;
-pub use listeners::{LISTEN_FOR, Listen, ListenerId, Since, Updates};
+pub use listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches, Pattern, Since, Updates};
 pub use machine::{Entry, StateMachine};
 pub use picker::OutgoingQuery;
 pub use query::{Health, OwnerEntry, Query, QueryReply, Request, Status};

@@ -43,14 +43,96 @@ pub struct Listen {
     /// The channels, by their indices, that have to begin this many milliseconds ago, because the program has held their roles since.
     #[serde(deserialize_with = "or_default")]
     pub overdue_ms: BTreeMap<u32, u64>,
+    /// Whether the listener reads batches with headers, as release `49012fe` does not.
+    #[serde(deserialize_with = "or_default")]
+    pub reads_headers: bool,
+    /// The patterns, each with the batch to resume from.
+    #[serde(deserialize_with = "or_default")]
+    pub patterns: Vec<(Pattern, Cursor)>,
+}
+
+/// A pattern of channels, such as `orders:*`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "String")]
+pub struct Pattern(pub RoleName);
+
+impl From<RoleName> for Pattern {
+    fn from(pattern: RoleName) -> Self {
+        Pattern(pattern)
+    }
+}
+
+impl TryFrom<String> for Pattern {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<Self, Self::Error> {
+        let pattern = RoleName::address(&text).ok().filter(RoleName::is_pattern);
+        pattern.map(Pattern).ok_or("not a pattern")
+    }
+}
+
+/// Where a subscriber resumes a pattern.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cursor {
+    /// The subscriber is starting.
+    Start {
+        /// It wants a replay of up to this many kept messages of each channel.
+        back: u32,
+        /// The pattern has to begin this many milliseconds ago, because the program has had its inbox since.
+        overdue_ms: Option<u64>,
+    },
+    /// At a batch, among those of all channels.
+    At {
+        /// The generation that numbered the batch.
+        generation: u64,
+        /// Its [`Ordered::number`].
+        number: u64,
+    },
+}
+
+/// The part of [`Updates`] for one pattern.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Matches {
+    /// The pattern.
+    pub pattern: Pattern,
+    /// Where each matching channel begins, if the subscriber is starting or its cursor is too old.
+    pub begins: Option<Vec<(RoleName, u64)>>,
+    /// The position from which an overdue subscriber may have missed messages that are not kept.
+    pub lost_from: Option<u64>,
+    /// The matching batches, in the order in which they were committed.
+    pub messages: Vec<Ordered>,
+    /// The number of the batch to resume from.
+    pub next: u64,
 }
 
 impl Listen {
+    /// A long poll that asks for nothing yet.
+    pub fn new(listener: ListenerId, bytes_max: u32) -> Self {
+        Listen {
+            listener,
+            client: None,
+            fence: 0,
+            bytes_max,
+            channels: Vec::new(),
+            overdue_ms: BTreeMap::new(),
+            reads_headers: true,
+            patterns: Vec::new(),
+        }
+    }
+
+    /// The channels and the patterns.
+    pub fn names(&self) -> impl Iterator<Item = &RoleName> {
+        let patterns = self.patterns.iter().map(|(pattern, _)| &pattern.0);
+        self.channels.iter().map(|(name, _)| name).chain(patterns)
+    }
+
     /// Whether this generation gave all positions that the client names.
     pub(crate) fn is_of(&self, current: u64) -> bool {
         let mut since = self.channels.iter().map(|(_, since)| since);
         since.all(
             |since| !matches!(since, Since::Position { generation, .. } if *generation != current),
+        ) && self.patterns.iter().all(
+            |(_, cursor)| !matches!(cursor, Cursor::At { generation, .. } if *generation != current),
         )
     }
 
@@ -103,11 +185,18 @@ pub struct Updates {
     /// The overdue channels that may have had messages which are not kept, from this position up to where they begin.
     #[serde(deserialize_with = "or_default")]
     pub missed: BTreeMap<RoleName, u64>,
+    /// What there is for the patterns. Those for which the reply has no room are left out.
+    #[serde(deserialize_with = "or_default")]
+    pub matches: Vec<Matches>,
 }
 
 impl Updates {
     pub(crate) fn is_empty(&self) -> bool {
-        self.grants.is_empty() && self.begins.is_empty() && self.messages.is_empty()
+        let is_idle = |matches: &Matches| matches.begins.is_none() && matches.messages.is_empty();
+        self.grants.is_empty()
+            && self.begins.is_empty()
+            && self.messages.is_empty()
+            && self.matches.iter().all(is_idle)
     }
 }
 
@@ -116,8 +205,11 @@ impl Updates {
 pub(crate) struct Listeners {
     waiting: BTreeMap<QueryId, (Time, Listen)>,
     by_listener: BTreeMap<ListenerId, QueryId>,
+    /// By channel and by pattern.
     by_channel: BTreeMap<RoleName, BTreeSet<QueryId>>,
     channels: usize,
+    /// How many of these are patterns.
+    patterns: usize,
 }
 
 impl Listeners {
@@ -135,11 +227,12 @@ impl Listeners {
         let earlier = self.by_listener.get(&listen.listener).copied();
         earlier.into_iter().for_each(|earlier| self.remove(earlier));
         self.by_listener.insert(listen.listener, id);
-        for (channel, _) in &listen.channels {
+        for channel in listen.names() {
             let ids = self.by_channel.entry(channel.clone()).or_default();
             ids.insert(id);
         }
-        self.channels += listen.channels.len();
+        self.channels += listen.names().count();
+        self.patterns += listen.patterns.len();
         self.waiting.insert(id, (now + LISTEN_FOR, listen));
         earlier
     }
@@ -152,9 +245,10 @@ impl Listeners {
         let Some((_, listen)) = self.waiting.remove(&id) else {
             return;
         };
-        self.channels -= listen.channels.len();
+        self.channels -= listen.names().count();
+        self.patterns -= listen.patterns.len();
         self.by_listener.remove(&listen.listener);
-        for (channel, _) in &listen.channels {
+        for channel in listen.names() {
             if let Some(ids) = self.by_channel.get_mut(channel) {
                 ids.remove(&id);
                 if ids.is_empty() {
@@ -166,7 +260,11 @@ impl Listeners {
 
     /// The queries that wait for messages of a channel.
     pub(crate) fn of_channel(&self, channel: &RoleName) -> impl Iterator<Item = QueryId> {
-        self.by_channel.get(channel).into_iter().flatten().copied()
+        // Most meshes have no patterns, and need no lookup for each prefix.
+        let patterns = (self.patterns > 0).then(|| channel.patterns_in(&self.by_channel));
+        let patterns = patterns.into_iter().flatten().map(|(_, ids)| ids);
+        let ids = self.by_channel.get(channel).into_iter().chain(patterns);
+        ids.flatten().copied()
     }
 
     /// The queries that wait for roles of a client.

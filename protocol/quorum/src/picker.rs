@@ -102,7 +102,7 @@ impl ElectorPicker {
         self.outgoing.push_back(OutgoingQuery {
             id,
             seat,
-            request: Request { query, forward },
+            request: Request::new(query, forward),
             within,
         });
         PendingQuery {

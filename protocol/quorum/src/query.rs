@@ -3,9 +3,11 @@
 //! Release `49012fe` skips what follows the last field that it knows, and refuses a variant that it does not know.
 //! So a field that was added later ends its message, and is read with [`or_default`].
 
+use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName};
 use serde::{Deserialize, Deserializer, Serialize};
 
+use crate::batch::Batch;
 use crate::leases::LeaseLength;
 use crate::listeners::{Listen, Updates};
 use crate::replica::LogIndex;
@@ -31,12 +33,49 @@ pub struct Request {
     /// The client may not reach the leader, so a follower forwards the query instead of redirecting it.
     #[serde(deserialize_with = "or_default")]
     pub forward: bool,
+    /// The headers of the messages that the query appends.
+    #[serde(deserialize_with = "or_default")]
+    headers: Bytes,
+}
+
+impl Request {
+    /// A request in a form that every release reads.
+    pub fn new(mut query: Query, forward: bool) -> Self {
+        let headers = query.batch_mut().map(Batch::split_off_headers);
+        Request {
+            query,
+            forward,
+            headers: headers.unwrap_or_default(),
+        }
+    }
+
+    /// The query, with or without the headers of its messages.
+    pub(crate) fn into_query(mut self, keeps_headers: bool) -> Query {
+        if let Some(batch) = self.query.batch_mut() {
+            batch.join_headers(&self.headers);
+            if !keeps_headers {
+                batch.split_off_headers();
+            }
+        }
+        self.query
+    }
 }
 
 impl From<Query> for Request {
     fn from(query: Query) -> Self {
-        let forward = false;
-        Request { query, forward }
+        Request::new(query, false)
+    }
+}
+
+impl Query {
+    fn batch_mut(&mut self) -> Option<&mut Batch> {
+        match self {
+            Query::Execute {
+                action: Action::Append { batch, .. },
+                ..
+            } => Some(batch),
+            _ => None,
+        }
     }
 }
 

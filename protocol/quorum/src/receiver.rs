@@ -16,27 +16,33 @@ use crate::listeners::{LISTEN_FOR, Listen, ListenerId, Since, Updates};
 use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
 use crate::query::{Query, QueryReply};
 use crate::state::Ordered;
+use crate::subscriber::Subscriber;
 use crate::timing::Timing;
 
 /// How long past its deadline an elector's answer is awaited.
-const GRACE: Duration = Duration::from_millis(500);
+pub(crate) const GRACE: Duration = Duration::from_millis(500);
 /// A channel without a message for this long counts as quiet; all quiet channels share one query.
 const QUIET_AFTER: Duration = Duration::from_secs(10);
 /// The initial estimate of the round trip of a channel's first query.
-const TRANSIT_MIN: Duration = Duration::from_millis(10);
+pub(crate) const TRANSIT_MIN: Duration = Duration::from_millis(10);
 
 /// No channel reaches this position.
-const POSITION_MAX: u64 = 1 << 62;
+pub(crate) const POSITION_MAX: u64 = 1 << 62;
+
+/// Marks the ids of the subscriber's queries.
+const SUBSCRIBER: u64 = 1 << 63;
 
 /// What a [`Receiver`] delivers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// A channel begins here.
+    /// A channel begins here, or a pattern has begun.
     Begins(RoleName, u64),
     /// The next messages of a channel, and how many of the first ones to skip.
     Messages(Ordered, u32),
     /// The messages at these positions of a channel were evicted or lost.
     Missed(RoleName, std::ops::Range<u64>),
+    /// Messages or missed positions for this pattern. Missed positions name the pattern itself if their channels are unknown.
+    Match(RoleName, Box<Delivery>),
 }
 
 /// The receiver's progress in one channel.
@@ -62,7 +68,7 @@ struct Listening {
     covers_until: Time,
 }
 
-/// The ordered channels of one process.
+/// The ordered channels and patterns of one process.
 #[derive(Debug)]
 pub struct Receiver {
     node: NodeId,
@@ -74,6 +80,7 @@ pub struct Receiver {
     listening: [Listening; 2],
     /// The estimated round trip of a channel's first query.
     transit: Duration,
+    subscriber: Subscriber,
     deliveries: VecDeque<Delivery>,
 }
 
@@ -87,6 +94,7 @@ impl Receiver {
             transit: TRANSIT_MIN,
             channels: BTreeMap::new(),
             listening: [Listening::default(); 2],
+            subscriber: Subscriber::new(node, bytes_max, timing),
             deliveries: VecDeque::new(),
         }
     }
@@ -94,14 +102,18 @@ impl Receiver {
     /// Sets the seats that are taken.
     pub fn set_seats(&mut self, now: Time, seats: &[u8]) {
         self.picker.set_seats(seats);
+        self.subscriber.set_seats(seats);
         self.handle_timeout(now);
     }
 
-    /// Starts to receive a channel, with a replay of its last `back` messages.
+    /// Starts to receive a channel, or all that match a pattern, with a replay of the last `back` messages.
     ///
     /// Every message that is sent after [`Delivery::Begins`], or after `held_from` if that is earlier, is received or reported as missed.
     /// Call [`handle_timeout`](Self::handle_timeout) next.
     pub fn begin(&mut self, now: Time, channel: RoleName, back: u32, held_from: Time) {
+        if channel.is_pattern() {
+            return self.subscriber.begin(now, channel, back, held_from);
+        }
         let progress = Progress {
             since: Since::Back(back),
             held_from,
@@ -115,10 +127,12 @@ impl Receiver {
     /// Stops receiving a channel.
     pub fn end(&mut self, channel: &RoleName) {
         self.channels.remove(channel);
+        self.subscriber.end(channel);
     }
 
     /// Pauses or resumes a channel, for backpressure.
     pub fn set_full(&mut self, now: Time, channel: &RoleName, is_full: bool) {
+        self.subscriber.set_full(now, channel, is_full);
         if let Some(progress) = self.channels.get_mut(channel)
             && progress.is_full != is_full
         {
@@ -133,7 +147,11 @@ impl Receiver {
 
     /// The next query to send.
     pub fn poll_query(&mut self) -> Option<OutgoingQuery> {
-        self.picker.poll_query()
+        self.picker.poll_query().or_else(|| {
+            let query = self.subscriber.poll_query()?;
+            let id = query.id | SUBSCRIBER;
+            Some(OutgoingQuery { id, ..query })
+        })
     }
 
     /// The next delivery.
@@ -144,18 +162,20 @@ impl Receiver {
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     pub fn poll_timeout(&self) -> Option<Time> {
         if self.channels.is_empty() || self.picker.electors() == 0 {
-            return None;
+            return self.subscriber.poll_timeout();
         }
         let due = |listening: &Listening| {
             listening
                 .pending
                 .map_or(listening.ask_at, |pending| pending.due)
         };
-        self.listening.iter().map(due).min()
+        let own = self.listening.iter().map(due);
+        own.chain(self.subscriber.poll_timeout()).min()
     }
 
     /// Handles the timers that are due.
     pub fn handle_timeout(&mut self, now: Time) {
+        self.subscriber.handle_timeout(now);
         let mut falls_quiet = false;
         for progress in self.channels.values_mut() {
             if progress
@@ -203,16 +223,14 @@ impl Receiver {
             .collect();
         listening.ask_at = now + LISTEN_FOR;
         if !channels.is_empty() {
+            let listener = ListenerId {
+                node: self.node,
+                slot: u8::from(busy),
+            };
             let query = Query::Listen(Listen {
-                listener: ListenerId {
-                    node: self.node,
-                    slot: u8::from(busy),
-                },
-                client: None,
-                fence: 0,
-                bytes_max: self.bytes_max,
                 channels,
                 overdue_ms,
+                ..Listen::new(listener, self.bytes_max)
             });
             let within = LISTEN_FOR + GRACE + self.picker.slack();
             listening.pending = Some(self.picker.queue_query(now, query, within));
@@ -221,6 +239,12 @@ impl Receiver {
 
     /// Handles an elector's answer; `None` if the elector was unreachable.
     pub fn handle_reply(&mut self, now: Time, id: u64, reply: Option<QueryReply>) {
+        if id & SUBSCRIBER != 0 {
+            let deliveries = &mut self.deliveries;
+            self.subscriber
+                .handle_reply(now, id ^ SUBSCRIBER, reply, deliveries);
+            return self.handle_timeout(now);
+        }
         for listening in &mut self.listening {
             let Some(pending) = listening.pending.filter(|pending| pending.id == id) else {
                 continue;

@@ -18,7 +18,7 @@ const CLIENTS_MAX: usize = 16_384;
 /// The most claims of all clients together, granted or waiting.
 const CLAIMS_MAX: usize = 65_536;
 /// The most ordered channels.
-const CHANNELS_MAX: usize = 16_384;
+pub(crate) const CHANNELS_MAX: usize = 16_384;
 /// A fence that a process reports is ignored if it is this far above the generation's: a hundred years of milliseconds.
 const FENCE_JUMP_MAX: u64 = 1 << 42;
 /// No generation starts at a larger position, and a larger reported one is capped.
@@ -352,6 +352,18 @@ impl State {
     pub fn next_position(&self, channel: &RoleName) -> u64 {
         let next = self.channels.get(channel).copied();
         next.unwrap_or_else(|| first_position(self.generation))
+    }
+
+    /// The channels that a pattern's subscribers receive, each with its next position.
+    pub(crate) fn channels_matching(
+        &self,
+        pattern: &RoleName,
+    ) -> impl Iterator<Item = (&RoleName, u64)> {
+        let from = Bound::Included(pattern.prefix().unwrap_or_default());
+        let channels = self.channels.range::<str, _>((from, Bound::Unbounded));
+        let channels = channels.take_while(|(channel, _)| pattern.matches(channel));
+        let channels = channels.filter(|(channel, _)| pattern.subscribes_to(channel));
+        channels.map(|(channel, next)| (channel, *next))
     }
 
     /// Raises a channel's next position to one that a holder reports from an earlier generation.

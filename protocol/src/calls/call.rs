@@ -8,9 +8,10 @@ use rand::RngExt;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
 use crate::api::error::{CallError, ReplyError};
+use crate::api::headers::Headers;
 use crate::api::{
-    Answer, CallId, CallKind, Delivery, Event, Origin, Pick, Refusal, ReplyTo, Target, Ticket,
-    TicketKind,
+    Answer, CallId, CallKind, Delivery, Event, Origin, Payload, Pick, Refusal, ReplyTo, Target,
+    Ticket, TicketKind,
 };
 use crate::calls::{Calls, Kind, RequestLocation, SingleCall};
 use crate::canary::planted;
@@ -26,13 +27,13 @@ impl Calls {
         number: Option<CallId>,
         target: Target,
         kind: CallKind,
-        payload: Bytes,
+        payload: Payload,
         deadline: Time,
     ) -> Result<CallId, CallError> {
         if cx.lifecycle.draining {
             return Err(CallError::Leaving);
         }
-        let (bytes, max) = (payload.len(), cx.limits.payload_bytes_max);
+        let (bytes, max) = (payload.bytes.len(), cx.limits.payload_bytes_max);
         if bytes > max {
             return Err(CallError::TooLarge { bytes, max });
         }
@@ -151,7 +152,8 @@ impl Calls {
             role,
             wants_reply,
         };
-        one.frame = cx.push(at, &head, payload, Cargo::Call(call));
+        let Payload { bytes, headers } = payload;
+        one.frame = cx.push_with_headers(at, &head, headers.encoded(), bytes, Cargo::Call(call));
         let placed = one.frame.is_some();
         self.insert_one(call, one, deadline);
         if !placed {
@@ -275,7 +277,7 @@ impl Calls {
         from: Origin,
         call: CallId,
         answer: WireAnswer,
-        payload: Bytes,
+        payload: Payload,
     ) {
         if !self.awaits(call, from.node, from.epoch) {
             return;
@@ -283,16 +285,16 @@ impl Calls {
         self.clear_timeouts(from.node);
         let answer = match answer {
             WireAnswer::Taken => Answer::Taken,
-            WireAnswer::Reply => Answer::Reply(payload),
+            WireAnswer::Reply => Answer::Reply(payload.bytes),
             WireAnswer::Refused(refusal) => Answer::Refused(refusal),
         };
         let elsewhere = matches!(answer, Answer::Refused(Refusal::NotHolder | Refusal::Busy));
         if let Some(last) = self.on_answer_to_all(call, from.node) {
-            report_answer(cx, call, from.node, answer, last);
+            report_reply(cx, call, from.node, answer, payload.headers, last);
         } else if elsewhere {
             self.retry(cx, call, from.node, answer);
         } else if self.remove_one_at(call, from.node).is_some() {
-            report_answer(cx, call, from.node, answer, true);
+            report_reply(cx, call, from.node, answer, payload.headers, true);
         }
     }
 
@@ -304,7 +306,7 @@ impl Calls {
         call: CallId,
         role: &RoleName,
         wants_reply: bool,
-        payload: Bytes,
+        payload: Payload,
     ) {
         let any = cx.group.roles.values().next().copied();
         let any = any.filter(|_| planted!(CallMisrouted));
@@ -323,7 +325,7 @@ impl Calls {
             .inboxes
             .get_mut(&inbox)
             .expect("a registration has an inbox");
-        let bytes = payload.len() + CALL_OVERHEAD;
+        let bytes = payload.bytes.len() + payload.headers.encoded().len() + CALL_OVERHEAD;
         // An empty inbox accepts a call even if the call exceeds the inbox's limit.
         let full = kept.call_bytes > 0 && kept.call_bytes + bytes > cx.limits.inbox_bytes_max;
         let too_many_pending = wants_reply && self.pending.are_too_many(from);
@@ -345,14 +347,15 @@ impl Calls {
             Delivery::Call {
                 from: reply_to,
                 wants_reply,
-                payload,
+                payload: payload.bytes,
+                headers: payload.headers,
                 ticket,
             },
         );
         if wants_reply {
             self.on_request_delivered(cx, reply_to, RequestLocation::Inbox);
         } else {
-            self.send_answer(cx, from, call, WireAnswer::Taken, Bytes::new());
+            self.send_answer(cx, from, call, WireAnswer::Taken, Payload::default());
         }
     }
 
@@ -428,16 +431,16 @@ impl Calls {
         &mut self,
         cx: &mut Context,
         to: ReplyTo,
-        answer: Result<Bytes, Refusal>,
+        answer: Result<Payload, Refusal>,
     ) -> Result<(), ReplyError> {
         if !self.pending.contains(&to) {
             return Err(ReplyError::Gone);
         }
         let (answer, payload) = match answer {
             Ok(payload) => (WireAnswer::Reply, payload),
-            Err(refusal) => (WireAnswer::Refused(refusal), Bytes::new()),
+            Err(refusal) => (WireAnswer::Refused(refusal), Payload::default()),
         };
-        let (bytes, max) = (payload.len(), cx.limits.payload_bytes_max);
+        let (bytes, max) = (payload.bytes.len(), cx.limits.payload_bytes_max);
         if bytes > max {
             return Err(ReplyError::TooLarge { bytes, max });
         }
@@ -463,7 +466,13 @@ impl Calls {
 
     /// Tells the caller that this node did not act on its call.
     pub(crate) fn refuse(&mut self, cx: &mut Context, to: Origin, call: CallId, refusal: Refusal) {
-        self.send_answer(cx, to, call, WireAnswer::Refused(refusal), Bytes::new());
+        self.send_answer(
+            cx,
+            to,
+            call,
+            WireAnswer::Refused(refusal),
+            Payload::default(),
+        );
     }
 
     /// Sends the answer to a call. Returns `false` if the caller's incarnation has ended.
@@ -473,7 +482,7 @@ impl Calls {
         to: Origin,
         call: CallId,
         answer: WireAnswer,
-        payload: Bytes,
+        payload: Payload,
     ) -> bool {
         if to.node == cx.me.id {
             // This holds across this node's incarnations too: a call to itself never left the node.
@@ -484,13 +493,14 @@ impl Calls {
             call: call.0,
             answer,
         };
-        cx.push(
+        cx.push_with_headers(
             Recipient {
                 node: to.node,
                 epoch: to.epoch,
             },
             &head,
-            payload,
+            payload.headers.encoded(),
+            payload.bytes,
             Cargo::Plain,
         )
         .is_some()
@@ -504,14 +514,27 @@ fn is_caller_alive(cx: &Context, Origin { node, epoch }: Origin) -> bool {
     node == cx.me.id || alive
 }
 
+/// Reports an outcome that is no reply.
+fn report_answer(cx: &mut Context, call: CallId, node: NodeId, answer: Answer, last: bool) {
+    report_reply(cx, call, node, answer, Headers::new(), last);
+}
+
 /// Reports one answer to a call.
 /// The driver continues in `Driver::on_event`, which calls `Driver::on_answered`.
-fn report_answer(cx: &mut Context, call: CallId, node: NodeId, answer: Answer, last: bool) {
+fn report_reply(
+    cx: &mut Context,
+    call: CallId,
+    node: NodeId,
+    answer: Answer,
+    headers: Headers,
+    last: bool,
+) {
     let node = Some(node);
     let answered = Event::Answered {
         call,
         node,
         answer,
+        headers,
         last,
     };
     if planted!(AnsweredTwice) {

@@ -6,60 +6,16 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
-use crate::api::error::{
-    CallError, ChunkError, MulticastError, OpenFlowError, ReplyError, TakeUpError,
-};
+use crate::api::error::{CallError, ChunkError, MulticastError, OpenFlowError, ReplyError};
+use crate::api::headers::Headers;
 use crate::api::mode::{Mode, SlowMembers};
-use crate::api::{Accepted, CallId, CallKind, FlowId, InboxId, Refusal, ReplyTo, Target};
+use crate::api::{Accepted, CallId, CallKind, FlowId, Payload, Refusal, ReplyTo, Target};
 use crate::engine::Engine;
-use crate::group::OwnRole;
 use crate::ordering::causal;
 use crate::sender::FlowOut;
 use crate::wire::batch::{Batch, Note};
 
 impl Engine {
-    /// Registers a role: messages sent to it from here on are delivered to the returned inbox.
-    ///
-    /// # Errors
-    /// [`TakeUpError`]: the role was not taken up and nothing has changed.
-    pub fn take_up(&mut self, now: Time, role: RoleName) -> Result<InboxId, TakeUpError> {
-        self.take_up_with(now, role, 0)
-    }
-
-    /// Registers a role, and asks each sender to replay up to `replay` earlier messages of each flow.
-    /// A sender replays only what it keeps (`Limits::replay_bytes`).
-    ///
-    /// # Errors
-    /// [`TakeUpError`]: the role was not taken up and nothing has changed.
-    pub fn take_up_with(
-        &mut self,
-        now: Time,
-        role: RoleName,
-        replay: u32,
-    ) -> Result<InboxId, TakeUpError> {
-        if self.cx.lifecycle.draining {
-            return Err(TakeUpError::Leaving);
-        }
-        let OwnRole {
-            inbox,
-            registration,
-        } = self.cx.group.register(now, &role, replay)?;
-        self.add_holder(self.cx.me.id, self.cx.me.epoch, registration, &role);
-        self.finish_step(now);
-        Ok(inbox)
-    }
-
-    /// Drops the role of this inbox; nothing is delivered to it from here on.
-    pub fn drop_role(&mut self, now: Time, inbox: InboxId) {
-        let Some(role) = self.cx.group.remove_inbox(inbox) else {
-            return;
-        };
-        self.receiver.close_flows_into(&mut self.cx, now, inbox);
-        self.cx.group.membership.drop_role(now, &role);
-        self.remove_holder(self.cx.me.id, &role);
-        self.finish_step(now);
-    }
-
     /// Opens a flow of multicasts to the holders of a role; the same role and mode give the same flow.
     ///
     /// # Errors
@@ -129,8 +85,9 @@ impl Engine {
         now: Time,
         flow: FlowId,
         length: Option<u64>,
+        headers: Headers,
     ) -> Result<(FlowId, Accepted), MulticastError> {
-        let opened = self.begin_large(now, flow, length);
+        let opened = self.begin_large(now, flow, length, headers);
         self.finish_step(now);
         opened
     }
@@ -194,10 +151,10 @@ impl Engine {
         &mut self,
         now: Time,
         flow: FlowId,
-        payload: Bytes,
+        payload: impl Into<Payload>,
         deadline: Time,
     ) -> Result<(CallId, Accepted), MulticastError> {
-        let asked = self.send_request_all(now, flow, payload, deadline);
+        let asked = self.send_request_all(now, flow, payload.into(), deadline);
         self.finish_step(now);
         asked
     }
@@ -211,13 +168,13 @@ impl Engine {
         now: Time,
         target: Target,
         kind: CallKind,
-        payload: Bytes,
+        payload: impl Into<Payload>,
         deadline: Time,
     ) -> Result<CallId, CallError> {
         self.cx.links.now = now;
         let call = self
             .calls
-            .call_one(&mut self.cx, None, target, kind, payload, deadline);
+            .call_one(&mut self.cx, None, target, kind, payload.into(), deadline);
         self.finish_step(now);
         call
     }
@@ -235,12 +192,18 @@ impl Engine {
         call: CallId,
         target: Target,
         kind: CallKind,
-        payload: Bytes,
+        payload: impl Into<Payload>,
         deadline: Time,
     ) -> Result<(), CallError> {
         self.cx.links.now = now;
-        self.calls
-            .call_one(&mut self.cx, Some(call), target, kind, payload, deadline)?;
+        self.calls.call_one(
+            &mut self.cx,
+            Some(call),
+            target,
+            kind,
+            payload.into(),
+            deadline,
+        )?;
         self.finish_step(now);
         Ok(())
     }
@@ -259,7 +222,7 @@ impl Engine {
         &mut self,
         now: Time,
         to: ReplyTo,
-        answer: Result<Bytes, Refusal>,
+        answer: Result<Payload, Refusal>,
     ) -> Result<(), ReplyError> {
         self.cx.links.now = now;
         let answered = self.calls.answer_call(&mut self.cx, to, answer);
@@ -319,9 +282,10 @@ impl Engine {
         now: Time,
         parent: FlowId,
         length: Option<u64>,
+        headers: Headers,
     ) -> Result<(FlowId, Accepted), MulticastError> {
         let id = self.sender.next_large(now, parent)?;
-        let announcement = Batch::note(Note::Large { flow: id, length });
+        let announcement = Batch::note(Note::Large { flow: id, length }).with_headers(headers);
         let accepted = self.send_batch(now, parent, announcement)?;
         self.sender
             .open_large_flow(&mut self.cx, parent, id, length);
@@ -333,14 +297,14 @@ impl Engine {
         &mut self,
         now: Time,
         id: FlowId,
-        payload: Bytes,
+        payload: Payload,
         deadline: Time,
     ) -> Result<(CallId, Accepted), MulticastError> {
         let max = self.cx.limits.calls_max;
         if self.calls.len() >= max {
             return Err(MulticastError::TooManyCalls { max });
         }
-        let (bytes, max) = (payload.len(), self.cx.limits.payload_bytes_max);
+        let (bytes, max) = (payload.bytes.len(), self.cx.limits.payload_bytes_max);
         if bytes > max {
             return Err(MulticastError::TooLarge { bytes, max });
         }
@@ -352,12 +316,17 @@ impl Engine {
         if flow.keeps_last() {
             return Err(MulticastError::NotKeepLast);
         }
-        if flow.member_count() == 0 {
+        // Pattern subscribers are members too, and pass the request over.
+        let holders = self.cx.group.holders_of(&flow.role);
+        let holds =
+            |(node, _): &(NodeId, Epoch)| holders.binary_search_by_key(node, |h| h.node).is_ok();
+        let waiting: BTreeMap<NodeId, Epoch> = flow.members().filter(holds).collect();
+        if waiting.is_empty() {
             return Err(MulticastError::NoHolder);
         }
-        let waiting: BTreeMap<NodeId, Epoch> = flow.members().collect();
         let call = self.calls.next_id();
-        let accepted = self.send_batch(now, id, Batch::single(payload, Some(call)))?;
+        let batch = Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);
+        let accepted = self.send_batch(now, id, batch)?;
         self.calls.insert_all(call, waiting, deadline);
         Ok((call, accepted))
     }

@@ -7,7 +7,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use rolecast_membership::{Epoch, Input as MembershipInput, NodeId, Time};
 
-use crate::api::{CallId, FlowId, LinkId, Origin, ReplyTo, StreamKind};
+use crate::api::headers::Headers;
+use crate::api::{CallId, FlowId, LinkId, Origin, Payload, ReplyTo, StreamKind};
 use crate::canary::planted;
 use crate::engine::Engine;
 use crate::link::route::Carrier;
@@ -19,8 +20,11 @@ use crate::repair;
 use crate::repair::digest::DEDUP_THRESHOLD;
 use crate::repair::forward::ReceivedBatch;
 use crate::repair::missing::GivenUpRange;
+use crate::wire::batch::Body;
 use crate::wire::digest::{FlowDigest, GoneReason, Span, WEIGHT_MAX};
-use crate::wire::{Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_control, decode_data};
+use crate::wire::{
+    Acks, Control, DataHead, Dep, FlowAck, SEQ_MAX, decode_control, decode_with_headers,
+};
 
 impl Engine {
     pub(super) fn on_frame(
@@ -153,7 +157,7 @@ impl Engine {
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         let stream = StreamName::of(stream_kind).expect("control is handled elsewhere");
-        let (head, body) = decode_data(frame).ok_or("a malformed data frame")?;
+        let (head, headers, body) = decode_with_headers(frame).ok_or("a malformed data frame")?;
         let source = StreamSource {
             node,
             stream,
@@ -184,7 +188,16 @@ impl Engine {
                 }
                 Ok(())
             }
-            head => self.on_numbered(now, source, head, body, frame),
+            head => self.on_numbered(
+                now,
+                source,
+                head,
+                Body {
+                    headers,
+                    bytes: body,
+                },
+                frame,
+            ),
         }
     }
 
@@ -194,7 +207,7 @@ impl Engine {
         now: Time,
         source: StreamSource,
         head: DataHead,
-        body: Bytes,
+        body: Body<'_>,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         let StreamSource { node, stream, .. } = source;
@@ -223,7 +236,7 @@ impl Engine {
         from: Origin,
         stream: StreamName,
         head: DataHead,
-        body: Bytes,
+        body: Body<'_>,
         frame: &Bytes,
     ) -> Result<(), &'static str> {
         if stream_of(&head).is_some_and(|right| right != stream) {
@@ -237,7 +250,7 @@ impl Engine {
             DataHead::DestSet(set) if set.key.origin == from.node && set.key.epoch > from.epoch => {
                 return Err("a flow of an incarnation that has not begun");
             }
-            DataHead::DestSet(_) if !body.is_empty() => {
+            DataHead::DestSet(_) if !body.bytes.is_empty() => {
                 return Err("a destination set with something behind it");
             }
             DataHead::DestSet(set) => {
@@ -274,7 +287,7 @@ impl Engine {
                     count,
                     stability,
                 };
-                let head = frame.slice(..frame.len() - body.len());
+                let head = frame.slice(..frame.len() - body.bytes.len());
                 self.on_batch(now, from.node, numbers, &deps, &head, &body)?;
             }
             DataHead::Skipped { flows, .. } => {
@@ -295,9 +308,13 @@ impl Engine {
         now: Time,
         from: Origin,
         head: DataHead,
-        body: Bytes,
+        body: Body<'_>,
     ) -> Result<(), &'static str> {
         let Engine { cx, calls, .. } = self;
+        let body = Payload {
+            headers: Headers::decode(body.headers).ok_or("malformed headers")?,
+            bytes: body.bytes,
+        };
         match head {
             DataHead::Call { .. } if cx.has_too_many_unacked_answers(from.node) => {
                 return Err("it calls and does not acknowledge the answers");
@@ -391,7 +408,7 @@ impl Engine {
         numbers: BatchNumbers,
         deps: &[Dep],
         head: &Bytes,
-        body: &Bytes,
+        body: &Body<'_>,
     ) -> Result<(), &'static str> {
         let Engine {
             cx,
@@ -416,7 +433,7 @@ impl Engine {
                     from,
                     numbers: &numbers,
                     head,
-                    body,
+                    body: &body.bytes,
                 };
                 repair.disseminate(cx, sender, receiver, now, batch);
                 self.route_notices(now);
@@ -583,7 +600,9 @@ impl Engine {
         for (from, quarantined) in self.receiver.admission.quarantined.take_known(knows) {
             let (frames, missed) = quarantined.into_parts();
             for (stream, frame) in frames {
-                let (head, body) = decode_data(&frame).expect("it was read before");
+                let (head, headers, bytes) =
+                    decode_with_headers(&frame).expect("it was read before");
+                let body = Body { headers, bytes };
                 if let Err(what) = self.on_head(now, from, stream, head, body, &frame) {
                     self.cx
                         .link_layer()

@@ -163,11 +163,8 @@ impl Engine {
             flow.close_inbox();
         }
         self.sender.renew_flows(&mut self.cx);
-        for holders in self.cx.group.holders.values_mut() {
-            if let Some((epoch, _)) = holders.get_mut(&identity.id) {
-                *epoch = identity.epoch;
-            }
-        }
+        self.cx.group.renew(identity.id, identity.epoch);
+        self.cx.fan_out.forget_untaken();
         for inbox in self.cx.group.inboxes.keys().copied().collect::<Vec<_>>() {
             if !planted!(RenewalUnreported) {
                 self.cx
@@ -251,22 +248,20 @@ impl Engine {
     }
 
     fn remove_holder_of_all(&mut self, node: NodeId) {
-        let held = self
-            .cx
-            .group
-            .holders
-            .iter()
-            .filter(|(_, holders)| holders.contains_key(&node));
-        for role in held.map(|(role, _)| role.clone()).collect::<Vec<_>>() {
+        for role in self.cx.group.registered_by(node) {
             self.remove_holder(node, &role);
         }
     }
 
     fn change_registrations(&mut self, before: &Record, after: &Record) {
+        // A node that exchanged one matching registration for another stays in its flows throughout.
+        if !after.inherited.is_empty() {
+            self.add_holder_of_all(after);
+        }
         for role in before
             .roles
             .keys()
-            .filter(|role| !after.roles.contains_key(role) && !planted!(DroppedRoleKept))
+            .filter(|role| !after.roles.contains_key(*role) && !planted!(DroppedRoleKept))
         {
             self.remove_holder(before.identity.id, role);
         }

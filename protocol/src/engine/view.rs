@@ -111,17 +111,24 @@ impl Engine {
         self.cx.group.membership.member(node)
     }
 
-    /// The live holders of a role as this node sees them, itself included, sorted.
+    /// The live holders and pattern subscribers of a role as this node sees them, itself included, sorted.
     #[must_use]
     pub fn holders(&self, role: &RoleName) -> Vec<NodeId> {
-        let holders = self.cx.group.holders_of(role).into_iter();
+        let holders = self.cx.group.receivers_of(role).into_iter();
         holders.map(|holder| holder.node).collect()
     }
 
     /// As [`Engine::holders`], with the incarnation and the registration in which each node holds the role.
     #[must_use]
     pub fn registrations(&self, role: &RoleName) -> Vec<Holder> {
-        self.cx.group.holders_of(role)
+        self.cx.group.receivers_of(role)
+    }
+
+    /// As [`Engine::holders`], without the nodes that only subscribe to a pattern and so take no calls.
+    #[must_use]
+    pub fn callable(&self, role: &RoleName) -> Vec<NodeId> {
+        let holders = self.cx.group.holders_of(role).into_iter();
+        holders.map(|holder| holder.node).collect()
     }
 
     /// The state of one incarnation of a node, as far as this node knows.
@@ -198,10 +205,10 @@ impl Engine {
         }
     }
 
-    /// Whether this node holds a role.
+    /// Whether this node holds a role, or subscribes to a pattern that matches it.
     #[must_use]
     pub fn is_holder(&self, role: &RoleName) -> bool {
-        self.cx.group.own_role(role).is_some()
+        self.cx.group.outlet(role).is_some()
     }
 
     /// The current memory usage.

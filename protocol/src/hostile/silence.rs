@@ -7,7 +7,7 @@ use rolecast_membership::{Epoch, Time};
 use crate::api::config::Limits;
 use crate::api::mode::Dissemination;
 use crate::api::{FlowId, StreamKind};
-use crate::hostile::{Linked, role};
+use crate::hostile::Linked;
 use crate::receiver::FlowIn;
 use crate::repair::missing::is_silent;
 use crate::wire::strategies::id;
@@ -24,7 +24,7 @@ fn a_peer_heard_while_a_message_was_missing_does_not_count_as_silent() {
     };
     let set = peer.set(FlowId(1), Dissemination::Digest);
     let mut flow = FlowIn::new(origin, set.mode, &set.members[0], 1);
-    flow.bind(&role(), None);
+    flow.bind(None);
     let died = Time::from_millis(60_000);
     flow.know_upto(died, 2);
     flow.dead_since = Some(died);

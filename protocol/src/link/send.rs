@@ -24,12 +24,27 @@ impl Context {
         body: Bytes,
         cargo: Cargo,
     ) -> Option<u64> {
+        self.push_with_headers(to, head, "", body, cargo)
+    }
+
+    /// Like `push`, for a call or an answer with these encoded headers.
+    pub(crate) fn push_with_headers(
+        &mut self,
+        to: Recipient,
+        head: &DataHead,
+        headers: &str,
+        body: Bytes,
+        cargo: Cargo,
+    ) -> Option<u64> {
         let is_call = matches!(head, DataHead::Call { .. } | DataHead::Answer { .. });
         if is_call {
             self.links.on_small_traffic(self.links.now);
         }
         let frame = OutFrame {
-            head: self.links.heads.encode(head),
+            head: match headers.is_empty() {
+                true => self.links.heads.encode(head),
+                false => crate::wire::encode_head_with(head, headers),
+            },
             body,
             cargo,
         };

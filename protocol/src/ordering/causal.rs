@@ -194,7 +194,7 @@ impl Ordering {
         // Without an inbox they are only retained for others, and may not be addressed to this node any more.
         let (first, last) = match receiver.flows.get(&key) {
             // Batches beyond the first hole are not pulled, since the peer that resent them would take that for progress.
-            Some(flow) if flow.inbox().is_some() => (flow.held() + 1, flow.missing_upto(upto)),
+            Some(flow) if flow.has_inbox() => (flow.held() + 1, flow.missing_upto(upto)),
             Some(flow) => (flow.watermark() + 1, upto),
             None => (1, upto),
         };
@@ -278,7 +278,7 @@ impl Ordering {
                 first: Seq(first),
                 last: Seq(upto),
             };
-            cx.deliver(inbox, Delivery::Gap(gap));
+            cx.deliver_to(&inbox, Delivery::Gap(gap));
         }
         let last = upto;
         self.on_not_addressed(
@@ -321,10 +321,7 @@ impl Ordering {
     ) {
         let keys: Vec<FlowKey> = self.causality.waiting.keys().copied().collect();
         for key in keys {
-            let member = receiver
-                .flows
-                .get(&key)
-                .is_some_and(|f| f.inbox().is_some());
+            let member = receiver.flows.get(&key).is_some_and(|f| f.has_inbox());
             let comes = member || cx.group.is_present(key);
             let asked = self.causality.asked.get_mut(&key);
             let since = asked.map(|asked| {
@@ -388,18 +385,14 @@ fn delivered_vector(
     id: FlowId,
 ) -> Vec<(FlowKey, u64)> {
     let flow = &sender.flows[&id];
-    let inbox = cx
-        .group
-        .own_role(&flow.role)
-        .map(|registration| registration.inbox);
+    let receives = cx.group.outlet(&flow.role).is_some();
     let others = receiver.flows.values().filter(|other| {
         let causal = other.mode.order == Order::Causal;
-        // A role and its scoped roles share one inbox, so the role has to be compared too.
-        causal && inbox.is_some() && other.inbox() == inbox && other.role() == Some(&flow.role)
+        causal && receives && other.has_inbox() && other.role() == Some(&flow.role)
     });
     let own = sender.flows.values().filter(|own| {
         let causal = own.mode.order == Order::Causal && own.role == flow.role;
-        causal && own.id != id && inbox.is_some()
+        causal && own.id != id && receives
     });
     let others = others.filter_map(|other| Some((other.key, other.delivered_upto()?)));
     let own = own.filter_map(|own| Some((cx.own_key(own.id), own.last_delivered_locally()?)));

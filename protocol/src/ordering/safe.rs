@@ -370,8 +370,8 @@ fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
         first,
         upto,
     });
-    let inbox = cx.group.own_role(&sender.flows[&id].role);
-    let Some((inbox, (first, last))) = inbox.map(|held| held.inbox).zip(own) else {
+    let inbox = cx.group.outlet(&sender.flows[&id].role);
+    let Some((inbox, (first, last))) = inbox.zip(own) else {
         return;
     };
     let origin = Origin {
@@ -385,10 +385,10 @@ fn give_up_own(cx: &mut Context, sender: &mut Sender, id: FlowId, last: u64) {
         last: Seq(last),
     };
     if !planted!(GapUnreported) {
-        cx.deliver(inbox, Delivery::Gap(gap));
+        cx.deliver_to(&inbox, Delivery::Gap(gap));
     }
     for large in larges {
-        cx.deliver(inbox, Delivery::Unannounced { origin, large });
+        cx.deliver_to(&inbox, Delivery::Unannounced { origin, large });
     }
     // The application may not have taken the earlier messages yet.
     sender.on_own_taken(cx, id, 0);

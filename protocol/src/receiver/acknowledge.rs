@@ -7,11 +7,12 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, RoleName, Time};
 
-use crate::api::{FlowId, InboxId};
+use crate::api::FlowId;
 use crate::canary::planted;
 use crate::context::Context;
 use crate::due::Due;
 use crate::flow::dissemination;
+use crate::group::patterns::Outlet;
 use crate::receiver::large::{Incoming, Stage};
 use crate::receiver::{FlowIn, ForwardedBatch, Receiver};
 use crate::wire::{FlowAck, FlowKey};
@@ -42,12 +43,12 @@ impl FlowIn {
     }
 
     /// Sets the inbox that gets the flow's messages; `None` detaches the flow.
-    pub(crate) fn bind(&mut self, role: &RoleName, inbox: Option<InboxId>) {
-        if inbox.is_none() {
+    pub(crate) fn bind(&mut self, outlet: Option<&Outlet>) {
+        let Some(Outlet { role, inbox }) = outlet else {
             self.close_inbox();
             return;
-        }
-        self.inbox = inbox;
+        };
+        self.inbox = Some(*inbox);
         self.role.get_or_insert_with(|| role.clone());
         // A refused large payload stays refused, whatever the origin sends before it learns of the refusal.
         let is_open = |large: &Incoming| large.stage == Stage::Open;
@@ -68,9 +69,22 @@ impl FlowIn {
         self.role.as_ref()
     }
 
-    /// The inbox that gets the flow's messages.
-    pub(crate) fn inbox(&self) -> Option<InboxId> {
-        self.inbox
+    /// Where the flow's messages go.
+    #[inline]
+    pub(crate) fn inbox(&self) -> Option<Outlet> {
+        Some(Outlet {
+            inbox: self.inbox?,
+            role: self.role.clone()?,
+        })
+    }
+
+    pub(crate) fn has_inbox(&self) -> bool {
+        self.inbox.is_some()
+    }
+
+    /// Counts all deliveries as taken except the last `count`, which have `bytes` together.
+    pub(crate) fn keep_untaken(&mut self, count: usize, bytes: usize) {
+        self.untaken.keep_last(count, bytes);
     }
 
     /// The last message before the first one that the application has not taken.

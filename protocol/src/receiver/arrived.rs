@@ -167,6 +167,17 @@ impl FlowIn {
         })
     }
 
+    /// No message above this one was delivered or given up.
+    pub(crate) fn highest_delivered(&self) -> u64 {
+        let early = self
+            .early
+            .last_upto(u64::MAX)
+            .filter(|_| self.delivers_early());
+        early
+            .map_or(0, |(_, early)| early.last)
+            .max(self.marks.watermark)
+    }
+
     /// Whether batches that arrive out of order are delivered at once.
     /// A k-safe flow delivers in order even if it is unordered.
     pub(super) fn delivers_early(&self) -> bool {
@@ -404,6 +415,13 @@ impl Untaken {
         let taken = self.batches.iter().position(|batch| batch.1 == last);
         taken.and_then(|index| self.batches.remove(index));
         self.bytes = self.bytes.saturating_sub(bytes);
+    }
+
+    /// Removes all but the last `count` batches, which have `bytes` together.
+    pub(super) fn keep_last(&mut self, count: usize, bytes: usize) {
+        self.batches
+            .drain(..self.batches.len().saturating_sub(count));
+        self.bytes = bytes;
     }
 
     pub(crate) fn clear(&mut self) {

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
+#[cfg(feature = "canaries")]
 use bytes::Bytes;
-use rolecast_membership::{NodeId, Time};
+use rolecast_membership::{NodeId, RoleName, Time};
 
-use crate::api::{Delivery, InboxId, Origin, Refusal, Seq, Ticket, TicketKind};
+use crate::api::{Delivery, Origin, Seq, Ticket, TicketKind};
 use crate::canary::planted;
 use crate::context::Context;
-use crate::link::session::Recipient;
-use crate::link::stream::Cargo;
+use crate::group::patterns::gets;
 use crate::receiver::large::Stage;
 use crate::receiver::{Ready, Receiver};
-use crate::wire::batch::{Batch, Note};
-use crate::wire::{DataHead, FlowKey, WireAnswer};
+use crate::wire::FlowKey;
+use crate::wire::batch::Note;
 
 impl Receiver {
     pub(crate) fn deliver_ready(&mut self, cx: &mut Context, now: Time, key: FlowKey) {
@@ -57,6 +57,7 @@ impl Receiver {
                             seq: first,
                             large,
                             length,
+                            headers: batch.headers_of(0),
                             ticket,
                         },
                         _ => Delivery::Messages {
@@ -67,12 +68,12 @@ impl Receiver {
                             ticket,
                         },
                     };
-                    cx.deliver(inbox, delivery);
+                    cx.deliver_to(&inbox, delivery);
                     if let Some(Note::Large { flow, length }) = announced {
                         self.expect_large(cx, now, key, FlowKey { flow, ..key }, length);
                     }
                 }
-                None => refuse_requests(cx, origin, batch),
+                None => cx.refuse_requests(origin, &batch),
             }
             self.ack_later(now, key);
         }
@@ -89,7 +90,7 @@ impl Receiver {
         body: Bytes,
     ) {
         let inbox = self.flows.get(&key).and_then(|flow| flow.inbox());
-        if let (Some(inbox), Some(batch)) = (inbox, Batch::parse(count, body)) {
+        if let (Some(inbox), Some(batch)) = (inbox, crate::wire::batch::Batch::parse(count, body)) {
             let upto = first + u64::from(count) - 1;
             let ticket = Ticket {
                 kind: TicketKind::Flow {
@@ -110,7 +111,7 @@ impl Receiver {
                 batch,
                 ticket,
             };
-            cx.deliver(inbox, delivery);
+            cx.deliver_to(&inbox, delivery);
         }
     }
 
@@ -135,11 +136,15 @@ impl Receiver {
         }
     }
 
-    /// Detaches all flows from an inbox that is closed.
+    /// Detaches the flows that only the dropped role or pattern received.
     /// Their origins get an acknowledgement at once, before they learn that the role was dropped and count this member as lost.
-    pub(crate) fn close_flows_into(&mut self, cx: &mut Context, now: Time, inbox: InboxId) {
-        let flows = self.flows.values();
-        let into = flows.filter(|flow| flow.inbox() == Some(inbox));
+    pub(crate) fn close_flows_of(&mut self, cx: &mut Context, now: Time, dropped: &RoleName) {
+        let flows = self.flows.values().filter(|flow| flow.has_inbox());
+        let into = flows.filter(|flow| {
+            let is_over =
+                |role| gets(dropped, role) && !cx.group.receives_as(role, flow.registration());
+            flow.role().is_some_and(is_over)
+        });
         let into = into.map(|flow| flow.key).collect();
         self.close_flows(cx, now, into);
     }
@@ -163,26 +168,6 @@ impl Receiver {
         for origin in origins {
             self.send_acks_to(cx, origin);
         }
-    }
-}
-
-/// Refuses the requests in a batch that has no inbox to go to.
-fn refuse_requests(cx: &mut Context, origin: Origin, batch: Batch) {
-    for call in batch.requests() {
-        let answer = WireAnswer::Refused(Refusal::NotHolder);
-        let head = DataHead::Answer {
-            call: call.0,
-            answer,
-        };
-        cx.push(
-            Recipient {
-                node: origin.node,
-                epoch: origin.epoch,
-            },
-            &head,
-            Bytes::new(),
-            Cargo::Plain,
-        );
     }
 }
 

@@ -183,7 +183,7 @@ impl Receiver {
             return;
         };
         if let Some(inbox) = flow.inbox() {
-            cx.report_lag(inbox, key, first, last);
+            cx.report_lag(&inbox, key, first, last);
         }
         cx.notify(Notice::Readmitted(key));
     }
@@ -219,7 +219,7 @@ impl Receiver {
             && let Some((first, last)) = flow.leave_out(now, upto)
         {
             if let Some(inbox) = flow.inbox() {
-                cx.report_superseded(inbox, key, first, last);
+                cx.report_superseded(&inbox, key, first, last);
             }
             self.deliver_ready(cx, now, key);
         }

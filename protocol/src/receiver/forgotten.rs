@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
-use crate::api::{FlowId, InboxId};
+use crate::api::FlowId;
 use crate::flow::dissemination::ROUND_MAX;
+use crate::group::patterns::Outlet;
 use crate::receiver::dest_sets::Addressee;
 use crate::wire::FlowKey;
 
@@ -28,9 +29,9 @@ pub(crate) struct Forgotten {
 }
 
 /// A registration of a role to which messages of a forgotten flow were addressed.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Addressed {
-    pub(crate) inbox: InboxId,
+    pub(crate) inbox: Outlet,
     pub(crate) registration: Registration,
     /// The first message addressed to the registration.
     pub(crate) start: u64,
@@ -323,7 +324,10 @@ mod forgotten_tests {
         forgotten.insert(key(1, 2), 7, Registration(3));
         let mut missed = |key, upto| {
             let addressed = Addressed {
-                inbox: InboxId(1),
+                inbox: Outlet {
+                    role: rolecast_membership::RoleName::everyone(),
+                    inbox: crate::api::InboxId(1),
+                },
                 registration: Registration(3),
                 start: 2,
             };

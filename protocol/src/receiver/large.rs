@@ -255,7 +255,7 @@ impl Receiver {
             return;
         }
         let mut large = Incoming::new(now, length);
-        if flow.inbox().is_none() {
+        if !flow.has_inbox() {
             large.stage = Stage::Closed;
         }
         let open = large.stage == Stage::Open;
@@ -300,21 +300,18 @@ impl Receiver {
         };
         let mode = dissemination::mode_of_large(parent.mode);
         let (inbox, dead_since) = (parent.inbox(), parent.dead_since);
-        let role = parent.role().cloned();
         let announcer = parent.announcer;
         if self.may_announce(announcer, key) != Ok(true) {
             if let Some(inbox) = inbox {
                 let (origin, flow) = (origin_of(key), key.flow);
                 let end = LargeEnd::CutShort;
-                cx.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
+                cx.deliver_to(&inbox, Delivery::LargeEnd { origin, flow, end });
             }
             return;
         }
         let mut flow = FlowIn::new(key, mode, &member, 1);
         flow.announcer = announcer;
-        if let Some(role) = role {
-            flow.bind(&role, inbox);
-        }
+        flow.bind(inbox.as_ref());
         flow.dead_since = dead_since;
         self.flows.insert(key, flow);
         self.on_large_announced(cx, now, key, length);
@@ -335,7 +332,7 @@ impl Receiver {
     ) {
         if let Some(inbox) = self.flows.get(&parent).and_then(FlowIn::inbox) {
             let (origin, large) = (origin_of(key), key.flow);
-            cx.deliver(inbox, Delivery::Unannounced { origin, large });
+            cx.deliver_to(&inbox, Delivery::Unannounced { origin, large });
             self.expect_large(cx, now, parent, key, length);
         }
     }
@@ -370,7 +367,7 @@ impl Receiver {
         if let Some((inbox, large)) = inbox.zip(unheard) {
             large.announced = true;
             let (origin, large) = (origin_of(key), key.flow);
-            cx.deliver(inbox, Delivery::Unannounced { origin, large });
+            cx.deliver_to(&inbox, Delivery::Unannounced { origin, large });
         }
     }
 
@@ -434,7 +431,7 @@ impl Receiver {
             chunk,
             ticket: Ticket { kind },
         };
-        cx.deliver(inbox, delivery);
+        cx.deliver_to(&inbox, delivery);
     }
 
     /// Handles the origin's `End` note.
@@ -467,7 +464,7 @@ impl Receiver {
         flow.clear_early();
         if let Some(inbox) = inbox {
             let (origin, flow) = (origin_of(key), key.flow);
-            cx.deliver(inbox, Delivery::LargeEnd { origin, flow, end });
+            cx.deliver_to(&inbox, Delivery::LargeEnd { origin, flow, end });
         }
     }
 

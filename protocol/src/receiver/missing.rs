@@ -155,11 +155,13 @@ impl Receiver {
     /// Those that were addressed to a current registration, and neither delivered nor reported to it, are reported as lost.
     fn report_forgotten_gap(&mut self, cx: &mut Context, key: FlowKey, upto: u64) {
         let missed = self.forgotten.take_missed(key, upto);
-        let missed =
-            missed.filter(|(addressed, _)| cx.group.inboxes.contains_key(&addressed.inbox));
+        let missed = missed.filter(|(addressed, _)| {
+            cx.group
+                .receives_as(&addressed.inbox.role, addressed.registration)
+        });
         if let Some((addressed, first)) = missed {
             let loss = self.loss(key, first, upto);
-            cx.deliver(addressed.inbox, loss);
+            cx.deliver_to(&addressed.inbox, loss);
         }
     }
 
@@ -169,7 +171,7 @@ impl Receiver {
         if let (Some((first, last)), Some(inbox)) = (missed, inbox) {
             let loss = self.loss(key, first, last + u64::from(planted!(GapTooLong)));
             if !planted!(GapUnreported) {
-                cx.deliver(inbox, loss);
+                cx.deliver_to(&inbox, loss);
             }
         }
     }
@@ -178,7 +180,7 @@ impl Receiver {
     /// Its messages may have reached no other live member, so they count as missing like any others of that flow.
     pub(crate) fn miss_dependency(&mut self, now: Time, key: FlowKey, upto: u64) {
         let flow = self.flows.get_mut(&key);
-        let flow = flow.filter(|flow| flow.dead_since.is_some() && flow.inbox().is_some());
+        let flow = flow.filter(|flow| flow.dead_since.is_some() && flow.has_inbox());
         if let Some(flow) = flow {
             flow.know_upto(now, upto);
         }

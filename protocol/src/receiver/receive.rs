@@ -1,21 +1,22 @@
 //! The receive path: handles destination sets, checks batches and drops duplicates.
 
 use bytes::Bytes;
-use rolecast_membership::{Epoch, NodeId, Registration, RoleName, Time};
+use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::mode::Mode;
-use crate::api::{FlowId, InboxId, Origin};
+use crate::api::{FlowId, Origin};
 #[cfg(feature = "canaries")]
 use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::KnownDestSet;
 use crate::flow::dissemination::{self, Audience};
+use crate::group::patterns::Outlet;
 use crate::link::session::Recipient;
 use crate::link::stream::Cargo;
 use crate::receiver::forgotten::Addressed;
 use crate::receiver::large::{Incoming, Stage};
 use crate::receiver::{Arrival, FlowIn, Receiver};
-use crate::wire::batch::Batch;
+use crate::wire::batch::{Batch, Body};
 use crate::wire::dest_set::{DestEvicted, DestMember, DestSet, Undelivered};
 use crate::wire::digest::Span;
 use crate::wire::{Dep, FlowKey, SEQ_MAX};
@@ -67,9 +68,9 @@ impl Receiver {
     }
 
     /// Whether this inbox received the flow from an earlier incarnation of the origin.
-    fn goes_on(&self, set: &DestSet, inbox: Option<InboxId>) -> bool {
+    fn goes_on(&self, set: &DestSet, inbox: Option<&Outlet>) -> bool {
         let mut former = self.in_incarnations(set.first_epoch, set.key);
-        inbox.is_some() && former.any(|f| f.key != set.key && f.inbox() == inbox)
+        inbox.is_some() && former.any(|f| f.key != set.key && f.has_inbox())
     }
 
     /// Whether a registration is known to have been given any of the flow, in the origin's incarnations from `born` to `latest`.
@@ -137,20 +138,19 @@ impl BatchNumbers {
 
 /// The flow that a destination set describes.
 #[derive(Clone, Copy)]
-struct AnnouncedFlow<'a> {
+struct AnnouncedFlow {
     announcer: NodeId,
     /// The origin's incarnation in which the flow began.
     born: Epoch,
     key: FlowKey,
     mode: Mode,
-    role: &'a RoleName,
 }
 
 /// This node's entry in a destination set, and the inbox that receives the flow.
 #[derive(Clone, Copy)]
 struct OwnEntry<'a> {
     member: &'a DestMember,
-    inbox: Option<InboxId>,
+    inbox: Option<&'a Outlet>,
 }
 
 /// What this node knew of a flow before a destination set arrived.
@@ -185,7 +185,7 @@ impl Receiver {
         set: &DestSet,
         own: Option<&DestMember>,
         known: bool,
-        inbox: Option<InboxId>,
+        inbox: Option<&Outlet>,
     ) -> PriorState {
         PriorState {
             known,
@@ -214,7 +214,8 @@ impl Receiver {
         }
         let evicted = set.evicted(cx.me.id).copied();
         let own = entry_of(&set, cx.me.id);
-        let inbox = inbox_for(cx, &set);
+        let outlet = inbox_for(cx, &set);
+        let inbox = outlet.as_ref();
         let known = self.flows.contains_key(&key);
         if !known && own.is_some() && self.quarantines_set(cx, now, from, key, frame) {
             return Ok(());
@@ -224,7 +225,7 @@ impl Receiver {
             let start = member.start.max(given_up(key) + 1);
             self.ensure_flow(from.node, key, set.mode, member, start)?;
         }
-        let (born, mode, role) = (set.first_epoch, set.mode, set.role.clone());
+        let (born, mode) = (set.first_epoch, set.mode);
 
         let Some(flow) = self.flows.get_mut(&key) else {
             return Ok(());
@@ -244,7 +245,7 @@ impl Receiver {
         };
         let mine = (flow.own_epoch(), flow.registration()) == (member.epoch, member.registration);
         if mine {
-            flow.bind(&role, inbox);
+            flow.bind(inbox);
         }
         if !known && flow.watermark() >= member.start {
             // These messages were delivered or given up before the flow was forgotten, and the origin may not know that.
@@ -275,7 +276,6 @@ impl Receiver {
             born,
             key,
             mode,
-            role: &role,
         };
         self.on_undelivered_ranges(cx, now, flow, own, given_up)
     }
@@ -285,7 +285,7 @@ impl Receiver {
         &mut self,
         cx: &mut Context,
         now: Time,
-        flow: AnnouncedFlow<'_>,
+        flow: AnnouncedFlow,
         own: OwnEntry<'_>,
         given_up: &impl Fn(FlowKey) -> u64,
     ) -> Result<(), &'static str> {
@@ -372,7 +372,7 @@ impl Receiver {
         &mut self,
         cx: &mut Context,
         now: Time,
-        flow: AnnouncedFlow<'_>,
+        flow: AnnouncedFlow,
         own: OwnEntry<'_>,
         undelivered: &Undelivered,
         given_up: u64,
@@ -382,7 +382,6 @@ impl Receiver {
             born,
             key,
             mode,
-            role,
         } = flow;
         let OwnEntry { member, inbox } = own;
         let epoch = undelivered.epoch;
@@ -398,7 +397,7 @@ impl Receiver {
         if let Some(flow) = self.flows.get_mut(&earlier) {
             flow.restart_for(member, first);
             if (flow.own_epoch(), flow.registration()) == (member.epoch, member.registration) {
-                flow.bind(role, inbox);
+                flow.bind(inbox);
             }
             flow.know_upto(now, upto);
         }
@@ -444,7 +443,7 @@ impl Receiver {
         from: NodeId,
         checked: CheckedNumbers<'_>,
         deps: &[Dep],
-        body: &Bytes,
+        body: &Body<'_>,
     ) -> Result<Acceptance, &'static str> {
         let CheckedNumbers { numbers, last } = checked;
         let &BatchNumbers {
@@ -460,11 +459,11 @@ impl Receiver {
         };
         if flow.is_duplicate(first, last) {
             if count == 1 && last <= flow.watermark() && !key.flow.is_large() {
-                self.on_past_message(cx, key, body);
+                self.on_past_message(cx, key, &body.bytes);
             }
             #[cfg(feature = "canaries")]
             if planted!(DuplicateDelivered) {
-                self.deliver_duplicate(cx, key, first, count, body.clone());
+                self.deliver_duplicate(cx, key, first, count, body.bytes.clone());
             }
             return Ok(Acceptance::Ignored);
         }
@@ -479,7 +478,10 @@ impl Receiver {
                 false => Ok(Acceptance::Ignored),
             };
         }
-        let batch = Batch::parse(count, body.clone()).ok_or("a malformed batch")?;
+        let batch = Batch::parse(count, body.bytes.clone()).ok_or("a malformed batch")?;
+        let batch = batch
+            .parse_headers(body.headers)
+            .ok_or("malformed headers")?;
         if batch.has_requests() && from == key.origin && cx.has_too_many_unacked_answers(from) {
             return Err("it asks and does not acknowledge the answers");
         }
@@ -532,13 +534,7 @@ impl Receiver {
         let flows = self.flows.values();
         let elsewhere = flows.filter(|flow| {
             let role = flow.role().filter(|role| role.is_narrowed());
-            role.is_some_and(|role| {
-                let held = cx
-                    .group
-                    .own_role(role)
-                    .map(|registration| registration.registration);
-                held != Some(flow.registration())
-            })
+            role.is_some_and(|role| !cx.group.receives_as(role, flow.registration()))
         });
         let elsewhere: Vec<FlowKey> = elsewhere.map(|flow| flow.key).collect();
         for key in &elsewhere {
@@ -547,7 +543,7 @@ impl Receiver {
             let open = |large: &&Incoming| large.stage == Stage::Open;
             let read = flow.large.as_ref().filter(open).and(flow.inbox());
             if let Some(inbox) = read {
-                cx.cut_reader_short(inbox, key.origin(), key.flow);
+                cx.cut_reader_short(&inbox, key.origin(), key.flow);
             }
         }
         self.close_flows(cx, now, elsewhere);
@@ -590,11 +586,11 @@ impl Receiver {
 }
 
 /// The inbox for messages to this destination set, if the set names this node's current incarnation and registration.
-fn inbox_for(cx: &Context, set: &DestSet) -> Option<InboxId> {
+fn inbox_for(cx: &Context, set: &DestSet) -> Option<Outlet> {
     let member = entry_of(set, cx.me.id)?;
-    let registration = cx.group.own_role(&set.role)?;
-    let present = (cx.me.epoch, registration.registration) == (member.epoch, member.registration);
-    present.then_some(registration.inbox)
+    let present =
+        member.epoch == cx.me.epoch && cx.group.receives_as(&set.role, member.registration);
+    cx.group.outlet(&set.role).filter(|_| present)
 }
 
 /// The number of untaken bytes of a flow at which no more batches are accepted.

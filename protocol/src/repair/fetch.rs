@@ -402,7 +402,7 @@ pub(crate) fn on_gone(
     }
     // If a member left and came back, only the origin is sure to know that it was a member before.
     let flow = receiver.flows.get(&pull.key);
-    let member = flow.is_some_and(|flow| flow.inbox().is_some());
+    let member = flow.is_some_and(|flow| flow.has_inbox());
     let not_addressed = match gone.why {
         GoneReason::NotKept => false,
         GoneReason::NotAddressed => !member || node == pull.key.origin,

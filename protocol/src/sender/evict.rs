@@ -26,7 +26,7 @@ use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::sender::Sender;
 use crate::sender::kept::Run;
-use crate::wire::{DataHead, encode_head};
+use crate::wire::{DataHead, encode_head_with};
 
 impl Sender {
     /// Starts the eviction timer of a flow that has no room for a batch.
@@ -234,9 +234,8 @@ impl Sender {
             node,
             start: Seq(start),
         });
-        let inbox = cx.group.own_role(&self.flows[&id].role);
-        if let Some(inbox) = inbox.map(|registration| registration.inbox) {
-            cx.report_lag(inbox, cx.own_key(id), upto + 1, start - 1);
+        if let Some(inbox) = cx.group.outlet(&self.flows[&id].role) {
+            cx.report_lag(&inbox, cx.own_key(id), upto + 1, start - 1);
         }
     }
 
@@ -337,9 +336,8 @@ impl Sender {
             cx.push(to, &head, Bytes::new(), Cargo::Plain);
             return;
         }
-        let inbox = cx.group.own_role(&self.flows[&id].role);
-        if let Some(inbox) = inbox.map(|registration| registration.inbox) {
-            cx.report_superseded(inbox, cx.own_key(id), first, last);
+        if let Some(inbox) = cx.group.outlet(&self.flows[&id].role) {
+            cx.report_superseded(&inbox, cx.own_key(id), first, last);
         }
     }
 
@@ -366,9 +364,15 @@ impl Sender {
             stability,
             deps: Vec::new(),
         };
+        let headers = match planted!(KeptWithoutHeaders) {
+            true => String::new(),
+            false => batch.encoded_headers(),
+        };
         let (prefix, body) = batch.parts();
         let frame = OutFrame {
-            head: [&encode_head(&head)[..], &prefix[..]].concat().into(),
+            head: [&encode_head_with(&head, &headers)[..], &prefix[..]]
+                .concat()
+                .into(),
             body: body.clone(),
             cargo: Cargo::Own {
                 flow: id,
@@ -513,7 +517,11 @@ mod tests {
     #[test]
     fn unread_large_payloads_do_not_block_later_ones() {
         let mut alone = Alone::with_window(10_000);
-        let begin = |alone: &mut Alone, now| alone.engine.open_large(now, alone.flow, None);
+        let begin = |alone: &mut Alone, now| {
+            alone
+                .engine
+                .open_large(now, alone.flow, None, crate::Headers::new())
+        };
         for _ in 0..crate::sender::large::LARGE_OPEN_MAX {
             let (large, accepted) = begin(&mut alone, at(0)).expect("there is a place");
             assert_eq!(accepted.members, 1);

@@ -155,10 +155,18 @@ impl Sender {
 fn replay_wanted_by(cx: &Context, node: NodeId, role: &RoleName) -> u32 {
     let base = role.base();
     let wanted = |record: &Record| {
-        let held = *record.roles.get(&base)?;
+        let held = record.oldest_registration(&base)?;
         // A node that moved into the scope after it registered gets no replay: its inbox began elsewhere and may already have these messages.
         let begins = role.place().registration(record, held) == Some(held) || planted!(MoveReplays);
-        record.replays.get(&base).copied().filter(|_| begins)
+        let patterns = base.patterns_in(&record.replays);
+        let mut asking = record
+            .replays
+            .get_key_value(&base)
+            .into_iter()
+            .chain(patterns);
+        // Only the registration with which the node began to receive the role gets a replay.
+        let first = asking.find(|(name, _)| record.roles.get(*name) == Some(&held));
+        first.map(|(_, wanted)| *wanted).filter(|_| begins)
     };
     cx.group.record_of(node).and_then(wanted).unwrap_or(0)
 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use crate::api::headers::Headers;
 use crate::canary::planted;
 use crate::wire::batch::{BATCH_BYTES_FULL, Batch, BatchBuilder, SINGLE_BYTES_MIN};
 
@@ -22,6 +23,7 @@ pub(crate) struct KeptLast {
 struct KeptMessage {
     key: Bytes,
     payload: Bytes,
+    headers: Headers,
 }
 
 /// Consecutive messages of a flow.
@@ -34,7 +36,7 @@ pub(crate) struct Run {
 
 impl KeptMessage {
     fn cost_bytes(&self) -> usize {
-        self.key.len() + self.payload.len() + OVERHEAD_BYTES
+        self.key.len() + self.payload.len() + self.headers.encoded().len() + OVERHEAD_BYTES
     }
 }
 
@@ -55,7 +57,15 @@ impl KeptLast {
             if planted!(FirstKept) && self.by_key.contains_key(&key) {
                 continue;
             }
-            self.insert(seq, KeptMessage { key, payload });
+            let headers = batch.headers_of(index);
+            self.insert(
+                seq,
+                KeptMessage {
+                    key,
+                    payload,
+                    headers,
+                },
+            );
         }
         while self.messages.len() > 1 && (self.bytes > bytes_max || self.messages.len() > KEYS_MAX)
         {
@@ -103,16 +113,19 @@ impl KeptLast {
             let mut run = Run {
                 first,
                 last: first,
-                batch: Batch::single(message.payload.clone(), None),
+                batch: Batch::single(message.payload.clone(), None)
+                    .with_headers(message.headers.clone()),
             };
             let mut builder = BatchBuilder::new();
             if message.payload.len() < SINGLE_BYTES_MIN {
                 builder.push(&message.payload, None);
+                builder.set_headers(&message.headers);
                 while builder.len_bytes() < BATCH_BYTES_FULL.min(bytes_max)
                     && let Some((_, next)) = left.next_if(|&(&seq, _)| seq == run.last + 1)
                 {
                     run.last += 1;
                     builder.push(&next.payload, None);
+                    builder.set_headers(&next.headers);
                 }
             }
             run.batch = builder.take().unwrap_or(run.batch);

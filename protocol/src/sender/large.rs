@@ -10,10 +10,11 @@ use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, Registration, Time};
 
 use crate::api::error::{ChunkError, MulticastError};
-use crate::api::{Delivery, Event, FlowId, InboxId, LargeEnd, Origin, Seq};
+use crate::api::{Delivery, Event, FlowId, LargeEnd, Origin, Seq};
 use crate::canary::planted;
 use crate::context::Context;
 use crate::flow::dissemination;
+use crate::group::patterns::Outlet;
 use crate::link::stream::StreamName;
 use crate::sender::{FlowOut, Sender};
 use crate::wire::batch::{Batch, Note};
@@ -145,7 +146,7 @@ impl Sender {
         let mode = dissemination::mode_of_large(flow.mode);
         let (role, slow) = (flow.role.clone(), flow.slow());
         self.last_large += 1;
-        let mut holders = cx.group.holders_of(&role);
+        let mut holders = cx.group.receivers_of(&role);
         // Members evicted from the parent flow do not get the announcement.
         holders.retain(|holder| !self.flows[&parent].is_evicted(holder));
         let mut flow = FlowOut::new(id, role, mode, cx.me.id, cx.me.epoch);
@@ -255,10 +256,7 @@ impl Sender {
             return;
         }
         let flow = &self.flows[&id];
-        let inbox = cx
-            .group
-            .own_role(&flow.role)
-            .map(|registration| registration.inbox);
+        let inbox = cx.group.outlet(&flow.role);
         if let Some(inbox) = inbox.filter(|_| flow.any_registration_of(cx.me.id).is_some()) {
             let node = cx.me.id;
             let origin = Origin { node, epoch };
@@ -267,7 +265,7 @@ impl Sender {
                 flow: id,
                 end,
             };
-            cx.deliver(inbox, delivery);
+            cx.deliver_to(&inbox, delivery);
         }
     }
 
@@ -398,11 +396,10 @@ impl Sender {
     }
 
     /// This node's own large payloads to scoped roles that it holds itself, each with the inbox that reads it.
-    pub(crate) fn locally_read_payloads(&self, cx: &Context) -> Vec<(FlowId, InboxId)> {
+    pub(crate) fn locally_read_payloads(&self, cx: &Context) -> Vec<(FlowId, Outlet)> {
         let read = |id: FlowId| {
             let role = &self.flows[&id].role;
-            let held = cx.group.own_role(role).filter(|_| role.is_narrowed())?;
-            Some((id, held.inbox))
+            Some((id, cx.group.outlet(role).filter(|_| role.is_narrowed())?))
         };
         self.larges().filter_map(read).collect()
     }
@@ -411,13 +408,13 @@ impl Sender {
     pub(crate) fn cut_own_payloads_out_of_scope(
         &mut self,
         cx: &mut Context,
-        read: Vec<(FlowId, InboxId)>,
+        read: Vec<(FlowId, Outlet)>,
     ) {
         let (node, epoch) = (cx.me.id, cx.me.epoch);
         for (flow, inbox) in read {
             let out = &self.flows[&flow];
             let registration = out.any_registration_of(node);
-            let stays = cx.group.own_role(&out.role).map(|held| held.registration) == registration;
+            let stays = registration.is_some_and(|own| cx.group.receives_as(&out.role, own));
             let out = self.flows.get_mut(&flow).expect("it is in flight");
             let large = out.large.as_mut().expect("it is a large payload");
             if registration.is_none() || stays || std::mem::replace(&mut large.ended_locally, true)
@@ -425,7 +422,7 @@ impl Sender {
                 continue;
             }
             let origin = Origin { node, epoch };
-            cx.cut_reader_short(inbox, origin, flow);
+            cx.cut_reader_short(&inbox, origin, flow);
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::link::session::Recipient;
 use crate::link::stream::{Cargo, OutFrame, StreamName};
 use crate::sender::{FLOWS_OUT_MAX, FlowOut, LostMember, Sender};
 use crate::wire::batch::{Batch, EncodedBatch, Note};
-use crate::wire::{DataHead, Dep};
+use crate::wire::{DataHead, Dep, encode_head_with};
 
 /// The members to which a batch is sent directly.
 struct Targets {
@@ -65,14 +65,15 @@ impl Sender {
         let is_new_set = !flow.has_sent_to_current_set();
         let stability = flow.advertise_with_batch(now);
         let (version, announcement) = flow.announcement(key);
-        let head = crate::wire::encode_head(&DataHead::Batch {
+        let head = DataHead::Batch {
             key,
             version,
             first,
             count,
             stability,
             deps,
-        });
+        };
+        let head = encode_head_with(&head, &batch.encoded_headers());
         let (prefix, body) = batch.parts();
         let head: Bytes = match prefix.is_empty() {
             true => head,
@@ -313,20 +314,17 @@ impl Sender {
             return;
         }
         let role = &self.flows[&id].role;
-        let Some(inbox) = cx
-            .group
-            .own_role(role)
-            .map(|registration| registration.inbox)
-        else {
+        let Some(inbox) = cx.group.outlet(role) else {
             return;
         };
         let me = cx.me.id;
         let flow = self.flows.get_mut(&id).expect("it was just found");
+        flow.delivered_own = last;
         if let (Some(&Note::End { .. }), Some(large)) = (batch.as_note(), &mut flow.large) {
             large.ended_locally = true;
         }
         if let Some((start, replayed)) = flow.mark_first_delivery(me).filter(|_| !id.is_large()) {
-            cx.report_start(inbox, cx.own_key(id), start, replayed);
+            cx.report_start(&inbox, cx.own_key(id), start, replayed);
         }
         let ticket = Ticket {
             kind: TicketKind::Own {
@@ -345,6 +343,7 @@ impl Sender {
                 seq: Seq(first),
                 large: flow,
                 length,
+                headers: batch.headers_of(0),
                 ticket,
             },
             Some(&Note::End { complete }) => Delivery::LargeEnd {
@@ -369,7 +368,7 @@ impl Sender {
                 ticket,
             },
         };
-        cx.deliver(inbox, delivery);
+        cx.deliver_to(&inbox, delivery);
     }
 
     /// The program has taken messages that this node sent to itself.
@@ -398,7 +397,7 @@ impl Sender {
         if planted!(DestSetStale) && self.flows[&id].next() > 1 {
             return;
         }
-        let mut holders = cx.group.holders_of(&self.flows[&id].role);
+        let mut holders = cx.group.receivers_of(&self.flows[&id].role);
         let flow = self.flows.get_mut(&id).expect("it was just found");
         if flow.large.is_some() {
             // Holders that joined after the payload's announcement do not know of it.
@@ -591,13 +590,16 @@ impl Sender {
         Ok(id)
     }
 
-    /// Updates the destination sets of all flows to a role, whatever their scope.
+    /// Updates the destination sets of all flows to a role, or to the roles that a pattern matches, whatever their scope.
     pub(crate) fn refresh_flows_to(&mut self, cx: &mut Context, role: &RoleName) {
+        let prefix = role.prefix();
+        let first = prefix.and_then(|prefix| RoleName::new(prefix).ok());
+        let first = first.unwrap_or_else(|| role.clone());
         let flows = self
             .by_role
-            .range((role.clone(), Mode::FIRST, SlowMembers::Wait)..);
+            .range((first, Mode::FIRST, SlowMembers::Wait)..);
         // Scoped roles sort directly after their base role.
-        let flows = flows.take_while(|((to, ..), _)| to.is_within(role));
+        let flows = flows.take_while(|((to, ..), _)| to.is_within(role) || role.matches(to));
         let flows: Vec<FlowId> = flows.map(|(_, &flow)| flow).collect();
         for flow in flows {
             self.refresh_flow(cx, flow);

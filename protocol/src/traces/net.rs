@@ -317,6 +317,9 @@ impl Net {
                     }
                 }
                 Output::Deliver { inbox, delivery } => self.show_delivery(node, inbox, delivery),
+                Output::DeliverMatch {
+                    inbox, delivery, ..
+                } => self.show_delivery(node, inbox, *delivery),
                 Output::Event(event) => {
                     self.show_event(node, &event);
                     if matches!(event, Event::Membership(event) if matches!(*event, MembershipEvent::Superseded(_)))

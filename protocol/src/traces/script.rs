@@ -323,7 +323,9 @@ impl Net {
 
     /// Begins a large payload, to which later lines refer.
     fn large(&mut self, node: u8, flow: FlowId, length: Option<u64>) {
-        let opened = self.act(node, |engine, now| engine.open_large(now, flow, length));
+        let opened = self.act(node, |engine, now| {
+            engine.open_large(now, flow, length, crate::Headers::new())
+        });
         match opened {
             Ok((large, accepted)) => {
                 self.larges.insert(node, large);
@@ -398,7 +400,9 @@ impl Net {
 
     fn reply(&mut self, words: &Words<'_>, answer: Result<Bytes, Refusal>) {
         let to = self.asked[&format!("{}:{}", words.text(1), words.text(2))];
-        let replied = self.act(words.node(1), |engine, now| engine.reply(now, to, answer));
+        let replied = self.act(words.node(1), |engine, now| {
+            engine.reply(now, to, answer.map(Into::into))
+        });
         if let Err(error) = replied {
             self.say(&format!("error: {error}"));
         }

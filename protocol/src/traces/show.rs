@@ -46,6 +46,7 @@ impl Net {
                 payload,
                 ticket,
                 wants_reply,
+                ..
             } => {
                 let text = String::from_utf8_lossy(&payload).into_owned();
                 let kind = if wants_reply { "request" } else { "one-way" };

@@ -4,12 +4,14 @@
 //! A receiver forwards the batch unchanged, and an inbox splits it into messages again.
 //! Each message is a varint `length << 1 | is_request`, then a varint call number if it is a request, then the payload.
 //! No call has the number 0: it marks a note from engine to engine, which is alone in its batch.
+//! Headers travel in the frame's head: those of each message, followed by an empty line, up to the last message that has any.
 
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 
+use crate::api::headers::Headers;
 use crate::api::{CallId, FlowId};
 
 /// The frame that carries the messages `first..=last` of a flow.
@@ -19,6 +21,14 @@ pub(crate) struct EncodedBatch<'a> {
     pub(crate) last: u64,
     pub(crate) head: &'a Bytes,
     pub(crate) body: &'a Bytes,
+}
+
+/// What follows the known fields of a received frame's head.
+#[derive(Debug)]
+pub(crate) struct Body<'a> {
+    /// The encoded headers, not yet validated.
+    pub(crate) headers: &'a [u8],
+    pub(crate) bytes: Bytes,
 }
 
 /// One or more messages of one flow, in order.
@@ -34,8 +44,30 @@ pub struct Batch {
     body: Bytes,
     /// The decoded note, if the only message is one.
     note: Option<Note>,
-    /// The messages' keys, if there are any; they are never sent.
-    keys: Option<Arc<[Bytes]>>,
+    extras: Option<Arc<Extras>>,
+}
+
+/// What most batches do without. Each list ends with the last message that has an entry.
+#[derive(Debug, PartialEq, Eq)]
+struct Extras {
+    /// The messages' keys, which are never sent.
+    keys: Vec<Bytes>,
+    headers: Option<Arc<[Headers]>>,
+    /// The memory that the headers need.
+    header_bytes: usize,
+}
+
+impl Extras {
+    #[inline]
+    fn of(keys: Vec<Bytes>, headers: Vec<Headers>) -> Option<Arc<Self>> {
+        (!keys.is_empty() || !headers.is_empty()).then(|| {
+            Arc::new(Extras {
+                keys,
+                header_bytes: headers.iter().map(header_cost_bytes).sum(),
+                headers: (!headers.is_empty()).then(|| headers.into()),
+            })
+        })
+    }
 }
 
 /// A control message between engines that takes the position of a message in a flow.
@@ -64,6 +96,9 @@ pub struct BatchBuilder {
     body: BytesMut,
     /// The keys of the messages, up to the last one that has a key.
     keys: Vec<Bytes>,
+    /// Their headers, up to the last one that has any, and the memory that these need.
+    headers: Vec<Headers>,
+    header_bytes: usize,
     /// The length of the previous batch, as an estimate for the next one.
     expected: usize,
 }
@@ -92,7 +127,7 @@ impl Batch {
             head: Bytes::copy_from_slice(prefix.as_slice()),
             body: payload,
             note: None,
-            keys: None,
+            extras: None,
         }
     }
 
@@ -100,15 +135,77 @@ impl Batch {
     #[must_use]
     pub fn keyed(self, key: Bytes) -> Self {
         debug_assert_eq!(self.count, 1, "each message has a key of its own");
-        let keys = (!key.is_empty()).then(|| [key].into());
-        Batch { keys, ..self }
+        if key.is_empty() {
+            return self;
+        }
+        let extras = Extras::of(vec![key], self.header_list().to_vec());
+        Batch { extras, ..self }
+    }
+
+    /// Sets the headers of the batch's only message.
+    #[must_use]
+    #[inline]
+    pub fn with_headers(self, headers: Headers) -> Self {
+        debug_assert_eq!(self.count, 1, "each message has headers of its own");
+        if headers.is_empty() {
+            return self;
+        }
+        let extras = Extras::of(self.keys().to_vec(), vec![headers]);
+        Batch { extras, ..self }
+    }
+
+    /// The headers of the messages, in order, up to the last message that has any.
+    #[must_use]
+    #[inline]
+    pub fn headers(&self) -> Option<&Arc<[Headers]>> {
+        self.extras.as_ref()?.headers.as_ref()
+    }
+
+    /// The headers of the message at this index.
+    #[must_use]
+    pub fn headers_of(&self, index: usize) -> Headers {
+        self.header_list().get(index).cloned().unwrap_or_default()
+    }
+
+    fn header_list(&self) -> &[Headers] {
+        self.headers().map_or(&[], |headers| headers)
+    }
+
+    /// The headers as they travel.
+    #[inline]
+    pub(crate) fn encoded_headers(&self) -> String {
+        let list = self.header_list().iter();
+        list.flat_map(|headers| [headers.encoded(), "\n"]).collect()
+    }
+
+    /// Adds headers that came from a peer; `None` if they are malformed, or more than an origin puts into a batch.
+    #[inline]
+    pub(crate) fn parse_headers(self, mut encoded: &[u8]) -> Option<Self> {
+        if encoded.is_empty() {
+            return Some(self);
+        }
+        if encoded.len() > ENCODED_HEADERS_MAX {
+            return None;
+        }
+        let mut list = Vec::new();
+        while !encoded.is_empty() {
+            let end = match encoded[0] {
+                b'\n' => 0,
+                _ => encoded.windows(2).position(|pair| pair == b"\n\n")? + 1,
+            };
+            list.push(Headers::decode(&encoded[..end])?);
+            encoded = &encoded[end + 1..];
+        }
+        let fits = list.len() <= self.count as usize;
+        let extras = Extras::of(Vec::new(), list);
+        fits.then_some(Batch { extras, ..self })
     }
 
     /// The keys of the messages, in order; trailing messages without a key may have no entry.
     /// A batch that came from a peer has no keys.
     #[must_use]
     pub fn keys(&self) -> &[Bytes] {
-        self.keys.as_deref().unwrap_or_default()
+        self.extras.as_ref().map_or(&[], |extras| &extras.keys)
     }
 
     /// A batch of one note.
@@ -121,7 +218,7 @@ impl Batch {
             head: Bytes::copy_from_slice(prefix.as_slice()),
             body: encoded.into(),
             note: Some(note),
-            keys: None,
+            extras: None,
         }
     }
 
@@ -174,7 +271,7 @@ impl Batch {
             head: Bytes::new(),
             body,
             note,
-            keys: None,
+            extras: None,
         })
     }
 
@@ -200,7 +297,8 @@ impl Batch {
     /// How many bytes of a window the batch uses: its size in memory while it waits.
     #[must_use]
     pub fn cost_bytes(&self) -> usize {
-        self.len_bytes() + BATCH_OVERHEAD_BYTES
+        let headers = self.extras.as_ref().map_or(0, |extras| extras.header_bytes);
+        self.len_bytes() + headers + BATCH_OVERHEAD_BYTES
     }
 
     /// The messages, in order.
@@ -220,7 +318,9 @@ impl Batch {
         }
         debug_assert!(count < self.count, "a batch holds at least one message");
         let (left, asks) = (self.count - count, self.has_requests);
-        let keys = self.keys().get(count as usize..).map(Into::into);
+        let keys = self.keys().get(count as usize..).unwrap_or_default();
+        let headers = self.header_list().get(count as usize..).unwrap_or_default();
+        let extras = Extras::of(keys.to_vec(), headers.to_vec());
         let mut messages = self.into_messages();
         messages.by_ref().take(count as usize).for_each(drop);
         Batch {
@@ -229,7 +329,7 @@ impl Batch {
             head: messages.head,
             body: messages.body,
             note: None,
-            keys,
+            extras,
         }
     }
 
@@ -269,16 +369,27 @@ impl BatchBuilder {
         self.push(payload, None);
     }
 
+    /// Sets the headers of the message that was appended last; at most once for each message.
+    #[inline]
+    pub fn set_headers(&mut self, headers: &Headers) {
+        if !headers.is_empty() {
+            let before = self.count as usize - 1;
+            self.header_bytes += before - self.headers.len() + header_cost_bytes(headers);
+            self.headers.resize(before, Headers::new());
+            self.headers.push(headers.clone());
+        }
+    }
+
     /// The number of messages.
     #[must_use]
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// The size that the batch would have, in bytes.
+    /// The size that the batch would have with its headers, in bytes.
     #[must_use]
     pub fn len_bytes(&self) -> usize {
-        self.body.len()
+        self.body.len() + self.header_bytes
     }
 
     /// Takes the gathered messages as a batch; `None` if there are none.
@@ -286,6 +397,8 @@ impl BatchBuilder {
         let count = std::mem::take(&mut self.count);
         let asks = std::mem::take(&mut self.has_requests);
         let keys = std::mem::take(&mut self.keys);
+        let headers = std::mem::take(&mut self.headers);
+        self.header_bytes = 0;
         (count > 0).then(|| {
             self.expected = self.body.len();
             Batch {
@@ -294,9 +407,26 @@ impl BatchBuilder {
                 head: Bytes::new(),
                 body: self.body.split().freeze(),
                 note: None,
-                keys: (!keys.is_empty()).then(|| keys.into()),
+                extras: Extras::of(keys, headers),
             }
         })
+    }
+}
+
+impl Messages {
+    /// Takes as many plain messages as there are `headers` off the front, as a batch that shares their memory.
+    pub(crate) fn split_off_front(&mut self, headers: &[Headers]) -> Batch {
+        let (head, mut body) = (self.head.clone(), self.body.clone());
+        let count = self.by_ref().take(headers.len()).count();
+        body.truncate(body.len() - self.body.len());
+        Batch {
+            count: count as u32,
+            has_requests: false,
+            head,
+            body,
+            note: None,
+            extras: Extras::of(Vec::new(), headers.to_vec()),
+        }
     }
 }
 
@@ -369,6 +499,14 @@ impl Prefix {
     }
 }
 
+/// The memory that the headers of one message need in a batch.
+fn header_cost_bytes(headers: &Headers) -> usize {
+    match headers.encoded().len() {
+        0 => size_of::<Headers>(),
+        bytes => bytes + HEADERS_OVERHEAD_BYTES,
+    }
+}
+
 /// Decodes a note; `None` if it is malformed or followed by other bytes.
 fn take_note(bytes: &[u8]) -> Option<Note> {
     match postcard::take_from_bytes(bytes) {
@@ -413,6 +551,10 @@ const NOTE: CallId = CallId(0);
 const PREFIX_BYTES_MAX: usize = 20;
 /// The memory that a batch needs in addition to its messages; an empty message in a batch of its own was measured at 170 bytes in an inbox.
 pub(crate) const BATCH_OVERHEAD_BYTES: usize = 192;
+/// The entry in the batch's list, and the allocation's counters and padding.
+const HEADERS_OVERHEAD_BYTES: usize = 48;
+/// More than a full batch's headers: its last message may add 8 KiB, and an empty line for each message before it.
+const ENCODED_HEADERS_MAX: usize = 3 * BATCH_BYTES_FULL;
 /// The maximum number of requests in a batch.
 /// The limit exists because every request is answered, if only with a refusal.
 const REQUESTS_MAX: usize = 65_536;

@@ -316,6 +316,7 @@ impl ProcessWitness {
                 accepted,
                 large,
                 length,
+                ..
             } => {
                 let batch = announcement(large);
                 self.accepted(engine, flow, role, mode, accepted, &batch);
@@ -372,13 +373,14 @@ impl ProcessWitness {
                 let to = Callee::One {
                     target,
                     kind,
-                    payload,
+                    payload: payload.bytes,
                 };
                 self.calls(Calling { call, to, deadline });
             }
             Sight::Cancels { call } => self.said(engine, Observation::Cancels { call }),
             Sight::Replies { to, answer } => {
                 let answer = answer.clone();
+                let answer = answer.map(|reply| reply.bytes);
                 self.said(engine, Observation::Replies { to, answer });
             }
             _ => unreachable!("not a part of a call"),
@@ -525,6 +527,7 @@ impl Witness for ProcessWitness {
                 inbox,
                 role,
                 replay,
+                ..
             } => self.took_up(engine, inbox, role, replay),
             Sight::Drops { inbox } => {
                 self.inboxes.remove(&inbox);
@@ -554,7 +557,9 @@ impl Witness for ProcessWitness {
                 self.catch_up();
                 self.polled += 1;
             }
-            Sight::Delivered { inbox, delivery } => self.delivered(inbox, delivery),
+            Sight::Delivered {
+                inbox, delivery, ..
+            } => self.delivered(inbox, delivery),
             Sight::Consumed { ticket } => self.consumed(engine, ticket),
             Sight::Told(event) => self.told(engine, event),
             Sight::AtRest => {

@@ -56,7 +56,10 @@ impl World<'_> {
         let entry = &mut self.processes[process.0 as usize];
         let holders = entry.destinations_of(flow);
         let shown = entry.clock.at(now);
-        match entry.engine.open_large(shown, flow, length) {
+        match entry
+            .engine
+            .open_large(shown, flow, length, rolecast_protocol::Headers::new())
+        {
             Ok((large, accepted)) => {
                 let sender = LargeSender {
                     holders: holders.clone(),

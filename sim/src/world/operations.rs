@@ -301,7 +301,9 @@ impl World<'_> {
         };
         self.observe(now, process, observation)?;
         // The caller may be gone, and that is all that an error tells an application.
-        let _ = self.tell(now, process, |engine, now| engine.reply(now, to, answer));
+        let _ = self.tell(now, process, |engine, now| {
+            engine.reply(now, to, answer.map(Into::into))
+        });
         self.carry_out(now, process)
     }
 

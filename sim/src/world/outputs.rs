@@ -22,6 +22,7 @@ impl World<'_> {
     ) -> Result<(), Violation> {
         self.note_output(now, process, &output);
         match output {
+            Output::DeliverMatch { .. } => unreachable!("no workload subscribes to a pattern"),
             Output::Dial { addr, peer } => self.dial(now, process, addr, peer),
             Output::Close { link, reason } => {
                 sometimes!(self.reached, LinkRested, if reason == CloseReason::Idle);
@@ -210,6 +211,7 @@ impl World<'_> {
                 wants_reply,
                 payload,
                 ticket,
+                ..
             } => {
                 self.note_call(from);
                 let requests = if wants_reply { vec![from] } else { Vec::new() };
@@ -386,6 +388,9 @@ impl World<'_> {
             Output::Deliver { inbox, delivery } => {
                 (35, inbox.0 << 40 ^ number_of(delivery), &[][..])
             }
+            Output::DeliverMatch {
+                inbox, delivery, ..
+            } => (35, inbox.0 << 40 ^ number_of(delivery), &[][..]),
             Output::Event(event) => (36, number_of_event(event), &[][..]),
         };
         self.trace.note(now, name, kind, number, bytes);

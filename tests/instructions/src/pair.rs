@@ -161,7 +161,10 @@ fn drain(engine: &mut Engine, now: Time) -> Drained {
             }
             Output::Close { reason, .. } => panic!("the link is closed: {reason:?}"),
             // There is one link, and no consumer of events.
-            Output::Dial { .. } | Output::Deliver { .. } | Output::Event(_) => {}
+            Output::Dial { .. }
+            | Output::Deliver { .. }
+            | Output::DeliverMatch { .. }
+            | Output::Event(_) => {}
         }
     }
     drained

@@ -9,13 +9,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId, RoleName};
-use rolecast_protocol::{Answer as EngineAnswer, CallId, CallKind, Origin, Pick, Refusal, Target};
+use rolecast_protocol::{
+    Answer as EngineAnswer, CallId, CallKind, Headers, Origin, Payload, Pick, Refusal, Target,
+};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::{CallResult, CallSlot, CallState, CancelOnDrop, ResultSender};
 use crate::error::{NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
+use crate::messaging::headers::{Draft, header_getters, header_setters};
 use crate::messaging::inbox::message::MessageId;
 use crate::messaging::on_demand::{await_start, replace_retiring};
 use crate::messaging::role::Role;
@@ -47,6 +50,8 @@ macro_rules! call_options {
         pub fn sticky(self, key: impl Into<Bytes>) -> Self {
             self.pick(Pick::Sticky(key.into()))
         }
+
+        header_setters!(call.headers);
 
         /// Sends to this node and no other.
         pub fn to(mut self, node: NodeId) -> Self {
@@ -178,6 +183,11 @@ pub struct Reply {
     pub epoch: Epoch,
     /// Its answer.
     pub payload: Bytes,
+    headers: Headers,
+}
+
+impl Reply {
+    header_getters!();
 }
 
 impl<'a> IntoFuture for Request<'a> {
@@ -190,10 +200,12 @@ impl<'a> IntoFuture for Request<'a> {
                 Answered {
                     holder: Origin { node, epoch },
                     answer: EngineAnswer::Reply(payload),
+                    headers,
                 } => Ok(Reply {
                     node,
                     epoch,
                     payload,
+                    headers,
                 }),
                 _ => Err(SendError::Unknown(Unknown::HolderGone)),
             }
@@ -258,6 +270,7 @@ impl<'a> IntoFuture for Anycast<'a> {
 struct Answered {
     holder: Origin,
     answer: EngineAnswer,
+    headers: Headers,
 }
 
 /// What [`Request`] and [`Anycast`] have in common.
@@ -266,6 +279,7 @@ struct OneCall<'a> {
     number: CallId,
     /// An error if the value could not be encoded.
     payload: Result<Bytes, NotSent>,
+    headers: Draft,
     pick: Option<Pick>,
     node: Option<NodeId>,
     timeout: Duration,
@@ -279,6 +293,7 @@ impl<'a> OneCall<'a> {
             channel,
             number: channel.shared.number_call(),
             payload,
+            headers: Draft::EMPTY,
             pick: None,
             node: None,
             timeout: DEFAULT_TIMEOUT,
@@ -324,8 +339,11 @@ impl<'a> OneCall<'a> {
         let role = &outbox.map_err(|error| NotSent::from(error.clone()))?.role;
         shared.restrictions.check_sending(&role.name)?;
         let target = self.target(role.name.clone())?;
-        let payload = self.payload?;
-        shared.check_payload(payload.len())?;
+        let payload = Payload {
+            bytes: self.payload?,
+            headers: self.headers.get().map_err(NotSent::from)?.clone(),
+        };
+        shared.check_payload(payload.bytes.len())?;
         let call = Call {
             shared,
             number: self.number,
@@ -375,7 +393,7 @@ struct Call<'a> {
     number: CallId,
     target: Target,
     kind: CallKind,
-    payload: Bytes,
+    payload: Payload,
     deadline: Instant,
 }
 
@@ -383,7 +401,8 @@ impl Call<'_> {
     /// Makes the call once.
     async fn make(&self) -> Result<Answered, SendError> {
         let shared = self.shared;
-        let room = shared.timeout_at(self.deadline, shared.reserve_call(self.payload.len()));
+        let bytes = self.payload.bytes.len() + self.payload.headers.encoded().len();
+        let room = shared.timeout_at(self.deadline, shared.reserve_call(bytes));
         let room = room.await.unwrap_or(Err(NotSent::TimedOut))?;
 
         let permit = shared.begin_call()?;
@@ -480,7 +499,13 @@ fn is_no_holder_error(error: &SendError) -> bool {
 }
 
 /// Turns the engine's result into an answer or an error.
-fn classify(CallResult { at, answer }: CallResult) -> Result<Answered, SendError> {
+fn classify(
+    CallResult {
+        at,
+        answer,
+        headers,
+    }: CallResult,
+) -> Result<Answered, SendError> {
     match (answer, at) {
         (EngineAnswer::Refused(reason), Some(at)) => Err(SendError::Refused {
             node: at.node,
@@ -488,9 +513,11 @@ fn classify(CallResult { at, answer }: CallResult) -> Result<Answered, SendError
         }),
         (EngineAnswer::NotSent, _) => Err(SendError::NotSent(NotSent::NoLink)),
         (EngineAnswer::TimedOut, _) => Err(SendError::Unknown(Unknown::TimedOut)),
-        (answer @ (EngineAnswer::Taken | EngineAnswer::Reply(_)), Some(holder)) => {
-            Ok(Answered { holder, answer })
-        }
+        (answer @ (EngineAnswer::Taken | EngineAnswer::Reply(_)), Some(holder)) => Ok(Answered {
+            holder,
+            answer,
+            headers,
+        }),
         _ => Err(SendError::Unknown(Unknown::HolderGone)),
     }
 }

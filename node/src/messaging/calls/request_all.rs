@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use rolecast_membership::NodeId;
+use rolecast_protocol::{Headers, Payload};
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -17,6 +18,7 @@ use super::request::DEFAULT_TIMEOUT;
 use super::{CallSlot, CallState, CancelOnDrop, ResultSender};
 use crate::error::{NoAnswer, NotSent, SendError, Unknown};
 use crate::messaging::channel::Channel;
+use crate::messaging::headers::{Draft, header_getters, header_setters};
 use crate::messaging::multicast::{Outbox, pattern, reserve};
 use crate::node::shared::{CallPermit, Shared};
 use crate::runtime::clock::deadline_in;
@@ -55,6 +57,7 @@ pub struct RequestAll<'a> {
     channel: &'a Channel,
     /// An error if the value could not be encoded.
     payload: Result<Bytes, NotSent>,
+    headers: Draft,
     timeout: Duration,
 }
 
@@ -63,9 +66,12 @@ impl<'a> RequestAll<'a> {
         RequestAll {
             channel,
             payload,
+            headers: Draft::EMPTY,
             timeout: DEFAULT_TIMEOUT,
         }
     }
+
+    header_setters!(headers);
 
     /// Ends the stream of answers after this long instead of [`DEFAULT_TIMEOUT`].
     pub fn timeout(self, timeout: Duration) -> Self {
@@ -79,13 +85,16 @@ impl<'a> RequestAll<'a> {
             .outbox
             .as_ref()
             .map_err(|error| NotSent::from(error.clone()))?;
-        let payload = self.payload?;
+        let payload = Payload {
+            bytes: self.payload?,
+            headers: self.headers.get().map_err(NotSent::from)?.clone(),
+        };
         let deadline = deadline_in(self.timeout);
         if outbox.role.name.is_pattern() {
             return pattern::request_all(self.channel, payload, deadline).await;
         }
-        shared.check_payload(payload.len())?;
-        let room = reserve(shared, outbox, payload.len(), Some(deadline)).await?;
+        shared.check_payload(payload.bytes.len())?;
+        let room = reserve(shared, outbox, payload.bytes.len(), Some(deadline)).await?;
         let permit = shared.begin_call()?;
         let pending = PendingRequestAll::begin(shared, outbox, payload, deadline, room, permit)?;
         pending.sent(shared, deadline).await
@@ -103,7 +112,7 @@ impl PendingRequestAll {
     pub(crate) fn begin(
         shared: &Arc<Shared>,
         outbox: &Arc<Outbox>,
-        payload: Bytes,
+        payload: Payload,
         deadline: Instant,
         room: SemaphorePermit<'_>,
         permit: CallPermit,
@@ -179,6 +188,11 @@ pub struct Answer {
     pub node: NodeId,
     /// The holder's reply, or why there is none.
     pub result: Result<Bytes, NoAnswer>,
+    pub(crate) headers: Headers,
+}
+
+impl Answer {
+    header_getters!();
 }
 
 /// The answers to a request to all holders, as they come; ends after the last holder's.

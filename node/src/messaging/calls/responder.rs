@@ -1,16 +1,19 @@
 //! The holder's side of a request: replying, and noticing cancellation.
 
 use std::fmt;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use rolecast_protocol::{CallId, Refusal, ReplyTo};
+use rolecast_protocol::{CallId, Payload, Refusal, ReplyTo};
 use tokio::sync::oneshot;
 
 use crate::error::ReplyError;
+use crate::messaging::headers::{Draft, header_setters};
 use crate::messaging::inbox::message::Source;
 use crate::node::driver::command::{Command, Reply};
-use crate::node::shared::UnansweredGuard;
+use crate::node::shared::{Shared, UnansweredGuard};
 
 /// The handle with which a holder answers one request.
 ///
@@ -78,13 +81,8 @@ impl Responder {
     ///
     /// # Errors
     /// No answer was sent: it is too large ([`ReplyError::TooLarge`]), and the request is refused; the sender no longer waits for it ([`ReplyError::Gone`]); or this node is closed ([`ReplyError::Closed`]).
-    pub async fn reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
-        let (done, replied) = oneshot::channel();
-        let shared = Arc::clone(self.source.shared());
-        self.submit(payload.into(), Some(done))?;
-        replied
-            .await
-            .unwrap_or_else(|_| Err(ReplyError::Closed(shared.closed_reason())))
+    pub fn reply(self, payload: impl Into<Bytes>) -> Replying {
+        Replying::new(Some(self), payload.into())
     }
 
     /// Answers the request, and does not wait until the answer is in flight.
@@ -96,18 +94,18 @@ impl Responder {
     /// # Errors
     /// No answer is sent: it is too large ([`ReplyError::TooLarge`]), and the request is refused; or this node is closed ([`ReplyError::Closed`]).
     pub fn send_reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
-        self.submit(payload.into(), None)
+        self.submit(payload.into().into(), None)
     }
 
     fn submit(
         mut self,
-        payload: Bytes,
+        payload: Payload,
         done: Option<oneshot::Sender<Result<(), ReplyError>>>,
     ) -> Result<(), ReplyError> {
         let max = self.source.shared().limits.payload_bytes_max;
-        if payload.len() > max {
+        if payload.bytes.len() > max {
             return Err(ReplyError::TooLarge {
-                bytes: payload.len(),
+                bytes: payload.bytes.len(),
                 max,
             });
         }
@@ -168,6 +166,93 @@ impl Responder {
             origin: self.source.origin(),
             call: self.call,
         }
+    }
+}
+
+/// A reply, to be awaited; see [`Responder::reply`].
+/// Dropped before it resolved, the answer may or may not have been sent; if it was never polled, the request is refused.
+///
+/// ```
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # use rolecast::{InboxItem, MeshSecret, Node};
+/// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+/// let mut inbox = node.register("db").await?;
+/// let db = node.channel("db");
+/// let asking = tokio::spawn(async move { db.request("balance").header("traceparent", "00-17").await });
+/// let Some(InboxItem::Message(message)) = inbox.next().await else { panic!("nothing is lost here") };
+/// let headers = message.headers().clone();
+/// message.reply("42").headers(&headers).header("cache", "hit").await?;
+/// let reply = asking.await??;
+/// assert_eq!((reply.header("traceparent"), reply.header("cache")), (Some("00-17"), Some("hit")));
+/// # Ok(())
+/// # }
+/// ```
+#[must_use = "nothing is sent before this is awaited"]
+pub struct Replying {
+    responder: Option<Responder>,
+    payload: Bytes,
+    headers: Draft,
+    sent: Option<(oneshot::Receiver<Result<(), ReplyError>>, Arc<Shared>)>,
+}
+
+impl Replying {
+    pub(crate) fn new(responder: Option<Responder>, payload: Bytes) -> Self {
+        Replying {
+            responder,
+            payload,
+            headers: Draft::EMPTY,
+            sent: None,
+        }
+    }
+
+    header_setters!(headers);
+
+    /// Sends the reply without waiting until it is in flight.
+    ///
+    /// # Errors
+    /// As [`Responder::send_reply`], and [`ReplyError::Header`].
+    pub fn send(mut self) -> Result<(), ReplyError> {
+        let (responder, payload) = self.take()?;
+        responder.submit(payload, None)
+    }
+
+    fn take(&mut self) -> Result<(Responder, Payload), ReplyError> {
+        let responder = self.responder.take().ok_or(ReplyError::NotARequest)?;
+        let payload = Payload {
+            bytes: std::mem::take(&mut self.payload),
+            headers: self.headers.get()?.clone(),
+        };
+        Ok((responder, payload))
+    }
+}
+
+impl Future for Replying {
+    type Output = Result<(), ReplyError>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let (replied, shared) = match &mut self.sent {
+            Some(sent) => sent,
+            None => {
+                let (responder, payload) = self.take()?;
+                let (done, replied) = oneshot::channel();
+                let shared = Arc::clone(responder.source.shared());
+                responder.submit(payload, Some(done))?;
+                self.sent.insert((replied, shared))
+            }
+        };
+        let closed = |_| Err(ReplyError::Closed(shared.closed_reason()));
+        Pin::new(replied)
+            .poll(cx)
+            .map(|sent| sent.unwrap_or_else(closed))
+    }
+}
+
+impl fmt::Debug for Replying {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Replying")
+            .field("bytes", &self.payload.len())
+            .finish_non_exhaustive()
     }
 }
 

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use bytes::Bytes;
 use ring::digest::{SHA256, digest};
 use rolecast_membership::{Epoch, NodeId, RoleName};
-use rolecast_protocol::{CallId, FlowId, Origin, Seq};
+use rolecast_protocol::{CallId, FlowId, Headers, Origin, Seq};
 use serde::{Deserialize, Serialize};
 
 use crate::error::ReplyError;
-use crate::messaging::calls::responder::Responder;
+use crate::messaging::calls::responder::{Replying, Responder};
+use crate::messaging::headers::{NO_HEADERS, header_getter};
 use crate::node::shared::Shared;
 
 /// A message, or a request, that came to a role.
@@ -46,6 +47,9 @@ pub(crate) struct Source {
     origin: Origin,
     addressing: Addressing,
     role: RoleName,
+    /// The headers of the messages from `first` on, up to the last one that has any.
+    headers: Option<Arc<[Headers]>>,
+    first: Seq,
 }
 
 /// How a message was addressed, and under which number.
@@ -106,7 +110,25 @@ impl Source {
             origin,
             addressing,
             role: role.clone(),
+            headers: None,
+            first: Seq(0),
         }
+    }
+
+    /// Adds the headers of the messages from `first` on.
+    pub(crate) fn with_headers(self, first: Seq, headers: Option<Arc<[Headers]>>) -> Self {
+        Source {
+            headers,
+            first,
+            ..self
+        }
+    }
+
+    /// The headers of the message at this position.
+    pub(crate) fn headers(&self, seq: Option<Seq>) -> &Headers {
+        let index = seq.map_or(0, |Seq(seq)| seq - self.first.0) as usize;
+        let headers = self.headers.as_ref().and_then(|headers| headers.get(index));
+        headers.unwrap_or(&NO_HEADERS)
     }
 }
 
@@ -138,7 +160,15 @@ impl Message {
         self.source.origin.epoch
     }
 
-    /// The role that it was sent to.
+    header_getter!();
+
+    /// All headers. A node of release `49012fe` sends none.
+    #[must_use]
+    pub fn headers(&self) -> &Headers {
+        self.source.headers(self.seq)
+    }
+
+    /// The role that it was sent to, also in the inbox of a pattern.
     #[must_use]
     pub fn role(&self) -> &RoleName {
         &self.source.role
@@ -187,11 +217,8 @@ impl Message {
     ///
     /// # Errors
     /// [`ReplyError::NotARequest`] if the message is not a request; otherwise as [`Responder::reply`].
-    pub async fn reply(self, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
-        match self.responder {
-            Some(responder) => responder.reply(payload).await,
-            None => Err(ReplyError::NotARequest),
-        }
+    pub fn reply(self, payload: impl Into<Bytes>) -> Replying {
+        Replying::new(self.responder, payload.into())
     }
 
     /// As [`Responder::send_reply`].

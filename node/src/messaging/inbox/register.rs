@@ -4,7 +4,8 @@ use std::fmt;
 use std::future::{Future, IntoFuture};
 use std::pin::Pin;
 
-use rolecast_membership::{RoleName, RoleNameError};
+use rolecast_membership::{INTERNAL_PREFIX, RoleName, RoleNameError};
+use rolecast_protocol::{Filter, HeaderError};
 
 use super::Inbox;
 use crate::error::RegisterError;
@@ -18,11 +19,12 @@ pub struct Register<'a> {
     node: &'a Node,
     role: Result<RoleName, RoleNameError>,
     replay: u32,
+    filter: Result<Filter, HeaderError>,
 }
 
 impl<'a> Register<'a> {
     pub(crate) fn new(node: &'a Node, role: &str) -> Self {
-        Register::of(node, RoleName::new(role))
+        Register::of(node, RoleName::address(role))
     }
 
     pub(crate) fn of(node: &'a Node, role: Result<RoleName, RoleNameError>) -> Self {
@@ -30,6 +32,7 @@ impl<'a> Register<'a> {
             node,
             role,
             replay: 0,
+            filter: Ok(Filter::new()),
         }
     }
 
@@ -40,6 +43,7 @@ impl<'a> Register<'a> {
     /// One inbox gets no more than half a window of them.
     /// [`InboxItem::Started`](crate::InboxItem::Started) comes first and says how many there are: none, if nothing is kept.
     /// They come once, when the inbox begins, and not again after a [`Gap::DeclaredDown`](crate::Gap::DeclaredDown).
+    /// A pattern gets them for each role. A role that another inbox of this node already receives replays only its ordered messages.
     ///
     /// ```
     /// # #[tokio::main(flavor = "current_thread")]
@@ -74,9 +78,51 @@ impl<'a> Register<'a> {
         }
     }
 
+    /// Leaves out the multicasts and ordered messages that do not have this header with this value.
+    ///
+    /// A value that ends with `*` matches every value that begins with the text before it. A message has to meet all conditions.
+    /// One that is left out counts as taken, and is no gap. Requests, and messages to one holder, are not filtered.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{InboxItem, MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut europe = node.register("orders:*").matching("region", "eu*").await?;
+    /// let orders = node.channel("orders:new");
+    /// orders.multicast("3 hats").header("region", "us-east").await?.acked().await?;
+    /// orders.multicast("17 shoes").header("region", "eu-west").await?;
+    ///
+    /// let Some(InboxItem::Message(message)) = europe.next().await else { panic!("nothing is lost here") };
+    /// assert_eq!(message.payload(), "17 shoes");
+    /// assert_eq!((message.role().as_str(), message.header("Region")), ("orders:new", Some("eu-west")));
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn matching(self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        let filter = self
+            .filter
+            .and_then(|filter| filter.matching(name.as_ref(), value.as_ref()));
+        Register { filter, ..self }
+    }
+
+    /// Adds all conditions of a filter, as [`Register::matching`] adds one.
+    pub fn filter(self, filter: &Filter) -> Self {
+        let conditions = filter.conditions();
+        conditions.fold(self, |register, (name, value)| {
+            register.matching(name, value)
+        })
+    }
+
     async fn run(self) -> Result<Inbox, RegisterError> {
         let (core, consensus) = (self.node.core(), &self.node.shared().layers.consensus);
-        consensus.register(&core, self.role?, self.replay).await
+        let role = self.role?;
+        if role.is_pattern() && role.as_str().starts_with(INTERNAL_PREFIX) {
+            return Err(RegisterError::InternalPattern);
+        }
+        consensus
+            .register(&core, role, self.replay, self.filter?)
+            .await
     }
 }
 
@@ -94,6 +140,7 @@ impl fmt::Debug for Register<'_> {
         f.debug_struct("Register")
             .field("role", &self.role)
             .field("replay", &self.replay)
+            .field("filter", &self.filter)
             .finish_non_exhaustive()
     }
 }

@@ -9,12 +9,14 @@ use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use futures_core::Stream;
+use rolecast_protocol::Headers;
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::time::Instant;
 
 use super::upload::{AbortOutcome, CHUNK_BYTES_MAX, Upload, UploadError};
 use crate::error::{CutShort, NotSent, SendError};
 use crate::messaging::channel::Channel;
+use crate::messaging::headers::{Draft, header_setters};
 use crate::messaging::multicast::receipt::Receipt;
 use crate::messaging::multicast::{Outbox, reserve};
 use crate::runtime::clock::deadline_in;
@@ -48,6 +50,7 @@ pub struct MulticastStream<'a> {
     channel: &'a Channel,
     source: ByteStream<'a>,
     length: Option<u64>,
+    headers: Draft,
     timeout: Option<Duration>,
 }
 
@@ -95,6 +98,7 @@ impl<'a> MulticastStream<'a> {
             channel,
             source,
             length: None,
+            headers: Draft::EMPTY,
             timeout: None,
         }
     }
@@ -107,6 +111,8 @@ impl<'a> MulticastStream<'a> {
         let length = Some(bytes);
         MulticastStream { length, ..self }
     }
+
+    header_setters!(headers);
 
     /// Gives up if the whole payload is not in flight within this time.
     /// Without a timeout, the wait for a slow holder, or for a slow source, has no end.
@@ -122,7 +128,14 @@ impl<'a> MulticastStream<'a> {
             Err(error) => return Err(NotSent::from(error.clone()).into()),
         };
         let reserve_deadline = deadline.or(self.channel.slow.deadline().map(deadline_in));
-        let begin = begin(self.channel, &outbox, self.length, reserve_deadline);
+        let headers = self.headers.get().map_err(NotSent::from)?.clone();
+        let begin = begin(
+            self.channel,
+            &outbox,
+            self.length,
+            headers,
+            reserve_deadline,
+        );
         let (upload, receipt) = within(self.channel, reserve_deadline, begin)
             .await
             .unwrap_or(Err(NotSent::TimedOut))?;
@@ -154,12 +167,13 @@ async fn begin(
     channel: &Channel,
     outbox: &Arc<Outbox>,
     length: Option<u64>,
+    headers: Headers,
     deadline: Option<Instant>,
 ) -> Result<(Arc<Upload>, Receipt), NotSent> {
     let shared = &channel.shared;
     let permit = outbox.reserve_large(shared).await?;
     let room = reserve(shared, outbox, 0, deadline).await?;
-    let upload = Arc::new(Upload::new(length, permit));
+    let upload = Arc::new(Upload::new(length, headers, permit));
     let seq = outbox.push_large(shared, &upload, room)?;
     let receipt = Receipt {
         outbox: Arc::clone(outbox),

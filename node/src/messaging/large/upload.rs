@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 use bytes::Bytes;
 use rolecast_membership::NodeId;
-use rolecast_protocol::FlowId;
+use rolecast_protocol::{FlowId, Headers};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::error::{ClosedReason, CutShort, NotSent};
@@ -16,6 +16,7 @@ use crate::messaging::multicast::settlement::KnownOutcomes;
 
 pub(crate) struct Upload {
     pub(crate) length: Option<u64>,
+    pub(crate) headers: Headers,
     flow: OnceLock<FlowId>,
     room: Semaphore,
     state: Mutex<UploadState>,
@@ -110,9 +111,10 @@ pub(crate) enum UploadItem {
 }
 
 impl Upload {
-    pub(crate) fn new(length: Option<u64>, permit: OwnedSemaphorePermit) -> Self {
+    pub(crate) fn new(length: Option<u64>, headers: Headers, permit: OwnedSemaphorePermit) -> Self {
         Upload {
             length,
+            headers,
             flow: OnceLock::new(),
             room: Semaphore::new(CAPACITY_BYTES),
             state: Mutex::new(UploadState {
@@ -411,7 +413,7 @@ mod tests {
     async fn upload(chunks: usize) -> Upload {
         let permits = Arc::new(Semaphore::new(1));
         let permit = permits.acquire_owned().await.expect("it is free");
-        let upload = Upload::new(None, permit);
+        let upload = Upload::new(None, Headers::new(), permit);
         for _ in 0..chunks {
             assert!(upload.push(Bytes::from_static(b"some")).await.is_some());
         }

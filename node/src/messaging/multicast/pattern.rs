@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use rolecast_membership::RoleName;
+use rolecast_protocol::Payload;
 use tokio::sync::{SemaphorePermit, oneshot};
 use tokio::time::Instant;
 
@@ -22,21 +23,22 @@ use crate::node::shared::Shared;
 /// Sends to all holders of all matching roles. If one role has no room in time, nothing is sent.
 pub(crate) async fn multicast(
     channel: &Channel,
-    payload: Bytes,
+    payload: Payload,
     key: Bytes,
     deadline: Option<Instant>,
 ) -> Result<Receipt, SendError> {
     let shared = &channel.shared;
     check_key(&key)?;
-    let (bytes, max) = (payload.len(), shared.whole_bytes_max());
+    let (bytes, max) = (payload.bytes.len(), shared.whole_bytes_max());
     if bytes > max {
         return Err(NotSent::TooLarge { bytes, max }.into());
     }
-    let outboxes = outboxes_with_room(channel, bytes + key.len(), deadline).await?;
-    let reservations = reserve_all(channel, &outboxes, bytes + key.len(), deadline).await?;
+    let bytes = bytes + key.len() + payload.headers.encoded().len();
+    let outboxes = outboxes_with_room(channel, bytes, deadline).await?;
+    let reservations = reserve_all(channel, &outboxes, bytes, deadline).await?;
     let mut receipts = Vec::with_capacity(reservations.len());
     for (outbox, room) in reservations {
-        match outbox.push(shared, &payload, &key, room) {
+        match outbox.push(shared, &payload.bytes, &key, &payload.headers, room) {
             Ok(seq) => receipts.push(Receipt::new(shared, outbox, seq)),
             Err(why) if receipts.is_empty() => return Err(why.into()),
             // The others may have gone out before the node was closed.
@@ -53,13 +55,13 @@ pub(crate) async fn multicast(
 /// Asks all holders of all matching roles.
 pub(crate) async fn request_all(
     channel: &Channel,
-    payload: Bytes,
+    payload: Payload,
     deadline: Instant,
 ) -> Result<Answers, SendError> {
     let shared = &channel.shared;
-    shared.check_payload(payload.len())?;
-    let outboxes = outboxes_with_room(channel, payload.len(), Some(deadline)).await?;
-    let reservations = reserve_all(channel, &outboxes, payload.len(), Some(deadline)).await?;
+    shared.check_payload(payload.bytes.len())?;
+    let outboxes = outboxes_with_room(channel, payload.bytes.len(), Some(deadline)).await?;
+    let reservations = reserve_all(channel, &outboxes, payload.bytes.len(), Some(deadline)).await?;
     let mut permits = Vec::with_capacity(reservations.len());
     for _ in &reservations {
         permits.push(shared.begin_call()?);

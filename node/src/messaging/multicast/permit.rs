@@ -8,9 +8,10 @@ use tokio::sync::SemaphorePermit;
 
 use super::receipt::Receipt;
 use super::slow::TrySendError;
-use super::{check_holders, check_key, open_soon, reserve};
+use super::{awaits_start, check_holders, check_key, open_soon, reserve};
 use crate::error::{NotSent, SendError};
 use crate::messaging::channel::Channel;
+use crate::messaging::headers::NO_HEADERS;
 use crate::messaging::on_demand::start_holder_soon;
 use crate::runtime::clock::deadline_in;
 
@@ -77,7 +78,7 @@ impl Permit<'_> {
         let outbox = outbox
             .as_ref()
             .expect("nothing is reserved where the name is invalid");
-        let seq = outbox.push(shared, &payload, &key, self.room)?;
+        let seq = outbox.push(shared, &payload, &key, &NO_HEADERS, self.room)?;
         Ok(Receipt::new(shared, outbox, seq))
     }
 }
@@ -175,17 +176,17 @@ impl Channel {
             open_soon(&self.shared, outbox).map_err(not_sent)?;
             return Err(TrySendError::NotReady { payload });
         }
-        if outbox.role.holders() == Some(0) {
+        if awaits_start(&self.shared, outbox) {
             start_holder_soon(&self.shared, &outbox.role);
         }
-        check_holders(outbox).map_err(not_sent)?;
+        check_holders(&self.shared, outbox).map_err(not_sent)?;
         let Some(room) = outbox.try_reserve(payload.len() + key.len()) else {
             return Err(TrySendError::Full {
                 slowest: outbox.slowest(),
                 payload,
             });
         };
-        match outbox.push(&self.shared, &payload, &key, room) {
+        match outbox.push(&self.shared, &payload, &key, &NO_HEADERS, room) {
             Ok(seq) => Ok(Receipt::new(&self.shared, outbox, seq)),
             Err(why) => Err(not_sent(why)),
         }

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use rolecast_membership::{Epoch, NodeId};
 use rolecast_protocol::{
-    Answer as EngineAnswer, CallError, CallId, CallKind, Engine, Origin,
+    Answer as EngineAnswer, CallError, CallId, CallKind, Engine, Headers, Origin, Payload,
     ReplyError as EngineReplyError, ReplyTo, Target,
 };
 use tokio::sync::oneshot;
@@ -62,7 +62,11 @@ impl Calls {
             for node in engine.awaited(id) {
                 let result = Err(NoAnswer::Unknown(Unknown::Closed(reason)));
                 // The caller may just have dropped the stream.
-                let _ = queue.push(Answer { node, result });
+                let _ = queue.push(Answer {
+                    node,
+                    result,
+                    headers: Headers::new(),
+                });
             }
             queue.close();
         }
@@ -77,7 +81,7 @@ impl Driver {
         id: CallId,
         target: Target,
         kind: CallKind,
-        payload: Bytes,
+        payload: Payload,
         deadline: Instant,
         slot: CallSlot,
     ) {
@@ -144,6 +148,7 @@ impl Driver {
         id: CallId,
         node: Option<NodeId>,
         answer: EngineAnswer,
+        headers: Headers,
         last: bool,
     ) {
         let Some(slot) = self.calls.outstanding.get(&id) else {
@@ -154,6 +159,7 @@ impl Driver {
             let _ = queue.push(Answer {
                 node,
                 result: result(answer.clone()),
+                headers: headers.clone(),
             });
         }
         if !last {
@@ -172,7 +178,11 @@ impl Driver {
                     node,
                     epoch: epoch(node),
                 });
-                drop(end.send(Ok(CallResult { at, answer })));
+                drop(end.send(Ok(CallResult {
+                    at,
+                    answer,
+                    headers,
+                })));
             }
             ResultSender::Many { queue, .. } => queue.close(),
         }

@@ -4,9 +4,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use rolecast_membership::{Description, Epoch, NodeId, RecordError, RoleName};
-use rolecast_protocol::{CallId, CallKind, InboxId, Refusal, ReplyTo, Target};
+use rolecast_protocol::{CallId, CallKind, Filter, InboxId, Payload, Refusal, ReplyTo, Target};
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -27,6 +26,7 @@ pub(crate) enum Command {
     Register {
         role: RoleName,
         replay: u32,
+        filter: Filter,
         done: oneshot::Sender<Result<Inbox, RegisterError>>,
     },
     /// Drop the role of this inbox, or stop receiving broadcasts.
@@ -68,7 +68,7 @@ pub(crate) enum Command {
         id: CallId,
         target: Target,
         kind: CallKind,
-        payload: Bytes,
+        payload: Payload,
         deadline: Instant,
         slot: CallSlot,
         cost: usize,
@@ -119,7 +119,7 @@ pub(crate) enum Command {
 /// A reply that the engine has not taken yet.
 pub(crate) struct Reply {
     pub(crate) to: ReplyTo,
-    pub(crate) answer: Result<Bytes, Refusal>,
+    pub(crate) answer: Result<Payload, Refusal>,
     /// Notified when the reply is sent.
     pub(crate) done: Option<oneshot::Sender<Result<(), ReplyError>>>,
     /// Set if the program took the request. The node does not stop before the engine has the reply.
@@ -157,7 +157,12 @@ impl Driver {
             Command::Cancel { call } => self.cancel_call(&call),
             Command::AwaitEnd { node, epoch, done } => self.await_end(node, epoch, done),
             Command::AwaitCancel { to, done } => self.await_cancel(to, done),
-            Command::Register { role, replay, done } => self.register(role, replay, done),
+            Command::Register {
+                role,
+                replay,
+                filter,
+                done,
+            } => self.register(role, replay, filter, done),
             Command::Unregister { inbox, done } => self.unregister(inbox, done),
             Command::Broadcasts { done } => self.take_broadcasts(done),
             Command::Follow { role, done } => {

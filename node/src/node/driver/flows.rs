@@ -390,7 +390,10 @@ impl Driver {
             return None;
         }
         self.witnessed.saw(&self.engine, || Sight::Asks);
-        match self.engine.open_large(self.now, id, upload.length) {
+        match self
+            .engine
+            .open_large(self.now, id, upload.length, upload.headers.clone())
+        {
             Ok((large, accepted)) => {
                 flow.taken(id, cost, &accepted, &self.engine);
                 let sight = || Sight::Announced {
@@ -399,6 +402,7 @@ impl Driver {
                     mode: flow.outbox.mode,
                     accepted: &accepted,
                     large,
+                    headers: &upload.headers,
                     length: upload.length,
                 };
                 self.witnessed.saw(&self.engine, sight);
@@ -456,13 +460,14 @@ impl Driver {
                         deadline: until,
                     };
                     self.witnessed.saw(&self.engine, gathers);
-                    let batch = Batch::single(payload, Some(call));
+                    let batch =
+                        Batch::single(payload.bytes, Some(call)).with_headers(payload.headers);
                     let sight = || flow.accepted(id, &accepted, &batch);
                     self.witnessed.saw(&self.engine, sight);
                 }
                 self.counters.messages_sent.increment(1);
                 self.counters.calls.increment(1);
-                slot.sent(accepted.members);
+                slot.sent(self.engine.awaited(call).len());
                 self.begin_call(call, slot);
             }
             Err(MulticastError::Full) => {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use rolecast_membership::RoleName;
-use rolecast_protocol::{Delivery, InboxId, LagReason, TakeUpError};
+use rolecast_protocol::{Delivery, Filter, InboxId, LagReason, TakeUpError};
 use tokio::sync::oneshot;
 
 use super::Driver;
@@ -40,9 +40,11 @@ impl Inboxes {
 }
 
 impl Driver {
-    pub(super) fn deliver(&mut self, inbox: InboxId, delivery: Delivery) {
+    /// Puts a delivery into its inbox. For the inbox of a pattern, `role` says which role it concerns.
+    pub(super) fn deliver(&mut self, inbox: InboxId, role: Option<RoleName>, delivery: Delivery) {
         let sight = || Sight::Delivered {
             inbox,
+            role: role.as_ref(),
             delivery: &delivery,
         };
         self.witnessed.saw(&self.engine, sight);
@@ -72,6 +74,7 @@ impl Driver {
                 seq,
                 large,
                 length,
+                headers,
                 ticket,
             } => {
                 self.counters.messages_delivered.increment(1);
@@ -81,6 +84,7 @@ impl Driver {
                     flow,
                     seq,
                     length,
+                    headers,
                     download,
                     ticket,
                 })
@@ -89,6 +93,10 @@ impl Driver {
                 self.count(&other);
                 Arrival::Delivery(other)
             }
+        };
+        let arrival = match role {
+            None => arrival,
+            Some(role) => Arrival::Match(role, Box::new(arrival)),
         };
         let left = match self.inboxes.queues.get(&inbox) {
             Some(queue) => queue.push(arrival),
@@ -143,6 +151,7 @@ impl Driver {
         &mut self,
         role: RoleName,
         replay: u32,
+        filter: Filter,
         done: oneshot::Sender<Result<Inbox, RegisterError>>,
     ) {
         if done.is_closed() {
@@ -158,26 +167,31 @@ impl Driver {
             return;
         }
         self.witnessed.saw(&self.engine, || Sight::Asks);
-        let result = match self.engine.take_up_with(self.now, role.clone(), replay) {
-            Ok(id) => {
-                tracing::info!(%role, "took up a role");
-                let sight = || Sight::TookUp {
-                    inbox: id,
-                    role: &role,
-                    replay,
-                };
-                self.witnessed.saw(&self.engine, sight);
-                let queue = Arc::new(Queue::new());
-                self.inboxes.queues.insert(id, Arc::clone(&queue));
-                self.work.on_registered(id, &role);
-                Ok(Inbox::new(Arc::clone(&self.shared), id, role, queue))
-            }
-            Err(TakeUpError::Held) => Err(RegisterError::Held {
-                role: role.to_string(),
-            }),
-            Err(TakeUpError::Record(error)) => Err(error.into()),
-            Err(_) => Err(RegisterError::Closed(self.closing_reason())),
-        };
+        let result =
+            match self
+                .engine
+                .take_up_matching(self.now, role.clone(), replay, filter.clone())
+            {
+                Ok(id) => {
+                    tracing::info!(%role, "took up a role");
+                    let sight = || Sight::TookUp {
+                        inbox: id,
+                        role: &role,
+                        replay,
+                        filter: &filter,
+                    };
+                    self.witnessed.saw(&self.engine, sight);
+                    let queue = Arc::new(Queue::new());
+                    self.inboxes.queues.insert(id, Arc::clone(&queue));
+                    self.work.on_registered(id, &role);
+                    Ok(Inbox::new(Arc::clone(&self.shared), id, role, queue).filtered(filter))
+                }
+                Err(TakeUpError::Held) => Err(RegisterError::Held {
+                    role: role.to_string(),
+                }),
+                Err(TakeUpError::Record(error)) => Err(error.into()),
+                Err(_) => Err(RegisterError::Closed(self.closing_reason())),
+            };
         // When the call returns, this node must be listed among the holders.
         self.carry_out();
         // A caller that has gone meanwhile may have registered again, and must find the role free.

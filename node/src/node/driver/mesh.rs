@@ -153,15 +153,18 @@ impl Driver {
             true => self.engine.record().version,
             false => (self.engine.other(node)).map_or(0, |member| member.record.version),
         };
+        let callable = self.engine.callable(&role.name);
         let entry = |mut holder: Holder| {
             if holder.node == own {
                 // This node keeps its roles when it is declared down and renews its epoch.
                 holder.epoch = Epoch(0);
             }
-            match role.name.is_pattern() {
+            let mut entry = match role.name.is_pattern() {
                 true => HolderEntry::new(holder, version(holder.node)),
                 false => HolderEntry::new(holder, holder.registration.0),
-            }
+            };
+            entry.is_subscriber = callable.binary_search(&holder.node).is_err();
+            entry
         };
         let holders = self.engine.registrations(&role.name).into_iter();
         let retiring = self.shared.startable.retiring_from(&role.name);

@@ -207,7 +207,7 @@ impl Elector {
         let mut members = self.seat.members().iter();
         let message = match members.any(|member| member.seat == from && !member.is_legacy()) {
             true => PeerMessage::CatchUpWithAges(own, reply, ages_ms),
-            false => PeerMessage::CatchUp(own, reply),
+            false => PeerMessage::CatchUp(own, reply.without_headers()),
         };
         self.outputs.push_back(Output::Send(from, message));
     }

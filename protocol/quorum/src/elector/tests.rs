@@ -48,11 +48,6 @@ fn senders_wait_for_a_listener_that_is_far_behind() {
     };
     let listen = |position| {
         Query::Listen(Listen {
-            listener: ListenerId { node, slot: 0 },
-            client: None,
-            fence: 0,
-            bytes_max: u32::MAX,
-            overdue_ms: BTreeMap::new(),
             channels: vec![(
                 ledger.clone(),
                 Since::Position {
@@ -60,6 +55,7 @@ fn senders_wait_for_a_listener_that_is_far_behind() {
                     position,
                 },
             )],
+            ..Listen::new(ListenerId { node, slot: 0 }, u32::MAX)
         })
     };
     for number in 1..=40 {

@@ -83,6 +83,7 @@ impl Ledger {
     pub(crate) fn received(&mut self, process: Process, delivery: Delivery) -> Result<(), String> {
         let next = self.next.get(&process).copied();
         match delivery {
+            Delivery::Match(_, delivery) => return self.received(process, *delivery),
             Delivery::Begins(_, position) => {
                 if let Some(next) = next {
                     return Err(format!(

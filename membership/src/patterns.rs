@@ -1,0 +1,220 @@
+//! Pattern subscriptions: a node that has registered `orders:*` receives the multicasts of every role with that prefix.
+//!
+//! A flow has one member for each node, however many of the node's registrations match its role.
+//! That member's registration is the oldest one that matches, and senders and the node itself derive it from the same record.
+//! It must not change while any matching registration remains, or the remaining inboxes would lose the messages in flight.
+//! So a registration that ends passes its number on, in [`Record::inherited`].
+//!
+//! In memory, a pattern is an entry of [`Record::roles`]. Release `49012fe` refuses such a name, so patterns are encoded behind the fields that it knows.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::canary::planted;
+use crate::{Record, Registration, RoleName};
+
+/// The prefix of the library's own roles, which no subscription matches.
+pub const INTERNAL_PREFIX: &str = "rolecast:";
+
+impl RoleName {
+    /// Whether this is a pattern whose subscribers receive the multicasts to `role`, in any scope.
+    #[must_use]
+    pub fn subscribes_to(&self, role: &RoleName) -> bool {
+        self.matches(role) && !role.is_internal()
+    }
+
+    /// The entries of `map` whose keys are patterns that cover this role or pattern, widest first.
+    ///
+    /// This takes one lookup for each character of the name, however many patterns there are.
+    pub fn patterns_in<'a, V>(
+        &self,
+        map: &'a BTreeMap<RoleName, V>,
+    ) -> impl Iterator<Item = (&'a RoleName, &'a V)> {
+        let name = self.as_str().split([' ', '*']).next();
+        let name = name.filter(|_| !map.is_empty() && !self.is_internal());
+        let mut pattern = String::new();
+        name.unwrap_or_default().chars().filter_map(move |next| {
+            pattern.pop();
+            pattern.extend([next, '*']);
+            map.get_key_value(pattern.as_str())
+        })
+    }
+
+    fn is_internal(&self) -> bool {
+        let name = self.as_str();
+        name.starts_with(INTERNAL_PREFIX) || name.starts_with('*')
+    }
+}
+
+impl Record {
+    /// The registration under which the node receives multicasts to a role without a scope, as a holder or as a subscriber.
+    #[must_use]
+    pub fn oldest_registration(&self, name: &RoleName) -> Option<Registration> {
+        let live = oldest_in(&self.roles, name)?;
+        Some(oldest_in(&self.inherited, name).map_or(live, |inherited| inherited.min(live)))
+    }
+
+    /// Removes a role or a pattern. Every role that the node still receives keeps its registration.
+    pub(crate) fn remove_role(&mut self, dropped: &RoleName) {
+        let overlaps = dropped.is_pattern() || dropped.patterns_in(&self.roles).next().is_some();
+        let mut before = BTreeMap::new();
+        if overlaps && !planted!(RegistrationNotInherited) {
+            let is_within = |name: &&RoleName| match dropped.prefix() {
+                Some(prefix) => name.as_str().starts_with(prefix),
+                None => *name == dropped,
+            };
+            let names = self.roles.keys().chain(self.inherited.keys());
+            let oldest = |name: &RoleName| Some((name.clone(), self.oldest_registration(name)?));
+            before.extend(names.filter(is_within).filter_map(oldest));
+        }
+        self.roles.remove(dropped);
+        self.replays.remove(dropped);
+        self.inherited.append(&mut before);
+        let roles = &self.roles;
+        self.inherited
+            .retain(|name, since| oldest_in(roles, name).is_some_and(|live| *since < live));
+        if !self.inherited.is_empty() && self.check().is_err() {
+            // Senders then see the remaining registrations as new ones, and report what was in flight as lost.
+            self.inherited.clear();
+        }
+    }
+}
+
+/// The oldest registration in `map` of this name, or of a pattern that covers it.
+fn oldest_in(map: &BTreeMap<RoleName, Registration>, name: &RoleName) -> Option<Registration> {
+    let patterns = name.patterns_in(map).map(|(_, registration)| registration);
+    map.get(name).into_iter().chain(patterns).min().copied()
+}
+
+/// The part of an encoded record that release `49012fe` skips.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Subscriptions {
+    /// Each pattern with its registration, and the number of messages that it wants replayed.
+    patterns: Vec<(String, Registration, u32)>,
+    inherited: Vec<(String, Registration)>,
+}
+
+impl Subscriptions {
+    /// Splits a record into what every release reads, and the rest; `None` if there is no rest.
+    pub(crate) fn split(record: &Record) -> Option<(Record, Self)> {
+        if record.inherited.is_empty() && !record.roles.keys().any(RoleName::is_pattern) {
+            return None;
+        }
+        let (mut plain, mut rest) = (record.clone(), Subscriptions::default());
+        plain.roles.retain(|name, registration| {
+            if name.is_pattern() {
+                let replay = plain.replays.remove(name).unwrap_or(0);
+                rest.patterns
+                    .push((name.to_string(), *registration, replay));
+            }
+            !name.is_pattern()
+        });
+        let inherited = record.inherited.iter();
+        rest.inherited = Vec::from_iter(inherited.map(|(name, since)| (name.to_string(), *since)));
+        Some((plain, rest))
+    }
+
+    /// Adds the valid entries to a decoded record.
+    ///
+    /// A daemon of release `49012fe` passes patterns on unchecked, so those beyond the record's restriction are ignored here.
+    pub(crate) fn add_to(self, record: &mut Record) {
+        for (name, registration, replay) in self.patterns {
+            let pattern = RoleName::address(&name).ok();
+            if let Some(pattern) = pattern.filter(|p| p.is_pattern() && record.may().hold(p)) {
+                if replay > 0 {
+                    record.replays.insert(pattern.clone(), replay);
+                }
+                record.roles.insert(pattern, registration);
+            }
+        }
+        let valid = |(name, since): (String, _)| Some((RoleName::address(&name).ok()?, since));
+        record.inherited = self.inherited.into_iter().filter_map(valid).collect();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{Attached, Epoch, Identity, May, NodeId};
+
+    const NAMES: [&str; 8] = ["a*", "ab*", "abc*", "ac*", "ab", "abc", "acé", "b"];
+    const ROLES: [&str; 8] = ["a", "ab", "abc", "abcd", "abd", "acé", "ad", "b"];
+
+    fn name(text: &str) -> RoleName {
+        RoleName::address(text).unwrap()
+    }
+
+    fn record(names: &[&str]) -> Record {
+        let mut record = Record::new(Identity {
+            id: NodeId::from_bytes([1; 32]),
+            epoch: Epoch(1),
+            addr: ([127, 0, 0, 1], 7400).into(),
+        });
+        let registrations = (2..).map(Registration);
+        record.roles = names.iter().map(|n| name(n)).zip(registrations).collect();
+        record
+    }
+
+    proptest! {
+        /// The model gives a role the version since which some registration has matched it without a break.
+        #[test]
+        fn a_role_keeps_its_registration_while_anything_matches_it(
+            toggles in prop::collection::vec(0..NAMES.len(), 0..40),
+        ) {
+            let (mut record, mut model) = (record(&[]), BTreeMap::new());
+            for (version, toggled) in (2..).zip(toggles) {
+                let toggled = name(NAMES[toggled]);
+                match record.roles.contains_key(&toggled) {
+                    true => record.remove_role(&toggled),
+                    false => drop(record.roles.insert(toggled, Registration(version))),
+                }
+                for role in ROLES.map(name) {
+                    match record.roles.keys().any(|held| *held == role || held.matches(&role)) {
+                        true => drop(model.entry(role.clone()).or_insert(Registration(version))),
+                        false => drop(model.remove(&role)),
+                    }
+                    prop_assert_eq!(record.oldest_registration(&role), model.get(&role).copied());
+                }
+                prop_assert!(!record.roles.is_empty() || record.inherited.is_empty());
+                prop_assert_eq!(Record::decode(&record.encode()), Some(record.clone()));
+            }
+        }
+    }
+
+    #[test]
+    fn a_pattern_matches_no_internal_role_and_no_broadcast() {
+        let record = record(&["r*"]);
+        assert!(record.registration(&name("resize")).is_some());
+        for role in [name("rolecast:worker:resize"), RoleName::everyone()] {
+            assert_eq!(record.registration(&role), None);
+        }
+    }
+
+    #[test]
+    fn a_released_node_reads_a_record_without_its_patterns() {
+        let mut subscriber = record(&["news", "orders:*"]);
+        subscriber.replays.insert(name("orders:*"), 3);
+        let encoded = subscriber.encode();
+        let (known, rest) = postcard::take_from_bytes::<Record>(&encoded).unwrap();
+        assert_eq!((known, rest[0]), (record(&["news"]), 0));
+        assert_eq!(Record::decode(&encoded), Some(subscriber));
+    }
+
+    #[test]
+    fn a_pattern_beyond_the_restriction_of_its_record_is_ignored() {
+        let mut record = record(&["log:app:*", "l*"]);
+        record.attached = Some(Box::new(Attached {
+            daemon: NodeId::from_bytes([2; 32]),
+            is_dialable: false,
+            may: May::parse(["log:*"]).unwrap(),
+        }));
+        let decoded = Record::decode(&record.encode()).unwrap();
+        assert_eq!(
+            Vec::from_iter(decoded.roles.into_keys()),
+            [name("log:app:*")]
+        );
+    }
+}

@@ -1,0 +1,241 @@
+//! The client that receives the ordered messages of every channel that matches a pattern.
+//!
+//! It cannot name channels that nobody has used yet. So its long poll has a cursor in the sequence of all batches, and the leader sends those that match.
+//! When the pattern begins, and whenever the cursor is too old, the leader also says where each matching channel resumes.
+//! The subscriber compares that with the positions that it has reached, and so reports exactly what it missed.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use rolecast_membership::{NodeId, RoleName, Time};
+
+use crate::canary::planted;
+use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches};
+use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
+use crate::query::{Query, QueryReply};
+use crate::receiver::{Delivery, GRACE, POSITION_MAX, TRANSIT_MIN};
+use crate::state::{CHANNELS_MAX, first_position};
+use crate::timing::Timing;
+
+/// The listener's slot, above those of the receiver and the claimants.
+const LISTENER: u8 = u8::MAX;
+
+/// The patterns of one process.
+#[derive(Debug)]
+pub(crate) struct Subscriber {
+    node: NodeId,
+    bytes_max: u32,
+    /// Followers do not serve patterns, so this picker stays with the leader.
+    picker: ElectorPicker,
+    patterns: BTreeMap<RoleName, Subscription>,
+    pending: Option<PendingQuery>,
+    ask_at: Time,
+    /// The open query asks for enough earlier messages if its answer comes by this time.
+    covers_until: Time,
+    /// The estimated round trip of a pattern's first query.
+    transit: Duration,
+    /// The number of queries so far. Each begins with another pattern, since a reply may be full before the last one.
+    queries: usize,
+}
+
+#[derive(Debug)]
+struct Subscription {
+    cursor: Cursor,
+    /// From when on the program may have its inbox, whether or not the pattern has begun.
+    held_from: Time,
+    is_full: bool,
+    /// The next position of each matching channel that has had a message.
+    positions: BTreeMap<RoleName, u64>,
+}
+
+impl Subscriber {
+    pub(crate) fn new(node: NodeId, bytes_max: u32, timing: Timing) -> Self {
+        Subscriber {
+            node,
+            bytes_max,
+            picker: ElectorPicker::new(timing),
+            patterns: BTreeMap::new(),
+            pending: None,
+            ask_at: Time::ZERO,
+            covers_until: Time::ZERO,
+            transit: TRANSIT_MIN,
+            queries: 0,
+        }
+    }
+
+    pub(crate) fn set_seats(&mut self, seats: &[u8]) {
+        self.picker.set_seats(seats);
+    }
+
+    pub(crate) fn begin(&mut self, now: Time, pattern: RoleName, back: u32, held_from: Time) {
+        let subscription = Subscription {
+            cursor: Cursor::Start {
+                back,
+                overdue_ms: None,
+            },
+            held_from,
+            is_full: false,
+            positions: BTreeMap::new(),
+        };
+        self.patterns.insert(pattern, subscription);
+        (self.pending, self.ask_at) = (None, now);
+    }
+
+    pub(crate) fn end(&mut self, pattern: &RoleName) {
+        self.patterns.remove(pattern);
+    }
+
+    pub(crate) fn set_full(&mut self, now: Time, pattern: &RoleName, is_full: bool) {
+        if let Some(subscription) = self.patterns.get_mut(pattern)
+            && std::mem::replace(&mut subscription.is_full, is_full)
+            && !is_full
+        {
+            (self.pending, self.ask_at) = (None, now);
+            self.handle_timeout(now);
+        }
+    }
+
+    pub(crate) fn poll_query(&mut self) -> Option<OutgoingQuery> {
+        self.picker.poll_query()
+    }
+
+    pub(crate) fn poll_timeout(&self) -> Option<Time> {
+        let is_active = !self.patterns.is_empty() && self.picker.electors() > 0;
+        is_active.then(|| self.pending.map_or(self.ask_at, |pending| pending.due))
+    }
+
+    /// Sends the next long poll, if it is due.
+    pub(crate) fn handle_timeout(&mut self, now: Time) {
+        if self.poll_timeout().is_none_or(|due| now < due) {
+            return;
+        }
+        if let Some(pending) = self.pending.take() {
+            self.picker.on_timeout(now, pending.seat);
+        }
+        (self.covers_until, self.ask_at) = (now + self.transit, now + LISTEN_FOR);
+        let wanted = self.patterns.iter().filter(|(_, wanted)| !wanted.is_full);
+        let wanted = wanted.map(|(pattern, subscription)| {
+            let mut cursor = subscription.cursor;
+            let overdue = self.covers_until.since(subscription.held_from);
+            if let Cursor::Start { overdue_ms, .. } = &mut cursor {
+                *overdue_ms = (!overdue.is_zero()).then(|| overdue.as_millis() as u64 + 1);
+            }
+            (pattern.clone().into(), cursor)
+        });
+        let mut patterns = Vec::from_iter(wanted);
+        if let Some(first) = self.queries.checked_rem(patterns.len()) {
+            patterns.rotate_left(first);
+            self.queries += 1;
+            let (node, slot) = (self.node, LISTENER);
+            let listen = Listen {
+                patterns,
+                ..Listen::new(ListenerId { node, slot }, self.bytes_max)
+            };
+            let within = LISTEN_FOR + GRACE + self.picker.slack();
+            self.pending = Some(self.picker.queue_query(now, Query::Listen(listen), within));
+        }
+    }
+
+    /// Handles an elector's answer; `None` if the elector was unreachable.
+    pub(crate) fn handle_reply(
+        &mut self,
+        now: Time,
+        id: u64,
+        reply: Option<QueryReply>,
+        deliveries: &mut VecDeque<Delivery>,
+    ) {
+        let Some(pending) = self.pending.take_if(|pending| pending.id == id) else {
+            return;
+        };
+        self.ask_at = now + pause_after(reply.as_ref());
+        let updates = match reply {
+            Some(QueryReply::Updates(updates)) => updates,
+            Some(reply) => return self.picker.follow_redirect(pending.seat, &reply),
+            None => return self.picker.on_timeout(now, pending.seat),
+        };
+        self.ask_at = now;
+        for matches in updates.matches {
+            let pattern = matches.pattern.0.clone();
+            let Some(subscription) = self.patterns.get_mut(&pattern) else {
+                continue;
+            };
+            if let Cursor::Start { .. } = subscription.cursor {
+                self.transit = TRANSIT_MIN.max(2 * now.since(pending.sent));
+                // What was ordered while the query was in flight may be missing, so the next one reaches further back.
+                if now > self.covers_until.max(subscription.held_from) {
+                    continue;
+                }
+                deliveries.push_back(Delivery::Begins(pattern.clone(), 0));
+            }
+            let mut deliver = |delivery| {
+                deliveries.push_back(Delivery::Match(pattern.clone(), Box::new(delivery)));
+            };
+            subscription.resume(updates.generation, &matches, &mut deliver);
+            subscription.take(updates.generation, matches, &mut deliver);
+        }
+    }
+}
+
+impl Subscription {
+    /// Moves each channel to where the leader says that it resumes, and reports the positions in between.
+    fn resume(&mut self, generation: u64, matches: &Matches, deliver: &mut impl FnMut(Delivery)) {
+        let (pattern, first) = (&matches.pattern.0, first_position(generation));
+        // From where a channel that has no entry in `positions` is lost.
+        let lost_from = match self.cursor {
+            Cursor::Start { .. } => matches.lost_from,
+            Cursor::At { generation, .. } => Some(first_position(generation)),
+        };
+        let is_same =
+            matches!(self.cursor, Cursor::At { generation: own, .. } if own == generation);
+        if !is_same {
+            // An earlier generation has ended, and its last messages may have reached nobody.
+            for (channel, next) in std::mem::take(&mut self.positions) {
+                deliver(Delivery::Missed(channel, next..first.max(next + 1)));
+            }
+            // Their channels may be unknown.
+            if let Some(from) = lost_from.filter(|from| *from < first) {
+                deliver(Delivery::Missed(pattern.clone(), from..first));
+            }
+        }
+        let begins = matches.begins.iter().flatten().take(CHANNELS_MAX);
+        for (channel, begin) in begins.filter(|(channel, _)| pattern.subscribes_to(channel)) {
+            let begin = POSITION_MAX.min(*begin);
+            let reached = self.positions.get(channel).copied();
+            let next = reached.or(lost_from.map(|_| first)).unwrap_or(begin);
+            if next < begin && !planted!(PatternGapUnreported) {
+                deliver(Delivery::Missed(channel.clone(), next..begin));
+            }
+            if reached.is_some() || self.positions.len() < CHANNELS_MAX {
+                self.positions.insert(channel.clone(), next.max(begin));
+            }
+        }
+    }
+
+    /// Delivers the batches that are new, and advances the cursor.
+    fn take(&mut self, generation: u64, matches: Matches, deliver: &mut impl FnMut(Delivery)) {
+        let number = matches.next;
+        self.cursor = Cursor::At { generation, number };
+        for ordered in matches.messages {
+            let reached = self.positions.get(&ordered.channel).copied();
+            let next = reached.unwrap_or_else(|| first_position(generation));
+            // A peer may send anything.
+            let is_valid = matches.pattern.0.subscribes_to(&ordered.channel)
+                && ordered.batch.is_valid()
+                && ordered.first < POSITION_MAX
+                && (reached.is_some() || self.positions.len() < CHANNELS_MAX);
+            if ordered.next() <= next || !is_valid {
+                continue;
+            }
+            if ordered.first > next {
+                deliver(Delivery::Missed(
+                    ordered.channel.clone(),
+                    next..ordered.first,
+                ));
+            }
+            self.positions
+                .insert(ordered.channel.clone(), ordered.next());
+            let known = next.saturating_sub(ordered.first) as u32;
+            deliver(Delivery::Messages(ordered, known));
+        }
+    }
+}

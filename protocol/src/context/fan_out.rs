@@ -1,0 +1,336 @@
+//! Hands the deliveries of a flow to every inbox that matches its role, as far as the inbox's filter accepts them.
+//!
+//! To its flows, the node is one member however many inboxes it has.
+//! So a batch counts as taken when every inbox that got any of it has taken that, and so have the batches before it.
+//! A node that never had a pattern or a filter skips all of this.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use rolecast_membership::{Epoch, NodeId, RoleName};
+
+use crate::api::headers::Filter;
+use crate::api::{
+    Delivery, FlowId, Gap, InboxId, Lagged, LargeEnd, Output, Seq, Started, Ticket, TicketKind,
+};
+use crate::canary::planted;
+use crate::context::{Context, Notice};
+use crate::group::patterns::Outlet;
+use crate::wire::FlowKey;
+use crate::wire::batch::Batch;
+
+/// What the inboxes that share flows have yet to take, and where they begin.
+#[derive(Debug, Default)]
+pub(crate) struct FanOut {
+    /// For each flow, in the order of delivery. The flow's window bounds it.
+    untaken: BTreeMap<FlowKey, VecDeque<Untaken>>,
+    last_number: u64,
+    /// An origin's flow keeps its id and its numbers across the origin's incarnations.
+    starts: BTreeMap<(InboxId, NodeId, FlowId), LateStart>,
+}
+
+/// One delivery of a flow.
+#[derive(Debug)]
+pub(crate) struct Untaken {
+    number: u64,
+    /// The flow's own ticket for it.
+    pub(crate) ticket: Ticket,
+    /// Its first message; 0 for a chunk.
+    pub(crate) first: u64,
+    /// The inboxes that have not taken their parts, each with the number of them.
+    waiting: Vec<(InboxId, usize)>,
+}
+
+/// Where an inbox begins in a flow that the node was already receiving for another inbox.
+#[derive(Debug)]
+struct LateStart {
+    epoch: Epoch,
+    first: u64,
+    is_reported: bool,
+}
+
+impl FanOut {
+    /// Records that an inbox gets a flow's messages from `first` on. It gets nothing of a large payload that has begun.
+    pub(crate) fn begin_late(&mut self, inbox: InboxId, key: FlowKey, first: u64) {
+        let start = LateStart {
+            epoch: key.epoch,
+            first,
+            is_reported: first == 1,
+        };
+        self.starts.insert((inbox, key.origin, key.flow), start);
+    }
+
+    /// Forgets where inboxes began in flows that have ended.
+    pub(crate) fn retain_flows(&mut self, exists: impl Fn(FlowKey) -> bool) {
+        self.starts.retain(|&(_, origin, flow), start| {
+            exists(FlowKey {
+                origin,
+                epoch: start.epoch,
+                flow,
+            })
+        });
+    }
+
+    /// Forgets the deliveries to an incarnation of this node that has ended.
+    pub(crate) fn forget_untaken(&mut self) {
+        self.untaken.clear();
+    }
+
+    /// The deliveries of a flow that do not count as taken yet, oldest first.
+    pub(crate) fn untaken(&self, key: FlowKey) -> impl Iterator<Item = &Untaken> {
+        self.untaken.get(&key).into_iter().flatten()
+    }
+
+    fn misses_payload(&self, inbox: InboxId, key: FlowKey) -> bool {
+        let start = self.starts.get(&(inbox, key.origin, key.flow));
+        start.is_some_and(|start| start.epoch == key.epoch)
+    }
+
+    /// Cuts off what precedes a late inbox's start. Returns the `Started` item that is due, and what is left of the delivery.
+    fn clip(
+        &mut self,
+        inbox: InboxId,
+        key: FlowKey,
+        mut delivery: Delivery,
+    ) -> (Option<Started>, Option<Delivery>) {
+        if key.flow.is_large() {
+            return (None, (!self.misses_payload(inbox, key)).then_some(delivery));
+        }
+        let id = (inbox, key.origin, key.flow);
+        let Some(start) = self.starts.get_mut(&id) else {
+            return (None, Some(delivery));
+        };
+        let (first, last) = match &mut delivery {
+            // An inbox starts between two batches.
+            Delivery::Messages { first, .. } | Delivery::Large { seq: first, .. } => {
+                let last = *first;
+                (first, last)
+            }
+            Delivery::Gap(Gap::Range { first, last, .. })
+            | Delivery::Lagged(Lagged { first, last, .. }) => (first, *last),
+            Delivery::Started(started) if key.epoch >= start.epoch => {
+                start.is_reported = true;
+                // A flow that starts over for another registration may replay earlier messages.
+                start.first = start.first.min(started.first.0);
+                return (None, Some(delivery));
+            }
+            _ => return (None, (key.epoch >= start.epoch).then_some(delivery)),
+        };
+        if key.epoch > start.epoch && first.0 < start.first {
+            // The origin has restarted, and this is another flow with the same id.
+            self.starts.remove(&id);
+            return (None, Some(delivery));
+        }
+        if key.epoch < start.epoch || last.0 < start.first {
+            return (None, None);
+        }
+        first.0 = first.0.max(start.first);
+        let is_due = !std::mem::replace(&mut start.is_reported, true);
+        let started = (is_due && !planted!(LateInboxUntold)).then_some(Started {
+            origin: key.origin(),
+            flow: key.flow,
+            first: Seq(start.first),
+            replayed: 0,
+        });
+        (started, Some(delivery))
+    }
+}
+
+impl Context {
+    /// Hands a delivery of a flow to the inboxes behind its outlet.
+    #[inline]
+    pub(crate) fn deliver_to(&mut self, outlet: &Outlet, delivery: Delivery) {
+        match self.group.fans_out {
+            false => self.deliver(outlet.inbox, delivery),
+            true => self.fan_out(&outlet.role, delivery),
+        }
+    }
+
+    fn fan_out(&mut self, role: &RoleName, mut delivery: Delivery) {
+        let key = flow_of(&delivery).expect("only flows have outlets");
+        self.fan_out.last_number += 1;
+        let number = self.fan_out.last_number;
+        let (mut waiting, mut is_held) = (Vec::new(), false);
+        for inbox in self.group.inboxes_for(role) {
+            let (started, part) = self.fan_out.clip(inbox, key, delivery.clone());
+            let mut parts = Vec::from_iter(started.map(Delivery::Started));
+            if let Some(part) = part {
+                self.select(inbox, key, part, &mut parts);
+            }
+            let is_pattern = self.group.inboxes[&inbox].role.is_pattern();
+            let mut tickets = 0;
+            for mut part in parts {
+                if let Some(ticket) = ticket_of(&mut part) {
+                    ticket.kind = TicketKind::Part { key, number, inbox };
+                    tickets += 1;
+                }
+                match is_pattern {
+                    false => self.deliver(inbox, part),
+                    true => self.out.push_back(Output::DeliverMatch {
+                        inbox,
+                        role: role.base(),
+                        delivery: Box::new(part),
+                    }),
+                }
+            }
+            waiting.extend((tickets > 0).then_some((inbox, tickets)));
+            is_held |= tickets > 0 && !is_pattern;
+        }
+        let Some(&mut ticket) = ticket_of(&mut delivery) else {
+            return;
+        };
+        let first = match &delivery {
+            Delivery::Messages { first, batch, .. } => {
+                // The origin may count this node as a holder, and await its answer.
+                if !is_held && key.origin != self.me.id {
+                    self.refuse_requests(key.origin(), batch);
+                }
+                first.0
+            }
+            Delivery::Large { seq, .. } => seq.0,
+            _ => 0,
+        };
+        let untaken = Untaken {
+            number,
+            ticket,
+            first,
+            waiting,
+        };
+        self.fan_out
+            .untaken
+            .entry(key)
+            .or_default()
+            .push_back(untaken);
+        self.release_taken(key);
+    }
+
+    /// Appends what an inbox gets of a delivery. Subscribers get no requests, and filters do not apply to requests.
+    fn select(&self, id: InboxId, key: FlowKey, delivery: Delivery, parts: &mut Vec<Delivery>) {
+        let inbox = &self.group.inboxes[&id];
+        match &delivery {
+            Delivery::Messages { batch, .. } if batch.has_requests() => {
+                if !inbox.role.is_pattern() || planted!(SubscriberAsked) {
+                    parts.push(delivery);
+                }
+            }
+            Delivery::Messages {
+                first,
+                batch,
+                ticket,
+                ..
+            } if !inbox.filter.is_empty() => {
+                let runs = accepted_runs(&inbox.filter, batch).into_iter();
+                parts.extend(runs.map(|(offset, batch)| Delivery::Messages {
+                    origin: key.origin(),
+                    flow: key.flow,
+                    first: Seq(first.0 + offset),
+                    batch,
+                    ticket: *ticket,
+                }));
+            }
+            Delivery::Large { large, headers, .. } => {
+                let (origin, flow) = (key.origin(), *large);
+                let is_late = self.fan_out.misses_payload(id, FlowKey { flow, ..key });
+                let end = LargeEnd::CutShort;
+                match (inbox.filter.accepts(headers), is_late) {
+                    (true, false) => parts.push(delivery),
+                    // Its first chunks went to other inboxes before this one existed.
+                    (true, true) => {
+                        parts.extend([delivery, Delivery::LargeEnd { origin, flow, end }])
+                    }
+                    (false, false) => parts.push(Delivery::Unannounced {
+                        origin,
+                        large: flow,
+                    }),
+                    (false, true) => {}
+                }
+            }
+            _ => parts.push(delivery),
+        }
+    }
+
+    /// An inbox has taken one of its parts of a delivery.
+    pub(crate) fn on_part_taken(&mut self, key: FlowKey, number: u64, inbox: InboxId) {
+        let Some(untaken) = self.fan_out.untaken.get_mut(&key) else {
+            return;
+        };
+        if let Ok(index) = untaken.binary_search_by_key(&number, |untaken| untaken.number) {
+            untaken[index].waiting.retain_mut(|(waiting, parts)| {
+                *parts -= usize::from(*waiting == inbox);
+                *parts > 0 && !planted!(TakenByFastestInbox)
+            });
+        }
+        self.release_taken(key);
+    }
+
+    /// Stops waiting for an inbox that was dropped.
+    pub(crate) fn forget_inbox(&mut self, inbox: InboxId) {
+        self.fan_out.starts.retain(|(own, ..), _| *own != inbox);
+        for untaken in self.fan_out.untaken.values_mut().flatten() {
+            untaken.waiting.retain(|(waiting, _)| *waiting != inbox);
+        }
+        for key in Vec::from_iter(self.fan_out.untaken.keys().copied()) {
+            self.release_taken(key);
+        }
+    }
+
+    /// Gives a flow its tickets back, in order, as far as no inbox has anything left to take.
+    fn release_taken(&mut self, key: FlowKey) {
+        let Some(untaken) = self.fan_out.untaken.get_mut(&key) else {
+            return;
+        };
+        while untaken.front().is_some_and(|next| next.waiting.is_empty()) {
+            let taken = untaken.pop_front().map(|taken| Notice::Taken(taken.ticket));
+            self.notices.extend(taken);
+        }
+        if untaken.is_empty() {
+            self.fan_out.untaken.remove(&key);
+        }
+    }
+}
+
+/// The runs of consecutive messages that a filter accepts, each with the offset of its first message.
+fn accepted_runs(filter: &Filter, batch: &Batch) -> Vec<(u64, Batch)> {
+    let (mut runs, mut offset) = (Vec::new(), 0);
+    let mut rest = batch.clone().into_messages();
+    // A message without headers meets no condition.
+    let headers = batch.headers().map_or(&[][..], |headers| headers);
+    for run in headers.chunk_by(|a, b| filter.accepts(a) == filter.accepts(b)) {
+        let messages = rest.split_off_front(run);
+        if filter.accepts(&run[0]) {
+            runs.push((offset, messages));
+        }
+        offset += run.len() as u64;
+    }
+    runs
+}
+
+fn flow_of(delivery: &Delivery) -> Option<FlowKey> {
+    let (origin, flow) = match *delivery {
+        Delivery::Messages { origin, flow, .. }
+        | Delivery::Large { origin, flow, .. }
+        | Delivery::Chunk { origin, flow, .. }
+        | Delivery::LargeEnd { origin, flow, .. }
+        | Delivery::Unannounced {
+            origin,
+            large: flow,
+        }
+        | Delivery::Gap(Gap::Range { origin, flow, .. })
+        | Delivery::Started(Started { origin, flow, .. })
+        | Delivery::Lagged(Lagged { origin, flow, .. }) => (origin, flow),
+        Delivery::Call { .. } | Delivery::Gap(Gap::DeclaredDown { .. }) => return None,
+    };
+    Some(FlowKey {
+        origin: origin.node,
+        epoch: origin.epoch,
+        flow,
+    })
+}
+
+fn ticket_of(delivery: &mut Delivery) -> Option<&mut Ticket> {
+    match delivery {
+        Delivery::Messages { ticket, .. }
+        | Delivery::Large { ticket, .. }
+        | Delivery::Chunk { ticket, .. } => Some(ticket),
+        _ => None,
+    }
+}

@@ -1,0 +1,123 @@
+//! Registering and dropping roles and patterns, also while other inboxes of this node share their flows.
+
+use rolecast_membership::{RoleName, Time};
+
+use crate::api::error::TakeUpError;
+use crate::api::headers::Filter;
+use crate::api::{InboxId, TicketKind};
+use crate::engine::Engine;
+use crate::group::OwnRole;
+use crate::group::patterns::gets;
+use crate::wire::FlowKey;
+
+impl Engine {
+    /// Registers a role: messages sent to it from here on are delivered to the returned inbox.
+    /// The inbox of a pattern gets the multicasts to every role that it matches.
+    ///
+    /// # Errors
+    /// [`TakeUpError`]: the role was not taken up and nothing has changed.
+    pub fn take_up(&mut self, now: Time, role: RoleName) -> Result<InboxId, TakeUpError> {
+        self.take_up_with(now, role, 0)
+    }
+
+    /// Registers a role, and asks each sender to replay up to `replay` earlier messages of each flow.
+    /// A sender replays only what it keeps (`Limits::replay_bytes`), and only to a node that does not receive the role yet.
+    ///
+    /// # Errors
+    /// [`TakeUpError`]: the role was not taken up and nothing has changed.
+    pub fn take_up_with(
+        &mut self,
+        now: Time,
+        role: RoleName,
+        replay: u32,
+    ) -> Result<InboxId, TakeUpError> {
+        self.take_up_matching(now, role, replay, Filter::new())
+    }
+
+    /// Like `take_up_with`, for an inbox that gets only the multicasts that a filter accepts. The others count as taken.
+    ///
+    /// # Errors
+    /// [`TakeUpError`]: the role was not taken up and nothing has changed.
+    pub fn take_up_matching(
+        &mut self,
+        now: Time,
+        role: RoleName,
+        replay: u32,
+        filter: Filter,
+    ) -> Result<InboxId, TakeUpError> {
+        if self.cx.lifecycle.draining {
+            return Err(TakeUpError::Leaving);
+        }
+        let OwnRole {
+            inbox,
+            registration,
+        } = self.cx.group.register(now, &role, replay, filter)?;
+        for (key, delivered) in self.shared_flows(&role) {
+            self.cx.fan_out.begin_late(inbox, key, delivered + 1);
+        }
+        self.add_holder(self.cx.me.id, self.cx.me.epoch, registration, &role);
+        self.finish_step(now);
+        Ok(inbox)
+    }
+
+    /// Drops the role of this inbox; nothing is delivered to it from here on.
+    ///
+    /// What it has not taken is lost, unless another inbox of this node keeps the flow: then it counts as taken.
+    pub fn drop_role(&mut self, now: Time, inbox: InboxId) {
+        let Some(role) = self.cx.group.remove_inbox(inbox) else {
+            return;
+        };
+        self.cx.group.membership.drop_role(now, &role);
+        self.receiver.close_flows_of(&mut self.cx, now, &role);
+        self.remove_holder(self.cx.me.id, &role);
+        if self.cx.group.fans_out {
+            self.cx.forget_inbox(inbox);
+            self.route_notices(now);
+            for (key, delivered) in self.shared_flows(&role) {
+                self.release_unshared(now, key, delivered);
+            }
+        }
+        self.finish_step(now);
+    }
+
+    /// The flows that this node receives for other inboxes and that match a role or pattern, each with the last message that it has delivered.
+    fn shared_flows(&self, registered: &RoleName) -> Vec<(FlowKey, u64)> {
+        if !self.cx.group.fans_out {
+            return Vec::new();
+        }
+        let matches = |role: &RoleName| gets(registered, role);
+        let received = self.receiver.flows.values();
+        let received = received.filter(|flow| flow.has_inbox() && flow.role().is_some_and(matches));
+        let received = received.map(|flow| (flow.key, flow.highest_delivered()));
+        let own = self
+            .sender
+            .flows
+            .values()
+            .filter(|flow| matches(&flow.role));
+        let own = own.filter_map(|flow| {
+            let delivered = flow.handed_to_own_inbox(self.cx.me.id)?;
+            Some((self.cx.own_key(flow.id), delivered))
+        });
+        received.chain(own).collect()
+    }
+
+    /// Counts as taken what a dropped inbox got before this node first had a pattern, with tickets that name no inbox.
+    fn release_unshared(&mut self, now: Time, key: FlowKey, delivered: u64) {
+        let cx = &mut self.cx;
+        if key.origin == cx.me.id {
+            let first = cx.fan_out.untaken(key).next().map(|untaken| untaken.first);
+            let upto = first.map_or(delivered, |first| first.saturating_sub(1));
+            return self.sender.on_own_taken(cx, key.flow, upto);
+        }
+        let (mut count, mut bytes) = (0, 0);
+        for untaken in cx.fan_out.untaken(key) {
+            if let TicketKind::Flow { bytes: cost, .. } = untaken.ticket.kind {
+                (count, bytes) = (count + 1, bytes + cost);
+            }
+        }
+        if let Some(flow) = self.receiver.flows.get_mut(&key) {
+            flow.keep_untaken(count, bytes);
+        }
+        self.receiver.on_taken(cx, now, key, 0, 0);
+    }
+}

@@ -1,0 +1,98 @@
+//! The receivers of a role's multicasts: its holders, and the subscribers of the patterns that match it.
+//!
+//! Calls go to holders only, and never look at patterns.
+
+use std::collections::BTreeMap;
+
+use rolecast_membership::{Epoch, NodeId, Registration, RoleName};
+
+use crate::api::InboxId;
+use crate::canary::planted;
+use crate::group::{Group, Holder};
+
+/// Where this node's deliveries of one flow go: to every inbox that matches the flow's role.
+#[derive(Clone, Debug)]
+pub(crate) struct Outlet {
+    pub(crate) role: RoleName,
+    /// The only such inbox, on a node that never had a pattern or a filter.
+    pub(crate) inbox: InboxId,
+}
+
+impl Group {
+    /// The members that a flow to this role has.
+    pub(crate) fn receivers_of(&self, role: &RoleName) -> Vec<Holder> {
+        let mut holders = self.holders_of(role);
+        let (base, place) = (role.base(), role.place());
+        let registration = |node| {
+            let record = self.record_of(node)?;
+            place.registration(record, record.oldest_registration(&base)?)
+        };
+        for holder in &mut holders {
+            let record = self.record_of(holder.node);
+            if record.is_some_and(|record| !record.inherited.is_empty()) {
+                holder.registration = registration(holder.node).unwrap_or(holder.registration);
+            }
+        }
+        let mut subscribers: BTreeMap<NodeId, Epoch> = BTreeMap::new();
+        for (_, nodes) in role.patterns_in(&self.subscribers) {
+            for (&node, &(epoch, _)) in nodes {
+                // While a record replaces that of an earlier incarnation, the tables have entries of both.
+                let newest = subscribers.entry(node).or_insert(epoch);
+                *newest = epoch.max(*newest);
+            }
+        }
+        if subscribers.is_empty() || role.is_pattern() {
+            return holders;
+        }
+        holders.retain(|holder| !subscribers.contains_key(&holder.node));
+        holders.extend(subscribers.into_iter().filter_map(|(node, epoch)| {
+            Some(Holder {
+                node,
+                epoch,
+                registration: registration(node)?,
+            })
+        }));
+        holders.sort_unstable();
+        holders
+    }
+
+    /// Where this node's deliveries for a role go, if it receives the role's multicasts.
+    pub(crate) fn outlet(&self, role: &RoleName) -> Option<Outlet> {
+        let inbox = match self.fans_out {
+            false => self.own_role(role)?.inbox,
+            true => self
+                .membership
+                .record()
+                .registration(role)
+                .map(|_| InboxId(0))?,
+        };
+        let role = role.clone();
+        Some(Outlet { role, inbox })
+    }
+
+    /// Whether this node receives a role's multicasts under this registration.
+    ///
+    /// A sender of release `49012fe` sees no patterns, and names the registration of the role itself.
+    pub(crate) fn receives_as(&self, role: &RoleName, registration: Registration) -> bool {
+        let held = self.own_role(role).map(|own| own.registration);
+        held == Some(registration)
+            || self.fans_out && self.membership.record().registration(role) == Some(registration)
+    }
+
+    /// The inboxes that get a role's multicasts: that of the role itself first, and then those of patterns.
+    pub(crate) fn inboxes_for(&self, role: &RoleName) -> Vec<InboxId> {
+        let patterns = role.patterns_in(&self.roles).map(|(_, own)| own);
+        let all = self.roles.get(&role.base()).into_iter().chain(patterns);
+        let most = if planted!(SecondInboxSkipped) {
+            1
+        } else {
+            usize::MAX
+        };
+        all.map(|own| own.inbox).take(most).collect()
+    }
+}
+
+/// Whether the inbox of this role or pattern gets the multicasts to `role`.
+pub(crate) fn gets(registered: &RoleName, role: &RoleName) -> bool {
+    role.is_within(registered) || registered.subscribes_to(role)
+}
