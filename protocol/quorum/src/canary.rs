@@ -5,8 +5,6 @@
 pub(crate) use rolecast_membership::planted;
 
 rolecast_membership::canaries! {
-    /// A pattern subscriber is not told of messages that the electors have discarded.
-    PatternGapUnreported,
     /// A quorum has one voter fewer than a majority.
     QuorumOneShort,
     /// A new leader adopts the longest log, whatever its term.

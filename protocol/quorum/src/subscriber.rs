@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use rolecast_membership::{NodeId, RoleName, Time};
 
-use crate::canary::planted;
 use crate::listeners::{Cursor, LISTEN_FOR, Listen, ListenerId, Matches};
 use crate::picker::{ElectorPicker, OutgoingQuery, PendingQuery, pause_after};
 use crate::query::{Query, QueryReply};
@@ -187,10 +186,13 @@ impl Subscription {
         };
         let is_same =
             matches!(self.cursor, Cursor::At { generation: own, .. } if own == generation);
+        let mut reported = BTreeMap::new();
         if !is_same {
             // An earlier generation has ended, and its last messages may have reached nobody.
             for (channel, next) in std::mem::take(&mut self.positions) {
-                deliver(Delivery::Missed(channel, next..first.max(next + 1)));
+                let end = first.max(next + 1);
+                deliver(Delivery::Missed(channel.clone(), next..end));
+                reported.insert(channel, end);
             }
             // Their channels may be unknown.
             if let Some(from) = lost_from.filter(|from| *from < first) {
@@ -201,12 +203,14 @@ impl Subscription {
         for (channel, begin) in begins.filter(|(channel, _)| pattern.subscribes_to(channel)) {
             let begin = POSITION_MAX.min(*begin);
             let reached = self.positions.get(channel).copied();
-            let next = reached.or(lost_from.map(|_| first)).unwrap_or(begin);
-            if next < begin && !planted!(PatternGapUnreported) {
+            let next = reached.or(reported.get(channel).copied());
+            let next = next.or(lost_from.map(|_| first)).unwrap_or(begin);
+            if next < begin {
                 deliver(Delivery::Missed(channel.clone(), next..begin));
             }
             if reached.is_some() || self.positions.len() < CHANNELS_MAX {
-                self.positions.insert(channel.clone(), next.max(begin));
+                self.positions
+                    .insert(channel.clone(), begin.max(reached.unwrap_or(0)));
             }
         }
     }

@@ -6,7 +6,9 @@ use rolecast_membership::{Epoch, RoleName};
 
 use super::*;
 use crate::batch::BatchBuilder;
-use crate::listeners::{ListenerId, Since};
+use crate::listeners::{LISTEN_FOR, ListenerId, Since};
+use crate::receiver::{Delivery, Receiver};
+use crate::state::first_position;
 
 /// Sends a query to the only elector, and returns its reply if there is one.
 fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<QueryReply> {
@@ -18,10 +20,9 @@ fn ask(elector: &mut Elector, now: Time, id: u64, query: Query) -> Option<QueryR
     })
 }
 
-#[test]
-fn senders_wait_for_a_listener_that_is_far_behind() {
+/// The only elector of a group, a client of it, and the time.
+fn lone_elector() -> (Elector, Client, Time) {
     let node = NodeId::from_bytes([1; 32]);
-    let ledger = RoleName::new("ledger").expect("it is a name");
     let mut now = Time::from_micros(1);
     let mut elector = Elector::new(now, ElectorConfig::new(1, 1, 1, 1));
     for _ in 0..20 {
@@ -36,16 +37,111 @@ fn senders_wait_for_a_listener_that_is_far_behind() {
     let Some(QueryReply::Registered(client)) = ask(&mut elector, now, 1, begin) else {
         panic!("it leads alone");
     };
-    let append = |number| {
-        let mut batch = BatchBuilder::default();
-        batch.push(&vec![0; 1 << 20]);
-        let (channel, batch) = (ledger.clone(), batch.finish(Epoch(1)));
-        Query::Execute {
-            client,
-            number,
-            action: Action::Append { channel, batch },
-        }
+    (elector, client, now)
+}
+
+/// A message of 1 MiB with a header.
+fn append_to(channel: &str, client: Client, number: u64) -> Query {
+    let mut batch = BatchBuilder::default();
+    batch.push(&vec![0; 1 << 20]);
+    batch.set_headers(b"a:1\n");
+    let (channel, batch) = (
+        channel.parse().expect("it is a name"),
+        batch.finish(Epoch(1)),
+    );
+    Query::Execute {
+        client,
+        number,
+        action: Action::Append { channel, batch },
+    }
+}
+
+#[test]
+fn a_slow_subscriber_is_told_exactly_what_it_missed_of_each_channel() {
+    let (mut elector, client, now) = lone_elector();
+    let mut receiver = Receiver::new(client.node, u32::MAX, Timing::NEAR);
+    let pattern = RoleName::address("a*").expect("it is a pattern");
+    receiver.begin(now, pattern, 0, now + LISTEN_FOR);
+    receiver.set_seats(now, &[1]);
+    let mut ids = 1_000..;
+    let mut exchange = |elector: &mut Elector, receiver: &mut Receiver| {
+        let query = receiver.poll_query().expect("it always listens");
+        let reply = ask(
+            elector,
+            now,
+            ids.next().expect("they do not end"),
+            query.request.query,
+        );
+        receiver.handle_reply(now, query.id, reply);
+        let shown = std::iter::from_fn(|| receiver.poll_delivery()).filter_map(|delivery| {
+            let Delivery::Match(_, delivery) = delivery else {
+                return None;
+            };
+            let start = first_position(1);
+            Some(match *delivery {
+                Delivery::Missed(channel, at) => {
+                    format!("{channel} misses {:?}", at.start - start..at.end - start)
+                }
+                Delivery::Messages(ordered, _) => {
+                    format!("{} {}", ordered.channel, ordered.first - start)
+                }
+                other => panic!("{other:?}"),
+            })
+        });
+        Vec::from_iter(shown)
     };
+    ask(&mut elector, now, 2, append_to("a1", client, 1));
+    assert_eq!(exchange(&mut elector, &mut receiver), [""; 0]);
+    // The history keeps the last 63.
+    let channels = ["a1", "a2", "a1", "a1"]
+        .into_iter()
+        .chain(["b"; 61])
+        .chain(["a3"]);
+    for (number, channel) in (2..).zip(channels) {
+        ask(
+            &mut elector,
+            now,
+            2 + number,
+            append_to(channel, client, number),
+        );
+    }
+    let expected = ["a1 misses 1..3", "a2 misses 0..1", "a1 3", "a3 0"];
+    assert_eq!(exchange(&mut elector, &mut receiver), expected);
+}
+
+#[test]
+fn a_legacy_listener_gets_a_batch_without_its_headers() {
+    let (mut elector, client, now) = lone_elector();
+    ask(&mut elector, now, 2, append_to("a", client, 1));
+    for (id, reads_headers) in [(3, true), (4, false)] {
+        let listen = Listen {
+            reads_headers,
+            channels: vec![("a".parse().expect("it is a name"), Since::Back(1))],
+            ..Listen::new(
+                ListenerId {
+                    node: client.node,
+                    slot: 0,
+                },
+                u32::MAX,
+            )
+        };
+        let Some(QueryReply::Updates(updates)) = ask(&mut elector, now, id, Query::Listen(listen))
+        else {
+            panic!("there is a message");
+        };
+        let batch = &updates.messages[0].batch;
+        assert_eq!(
+            (batch.messages().count(), batch.headers().count()),
+            (1, reads_headers.into())
+        );
+    }
+}
+
+#[test]
+fn senders_wait_for_a_listener_that_is_far_behind() {
+    let (mut elector, client, now) = lone_elector();
+    let (node, ledger) = (client.node, RoleName::new("ledger").expect("it is a name"));
+    let append = |number| append_to("ledger", client, number);
     let listen = |position| {
         Query::Listen(Listen {
             channels: vec![(

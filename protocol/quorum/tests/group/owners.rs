@@ -57,6 +57,18 @@ fn three_electors_survive_their_operator() {
 }
 
 #[test]
+fn pattern_subscribers_get_the_same_order_as_holders() {
+    sweep(|seed| Shape {
+        has_subscribers: true,
+        ..if seed % 2 == 0 {
+            Shape::plain(3)
+        } else {
+            Shape::operated(3, seed)
+        }
+    });
+}
+
+#[test]
 fn a_late_answer_takes_no_holder_back() {
     World::new(Shape::operated(3, 375), 4, 375)
         .run(SECONDS)

@@ -9,6 +9,14 @@ use super::clock::Instant;
 /// A process: its machine, and which of that machine's processes it is.
 type Process = (usize, u64);
 
+/// The encoded headers of a message; every other one has none.
+pub(crate) fn headers_of(text: u64) -> String {
+    match text % 2 {
+        0 => format!("text:{text}\n"),
+        _ => String::new(),
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Ledger {
     texts: u64,
@@ -83,7 +91,8 @@ impl Ledger {
     pub(crate) fn received(&mut self, process: Process, delivery: Delivery) -> Result<(), String> {
         let next = self.next.get(&process).copied();
         match delivery {
-            Delivery::Match(_, delivery) => return self.received(process, *delivery),
+            Delivery::Match(_, delivery) => return self.matched(process, *delivery),
+            Delivery::Begins(pattern, _) if pattern.is_pattern() => {}
             Delivery::Begins(_, position) => {
                 if let Some(next) = next {
                     return Err(format!(
@@ -107,15 +116,44 @@ impl Ledger {
                     return Err(format!("{process:?} is at {next:?} and gets {first}"));
                 }
                 let messages = ordered.batch.messages().skip(known as usize);
+                let mut headers = ordered.batch.headers().skip(known as usize);
                 for (position, message) in (first..).zip(messages) {
-                    let text = message.first_chunk().expect("each has a number");
-                    self.place(position, u64::from_le_bytes(*text))?;
+                    let text =
+                        u64::from_le_bytes(*message.first_chunk().expect("each has a number"));
+                    if headers.next().unwrap_or_default() != headers_of(text) {
+                        return Err(format!("{process:?} gets {text} with other headers"));
+                    }
+                    self.place(position, text)?;
                     self.received += 1;
                 }
                 self.next.insert(process, ordered.next());
             }
         }
         Ok(())
+    }
+
+    /// A subscriber begins with what it first gets or is told of.
+    fn matched(&mut self, process: Process, delivery: Delivery) -> Result<(), String> {
+        let (channel, first) = match &delivery {
+            Delivery::Missed(channel, positions) => (channel, positions.start),
+            Delivery::Messages(ordered, known) => {
+                (&ordered.channel, ordered.first + u64::from(*known))
+            }
+            other => return Err(format!("{process:?} gets {other:?} for its pattern")),
+        };
+        if !self.next.contains_key(&process) {
+            self.next.insert(process, first);
+            self.holders.entry(process).or_default().1 = Some(first);
+        }
+        match &delivery {
+            // This covers the positions that were not reported for the channel itself.
+            Delivery::Missed(_, positions) if channel.is_pattern() => {
+                let next = self.next.entry(process).or_default();
+                *next = positions.end.max(*next);
+                Ok(())
+            }
+            _ => self.received(process, delivery),
+        }
     }
 
     /// After all is well, every receiver that is alive has the last message of which a sender was told.

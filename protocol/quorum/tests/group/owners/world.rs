@@ -14,7 +14,7 @@ use rolecast_quorum::{
 };
 
 use super::clock::{Clock, Instant};
-use super::ledger::Ledger;
+use super::ledger::{Ledger, headers_of};
 
 pub(crate) const MS: u64 = 1_000;
 pub(crate) const SECOND: u64 = 1_000 * MS;
@@ -34,6 +34,8 @@ pub(crate) struct Shape {
     pub(crate) is_operated: bool,
     /// A round trip takes 300 ms.
     pub(crate) is_far: bool,
+    /// Every other process receives the channel through a pattern.
+    pub(crate) has_subscribers: bool,
 }
 
 impl Shape {
@@ -42,6 +44,7 @@ impl Shape {
             electors,
             is_operated: false,
             is_far: false,
+            has_subscribers: false,
         }
     }
 
@@ -50,6 +53,7 @@ impl Shape {
             electors,
             is_operated: true,
             is_far: seed % 4 == 3,
+            has_subscribers: false,
         }
     }
 
@@ -530,6 +534,7 @@ impl World {
             texts.extend((0..count).map(|_| ledger.next_text(sent)));
             for text in &texts {
                 batch.push(&u64::to_le_bytes(*text));
+                batch.set_headers(headers_of(*text).as_bytes());
             }
             let batch = batch.finish(Epoch(1));
             let batch_id = process.claimant.append(now, name(CHANNEL), batch);
@@ -582,7 +587,9 @@ impl World {
                 };
                 process.claimant.set_seats(now, &seats);
                 process.receiver.set_seats(now, &seats);
-                process.receiver.begin(now, name(CHANNEL), 0, now);
+                let subscribes = self.shape.has_subscribers && index.is_multiple_of(2);
+                let wanted = if subscribes { "led*" } else { CHANNEL };
+                process.receiver.begin(now, name(wanted), 0, now);
                 Program::Process(Box::new(process))
             }
         };
@@ -649,7 +656,7 @@ impl World {
 }
 
 pub(crate) fn name(role: &str) -> RoleName {
-    RoleName::new(role).expect("it is a name")
+    RoleName::address(role).expect("it is a name")
 }
 
 fn node_of(machine: usize) -> NodeId {
