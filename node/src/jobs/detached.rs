@@ -6,10 +6,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, sleep_until};
 
+use super::job::Content;
 use super::packet::{JobHeader, JobReply, Retries, WorkerRequest, pack, send_reply, unpack};
 use super::retry::{AvoidList, back_off};
 use super::submit::{Attempt, AttemptOutcome, is_dropped};
@@ -26,7 +26,7 @@ pub(super) struct Detached {
     /// The header of the current attempt, or of the next one while the job waits.
     header: JobHeader,
     retries: Box<Retries>,
-    payload: Bytes,
+    content: Content,
     arrived: Instant,
     /// No attempt begins after this.
     end_by: Instant,
@@ -40,14 +40,15 @@ impl Detached {
         core: &Core,
         header: JobHeader,
         retries: Box<Retries>,
-        payload: Bytes,
+        content: Content,
     ) -> Option<Box<Self>> {
+        let bytes = content.payload.len() + content.headers.encoded().len();
         Some(Box::new(Detached {
-            _permit: core.backlogs().try_reserve(payload.len())?,
+            _permit: core.backlogs().try_reserve(bytes)?,
             end_by: deadline_in(Duration::from_millis(retries.left_ms)),
             header,
             retries,
-            payload,
+            content,
             arrived: Instant::now(),
         }))
     }
@@ -115,7 +116,8 @@ impl Detached {
                     ..self.header
                 },
                 retries: Some(self.retries.until(self.end_by)),
-                payload: &self.payload,
+                payload: &self.content.payload,
+                headers: &self.content.headers,
                 end_by: deadline_in(Duration::MAX),
             };
             match attempt.run().await {
@@ -137,12 +139,13 @@ impl Detached {
         };
         let (workers, job) = (
             super::workers_channel(&worker.core, &worker.queue),
-            pack(&header, &self.payload),
+            pack(&header, &self.content.payload),
         );
         let others = workers.holders().await.unwrap_or_default().into_iter();
         for other in others.filter(|other| *other != worker.core.id()) {
             match workers
                 .request(job.clone())
+                .headers(&self.content.headers)
                 .to(other)
                 .timeout(ADOPTED_WITHIN)
                 .await
@@ -165,18 +168,18 @@ impl WorkerState {
         self: &Arc<Self>,
         header: JobHeader,
         retries: Box<Retries>,
-        payload: Bytes,
+        content: Content,
         responder: Responder,
         now: Instant,
     ) {
         let from = retries.origin;
-        let Some(detached) = Detached::new(&self.core, header, retries, payload.clone()) else {
+        let Some(detached) = Detached::new(&self.core, header, retries, content.clone()) else {
             self.lock().report.arrived += u64::from(header.is_granted);
             return send_reply(responder, &JobReply::Busy);
         };
         let job = ReadyJob::Single {
             header,
-            payload,
+            content,
             from,
             responder,
             detached: Some(detached),
@@ -190,10 +193,10 @@ impl WorkerState {
         header: JobHeader,
         retries: Box<Retries>,
         pause: Duration,
-        payload: Bytes,
+        content: Content,
         responder: Responder,
     ) {
-        let job = Detached::new(&self.core, header, retries, payload);
+        let job = Detached::new(&self.core, header, retries, content);
         let Some(job) = job.filter(|_| !*self.is_stopped.borrow()) else {
             return send_reply(responder, &JobReply::Busy);
         };

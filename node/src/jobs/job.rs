@@ -16,15 +16,22 @@ use super::packet::{
 };
 use super::submit::DROPPED;
 use super::worker::WorkerState;
-use crate::Responder;
 use crate::error::ReplyError;
-use crate::node::layer::{Busy, ShutdownGuard};
+use crate::node::layer::{Busy, ShutdownGuard, header_getter};
 use crate::runtime::clock::deadline_in;
+use crate::{Headers, Responder};
 
 /// The grace period after the time limit, after which the job fails without the program. A program that stops within it does not overlap with the retry.
 const STOPS_WITHIN: Duration = Duration::from_secs(1);
 /// How long a slot stays reserved for the next job of the same client.
 const SLOT_RESERVED_FOR: Duration = Duration::from_millis(1);
+
+/// What a client's program has submitted.
+#[derive(Clone)]
+pub(super) struct Content {
+    pub(super) payload: Bytes,
+    pub(super) headers: Headers,
+}
 
 /// A job to be done; see [`Node::worker`](crate::Node::worker).
 ///
@@ -32,7 +39,7 @@ const SLOT_RESERVED_FOR: Duration = Duration::from_millis(1);
 #[must_use = "dropped, it has failed"]
 pub struct Job {
     header: JobHeader,
-    payload: Bytes,
+    content: Content,
     from: NodeId,
     worker: Arc<WorkerState>,
     assembly: Option<Arc<Assembly>>,
@@ -48,7 +55,7 @@ pub struct Job {
 impl Job {
     pub(super) fn new(
         header: JobHeader,
-        payload: Bytes,
+        content: Content,
         from: NodeId,
         worker: Arc<WorkerState>,
         reply_to: ReplyTo,
@@ -62,7 +69,7 @@ impl Job {
             _busy: worker.core.mark_busy(),
             _unfinished: (!header.is_awaited).then(|| worker.core.delay_shutdown()),
             header,
-            payload,
+            content,
             from,
             limit: worker
                 .time_limit
@@ -77,7 +84,32 @@ impl Job {
     /// The submitted payload; empty if clients [send parts](Self::parts).
     #[must_use]
     pub fn payload(&self) -> &Bytes {
-        &self.payload
+        &self.content.payload
+    }
+
+    header_getter!();
+
+    /// The [headers](super::Submit::header) that the job was submitted with, on every attempt.
+    ///
+    /// A keyed job has those of the client that [started](Self::origin) it.
+    ///
+    /// ```
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # use rolecast::{MeshSecret, Node};
+    /// # let node = Node::builder().secret(MeshSecret::generate()).listen("127.0.0.1:0").start().await?;
+    /// let mut jobs = node.worker("resize").await?;
+    /// let _photo = node.queue("resize").submit("a photo").header("Tenant", "acme").later().await?;
+    ///
+    /// let job = jobs.next().await.ok_or("the node is up")?;
+    /// assert_eq!(job.header("tenant"), Some("acme"));
+    /// assert!(job.headers().iter().eq([("tenant", "acme")]));
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn headers(&self) -> &Headers {
+        &self.content.headers
     }
 
     /// The client that submitted the job, or that started it if it is keyed.

@@ -37,7 +37,9 @@ use super::packet::{Join, LONG_HEADER_BYTES_MAX, PartName, REASON_BYTES_MAX, tru
 use super::retry::{AvoidList, DEFAULT_ATTEMPTS, back_off};
 use super::submit::{Queue, closed};
 use super::workers_channel;
+use crate::Headers;
 use crate::error::NotSent;
+use crate::node::layer::Draft;
 use crate::runtime::clock::deadline_in;
 
 pub(super) use assembly::Assembly;
@@ -90,6 +92,7 @@ impl Queue {
         KeyedJob {
             queue: self.clone(),
             key: key_of(key.into()),
+            headers: Draft::EMPTY,
             part: None,
             back_off: BackOff::DEFAULT,
             timeout: Duration::MAX,
@@ -120,6 +123,7 @@ fn key_of(text: String) -> Result<JobKey, NotSent> {
 pub struct KeyedJob {
     queue: Queue,
     key: Result<JobKey, NotSent>,
+    headers: Draft,
     priority: u8,
     parts: Option<u64>,
     /// The name of the parts that this handle sends.
@@ -216,6 +220,22 @@ impl Drop for WithdrawOnDrop<'_> {
 }
 
 impl KeyedJob {
+    /// Sets a header; as [`Submit::header`](super::Submit::header).
+    ///
+    /// The job has the headers of the client whose part starts it. After a failure that may be another client.
+    #[must_use]
+    pub fn header(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        self.headers.set(name.as_ref(), value.as_ref());
+        self
+    }
+
+    /// Sets all of these headers, as [`header`](Self::header) sets one.
+    #[must_use]
+    pub fn headers(mut self, headers: &Headers) -> Self {
+        self.headers.set_all(headers);
+        self
+    }
+
     /// Sets the priority: the job starts before all jobs with a lower one. The default is 0.
     #[must_use]
     pub fn priority(self, priority: u8) -> Self {
@@ -471,6 +491,7 @@ impl KeyedJob {
 
     /// Sends a part, chunk by chunk, to the worker that has the job.
     async fn send_part(&self, mut part: PartSource<'_>, index: u64) -> Result<(), JobError> {
+        self.headers.get().map_err(NotSent::from)?;
         let name = self.part.clone().transpose()?;
         let name = name.map(|name| PartName { name, index });
         let mut state = self.state.lock().await;
@@ -681,7 +702,11 @@ impl KeyedJob {
             is_conditional: self.is_conditional,
         };
         let workers = workers_channel(core, self.name()?);
-        Ok(Upload::begin(core, workers, worker, header))
+        let headers = match begins {
+            true => self.headers.get().map_err(NotSent::from)?.clone(),
+            false => Headers::new(),
+        };
+        Ok(Upload::begin(core, workers, worker, header, headers))
     }
 
     fn name(&self) -> Result<&RoleName, NotSent> {

@@ -24,9 +24,9 @@ use super::packet::{
 use super::retry::{AvoidList, DEFAULT_ATTEMPTS, Failures, back_off};
 use super::ticket::TicketState;
 use crate::error::{NotSent, SendError};
-use crate::node::layer::Core;
+use crate::node::layer::{Core, Draft, header_setters};
 use crate::runtime::clock::deadline_in;
-use crate::{Channel, HolderChange, Node};
+use crate::{Channel, Headers, HolderChange, Node};
 
 /// Ten years: long enough for "no timeout", short enough not to overflow the clock.
 const FOREVER: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
@@ -84,6 +84,7 @@ impl Queue {
         Submit {
             queue: self.clone(),
             payload: payload.into(),
+            headers: Draft::EMPTY,
             priority: 0,
             deadline: None,
             timeout: None,
@@ -127,6 +128,7 @@ impl fmt::Debug for Queue {
 pub struct Submit {
     pub(super) queue: Queue,
     payload: Bytes,
+    headers: Draft,
     priority: u8,
     deadline: Option<Duration>,
     timeout: Option<Duration>,
@@ -136,6 +138,8 @@ pub struct Submit {
 }
 
 impl Submit {
+    header_setters!(headers);
+
     /// Sets the priority: the job runs before all jobs with a lower one. The default is 0.
     pub fn priority(self, priority: u8) -> Self {
         Submit { priority, ..self }
@@ -215,7 +219,7 @@ impl Submit {
     async fn run(self) -> Result<JobResult, JobError> {
         let submitted = Instant::now();
         // Awaiting the semaphore uses up the task's cooperative budget, so a task that joins n jobs would poll them n²/256 times.
-        let _permit = match self.queue.core.backlogs().try_reserve(self.payload.len()) {
+        let _permit = match self.queue.core.backlogs().try_reserve(self.bytes()) {
             Some(permit) => permit,
             None => self.reserve(submitted).await?,
         };
@@ -295,6 +299,7 @@ impl Submit {
             },
             retries: self.is_detached().then(|| retries().until(end_by)),
             payload: &self.payload,
+            headers: self.headers.get().map_err(NotSent::from)?,
             end_by,
         };
         let error = match request.run().await {
@@ -345,6 +350,8 @@ pub(super) struct Attempt<'a> {
     /// Set if the worker is responsible for further attempts.
     pub(super) retries: Option<Box<Retries>>,
     pub(super) payload: &'a [u8],
+    /// The program's headers, which travel as those of the request.
+    pub(super) headers: &'a Headers,
     pub(super) end_by: Instant,
 }
 
@@ -384,6 +391,7 @@ impl Attempt<'_> {
         let request = || {
             workers
                 .request(job.clone())
+                .headers(self.headers)
                 .to(self.worker)
                 .timeout(within())
         };
@@ -463,7 +471,14 @@ impl Submit {
         };
         let bytes = self.payload.len() + header_bytes;
         self.queue.core.check_payload(bytes)?;
+        self.headers.get().map_err(NotSent::from)?;
         Ok(name)
+    }
+
+    /// The size of the payload and the headers, which counts against the backlog's capacity.
+    fn bytes(&self) -> usize {
+        let headers = self.headers.get();
+        self.payload.len() + headers.map_or(0, |headers| headers.encoded().len())
     }
 
     fn attempts_max(&self) -> u32 {
@@ -500,7 +515,7 @@ impl Submit {
         submitted: Instant,
     ) -> Result<OwnedSemaphorePermit, JobError> {
         let core = &self.queue.core;
-        let permit = core.backlogs().reserve(self.payload.len());
+        let permit = core.backlogs().reserve(self.bytes());
         let begin_by = self.begin_by(submitted, 1).unwrap_or(submitted + FOREVER);
         let permit = Box::pin(core.timeout_at(begin_by, permit)).await;
         permit.flatten().ok_or_else(|| NotSent::Full.into())

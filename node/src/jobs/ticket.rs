@@ -34,7 +34,7 @@ impl Submit {
     /// ```
     ///
     /// # Errors
-    /// Nothing was submitted: the name of the queue is invalid, the payload is too large, or the node is closed.
+    /// Nothing was submitted: the name of the queue is invalid, the payload is too large, a header is invalid, or the node is closed.
     pub async fn later(self) -> Result<Ticket, JobError> {
         let core = self.queue.core.clone();
         self.check()?;

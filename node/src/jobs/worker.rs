@@ -7,7 +7,6 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use bytes::Bytes;
 use rolecast_membership::{NodeId, RoleName, RoleNameError};
 use rolecast_queue::{DispatchQuery, DispatchReply, ReportDetails, WorkerReport};
 use tokio::sync::{Notify, oneshot};
@@ -15,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::detached::Detached;
 use super::dispatching::{dispatch, dispatcher_channel, query_as_worker};
-use super::job::{Job, ReplyTo};
+use super::job::{Content, Job, ReplyTo};
 use super::keyed::{Assembly, KeyedJobs};
 use super::packet::{JobHeader, JobReply, WorkerRequest, send_reply, unpack};
 use crate::error::RegisterError;
@@ -265,7 +264,7 @@ pub(super) struct Inner {
 pub(super) enum ReadyJob {
     Single {
         header: JobHeader,
-        payload: Bytes,
+        content: Content,
         from: NodeId,
         responder: Responder,
         /// Set if this worker is responsible for retries.
@@ -275,6 +274,8 @@ pub(super) enum ReadyJob {
         assembly: Arc<Assembly>,
         /// The header sent by the client that started the job.
         header: JobHeader,
+        /// That client's headers, and no payload.
+        content: Content,
         from: NodeId,
     },
 }
@@ -403,7 +404,7 @@ async fn run(worker: Arc<WorkerState>, mut inbox: Inbox, _worker_alive: oneshot:
 impl WorkerState {
     /// Handles a client's message.
     fn receive(self: &Arc<Self>, message: Message, now: Instant) {
-        let from = message.origin();
+        let (from, headers) = (message.origin(), message.headers().clone());
         // A malformed message is refused when its responder is dropped.
         let (packet, Some(responder)) = message.into_parts() else {
             return;
@@ -411,11 +412,12 @@ impl WorkerState {
         let Some((header, payload)) = unpack::<WorkerRequest>(&packet) else {
             return;
         };
+        let content = Content { payload, headers };
         match header {
             WorkerRequest::Job(header) => {
                 let job = ReadyJob::Single {
                     header,
-                    payload,
+                    content,
                     from,
                     responder,
                     detached: None,
@@ -423,7 +425,7 @@ impl WorkerState {
                 self.admit(job, now);
             }
             WorkerRequest::Detached(header, retries) => {
-                self.receive_detached(header, retries, payload, responder, now);
+                self.receive_detached(header, retries, content, responder, now);
             }
             WorkerRequest::Adopt {
                 header,
@@ -433,15 +435,15 @@ impl WorkerState {
                 header,
                 retries,
                 Duration::from_millis(pause_ms),
-                payload,
+                content,
                 responder,
             ),
-            WorkerRequest::Join(header) => self.join(from, header, responder, now),
+            WorkerRequest::Join(header) => self.join(from, header, content, responder, now),
             WorkerRequest::Chunk(header) => {
-                self.receive_chunk(from, header, None, payload, responder);
+                self.receive_chunk(from, header, None, content.payload, responder);
             }
             WorkerRequest::NamedChunk(header, name) => {
-                self.receive_chunk(from, header, Some(name), payload, responder);
+                self.receive_chunk(from, header, Some(name), content.payload, responder);
             }
             WorkerRequest::Withdraw { submission } => self.withdraw(from, submission, responder),
         }
@@ -472,7 +474,7 @@ impl WorkerState {
         match waiting {
             ReadyJob::Single {
                 header,
-                payload,
+                content,
                 from,
                 responder,
                 detached,
@@ -484,15 +486,16 @@ impl WorkerState {
                     send_reply(responder, &JobReply::Done);
                     detached.map_or(ReplyTo::Untracked, ReplyTo::Detached)
                 };
-                Job::new(header, payload, from, Arc::clone(self), reply_to)
+                Job::new(header, content, from, Arc::clone(self), reply_to)
             }
             ReadyJob::Keyed {
                 assembly,
                 header,
+                content,
                 from,
             } => {
                 let end = ReplyTo::Keyed(assembly);
-                Job::new(header, Bytes::new(), from, Arc::clone(self), end)
+                Job::new(header, content, from, Arc::clone(self), end)
             }
         }
     }

@@ -26,7 +26,7 @@ pub(crate) use super::simulation::Disk;
 pub(crate) use super::state_dir::{StateDir, beside_the_runtime, read};
 use crate::error::{ClosedReason, Forbidden, NotSent, RegisterError};
 use crate::messaging::channel::Channel;
-pub(crate) use crate::messaging::headers::{Draft, header_setters};
+pub(crate) use crate::messaging::headers::{Draft, header_getter, header_setters};
 use crate::messaging::inbox::{Arrival, Inbox, InboxQueue};
 use crate::messaging::on_demand::{ensure_holder, request_start};
 use crate::runtime::clock::Clock;

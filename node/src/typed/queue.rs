@@ -10,8 +10,10 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{DecodeError, decode, encode};
+use crate::Headers;
 use crate::error::{NotSent, ReplyError};
 use crate::jobs::{Job, JobError, Queue, Submit, Worker};
+use crate::node::layer::header_getter;
 
 /// A handle on a queue whose jobs are values of type `T`; see [`Node::queue_of`](crate::Node::queue_of).
 pub struct TypedQueue<T> {
@@ -54,6 +56,16 @@ pub struct TypedSubmit<R> {
 }
 
 impl<R> TypedSubmit<R> {
+    /// As [`Submit::header`].
+    pub fn header(self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
+        self.with(|submit| submit.header(name, value))
+    }
+
+    /// As [`Submit::headers`].
+    pub fn headers(self, headers: &Headers) -> Self {
+        self.with(|submit| submit.headers(headers))
+    }
+
     /// Sets the options of the untyped job: its priority, its deadline, its attempts.
     pub fn with(self, change: impl FnOnce(Submit) -> Submit) -> Self {
         TypedSubmit {
@@ -177,6 +189,14 @@ pub struct TypedJob<T> {
 }
 
 impl<T> TypedJob<T> {
+    header_getter!();
+
+    /// As [`Job::headers`].
+    #[must_use]
+    pub fn headers(&self) -> &Headers {
+        self.job.headers()
+    }
+
     /// Ends the job with a result; as [`Job::done`].
     /// Dropped before it resolved, the result may or may not have been sent.
     ///

@@ -21,7 +21,7 @@ use crate::jobs::submit::{is_dropped, wait_for_worker};
 use crate::node::layer::Core;
 use crate::runtime::clock::deadline_in;
 use crate::runtime::{decode, watch};
-use crate::{Channel, Reply};
+use crate::{Channel, Headers, Reply};
 
 /// How long a withdrawal delays the shutdown of the node.
 const WITHDRAWN_WITHIN: Duration = Duration::from_secs(1);
@@ -71,8 +71,14 @@ pub(super) struct Upload {
 }
 
 impl Upload {
-    /// Joins a job at its worker.
-    pub(super) fn begin(core: &Core, workers: Channel, worker: NodeId, header: Join) -> Self {
+    /// Joins a job at its worker. The job gets `headers` if this client starts it.
+    pub(super) fn begin(
+        core: &Core,
+        workers: Channel,
+        worker: NodeId,
+        header: Join,
+        headers: Headers,
+    ) -> Self {
         let (ends, end) = watch::channel(None);
         let (join_sender, join_sent) = watch::channel(false);
         let has_sent = Arc::new(AtomicBool::new(false));
@@ -86,6 +92,7 @@ impl Upload {
             workers.clone(),
             worker,
             header,
+            headers,
             Arc::clone(&has_sent),
             join_sender,
             ends,
@@ -262,6 +269,7 @@ async fn await_outcome(
     workers: Channel,
     worker: NodeId,
     header: Join,
+    headers: Headers,
     has_sent: Arc<AtomicBool>,
     join_sender: watch::Sender<bool>,
     end: watch::Sender<Option<RunOutcome>>,
@@ -272,7 +280,10 @@ async fn await_outcome(
                 has_sent: has_sent.load(Ordering::Relaxed),
                 ..header.clone()
             });
-            let request = workers.request(pack(&header, &[])).to(worker);
+            let request = workers
+                .request(pack(&header, &[]))
+                .headers(&headers)
+                .to(worker);
             let mut request = request.timeout(Duration::MAX).into_future();
             // The request is in flight once it has been polled.
             let at_once = poll_fn(|cx| Poll::Ready(request.as_mut().poll(cx))).await;

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::assembly::{Assembly, ChunkSizer, RECONNECT_TIMEOUT, SubmissionId};
 use crate::Responder;
-use crate::jobs::job::JobOutcome;
+use crate::jobs::job::{Content, JobOutcome};
 use crate::jobs::packet::{
     ChunkHeader, ChunkReply, JobHeader, JobReply, Join, PartName, send_reply,
 };
@@ -52,6 +52,7 @@ impl WorkerState {
         self: &Arc<Self>,
         from: NodeId,
         header: Join,
+        content: Content,
         responder: Responder,
         now: Instant,
     ) {
@@ -116,6 +117,7 @@ impl WorkerState {
                 ReadyJob::Keyed {
                     assembly,
                     header,
+                    content,
                     from,
                 },
                 now,
