@@ -3,10 +3,10 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rolecast::{
-    ElectorInfo, ElectorState, Gap, LagReason, Lagged, LinkState, Liveness, LostReason, MemberInfo,
-    Message, OwnerInfo, QueueInfo, RoleName, Started,
+    ElectorInfo, ElectorState, Gap, Headers, LagReason, Lagged, LinkState, Liveness, LostReason,
+    MemberInfo, Message, OwnerInfo, QueueInfo, RoleName, Started,
 };
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
 /// A member's identity and roles.
@@ -146,6 +146,8 @@ pub struct MessageLine<'a> {
     /// The number under which a reader replies over HTTP.
     #[serde(skip_serializing_if = "Option::is_none")]
     request: Option<u64>,
+    #[serde(serialize_with = "serialize_headers")]
+    headers: &'a Headers,
     /// The payload, if it is UTF-8.
     #[serde(skip_serializing_if = "Option::is_none")]
     payload: Option<&'a str>,
@@ -169,6 +171,7 @@ impl<'a> MessageLine<'a> {
             seq: message.seq().map(|seq| seq.0),
             position: message.position(),
             request: None,
+            headers: message.headers(),
             payload: text,
             payload_hex: text.is_none().then(|| hex(message.payload())),
             unix_ms,
@@ -182,13 +185,27 @@ impl<'a> MessageLine<'a> {
     }
 }
 
+/// Headers as a JSON object.
+#[must_use]
+pub fn headers(headers: &Headers) -> Value {
+    headers.iter().collect()
+}
+
+fn serialize_headers<S: Serializer>(headers: &Headers, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(headers)
+}
+
+/// Whether a message went to every holder.
+pub(crate) fn is_to_all(message: &Message) -> bool {
+    message.seq().is_some() || message.position().is_some()
+}
+
 /// How a message was sent.
 #[must_use]
 pub fn kind(message: &Message) -> &'static str {
-    let is_to_all = message.seq().is_some() || message.position().is_some();
     match message.is_request() {
         true => "request",
-        false if is_to_all => "multicast",
+        false if is_to_all(message) => "multicast",
         false => "single",
     }
 }
